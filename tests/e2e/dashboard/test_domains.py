@@ -65,7 +65,7 @@ async def test_a_domain_gets_its_certificate(site: Site, chromium: Chromium, use
         (record,) = await dashboard.page.evaluate(SHOWN_RECORDS)
         site.set_record(*record)
         await dashboard.click("Check now")
-        await dashboard.wait_text("Live", ".page-heading")
+        await dashboard.wait_text("Visitors can reach this name.")
         wait_until(lambda: site.is_trusted(domain, site.pebble.root()))
         assert await dashboard.text("main .cli") == f"smartgw domains check {domain} --app shop"
 

@@ -61,7 +61,7 @@ def test_the_required_records_make_an_apex_live(backend: Backend) -> None:
         backend.site.set_record(record["type"], record["host"], record["value"])
     backend.call("POST", f"{path}/check")
     wait_until(lambda: backend.call("GET", f"{path}?wait=3")["status"]["live"], timeout=60)
-    assert backend.site.is_trusted("example.com", backend.site.pebble.root())
+    wait_until(lambda: backend.site.is_trusted("example.com", backend.site.pebble.root()))
 
 
 @pytest.mark.slow
