@@ -69,7 +69,7 @@ class Platform:
             )
             response = connection.getresponse()
             kind = response.headers.get_content_type()
-            data = b"" if kind == "text/event-stream" else response.read()
+            data = response.read()
         finally:
             connection.close()
         stable_headers = {

@@ -448,12 +448,6 @@ class Credentials:
         verdict = self._api_token_verdict(headers) or self._verify(extract_bearer_token(headers))
         return verdict if isinstance(verdict, Caller) else None
 
-    def is_revoked(self, headers: Sequence[str]) -> bool:
-        """Return whether a request's API token or JWT has become invalid. Streams poll this."""
-        if self.operator.matches(headers) or self.dashboard_caller(headers) is not None:
-            return False
-        return self.identify(headers) is None
-
     async def issuer_keys(self, issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
         """Implement `smartgw.proxy.auth.token_cache.IssuerSource`."""
         source = self._sources.get(issuer)

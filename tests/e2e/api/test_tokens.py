@@ -1,12 +1,10 @@
 """API tokens and `smartgw login` against a real gateway (contract 10.5, 12.4)."""
 
-import http.client
 import io
 import json
 import socket
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +14,6 @@ from smartgw.cli.main import main
 from smartgw.client.contexts import contexts_file
 from tests.support.api.issuer import token as jwt
 from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.tls import https_settings, shared_ca, write_certificate
 from tests.support.upstreams import Upstream, serve
@@ -167,31 +164,6 @@ def test_an_expired_token_is_rejected_and_its_name_can_be_reused(platform: Platf
     wait_until(lambda: platform.call("GET", "apps", token=token).status == 401)
     assert platform.call("GET", "apps", token=create(platform, "brief")).status == 200
     assert platform.call("GET", "apps", token=token).status == 401
-
-
-def test_revocation_ends_event_streams(platform: Platform) -> None:
-    headers = {"Authorization": f"Bearer {create(platform, 'watcher')}"}
-    port = platform.gateway.internal_port
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT)
-    try:
-        connection.request("GET", "/api/v3/live?paths=apps", headers=headers)
-        stream = connection.getresponse()
-        assert "apps" in json.loads(stream.readline().removeprefix(b"data: "))["answers"]
-        revoke(platform, "watcher")
-        assert b"" in (stream.readline() for _ in range(6))
-    finally:
-        connection.close()
-
-
-def test_removing_an_issuer_ends_its_event_streams(platform: Platform) -> None:
-    port = platform.gateway.internal_port
-    with closing(http.client.HTTPConnection("127.0.0.1", port, WAIT_TIMEOUT)) as connection:
-        headers = {"Authorization": f"Bearer {jwt()}"}
-        connection.request("GET", "/api/v3/live?paths=apps", headers=headers)
-        stream = connection.getresponse()
-        assert stream.readline().startswith(b"data: ")
-        with platform.gateway.changed_settings({"auth": {"issuer": []}}):
-            assert b"" in (stream.readline() for _ in range(6))
 
 
 def test_apps_never_receive_a_token(platform: Platform) -> None:

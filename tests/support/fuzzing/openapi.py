@@ -40,8 +40,6 @@ def arguments(
         *("-H", f"Authorization: Bearer {token}", "--checks", ",".join(CHECKS)),
         *("-n", str(examples), "--continue-on-failure", "--warnings", "off"),
         *("--include-operation-id" if drains else "--exclude-operation-id", "drain"),
-        # Streams never end, so a case cannot wait for them.
-        *("--exclude-path", "/api/v3/live"),
         # The API description promises no response time, and the gateway may be busy.
         *("--request-timeout", "20", "--suppress-health-check", "all"),
     ]

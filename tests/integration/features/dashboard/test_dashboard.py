@@ -1,18 +1,15 @@
-"""Tests for the dashboard on the internal listener: sign-in, access control and streams."""
+"""Tests for the dashboard on the internal listener: sign-in and access control."""
 
-import asyncio
 import hashlib
-import json
 import re
 import time
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
-from urllib.parse import quote
 
 import pytest
-from aiohttp import ClientResponse, ClientSession, web
+from aiohttp import ClientSession, web
 
 from smartgw.base import slices
 from smartgw.control.api.authentication import (
@@ -24,20 +21,16 @@ from smartgw.control.api.authentication import (
     Operator,
 )
 from smartgw.control.api.openapi import document
-from smartgw.control.api.operations import ApiRequest
-from smartgw.control.health.events import EventKind
 from smartgw.features.dashboard import api as page
 from smartgw.features.dashboard import pages
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.traffic.feature import TrafficFeature
-from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw_hosts.registry.records import HostRecord
 from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
 from tests.support.api.server import serving
 from tests.support.gateway import identity_of
 from tests.support.problems.hosts import host, problems
-from tests.support.servers import WAIT_TIMEOUT
 
 
 class DashboardClient:
@@ -73,25 +66,6 @@ class DashboardClient:
         async with self.session.get(f"http://{self.address}{path}") as response:
             return response.status, response.headers
 
-    async def open_stream(self, *paths: str) -> ClientResponse:
-        url = f"http://{self.address}/api/v3/live?paths={quote(' '.join(paths))}"
-        headers = {"Authorization": f"Bearer {self.operator}"}
-        return await self.session.get(url, headers=headers)
-
-    def change(self, description: str) -> None:
-        """Add an event to the gateway's change log."""
-        events = self.gateway.changes.events
-        events.record(EventKind.HOST, "shop-1", description)
-        events.flush(0.0)
-
-
-async def next_answers(stream: ClientResponse) -> dict[str, Any]:
-    """Return the answers in the next event that has any."""
-    while True:
-        event = await stream.content.readuntil(b"\n\n", max_size=1 << 26)
-        if result := json.loads(event.removeprefix(b"data: "))["answers"]:
-            return dict(result)
-
 
 @pytest.fixture
 async def visitor() -> AsyncIterator[DashboardClient]:
@@ -101,16 +75,6 @@ async def visitor() -> AsyncIterator[DashboardClient]:
     async with serving(application) as address, ClientSession() as session:
         operator = credentials.operator._token
         yield DashboardClient(session, address, operator, gateway, application, credentials)
-
-
-async def test_a_stream_ends_when_its_token_expires(
-    visitor: DashboardClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    caller = Caller(Role.SERVICE, "issuer", "ann", "ann", ends=time.time() + 1)
-    monkeypatch.setattr(ApiRequest, "service", caller)
-    stream = await visitor.open_stream("events")
-    assert stream.status == 200
-    await asyncio.wait_for(stream.read(), WAIT_TIMEOUT)
 
 
 async def test_a_sign_in_link_is_single_use_and_read_only(visitor: DashboardClient) -> None:
@@ -266,50 +230,6 @@ async def test_the_public_listener_has_no_dashboard() -> None:
         visitor = DashboardClient(session, address, "", FakeGateway(), application, credentials)
         assert (await visitor.request("GET", "/"))[0] == 404
         assert (await visitor.request("GET", "/api/v3/hosts", token))[0] == 401
-
-
-async def test_a_stream_sends_a_snapshot_and_then_changes(
-    visitor: DashboardClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """17.16: errors are streamed too, and a slow reader gets only the latest state."""
-    monkeypatch.setattr(page, "UPDATE_INTERVAL", 0.01)
-    async with await visitor.open_stream("events", "hosts/none", "nothing") as stream:
-        first = await next_answers(stream)
-        assert first["events"] == {"events": [], "found": 0}
-        assert first["hosts/none"]["error"]["reason"] == "unknown_host"
-        assert first["nothing"]["error"]["reason"] == "not_found"
-        visitor.change("healthy")
-        assert [*await next_answers(stream)] == ["events"]
-        # More than the kernel and the client can buffer.
-        padding = "x" * 10_000_000
-        for number in range(30):
-            visitor.change(f"{number} {padding if number == 0 else ''}")
-            await asyncio.sleep(0.02)
-        event_count = 1
-        while "29" not in (await next_answers(stream))["events"]["events"][-1]["text"]:
-            event_count += 1
-        assert event_count < 10
-        # The dashboard reconnects to the next generation.
-        await visitor.application.shutdown()
-        assert await stream.content.read() == b""
-    async with await visitor.open_stream("events") as rejection:
-        assert rejection.status == 503
-
-
-async def test_the_number_of_streams_is_limited(visitor: DashboardClient) -> None:
-    """17.16: a gateway allows 50 streams, and closing one frees its slot."""
-    streams = [await visitor.open_stream("problems") for _ in range(page.MAX_STREAMS)]
-    assert {stream.status for stream in streams} == {200}
-    async with await visitor.open_stream("problems") as rejection:
-        assert (await rejection.json())["error"]["reason"] == "stream_unavailable"
-    for stream in streams:
-        stream.close()
-    for _ in range(600):
-        async with await visitor.open_stream("problems") as restarted:
-            if restarted.status == 200:
-                return
-        await asyncio.sleep(0.1)
-    pytest.fail("closed streams take the place of others")
 
 
 async def test_tables_list_problems_first(visitor: DashboardClient) -> None:
