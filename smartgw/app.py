@@ -41,6 +41,7 @@ FEATURES = (
     "smartgw.features.status.feature.StatusFeature",
     "smartgw.features.gateways.feature.GatewaysFeature",
     "smartgw.features.traffic.feature.TrafficFeature",
+    "smartgw.features.webhooks.feature.WebhooksFeature",
     "smartgw.features.dashboard.feature.DashboardFeature",
 )
 """The features, in the order in which their hooks are called."""

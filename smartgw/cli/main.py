@@ -166,6 +166,9 @@ COMMANDS = {
     "secrets": Entry(
         "smartgw.features.tenants.cli.secrets", Group.MANAGE, "Manage the secrets that plugins use"
     ),
+    "webhooks": Entry(
+        "smartgw.features.webhooks.cli", Group.MANAGE, "Send events to your own endpoints"
+    ),
     "tenants": Entry(
         "smartgw.features.tenants.cli.tenants", Group.MANAGE, "Manage tenants and their quotas"
     ),

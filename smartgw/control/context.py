@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
     from smartgw.control.api.application import Api
     from smartgw.control.credential_use import CredentialUse
+    from smartgw.control.event_source import EventSource
     from smartgw.control.handover import Handover
     from smartgw.control.live_status import Statuses
 
@@ -25,6 +26,8 @@ class Context(ApiServices):
     handover: Handover
     statuses: Statuses
     """Set by the status feature. Available once `Feature.load` is called."""
+    event_sources: tuple[EventSource, ...] = ()
+    """What webhooks report. A feature adds its sources in its constructor."""
 
     def __init__(self) -> None:
         self._instances: dict[object, object] = {}

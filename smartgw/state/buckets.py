@@ -29,6 +29,8 @@ class BucketKind(Enum):
     CERTS = ("-certs", 1, 0, "gateways", True)
     USAGE = ("-usage", 1, 400 * 86_400, "", True)
     LEASES = ("-leases", 1, 7, "", False)
+    # A restored queue would report outdated states. An empty one reports the current ones.
+    WEBHOOKS = ("-webhooks", 1, 0, "", False)
 
     def __init__(
         self, suffix: str, history: int, max_age: int, presence: str, durable: bool

@@ -207,6 +207,7 @@ KINDS: Final = (
         effects=_claim_effects,
         claims=lambda claim: claim.claims,
         claimant=app_of_claim,
+        listed=lambda _: True,
         quota="domains",
         path=lambda key: (
             None if (claim := claim_of_key(key)) is None else "domains/{1}/{0}".format(*claim)

@@ -14,6 +14,7 @@ class Quota(StrEnum):
     API_KEYS = "api_keys"
     DOMAINS = "domains"
     SECRETS = "secrets"
+    WEBHOOKS = "webhooks"
     HOSTS = "hosts"
     REMOTE_GATEWAYS = "remote_gateways"
     LISTENER_PORTS = "listener_ports"
@@ -61,6 +62,7 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
         "Delete an unused app together with its domains",
     ),
     Quota.SECRETS: QuotaSpec(1_000, "secrets", "Delete a secret"),
+    Quota.WEBHOOKS: QuotaSpec(5, "webhooks", "Delete a webhook"),
     Quota.HOSTS: QuotaSpec(
         200,
         "containers, and hosts that have joined or can still join with an app's join token",

@@ -41,11 +41,13 @@ def create_resources(platform: Platform, name: str) -> dict[str, Any]:
     platform.call_ok("PUT", f"secrets/{name}?tenant={name}", {"value": "v"})
     platform.call_ok("PUT", f"gateways/{name}", {"tenants": [name]})
     key = platform.call_ok("POST", "keys", {"apps": ["*"], "tenant": name})
+    webhook = platform.call_ok("POST", "webhooks", {"url": "https://a.invalid", "tenant": name})
     held = {"apps": {f"{name}-2": {"tenant": name}}, "rollout": "canary"}
     rollout = platform.call_ok("POST", "changes", held)["rollout"]
     return resource_params(name) | {
         "token_id": platform.call_ok("POST", f"apps/{name}/join-tokens", {})["token_id"],
         "rollout_id": rollout["id"],
+        "webhook_id": webhook["id"],
         "key_id": key["id"],
         "generation": applied.body["generation"],
     }
@@ -56,6 +58,7 @@ def resource_params(name: str) -> dict[str, Any]:
     return values | {
         "token_id": "app-0",
         "rollout_id": "r999",
+        "webhook_id": "wh_0",
         "key_id": "0" * 12,
         "generation": 999_999,
     }
@@ -71,10 +74,9 @@ class ApiOperation:
         self.name, self.permission, self.scope = map(
             spec.get, ("operationId", "x-permission", "x-scope")
         )
-        # A patch also reads the record.
-        self.permissions = (
-            [self.permission, Permission.READ] if self.method == "PATCH" else [self.permission]
-        )
+        # A patch also reads the record, and a webhook reads events.
+        also_reads = self.method == "PATCH" or self.name == "create_webhook"
+        self.permissions = [self.permission, Permission.READ] if also_reads else [self.permission]
 
     def call(self, platform: Platform, resources: dict[str, Any], bearer: str) -> PlatformResponse:
         parameters, tenant = self.spec.get("parameters", ()), resources["tenant"]
@@ -89,6 +91,7 @@ class ApiOperation:
         body = {
             "put_app": {"tenant": tenant},
             "move_app": {"to": "any"},
+            "create_webhook": {"url": "https://a.invalid", "tenant": tenant},
             "put_secret": {"value": "other"},
             "put_remote_gateway": {"tenants": [tenant]},
             "apply_change": {"rules": {resources["app_id"]: {"literal_paths": True}}},

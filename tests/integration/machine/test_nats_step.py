@@ -47,6 +47,7 @@ async def test_every_bucket_survives_growing_and_shrinking_to_the_last_machine(
     await first.bucket(BucketKind.CERTS).create(1)
     for key, value in certificates.items():
         await first.bucket(BucketKind.CERTS).put(key, value)
+    await first.bucket(BucketKind.WEBHOOKS).create(1)
     await first.bucket(BucketKind.LEASES).create(1)
     await first.bucket(BucketKind.LEASES).put("dns", b"a")
 
@@ -55,7 +56,7 @@ async def test_every_bucket_survives_growing_and_shrinking_to_the_last_machine(
     await second.bucket(BucketKind.USAGE).create(1)  # as a gateway does on first use
     third = await site.join("c")
     await site.check(third, replicas=3)
-    assert [(await third.bucket(kind).info()).replicas for kind in BucketKind] == [3] * 4
+    assert [(await third.bucket(kind).info()).replicas for kind in BucketKind] == [3] * 5
 
     site.change("a", state="leaving")
     await site.settle()

@@ -81,7 +81,7 @@ def test_only_the_list_of_buckets_can_create_a_stream() -> None:
     permitted = (REPO / "infra/nats/nats.conf").read_text().split("STREAM.CREATE.KV_")[1:]
     names = {text.partition('"')[0] for text in permitted}
     assert names == {kind.bucket("smartgw") for kind in BucketKind}
-    assert all(0 < kind.max_age < 60 for kind in BucketKind if kind not in DURABLE_BUCKETS)
+    assert {*BucketKind} - {*DURABLE_BUCKETS} == {BucketKind.LEASES, BucketKind.WEBHOOKS}
 
 
 def test_only_a_newer_copy_that_differs_has_changes_to_lose() -> None:

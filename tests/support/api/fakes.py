@@ -179,6 +179,7 @@ class FakeGateway:
 
     changes: ChangeFeed = field(default_factory=ChangeFeed)
     drain: FakeDrain = field(default_factory=FakeDrain)
+    event_sources: tuple[object, ...] = ()
     refreshed: int = 0
     all_hosts: list[FakeHost] = field(default_factory=list)
     current_readiness: FakeReadiness = field(default_factory=FakeReadiness)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from aiohttp import ClientSession, web
+from aiohttp import ClientSession
 
 from smartgw.base import slices
 from smartgw.control.api.authentication import (
@@ -21,7 +21,6 @@ from smartgw.control.api.authentication import (
     Operator,
 )
 from smartgw.control.api.openapi import document
-from smartgw.features.dashboard import api as page
 from smartgw.features.dashboard import pages
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.traffic.feature import TrafficFeature
@@ -42,14 +41,12 @@ class DashboardClient:
         address: str,
         operator: str,
         gateway: FakeGateway,
-        application: web.Application,
         credentials: Credentials,
     ) -> None:
         self.session = session
         self.address = address
         self.operator = operator
         self.gateway = gateway
-        self.application = application
         self.credentials = credentials
 
     async def request(
@@ -74,7 +71,7 @@ async def visitor() -> AsyncIterator[DashboardClient]:
     application = api.internal("gw.internal")
     async with serving(application) as address, ClientSession() as session:
         operator = credentials.operator._token
-        yield DashboardClient(session, address, operator, gateway, application, credentials)
+        yield DashboardClient(session, address, operator, gateway, credentials)
 
 
 async def test_a_sign_in_link_is_single_use_and_read_only(visitor: DashboardClient) -> None:
@@ -320,7 +317,7 @@ async def test_the_dashboard_is_small(visitor: DashboardClient) -> None:
 
 def test_vendored_files_match_their_checksums() -> None:
     """17.13: the package records each file's version, license and checksum."""
-    folder = Path(page.__file__).parent / "files"
+    folder = Path(pages.__file__).parent / "files"
     listed = dict(
         re.findall(r"\| `(\S+)` \| `([0-9a-f]{64})` \|", (folder / "README.md").read_text())
     )

@@ -1,0 +1,51 @@
+"""How a feature reports events to webhooks.
+
+A feature describes what is true now, and the webhooks feature compares that with what it has last
+reported. An event therefore cannot be lost in a crash, or be sent once by each gateway.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import dataclass
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observation:
+    """The current state of a subject. A change of `state` or `reason` causes an event.
+
+    Attributes:
+        subject: Identifies the subject within its source.
+        state: One of the source's `states`, or None while it is not known.
+        audience: The tenants whose webhooks get the event. None stands for the platform.
+        identity: The JSON fields of all events about the subject, including the final one.
+        details: Returns further JSON fields. Called only if there is an event.
+    """
+
+    subject: str
+    state: str | None
+    reason: str = ""
+    audience: tuple[str | None, ...]
+    identity: Mapping[str, Any]
+    details: Callable[[], Mapping[str, Any]] = dict
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventSource:
+    """A group of event types named `NAME.STATE`. Add it to `Context.event_sources`.
+
+    Attributes:
+        final_state: Reported when a subject is no longer observed.
+        observe: Given the audiences that have a webhook, yields all current subjects. It runs on
+            one gateway, at most once a second. Other tasks may run between two subjects.
+        is_complete: Returns False while a subject may be missing only because it is not known yet.
+    """
+
+    name: str
+    states: tuple[str, ...]
+    final_state: str
+    observe: Callable[[Set[str | None]], Iterable[Observation]]
+    is_complete: Callable[[], bool] = lambda: True
+
+    @property
+    def types(self) -> list[str]:
+        return [f"{self.name}.{state}" for state in (*self.states, self.final_state)]

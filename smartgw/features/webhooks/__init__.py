@@ -1,0 +1,1 @@
+"""Webhooks: signed HTTP requests that report changes of domains and problems."""

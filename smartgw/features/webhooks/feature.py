@@ -1,0 +1,55 @@
+"""Connects the webhooks feature to the gateway."""
+
+import asyncio
+import time
+from collections.abc import Iterable, Sequence
+
+from smartgw.control.api.operations import BoundOperation
+from smartgw.control.context import Context
+from smartgw.control.feature import Feature, PathParameter, Tag
+from smartgw.features.webhooks.api import WebhooksApi
+from smartgw.features.webhooks.problems import WEBHOOK_FAILING, WEBHOOKS_STALLED
+from smartgw.features.webhooks.records import WEBHOOKS
+from smartgw.features.webhooks.service import Dispatcher
+from smartgw.features.webhooks.sources import domain_source, problem_source
+from smartgw.telemetry.problem import Finding
+from smartgw_hosts.tasks import cancel_and_wait
+
+
+class WebhooksFeature(Feature):
+    """Sends events to webhooks. Without any, there is no task, lease or bucket."""
+
+    kinds = (WEBHOOKS,)
+    problems = (WEBHOOK_FAILING, WEBHOOKS_STALLED)
+    api_tags = (Tag("webhooks", "Endpoints that receive events about domains and problems."),)
+    path_parameters = (
+        PathParameter("webhook_id", "The ID of a webhook.", example="wh_5f0c1e2d3b4a5968"),
+    )
+    stops_first = True
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        context.event_sources += (domain_source(context), problem_source(context))
+        self._dispatcher: Dispatcher | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._is_stopped = False
+
+    def routes(self) -> Iterable[BoundOperation]:
+        return WebhooksApi(self.context).routes()
+
+    async def check(self, now: float) -> Sequence[Finding]:
+        store = self.context.store
+        if self._is_stopped or store is None or not store.state.listed(WEBHOOKS.prefix):
+            return ()
+        if self._dispatcher is None:
+            # A gateway that is still starting would report that working domains are down.
+            if not self.context.readiness.check().ready:
+                return ()
+            self._dispatcher = Dispatcher(self.context, store)
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._dispatcher.run(), name="webhooks")
+        return list(self._dispatcher.findings(time.time()))
+
+    async def stop(self) -> None:
+        self._is_stopped = True
+        await cancel_and_wait(self._task)

@@ -1,0 +1,126 @@
+"""Sends events as Standard Webhooks requests (https://www.standardwebhooks.com)."""
+
+import asyncio
+import json
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from ipaddress import ip_network
+from typing import Final
+from weakref import WeakValueDictionary
+
+import aiohttp
+import standardwebhooks
+
+from smartgw.base.encryption import DecryptionError
+from smartgw.base.http_client import new_session
+from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.control.api.responses import rfc3339
+from smartgw.control.context import Context
+from smartgw.features.tenants.entitlements import tenant_in
+from smartgw.features.webhooks.queue import Event
+from smartgw.features.webhooks.records import Webhook, origin_of, webhook_key
+from smartgw.routing.rules.egress import Networks
+from smartgw.settings.keys import load_encryptor
+from smartgw.transport.upstream.dialer import url_owner
+from smartgw_hosts.protocol.addresses import AddressRefused
+
+TIMEOUT_SECONDS: Final = 15
+_MAX_REQUESTS: Final = 64
+_MAX_REQUESTS_PER_TENANT: Final = 4
+
+
+def check_ip_in_url(context: Context, webhook: Webhook) -> None:
+    """Raise AddressRefused if the URL's host is an IP address that the webhook may not use."""
+    host = origin_of(webhook.url).host
+    # aiohttp skips the resolver for anything resembling an IP address, such as 127.1.
+    if ":" in host or host.replace(".", "").isdigit():
+        _allowed(context, webhook, (host,))
+
+
+def _allowed(context: Context, webhook: Webhook, addresses: Sequence[str]) -> Sequence[str]:
+    """Return the addresses that a URL upstream of the same owner could use."""
+    dialer = context.data_plane.local.pools.dialer
+    origin = origin_of(webhook.url)
+    permitted = dialer.allowed(origin, addresses, _networks(context, webhook))
+    if allowed := [ip for ip in permitted if not dialer.is_own_listener(ip, origin.port)]:
+        return allowed
+    raise AddressRefused("the address belongs to this gateway")
+
+
+def _networks(context: Context, webhook: Webhook) -> Networks | None:
+    if webhook.tenant is None or webhook.tenant == DEFAULT_TENANT:
+        return None
+    return tuple(map(ip_network, tenant_in(context.state, webhook.tenant).networks))
+
+
+class Sender:
+    """Signs and sends events. Tenants take turns, so slow endpoints cannot starve the others."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._encryptor = load_encryptor(context.settings)
+        self._slots = asyncio.Semaphore(_MAX_REQUESTS)
+        self._tenant_slots = WeakValueDictionary[str | None, asyncio.Semaphore]()
+
+    async def send(self, webhook_id: str, event: Event) -> str | None:
+        """Make one attempt. Return why it failed, without quoting the URL or the response."""
+        # A key rotation rewrites the record, so it is read for each attempt.
+        state = self._context.state
+        if (webhook := state.get(webhook_key(webhook_id), Webhook)) is None:
+            return "the webhook was deleted"
+        if webhook.tenant is not None and tenant_in(state, webhook.tenant).suspended:
+            return "the tenant is suspended"
+        own_slots = self._tenant_slots.setdefault(
+            webhook.tenant, asyncio.Semaphore(_MAX_REQUESTS_PER_TENANT)
+        )
+        try:
+            async with own_slots, self._slots, asyncio.timeout(TIMEOUT_SECONDS):
+                status = await self._post(webhook, event)
+        except TimeoutError:
+            return f"the endpoint did not respond within {TIMEOUT_SECONDS} s"
+        except DecryptionError as error:
+            return f"the signing secret is {error}"
+        except AddressRefused as refusal:
+            return str(refusal)[:500]
+        except aiohttp.ClientConnectorDNSError:
+            return "the endpoint's hostname does not resolve"
+        except aiohttp.ClientConnectorCertificateError:
+            return "the endpoint's certificate is not trusted"
+        except aiohttp.ClientConnectorError:
+            return "cannot connect to the endpoint"
+        except (aiohttp.ClientError, OSError, ValueError):
+            return "the endpoint sent no valid HTTP response"
+        return None if 200 <= status < 300 else f"the endpoint responded with {status}"
+
+    async def _post(self, webhook: Webhook, event: Event) -> int:
+        context = self._context
+        dialer = context.data_plane.local.pools.dialer
+        check_ip_in_url(context, webhook)
+
+        async def resolve(host: str) -> Sequence[str]:
+            addresses = await dialer.urls.resolve(host, url_owner(webhook.tenant or ""))
+            return _allowed(context, webhook, addresses)
+
+        payload = {"type": event.type, "timestamp": rfc3339(event.time), "data": event.data}
+        body = json.dumps(payload).encode()
+        headers = self._signed_headers(webhook, event.id, body)
+        if _networks(context, webhook) is not None:
+            headers["Via"] = dialer.tenant_via.decode().removeprefix("Via: ")
+        async with (
+            new_session(resolve, tls=dialer.tls_for_urls(None), keep_alive=False) as session,
+            session.post(webhook.url, data=body, headers=headers, allow_redirects=False) as reply,
+        ):
+            return reply.status
+
+    def _signed_headers(self, webhook: Webhook, event_id: str, body: bytes) -> dict[str, str]:
+        if self._encryptor is None:
+            raise DecryptionError("encrypted, but this gateway has no encryption.key_file")
+        signer = standardwebhooks.Webhook(self._encryptor.open(webhook.key, webhook.sealed))
+        now = datetime.now(UTC)
+        return {
+            "Content-Type": "application/json",
+            "User-Agent": "smartgw",
+            "webhook-id": event_id,
+            "webhook-timestamp": str(int(now.timestamp())),
+            "webhook-signature": signer.sign(event_id, now, body),
+        }

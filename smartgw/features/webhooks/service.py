@@ -1,0 +1,186 @@
+"""Elects the gateway that observes the event sources and runs the outbox of each webhook."""
+
+import asyncio
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import Final
+
+from smartgw.control.api.models import parse_unix_time
+from smartgw.control.context import Context
+from smartgw.control.event_source import EventSource, Observation
+from smartgw.features.webhooks.outbox import SUBJECTS_PER_SLICE, Outbox
+from smartgw.features.webhooks.problems import WEBHOOK_FAILING, WEBHOOKS_STALLED
+from smartgw.features.webhooks.queue import SUMMARY, Queue, queue_bucket
+from smartgw.features.webhooks.records import WEBHOOKS, Webhook, webhook_key
+from smartgw.features.webhooks.sender import Sender
+from smartgw.state.interface import StateUnavailable
+from smartgw.state.jetstream import JetStreamError
+from smartgw.state.lease import LeaderLease
+from smartgw.state.store import JetStreamStore
+from smartgw.telemetry.problem import Finding, Severity, Subject
+from smartgw_hosts.nats_client.client import NatsUnavailable
+from smartgw_hosts.tasks import cancel_and_wait
+
+_TICK_SECONDS: Final = 1.0
+_PAUSE_FACTOR: Final = 20.0
+_MAX_PAUSE_SECONDS: Final = 10.0
+"""The pause after observing is `_PAUSE_FACTOR` times its CPU time, up to this many seconds."""
+_PROBLEM_SECONDS: Final = 30.0
+"""How long a failure lasts before it is reported as a problem."""
+
+_Snapshot = dict[EventSource, dict[str, Observation]]
+"""What one audience can see, by source and subject."""
+
+_log = logging.getLogger(__name__)
+
+
+class Dispatcher:
+    """Runs on every gateway while webhooks exist. Only the holder of the lease does any work."""
+
+    def __init__(self, context: Context, store: JetStreamStore) -> None:
+        config = context.settings.state
+        self._context = context
+        self._store = store
+        self._bucket = queue_bucket(store.requests, config.bucket)
+        self._lease = LeaderLease(
+            store.requests, config.bucket, config.replicas, context.heartbeat.name, key="webhooks"
+        )
+        self._sender = Sender(context)
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._outboxes: dict[Webhook, Outbox] = {}
+        self._snapshots: dict[str | None, _Snapshot] = {}
+        self._errors: dict[str, tuple[float, str]] = {}
+        """For each job that cannot use NATS, the Unix time of its first error, and the last one."""
+
+    async def run(self) -> None:
+        """Return once there are no webhooks, and their queues have been deleted."""
+        await self._retry("lease", self._compete)
+
+    async def _retry(self, name: str, job: Callable[[], Awaitable[None]]) -> None:
+        try:
+            while True:
+                try:
+                    return await job()
+                except (NatsUnavailable, JetStreamError, StateUnavailable) as error:
+                    message = str(error)
+                except Exception:  # a bug must not silently end all deliveries
+                    message = "internal error; see the log"
+                    if name not in self._errors:
+                        _log.exception("the webhook job %s failed", name)
+                since, _ = self._errors.get(name, (time.time(), ""))
+                self._errors[name] = since, message
+                await asyncio.sleep(_TICK_SECONDS)
+        finally:
+            self._errors.pop(name, None)
+
+    async def _compete(self) -> None:
+        while self._store.state.listed(WEBHOOKS.prefix):
+            if await self._claim():
+                leading = asyncio.create_task(self._retry("leader", self._lead))
+                try:
+                    # After any gap in the lease, another gateway may have changed the queues.
+                    while not leading.done() and self._lease.held and await self._claim():
+                        await asyncio.wait([leading], timeout=_TICK_SECONDS)
+                finally:
+                    await cancel_and_wait(leading)
+            await asyncio.sleep(_TICK_SECONDS)
+
+    async def _claim(self) -> bool:
+        is_informed = self._store.live and self._context.heartbeat.reporting
+        is_leader = is_informed and await self._lease.claim()
+        self._errors.pop("lease", None)
+        return is_leader
+
+    async def _lead(self) -> None:
+        await self._store.sync()
+        await self._bucket.ensure(self._context.settings.state.replicas)
+        if self._bucket.name not in self._context.nats.buckets:
+            self._context.nats.buckets.append(self._bucket.name)
+        try:
+            # These include the queues of webhooks that were deleted while there was no leader.
+            for key in await self._bucket.keys(f"*.{SUMMARY}") or ():
+                self._start(key.partition(".")[0])
+            while self._tasks or self._store.state.listed(WEBHOOKS.prefix):
+                webhooks = list(self._store.state.listed_records(WEBHOOKS.prefix, Webhook))
+                started = time.thread_time()
+                self._snapshots = await self._observe(webhooks)
+                pause = min(_PAUSE_FACTOR * (time.thread_time() - started), _MAX_PAUSE_SECONDS)
+                for webhook in webhooks:
+                    self._start(webhook.id)
+                self._errors.pop("leader", None)
+                await asyncio.sleep(max(_TICK_SECONDS, pause))
+        finally:
+            self._snapshots = {}
+            await cancel_and_wait(*self._tasks.values())
+
+    async def _observe(self, webhooks: list[Webhook]) -> dict[str | None, _Snapshot]:
+        snapshots: dict[str | None, _Snapshot] = defaultdict(dict)
+        for source in self._context.event_sources:
+            types = source.types
+            audiences = {hook.tenant for hook in webhooks if any(map(hook.wants, types))}
+            observed = {tenant: snapshots[tenant].setdefault(source, {}) for tenant in audiences}
+            for count, observation in enumerate(source.observe(audiences) if audiences else ()):
+                if count % SUBJECTS_PER_SLICE == 0:
+                    await asyncio.sleep(0)
+                for tenant in audiences.intersection(observation.audience):
+                    observed[tenant][observation.subject] = observation
+        return snapshots
+
+    def _start(self, webhook_id: str) -> None:
+        if webhook_id not in self._tasks:
+            task = asyncio.create_task(self._retry(webhook_id, partial(self._serve, webhook_id)))
+            task.add_done_callback(lambda _: self._tasks.pop(webhook_id))
+            self._tasks[webhook_id] = task
+
+    async def _serve(self, webhook_id: str) -> None:
+        """Run a webhook's outbox until the webhook is deleted, and then delete its queue."""
+        key = webhook_key(webhook_id)
+        await self._bucket.ensure(self._context.settings.state.replicas)  # it may have been lost
+        queue = Queue(self._bucket, webhook_id)
+        if (webhook := self._store.state.get(key, Webhook)) is not None:
+            outbox = Outbox(queue, webhook.wants, partial(self._sender.send, webhook_id))
+            self._outboxes[webhook] = outbox
+            try:
+                await self._run_outbox(webhook, outbox)
+            finally:
+                del self._outboxes[webhook]
+        if key not in self._store.state.records:
+            await queue.clear()
+
+    async def _run_outbox(self, webhook: Webhook, outbox: Outbox) -> None:
+        await outbox.load()
+        reconciled = None
+        while self._lease.held and webhook.key in self._store.state.records:
+            if (snapshot := self._snapshots.get(webhook.tenant, {})) is not reconciled:
+                reconciled = snapshot
+                for source, observed in snapshot.items():
+                    if any(map(webhook.wants, source.types)):
+                        await outbox.reconcile(source, observed, time.time())
+            has_more = await outbox.deliver(time.time())
+            await outbox.store_summary()
+            self._errors.pop(webhook.id, None)
+            if not has_more:
+                await asyncio.sleep(_TICK_SECONDS)
+
+    def findings(self, now: float) -> Iterator[Finding]:
+        """Yield at most three findings, however many webhooks fail. `now` is in Unix seconds."""
+        since, error = min(self._errors.values(), default=(now, ""))
+        if now - since >= _PROBLEM_SECONDS and self._store.live:
+            yield Finding(WEBHOOKS_STALLED, {"error": error, "bucket": self._bucket.name})
+        failing: dict[str, list[Webhook]] = defaultdict(list)
+        for webhook, outbox in self._outboxes.items():
+            began = outbox.summary.failing_since
+            if began is not None and now - parse_unix_time(began) >= _PROBLEM_SECONDS:
+                failing["platform" if webhook.tenant is None else "tenants"].append(webhook)
+        for owner, (first, *others) in failing.items():
+            facts = {
+                "webhook": first.id,
+                "others": f" and {len(others)} more" if others else "",
+                "error": self._outboxes[first].summary.error,
+            }
+            # A tenant must not be able to page the operator.
+            severity = None if first.tenant is None else Severity.INFO
+            yield Finding(WEBHOOK_FAILING, facts, Subject("webhooks", owner), severity)

@@ -1,0 +1,200 @@
+"""Webhooks on real gateways (contract 17.60, 17.61)."""
+
+import json
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+import pytest
+from standardwebhooks import Webhook
+
+from smartgw.cli.main import main
+from tests.support.api import issuer
+from tests.support.gateway import seed_file, wait_until
+from tests.support.tenant_gateways import Platform, run_platform
+
+pytestmark = pytest.mark.extended
+
+URL = "https://hooks.invalid/events"
+
+
+class Receiver(ThreadingHTTPServer):
+    """A webhook's endpoint, which responds with `status`."""
+
+    def __init__(self, platform: Platform, status: int, **fields: object) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.status = status
+        self.requests: list[tuple[bytes, dict[str, str]]] = []
+        url = f"http://localhost:{self.server_port}/hooks/"
+        self.webhook = platform.call_ok("POST", "webhooks", {"url": url, **fields})
+        self.path = f"webhooks/{self.webhook['id']}"
+
+    def events(self, event_type: str, **fields: object) -> list[Any]:
+        """Verify all requests, and return the data of the matching events."""
+        events = [Webhook(self.webhook["secret"]).verify(*request) for request in self.requests]
+        found = (event["data"] for event in events if event["type"] == event_type)
+        return [data for data in found if fields.items() <= data.items()]
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Receiver
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.requests.append((body, dict(self.headers)))
+        self.send_response(self.server.status)
+        self.send_header("Location", "/elsewhere")
+        self.end_headers()
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@contextmanager
+def receiving(platform: Platform, status: int = 204, **fields: object) -> Iterator[Receiver]:
+    with Receiver(platform, status, **fields) as receiver:
+        threading.Thread(target=receiver.serve_forever, args=(0.02,), daemon=True).start()
+        try:
+            yield receiver
+        finally:
+            receiver.shutdown()
+
+
+def add_tenant(platform: Platform, name: str, *networks: str) -> None:
+    platform.call_ok("PUT", f"tenants/{name}", {"networks": networks})
+    platform.call_ok("PUT", f"apps/{name}", {"tenant": name})
+    platform.call_ok("PUT", f"apps/{name}/domains/{name}.example.com", {"labels": {"plan": "pro"}})
+
+
+def has_queue_bucket(platform: Platform) -> bool:
+    return any(
+        name.endswith("-webhooks") for _, names, _ in os.walk(platform.folder) for name in names
+    )
+
+
+def delivery(platform: Platform, receiver: Receiver) -> Any:
+    return platform.call_ok("GET", receiver.path)["delivery"]
+
+
+@contextmanager
+def platform_with_zone() -> Iterator[Platform]:
+    with run_platform() as running:
+        running.call_ok("PUT", "dns/zones/example.com", {"nameservers": ["ns1.example.com."]})
+        yield running
+
+
+@pytest.fixture(scope="module")
+def platform() -> Iterator[Platform]:
+    with platform_with_zone() as running:
+        yield running
+
+
+def test_each_owner_receives_its_own_events_at_allowed_addresses(platform: Platform) -> None:
+    add_tenant(platform, "acme", "127.0.0.1/32")
+    add_tenant(platform, "beta")
+    assert not has_queue_bucket(platform)
+    with (
+        receiving(platform) as operator,
+        receiving(platform, tenant="acme") as acme,
+        receiving(platform, tenant="beta") as beta,
+    ):
+        wait_until(lambda: operator.events("domain.pending", tenant="beta"))
+        wait_until(lambda: acme.events("domain.pending", labels={"plan": "pro"}))
+        platform.call_ok("DELETE", "apps/acme/domains/acme.example.com")
+        wait_until(lambda: acme.events("domain.deleted", labels={"plan": "pro"}))
+        wait_until(lambda: "--networks" in str(delivery(platform, beta)["error"]))
+    assert has_queue_bucket(platform)
+    assert not beta.requests
+    assert not any(b"beta" in body for body, _ in acme.requests)
+    assert "smartgw-tenant" in acme.requests[0][1]["Via"]
+    exposed = f"{platform.call_ok('GET', 'webhooks')} {platform.gateway.log()}"
+    assert acme.webhook["secret"].removeprefix("whsec_") not in exposed
+
+
+def test_a_failure_is_visible_until_a_retry_succeeds(platform: Platform) -> None:
+    add_tenant(platform, "retry", "127.0.0.1/32")
+    with receiving(platform, 307, tenant="retry", events=["domain"]) as receiver:
+        wait_until(lambda: "responded with 307" in str(delivery(platform, receiver)["error"]))
+        receiver.status = 200
+        wait_until(lambda: delivery(platform, receiver)["error"] is None)
+    assert len({headers["webhook-id"] for _, headers in receiver.requests[:2]}) == 1
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"url": "http://hooks.invalid"},
+        {"url": "https://169.254.169.254/"},
+        {"url": "https://127.1/"},
+        {"url": "https://[::1]/"},
+        {"url": "https://user:password@hooks.invalid/"},
+        {"events": ["domain.alive"]},
+    ],
+)
+def test_invalid_webhooks_are_rejected(platform: Platform, fields: dict[str, object]) -> None:
+    token = issuer.token(tenants=["other"])
+    assert platform.call("POST", "webhooks", {"url": URL, **fields}, token).outcome == (
+        400,
+        "bad_body",
+    )
+
+
+def test_webhooks_have_a_quota_and_end_with_their_tenant(platform: Platform) -> None:
+    blind = issuer.token(tenants=["brief"], permissions=["write"])
+    assert platform.call("POST", "webhooks", {"url": URL}, blind).status == 403
+    token = issuer.token(tenants=["brief"])
+    assert platform.call("POST", "webhooks", {"url": URL, "tenant": "acme"}, token).status == 404
+    responses = [platform.call("POST", "webhooks", {"url": URL}, token) for _ in range(6)]
+    assert [response.status for response in responses] == [201] * 5 + [403]
+    assert len(platform.call_ok("GET", "webhooks", token=token)["webhooks"]) == 5
+    platform.call_ok("DELETE", "tenants/brief")
+    assert platform.call("GET", f"webhooks/{responses[0].body['id']}").status == 404
+
+
+def test_commands(platform: Platform, capsys: pytest.CaptureFixture[str]) -> None:
+    def run(*words: str) -> str:
+        assert (
+            main(["webhooks", *words, "--endpoint", platform.url, "--token", issuer.token()]) == 0
+        )
+        return capsys.readouterr().out
+
+    created = json.loads(run("create", URL, "--tenant", "cli", "--event", "problem", "--json"))
+    assert created["id"] in run("list")
+    assert "nothing delivered yet" in run("show", created["id"])
+    run("delete", created["id"])
+    assert created["id"] not in run("list")
+
+
+@pytest.mark.slow
+def test_a_failing_webhook_is_a_problem_until_it_recovers() -> None:
+    with platform_with_zone() as platform:
+        add_tenant(platform, "acme")
+        with receiving(platform, 500, events=["domain"]) as broken, receiving(platform) as pager:
+            wait_until(lambda: pager.events("problem.opened", id="webhook_failing"), 90)
+            broken.status = 204
+            wait_until(lambda: pager.events("problem.resolved", id="webhook_failing"), 90)
+
+
+@pytest.mark.slow
+def test_a_successor_with_a_new_key_reports_what_the_killed_gateway_missed() -> None:
+    with platform_with_zone() as first, receiving(first, events=["domain"]) as receiver:
+        add_tenant(first, "stays")
+        add_tenant(first, "goes")
+        wait_until(lambda: receiver.events("domain.pending", tenant="goes"))
+        new_key = str(seed_file(first.folder / "new.seed", "new"))
+        keys = {"key_file": new_key, "secondary_key_file": first.encryption["key_file"]}
+        second = Platform(first.cluster, encryption=keys)
+        Platform(first.cluster, encryption=keys)
+        first.gateway.kill()
+        second.call_ok("DELETE", "apps/goes/domains/goes.example.com")
+        wait_until(lambda: receiver.events("domain.deleted"), 60)
+        add_tenant(second, "late")
+        wait_until(lambda: receiver.events("domain.pending", tenant="late"))
+    assert len(receiver.events("domain.deleted")) == 1
+    reasons = [
+        data["status"]["reason"] for data in receiver.events("domain.pending", tenant="stays")
+    ]
+    assert len(reasons) == len(set(reasons)) > 0
