@@ -1,6 +1,5 @@
 """Clients that are generated with default options pass strict type checks, and work."""
 
-import os
 import shutil
 import subprocess
 import sys
@@ -10,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.api import issuer
+from tests.support.api.generated_client import generate_python_client
 from tests.support.gateway import BASE_DOMAIN
 from tests.support.tenant_gateways import Platform, run_platform
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 CLIENTS = Path(__file__).parents[2] / "data/clients"
-PYTHON_GENERATOR = "openapi-python-client==0.29.1"
 
 
 @pytest.fixture(scope="module")
@@ -26,23 +25,12 @@ def platform() -> Iterator[Platform]:
 
 
 def run(folder: Path, *command: str | Path) -> None:
-    # The Python generator formats its output with the ruff that was installed with it.
-    env = os.environ | {"PATH": f"{folder}/venv/bin:{os.environ['PATH']}"}
-    subprocess.run(command, cwd=folder, env=env, check=True)
+    subprocess.run(command, cwd=folder, check=True)
 
 
 def test_python(platform: Platform, tmp_path: Path) -> None:
     python = tmp_path / "venv/bin/python"
-    run(tmp_path, sys.executable, "-m", "venv", "venv")
-    run(tmp_path, python, "-m", "pip", "install", "--quiet", PYTHON_GENERATOR)
-    run(
-        tmp_path,
-        "openapi-python-client",
-        "generate",
-        "--url",
-        f"{platform.url}/api/v3/openapi.json",
-    )
-    project = tmp_path / "smart-gateway-client"
+    project = generate_python_client(tmp_path, "--url", f"{platform.url}/api/v3/openapi.json")
     # The generator only warns when it skips an operation. It cannot send the DNS media types.
     paths = platform.call_ok("GET", "openapi.json")["paths"]
     modules = {file.stem for file in project.glob("*/api/*/*.py")}

@@ -1,0 +1,23 @@
+"""Generates a Python client with default options. Needs a package index."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+GENERATOR = "openapi-python-client==0.29.1"
+
+
+def generate_python_client(folder: Path, *source: str | Path) -> Path:
+    """Install the generator in `folder/venv`, and return the project that it generates.
+
+    Args:
+        source: The generator's `--url` or `--path` option.
+    """
+    programs = folder / "venv/bin"
+    subprocess.run([sys.executable, "-m", "venv", folder / "venv"], check=True)
+    subprocess.run([programs / "pip", "install", "--quiet", GENERATOR], check=True)
+    # The generator formats its output with the ruff that was installed with it.
+    env = os.environ | {"PATH": f"{programs}:{os.environ['PATH']}"}
+    subprocess.run(["openapi-python-client", "generate", *source], cwd=folder, env=env, check=True)
+    return folder / "smart-gateway-client"
