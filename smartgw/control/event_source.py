@@ -4,7 +4,7 @@ A feature describes what is true now, and the webhooks feature compares that wit
 reported. An event therefore cannot be lost in a crash, or be sent once by each gateway.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import AsyncIterator, Callable, Mapping, Set
 from dataclasses import dataclass
 from typing import Any
 
@@ -36,14 +36,14 @@ class EventSource:
     Attributes:
         final_state: Reported when a subject is no longer observed.
         observe: Given the audiences that have a webhook, yields all current subjects. It runs on
-            one gateway, at most once a second. Other tasks may run between two subjects.
+            one gateway, at most once a second. It must not block the event loop for long.
         is_complete: Returns False while a subject may be missing only because it is not known yet.
     """
 
     name: str
     states: tuple[str, ...]
     final_state: str
-    observe: Callable[[Set[str | None]], Iterable[Observation]]
+    observe: Callable[[Set[str | None]], AsyncIterator[Observation]]
     is_complete: Callable[[], bool] = lambda: True
 
     @property

@@ -59,6 +59,7 @@ DOES_IO = _patterns("""
     smartgw.features.status: apps hostnames
     smartgw.features.tenants: admission deletion
     smartgw.features.traffic: collector inventory messages models peers
+    smartgw.features.webhooks: outbox queue sender sources
     smartgw.kubernetes: admin_client applier cli connection controller lease listener_records
         release reporter watch
     smartgw.proxy: access_log api_responses app_rules explain filters hooks https local_reply proxy

@@ -11,7 +11,7 @@ from typing import Final
 from smartgw.control.api.models import parse_unix_time
 from smartgw.control.context import Context
 from smartgw.control.event_source import EventSource, Observation
-from smartgw.features.webhooks.outbox import SUBJECTS_PER_SLICE, Outbox
+from smartgw.features.webhooks.outbox import Outbox
 from smartgw.features.webhooks.problems import WEBHOOK_FAILING, WEBHOOKS_STALLED
 from smartgw.features.webhooks.queue import SUMMARY, Queue, queue_bucket
 from smartgw.features.webhooks.records import WEBHOOKS, Webhook, webhook_key
@@ -121,10 +121,10 @@ class Dispatcher:
         for source in self._context.event_sources:
             types = source.types
             audiences = {hook.tenant for hook in webhooks if any(map(hook.wants, types))}
+            if not audiences:
+                continue
             observed = {tenant: snapshots[tenant].setdefault(source, {}) for tenant in audiences}
-            for count, observation in enumerate(source.observe(audiences) if audiences else ()):
-                if count % SUBJECTS_PER_SLICE == 0:
-                    await asyncio.sleep(0)
+            async for observation in source.observe(audiences):
                 for tenant in audiences.intersection(observation.audience):
                     observed[tenant][observation.subject] = observation
         return snapshots

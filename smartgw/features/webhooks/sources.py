@@ -1,7 +1,8 @@
 """The events about domains and problems."""
 
+import asyncio
 import time
-from collections.abc import Iterator, Set
+from collections.abc import AsyncIterator, Set
 from functools import partial
 from typing import Any
 
@@ -14,6 +15,7 @@ from smartgw.control.health.tenant_problems import tenant_problems
 from smartgw.control.live_status import LiveState, Status
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DOMAINS, DomainClaim
+from smartgw.features.webhooks.outbox import SUBJECTS_PER_SLICE
 
 
 def domain_source(context: Context) -> EventSource:
@@ -25,9 +27,12 @@ def domain_source(context: Context) -> EventSource:
     )
 
 
-def _observe_domains(context: Context, _audiences: Set[str | None]) -> Iterator[Observation]:
-    state = context.state
-    for claim in state.listed_records(DOMAINS, DomainClaim):
+async def _observe_domains(
+    context: Context, _audiences: Set[str | None]
+) -> AsyncIterator[Observation]:
+    for count, claim in enumerate(context.state.listed_records(DOMAINS, DomainClaim)):
+        if count % SUBJECTS_PER_SLICE == 0:
+            await asyncio.sleep(0)
         if claim.state is ClaimState.RELEASED:
             continue
         tenant = context.apps.tenant(claim.app_id)
@@ -65,7 +70,9 @@ def problem_source(context: Context) -> EventSource:
     )
 
 
-def _observe_problems(context: Context, audiences: Set[str | None]) -> Iterator[Observation]:
+async def _observe_problems(
+    context: Context, audiences: Set[str | None]
+) -> AsyncIterator[Observation]:
     """Yield the active problems that the API lists for each audience."""
     active = [shared for shared in context.heartbeat.problems() if shared.problem.ended is None]
     types = {item.id: item for item in problem_types(context.features)}
@@ -74,9 +81,11 @@ def _observe_problems(context: Context, audiences: Set[str | None]) -> Iterator[
         return context.apps.tenant(app_id) == tenant
 
     for tenant in audiences:
-        visible = (
-            active if tenant is None else tenant_problems(active, types, partial(owns, tenant))
-        )
+        await asyncio.sleep(0)
+        visible = active
+        if tenant is not None:
+            findings = context.monitor.tenant_findings
+            visible = tenant_problems(active, types, partial(owns, tenant), findings)
         for shared in visible:
             problem = shared.problem
             yield Observation(

@@ -114,6 +114,15 @@ def test_each_owner_receives_its_own_events_at_allowed_addresses(platform: Platf
     assert acme.webhook["secret"].removeprefix("whsec_") not in exposed
 
 
+def test_a_tenant_receives_the_problems_of_its_domains(platform: Platform) -> None:
+    record = {"ttl": 60, "rdata": ["nobody.example.com."]}
+    platform.call_ok("PUT", "dns/zones/example.com/rrsets/typo.example.com./CNAME", record)
+    add_tenant(platform, "typo", "127.0.0.1/32")
+    with receiving(platform, tenant="typo", events=["problem.opened"]) as receiver:
+        wait_until(lambda: receiver.events("problem.opened", id="domain_unverified", gateways=[]))
+    assert not receiver.events("domain.pending")
+
+
 def test_a_failure_is_visible_until_a_retry_succeeds(platform: Platform) -> None:
     add_tenant(platform, "retry", "127.0.0.1/32")
     with receiving(platform, 307, tenant="retry", events=["domain"]) as receiver:

@@ -224,7 +224,7 @@ async def test_the_public_listener_has_no_dashboard() -> None:
     assert token is not None
     application = api.public(control=True)
     async with serving(application) as address, ClientSession() as session:
-        visitor = DashboardClient(session, address, "", FakeGateway(), application, credentials)
+        visitor = DashboardClient(session, address, "", FakeGateway(), credentials)
         assert (await visitor.request("GET", "/"))[0] == 404
         assert (await visitor.request("GET", "/api/v3/hosts", token))[0] == 401
 

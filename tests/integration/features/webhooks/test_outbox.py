@@ -4,6 +4,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,7 +17,7 @@ from smartgw.state.keyvalue import KeyValue, NatsRequester
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.servers import WAIT_TIMEOUT, Nats
 
-SOURCE = EventSource(name="lamp", states=("on", "off"), final_state="gone", observe=lambda _: ())
+SOURCE = EventSource(name="lamp", states=("on", "off"), final_state="gone", observe=Mock())
 
 
 @pytest.fixture(scope="module")
