@@ -502,6 +502,15 @@ class DomainWatcher:
                 await self._store.sync()
             except NameTaken:
                 held = True
+            finally:
+                # If the write failed, the retry must not treat the claim as if it had succeeded.
+                current = self._store.state.get(key, DomainClaim)
+                if (
+                    existing is not None
+                    and current is before
+                    and self._watched.get(key) is existing
+                ):
+                    self._update_record(key, existing, before)
         return self._clock() + RETRY_SECONDS
 
     async def _check_claim(self, claim: DomainClaim) -> CheckResult:

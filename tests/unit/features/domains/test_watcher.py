@@ -3,6 +3,7 @@
 import asyncio
 import time
 from dataclasses import dataclass, field, replace
+from unittest.mock import patch
 
 import pytest
 
@@ -19,7 +20,7 @@ from smartgw.features.domains.proofs import (
 from smartgw.features.domains.records import DomainClaim, DomainProber, domain_key, get_claim
 from smartgw.features.domains.service import MAX_CONCURRENT_CHECKS, MAX_REQUESTED, DomainWatcher
 from smartgw.state.config_state import Stored
-from smartgw.state.interface import AUTHORSHIP, Authorship, authorship
+from smartgw.state.interface import AUTHORSHIP, Authorship, StateUnavailable, authorship
 from smartgw.state.kinds import Record, key_of
 from tests.support.domains.stores import WatchedStore
 from tests.support.servers import WAIT_TIMEOUT
@@ -105,6 +106,18 @@ async def test_unchanged_result_is_not_written() -> None:
         await harness.run_checks()
     assert harness.store.writes == writes
     await harness.stop()
+
+
+async def test_a_claim_stays_pending_if_its_proof_cannot_be_stored() -> None:
+    """A claim that is taken for active is left to one gateway, which may be the one that failed."""
+    harness = WatcherHarness("eu")
+    harness.dns["eu"].findings["shop"] = PROVEN
+    await harness.claim()
+    await harness.stop()
+    outage = patch.object(harness.store, "write", side_effect=StateUnavailable("no leader"))
+    with outage, pytest.raises(StateUnavailable):
+        await harness.run_checks()
+    assert harness.watchers["eu"].status()["missing_names"] == [DOMAIN]
 
 
 async def test_single_cluster_cannot_change_a_claim() -> None:
