@@ -50,7 +50,7 @@ def test_writes_need_a_host_in_the_owner_cluster(federation: Federation) -> None
     app = federation.app("c2")
     expect(federation, app, "pending", "no_hosts")
     federation.host("c1", app)
-    assert "reads fail over to c1" in expect(federation, app, "down", "no_hosts")
+    assert "reads fail over to c1" in expect(federation, app, "down", "no_hosts_in_owner")
     federation.host("c2", app)
     expect(federation, app, "live")
 

@@ -21,7 +21,13 @@ from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 HEALTHY: Final = "healthy"
 _HOST_FAULTS: Final = ("app_unreachable", "app_unhealthy", "hosts_unreachable")
-HOST_REASONS: Final = ("hosts_drained", *_HOST_FAULTS, "no_matching_hosts", "no_hosts")
+HOST_REASONS: Final = (
+    "hosts_drained",
+    *_HOST_FAULTS,
+    "no_matching_hosts",
+    "no_hosts_in_owner",
+    "no_hosts",
+)
 """Why a cluster has no host for a request, most specific first."""
 _TEXTS: Final = {
     "tenant_suspended": ('Tenant "{tenant}" is suspended.', "Ask the operator to resume it."),
@@ -242,7 +248,10 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
         status = _in_clusters(app, {owner}, conditions, facts)
     if not status.live and view.failover and (others := serving & listed):
         reads = f"Writes fail, and reads fail over to {', '.join(sorted(others))}."
-        return replace(status, state=LiveState.DOWN, message=f"{status.message} {reads}")
+        reason = "no_hosts_in_owner" if status.reason == "no_hosts" else status.reason
+        return replace(
+            status, state=LiveState.DOWN, reason=reason, message=f"{status.message} {reads}"
+        )
     return status
 
 

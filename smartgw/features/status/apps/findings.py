@@ -44,7 +44,7 @@ async def down_findings(
         apps = await slices.sort(unsorted, key=str)
         first = apps[0]
         facts = {"why": statuses[first].message, "next": statuses[first].next_step}
-        if reason == "no_hosts" and (advice := hosts.monitor.restart_advice(first)):
+        if reason.startswith("no_hosts") and (advice := hosts.monitor.restart_advice(first)):
             facts = {"why": f"{facts['why']} {advice[0]}", "next": advice[1]}
         effect = f"Requests to {summarize_names(apps)} fail."
         if all(map(context.apps.is_catalog_only, apps)):
