@@ -161,8 +161,13 @@ def test_held_move_pauses_only_writes_until_it_is_aborted(federation: Federation
 
 
 def test_commands_show_a_held_move(
-    federation: Federation, cli: Cli, capsys: pytest.CaptureFixture[str]
+    federation: Federation,
+    cli: Cli,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setenv("COLUMNS", "200")  # so that no cell wraps
+
     def output(*arguments: str, at: str = "c1") -> str:
         main([*arguments, "--endpoint", f"127.0.0.1:{federation.gateways[at].internal_port}"])
         return " ".join(capsys.readouterr().out.split())

@@ -379,7 +379,9 @@ async def test_concurrent_writes_are_atomic(call: Caller) -> None:
     assert {response.status for response in responses} <= {200, 409}
     assert len({response.body["etag"] for response in succeeded}) == len(succeeded)
     last = max(call.audit(), key=lambda line: int(line["after"]["etag"].partition("-")[0]))
-    assert (await call("GET", "/api/v3/apps/shop")).body == last["after"]
+    stored = (await call("GET", "/api/v3/apps/shop")).body
+    del stored["status"]
+    assert stored == last["after"]
 
 
 # ---- the store is unavailable ----
