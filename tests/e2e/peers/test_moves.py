@@ -166,7 +166,7 @@ def test_commands_show_a_held_move(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setenv("COLUMNS", "200")  # so that no cell wraps
+    monkeypatch.setattr("smartgw.client.output.WIDTH", 200)  # so that no cell wraps
 
     def output(*arguments: str, at: str = "c1") -> str:
         main([*arguments, "--endpoint", f"127.0.0.1:{federation.gateways[at].internal_port}"])
