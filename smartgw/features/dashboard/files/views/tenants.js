@@ -114,16 +114,15 @@ function toggleSuspension(record) {
 async function deleteTenant({ tenant, etag }) {
   const resource = path`tenants/${tenant}`;
   const warnings = await previewDeletion(resource);
-  const force = warnings.some((warning) => warning.needs_force);
   dialog({
     title: `Delete ${tenant}?`,
     submitLabel: "Delete tenant",
     danger: true,
     body: html`<p>This revokes the tenant's keys and tokens, and deletes its secrets.</p>
       ${warningNotices(warnings)}`,
-    command: command("tenants", "delete", tenant, ...(force ? ["--force"] : [])),
+    command: command("tenants", "delete", tenant),
     success: `Deleted ${tenant}.`,
-    onSubmit: () => send("DELETE", resource, { etag, query: { force }, quiet: true }),
+    onSubmit: () => send("DELETE", resource, { etag, quiet: true }),
   });
 }
 

@@ -26,7 +26,11 @@ export function appColumns() {
     { title: "Status", cell: statusCell },
     ...(isOperator() ? [tenant] : []),
     { title: "Owner cluster", cell: (app) => app.owner ?? "–" },
-    { title: "Healthy hosts", numeric: true, cell: (app) => healthyOfTotal(app.hosts) },
+    {
+      title: "Healthy hosts",
+      numeric: true,
+      cell: ({ hosts }) => (hosts.total ? healthyOfTotal(hosts) : "–"),
+    },
     ...TRAFFIC_COLUMNS,
   ];
 }
