@@ -371,12 +371,16 @@ class Internet:
         self._stack.callback(machine.close)
         return machine
 
-    def issue_certificate(self, hostname: str) -> tuple[str, str]:
-        """Return a certificate and its key. Programs that start afterward trust the certificate."""
-        ca = new_local_ca(hostname, hostname, time.time())
+    def issue_certificate(self, hostname: str, *, age: float = 0) -> tuple[str, str]:
+        """Return a certificate and its key. Programs that start afterward trust the certificate.
+
+        Args:
+            age: How many seconds ago the certificate was issued.
+        """
+        ca = new_local_ca(secrets.token_hex(4), hostname, time.time())
         with self.trust.open("ab") as trust:
             trust.write(ca.root)
-        chain, key = ca.sign([hostname], time.time())
+        chain, key = ca.sign([hostname], time.time() - age)
         return chain.decode(), key.decode()
 
     def count_certificates(self, hostname: str) -> int:

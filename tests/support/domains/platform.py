@@ -11,6 +11,7 @@ import pytest
 
 from smartgw.client.client import DEFAULT_ENDPOINT, ApiClient, ApiEndpoint, ApiResponse, Body
 from tests.support import echo_backend
+from tests.support.certs.frontend import CaFrontend
 from tests.support.guides import TOKEN
 from tests.support.internet import Internet, LinuxMachine, can_create_namespaces, run_internet
 
@@ -38,7 +39,8 @@ class Platform:
         token: An operator's API token.
     """
 
-    def __init__(self, internet: Internet) -> None:
+    def __init__(self, internet: Internet, ca: CaFrontend) -> None:
+        self.ca = ca
         self.internet = internet
         self.gateway = internet.add_machine("gw-1")
         self.visitor = internet.add_machine("visitor")
@@ -46,7 +48,7 @@ class Platform:
         internet.add_record(f"*.{BASE_DOMAIN}", "A", self.gateway.address)
         self.gateway.start(
             f"exec smartgw init --domain {BASE_DOMAIN} --workers 1"
-            f" --acme-directory {internet.pebble.directory} --acme-ca {internet.pebble.ca_file}"
+            f" --acme-directory {ca.directory} --acme-ca {internet.pebble.ca_file}"
         ).wait_for("smartgw invite gateway")
         self.token = self.create_token("smartgw tokens create operator")
 
@@ -125,4 +127,9 @@ def run_platform(folder: Path, zones: Sequence[str] = ("example.org",)) -> Itera
     if not can_create_namespaces():
         pytest.skip("creating network namespaces requires root")
     with run_internet(folder, ["example.com", *zones]) as internet:
-        yield Platform(internet)
+        with internet.services.inside():
+            ca = CaFrontend(internet.pebble).start()
+        try:
+            yield Platform(internet, ca)
+        finally:
+            ca.stop()
