@@ -238,7 +238,7 @@ class GatewayReport(ReportModel):
         drained: The gateway accepts no requests, so rollouts exclude it.
         draining: Digests of the moving apps whose writes have not stopped yet.
         nonce: The nonce of the gateway's last probe.
-        probed: The failure, or "", of each hostname whose probe result has just changed.
+        probed: The outcome for each hostname whose probe result has just changed.
         tenants: The tenants of a remote gateway. Empty for other gateways.
         encryption_keys: The ids of the gateway's encryption keys, primary key first.
         answers_queries: Other gateways can query the gateway over NATS.

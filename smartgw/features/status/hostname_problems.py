@@ -16,7 +16,7 @@ DOMAIN_UNVERIFIED = ProblemType(
     id="domain_unverified",
     severity=Severity.INFO,
     message="A DNS or CDN correction is needed for {name}{why}.",
-    effect="Visitors cannot use a name until its owner corrects it.",
+    effect="A name does not work reliably until its owner corrects it.",
     next="{next}",
 )
 DOMAIN_FAILING = ProblemType(
@@ -56,7 +56,7 @@ class _Affected(NamedTuple):
 def _cause_of(name: Name, status: Status) -> _Cause | None:
     """Return the group that a status belongs to, or None if it needs no attention."""
     match status.reason:
-        case "ownership_incorrect" | "ownership_lost":
+        case "ownership_incorrect" | "ownership_lost" | "stray_address":
             return _Cause(DOMAIN_UNVERIFIED, "setup")
         case "ownership_failing":
             return _Cause(DOMAIN_FAILING, status.reason)

@@ -32,7 +32,12 @@ _ROUTING_TEXTS: Final = {
         "Check the domain's registration, name servers and DNSSEC signatures.",
     ),
     "wrong_address": ("The name points to a different server", _POINT_DNS),
-    "unreachable": ("No gateway answers at the name's addresses", _POINT_DNS),
+    "stray_address": ("The name has an extra address that is not a gateway's", _POINT_DNS),
+    "unreachable": (
+        "No gateway answers at the name's addresses",
+        "Check that the name's DNS records point to the gateways or to a working CDN, and that "
+        "no firewall blocks the HTTPS port.",
+    ),
 }
 ROUTING_REASONS: Final = frozenset((*_ROUTING_TEXTS, *CDN_FIXES))
 
@@ -145,8 +150,10 @@ def check_routing(routing: Routing, coverage: Coverage | None, now: float) -> St
         "The CDN does not deliver requests",
         _sentence(CDN_FIXES.get(routing.failure, "check the CDN's settings")),
     )
-    if routing.reached:
+    if routing.failure == "stray_address":
         state = LiveState.DEGRADED
+    elif routing.reached:
+        # A client that gets a wrong response does not try the other addresses.
         text = "Only some of the name's addresses lead to the gateways"
     return Status(
         state=state,

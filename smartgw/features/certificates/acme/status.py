@@ -74,6 +74,8 @@ def hint(reason: str) -> str | None:
     """Return a suggested fix for a failure reason, or None if there is no specific advice."""
     if reason.startswith(ProofFailure.HTTP_UNREACHABLE) and reason.endswith(" has no address"):
         return "create an A, ALIAS or CNAME record that points the domain to the gateways"
+    if reason.startswith("the CA cannot be reached"):
+        return "check the CA's status, and that the gateways can make outbound HTTPS connections"
     return HINTS.get(reason.partition(":")[0])
 
 

@@ -116,8 +116,8 @@ class ProbeMonitor:
         self.results[hostname] = routing
         if routing != previous:
             self._unsaved.set()
-        if routing.failure != previous.failure:
-            self._announced.append((time.monotonic(), hostname, routing.failure))
+        if routing.outcome != previous.outcome:
+            self._announced.append((time.monotonic(), hostname, routing.outcome))
             self._heartbeat.report_soon()
         for listener in self.on_result:
             listener(hostname)
@@ -147,11 +147,11 @@ class ProbeMonitor:
 
     def _report(self) -> Mapping[str, Any]:
         oldest = time.monotonic() - _ANNOUNCE_SECONDS
-        return {"probed": {name: failure for at, name, failure in self._announced if at > oldest}}
+        return {"probed": {name: outcome for at, name, outcome in self._announced if at > oldest}}
 
     def _on_report(self, report: GatewayReport) -> None:
-        for hostname, failure in report.probed.items():
-            if self.results.get(hostname, Routing()).failure != failure:
+        for hostname, outcome in report.probed.items():
+            if self.results.get(hostname, Routing()).outcome != outcome:
                 self.probe_soon(hostname)
 
     async def _save_changes(self) -> None:

@@ -46,6 +46,11 @@ class Routing:
     cdn_certificate: bool = False
     since: float = 0.0
 
+    @property
+    def outcome(self) -> str:
+        """What gateways compare to find out whether one of them has an outdated result."""
+        return self.failure or ("cdn_certificate_only" if self.cdn_certificate else "")
+
     def following(self, previous: "Routing | None", now: float) -> "Routing":
         """Return this result with the history of the previous one."""
         previous = previous or Routing()
@@ -101,6 +106,12 @@ def evaluate_probe(
                 failure="wrong_address" if code in _OTHER_SERVER else code,
                 detail=f"{finding['address']}: {finding['observed']}",
             )
+    if direct and own_addresses:
+        for item in observations:
+            if item.fault and item.address not in own_addresses:
+                # Visitors may find a server there, even if this gateway has no route to it.
+                failure = "wrong_address" if item.fault.startswith("TLS") else "stray_address"
+                return replace(routing, failure=failure, detail=f"{item.address}: {item.fault}")
     return routing
 
 

@@ -19,6 +19,7 @@ OTHER = "93.184.216.2"
 TICKET = ProbeTicket("shop.example.org", "nonce", 1, "sha", https=True, port=443)
 ANSWER = ProbeObservation(OWN, status=200, gateway="east/gw-1", generation=1, served=True)
 THROUGH_CDN = replace(ANSWER, address=OTHER, between=("Server: cdn",))
+NO_IPV6 = ProbeObservation("2001:db8::1", "network is unreachable")
 ISSUED = Coverage(not_before=1, not_after=90 * DAY, issued_at=1, managed=True)
 
 
@@ -43,11 +44,15 @@ def rendered(problems: HostnameProblems) -> list[Problem]:
         ([ProbeObservation(OWN, status=401)], False, "live None"),
         ([ProbeObservation(OWN, "connection refused")], True, "down unreachable"),
         ([ProbeObservation(OTHER, "connection refused")], False, "down unreachable"),
-        ([ProbeObservation("2001:db8::1", "network is unreachable")], True, "live None"),
+        ([NO_IPV6], True, "live None"),
         ([ProbeObservation("10.0.0.1", PRIVATE_ADDRESS)], False, "down unreachable"),
         ([ProbeObservation(OTHER, status=404)], False, "down wrong_address"),
-        ([ANSWER, ProbeObservation(OTHER, "connection refused")], True, "live None"),
-        ([ANSWER, ProbeObservation(OTHER, status=404)], True, "degraded wrong_address"),
+        ([ANSWER, ProbeObservation(OTHER, "connection refused")], True, "degraded stray_address"),
+        ([replace(ANSWER, address=OTHER), ProbeObservation(OWN, "timed out")], True, "live None"),
+        ([ANSWER, NO_IPV6], True, "degraded stray_address"),
+        ([THROUGH_CDN, NO_IPV6], True, "live None"),
+        ([ANSWER, ProbeObservation(OTHER, "TLS handshake failed")], True, "down wrong_address"),
+        ([ANSWER, ProbeObservation(OTHER, status=404)], True, "down wrong_address"),
         ([replace(THROUGH_CDN, needs_https=True)], False, "down cdn_redirect_loop"),
     ],
 )
