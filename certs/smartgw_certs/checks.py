@@ -116,9 +116,9 @@ def peek(chain: bytes) -> Certificate | None:
     try:
         first = x509.load_pem_x509_certificate(chain)
         names = _names(first)
+        times = first.not_valid_before_utc.timestamp(), first.not_valid_after_utc.timestamp()
     except _PARSE_ERRORS:
         return None
-    times = first.not_valid_before_utc.timestamp(), first.not_valid_after_utc.timestamp()
     return Certificate(names, *times) if names else None
 
 

@@ -101,7 +101,7 @@ def _parse_response(observation: ProbeObservation, data: bytes, nonce: str) -> P
     observation = replace(
         observation, status=response.status, between=proxy_headers, refused=from_gateway
     )
-    with contextlib.suppress(http.client.HTTPException, ValueError):
+    with contextlib.suppress(http.client.HTTPException, ValueError, OverflowError):
         body = parse_object(response.read(_MAX_BYTES))
         gateway, generation, added = map(body.get, ("gateway", "generation", "added"))
         if body.get("nonce") == nonce and isinstance(gateway, str) and isinstance(generation, int):

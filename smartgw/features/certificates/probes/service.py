@@ -143,14 +143,17 @@ class Probes:
         ticket = await self.ticket(hostname)
         probes = (self._probe_address(ticket, address) for address in sorted(resolved))
         observations = await asyncio.gather(*probes)
-        has_failures = any(item.gateway is None for item in observations)
+        own_addresses = self._own_addresses
+        if not self._hairpins or any(item.gateway is None for item in observations):
+            own_addresses = await self._find_own_addresses()
         routing = evaluate_probe(
             ticket,
             observations,
-            own_addresses=await self._find_own_addresses() if has_failures else frozenset(),
+            own_addresses=own_addresses,
             hairpins=self._hairpins or previous.hairpins,
         )
-        self._hairpins |= routing.hairpins
+        if own_addresses:  # otherwise, the result says nothing about other hostnames
+            self._hairpins |= routing.hairpins
         return routing
 
     async def _without_address(self, error: str, previous: Routing) -> Routing:

@@ -84,9 +84,11 @@ def evaluate_probe(
     ]
     direct = [item for item in answers if not item.proxied]
     attempted = [item for item in observations if item.fault not in _NO_ROUTE]
+    # A customer's server can relay or imitate a gateway's answer.
+    is_own = any(not own_addresses or item.address in own_addresses for item in direct)
     routing = Routing(
         reached=bool(answers),
-        hairpins=bool(direct) and direct == attempted,
+        hairpins=direct == attempted and is_own,
         cdn_certificate=ticket.certificate is None and bool(answers) and not direct,
     )
     conclusive = behind_broken_cdn | {

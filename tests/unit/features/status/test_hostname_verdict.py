@@ -107,3 +107,11 @@ def test_a_customer_who_leaves_pages_nobody(is_domain: bool, severity: str) -> N
     assert [problem.severity for problem in rendered(problems)] == [severity]
     problems.update(Name("a.test", "shop"), None)
     assert rendered(problems) == []
+
+
+def test_a_foreign_server_is_no_evidence_of_hairpin_nat() -> None:
+    """Otherwise, one customer who relays a probe could get all names reported as down."""
+    for address, expected in ((OWN, True), (OTHER, False)):
+        answer = replace(ANSWER, address=address)
+        routing = evaluate_probe(TICKET, [answer], own_addresses={OWN}, hairpins=False)
+        assert routing.hairpins is expected
