@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.queries import name_holder, serving_app
+from smartgw.features.certificates.probes.findings import CDN_FIXES
 from smartgw.features.domains.proofs import ProofFailure
 from smartgw.state.config_state import ConfigState
 
@@ -18,6 +19,7 @@ _FIX_DNS: Final = "fix the domain's DNS records, and make sure that all its name
 _WAIT: Final = "wait for the CA's rate limit, or upload your own certificate"
 _HINTS: Final = MappingProxyType(
     {
+        **CDN_FIXES,
         "off": "automatic certificates are turned off; upload your own certificate",
         "covered": "nothing to do, because another certificate covers this hostname",
         "retired": "resume the app",
@@ -34,20 +36,29 @@ _HINTS: Final = MappingProxyType(
         "dns": _FIX_DNS,
         ProofFailure.NO_ANSWER.value: _FIX_DNS,
         ProofFailure.NOT_PROPAGATED.value: _FIX_DNS,
-        _OTHER_FAILURE: "the order is retried automatically; if it keeps failing, ask the operator",
+        _OTHER_FAILURE: (
+            "the order is retried automatically; if it keeps failing, ask the operator, who can "
+            "see the cause with `smartgw certs`"
+        ),
     }
 )
 
 
-def for_tenant(certificate: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a certificate's status without the details of the platform.
+def redact_failure(reason: str) -> tuple[str, str | None]:
+    """Return the code of an order's failure, and a fix that a tenant can apply.
 
-    Only the code of a failure is kept, because its text may name gateways or ACME accounts.
+    The rest of the text is dropped, because it may name gateways or ACME accounts.
     """
-    reason = certificate["reason"] and certificate["reason"].partition(":")[0]
-    if reason and reason not in _HINTS:
-        reason = _OTHER_FAILURE
-    return {**certificate, "gateway": None, "reason": reason, "hint": reason and _HINTS[reason]}
+    code = reason.partition(":")[0]
+    if code not in _HINTS:
+        code = _OTHER_FAILURE
+    return code, _HINTS[code]
+
+
+def for_tenant(certificate: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a certificate's status without the details of the platform."""
+    reason, hint = redact_failure(certificate["reason"]) if certificate["reason"] else (None, None)
+    return {**certificate, "gateway": None, "reason": reason, "hint": hint}
 
 
 def app_of_custom_name(state: ConfigState, reserved: Reserved, hostname: str) -> str | None:

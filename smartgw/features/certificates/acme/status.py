@@ -21,6 +21,7 @@ from smartgw.features.certificates.problems import (
     CERTIFICATE_MISSING,
     CERTIFICATE_RATE_LIMITED,
 )
+from smartgw.features.certificates.tenants import redact_failure
 from smartgw.features.domains.proofs import ProofFailure
 from smartgw.telemetry.metrics import Family, gauge
 from smartgw.telemetry.problem import Finding, Subject
@@ -256,6 +257,8 @@ class CertificateStatus:
         awaits_own_order = name != hostname and error == Obstacle.NO_CHALLENGE
         if awaits_own_order or error in (Obstacle.COVERED, Obstacle.BUSY):
             error = ""
+        # Tenants and their customers read the status of a hostname.
+        error, fix = redact_failure(error) if error else ("", None)
         tenants = (PLATFORM, self._inventory.tenant(self._inventory.site(name)))
         if not error and any(self._runner.last_pause(item).until > time.time() for item in tenants):
             error = _PAUSED
@@ -268,7 +271,7 @@ class CertificateStatus:
             managed=self._inventory.site(name) is not None,
             error=error,
             failing_since=order.since if order.reason else 0,
-            fix=hint(error) or "",
+            fix=fix or "",
         )
 
     def describe(self, name: str) -> dict[str, Any]:
