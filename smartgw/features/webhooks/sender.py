@@ -2,7 +2,9 @@
 
 import asyncio
 import json
-from collections.abc import Sequence
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from ipaddress import ip_network
 from typing import Final
@@ -25,7 +27,10 @@ from smartgw.transport.upstream.dialer import url_owner
 from smartgw_hosts.protocol.addresses import AddressRefused
 
 TIMEOUT_SECONDS: Final = 15
+_SLOW_FRACTION: Final = 0.2
+"""A webhook is slow if its last attempt took this fraction of the timeout."""
 _MAX_REQUESTS: Final = 64
+"""The limit on concurrent requests, which applies separately to slow webhooks and to the others."""
 _MAX_REQUESTS_PER_TENANT: Final = 4
 
 
@@ -54,12 +59,14 @@ def _networks(context: Context, webhook: Webhook) -> Networks | None:
 
 
 class Sender:
-    """Signs and sends events. Tenants take turns, so slow endpoints cannot starve the others."""
+    """Signs and sends events. Tenants take turns, and slow endpoints wait only for each other."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._encryptor = load_encryptor(context.settings)
         self._slots = asyncio.Semaphore(_MAX_REQUESTS)
+        self._slow_slots = asyncio.Semaphore(_MAX_REQUESTS)
+        self._slow_webhooks: set[str] = set()
         self._tenant_slots = WeakValueDictionary[str | None, asyncio.Semaphore]()
 
     async def send(self, webhook_id: str, event: Event) -> str | None:
@@ -74,7 +81,7 @@ class Sender:
             webhook.tenant, asyncio.Semaphore(_MAX_REQUESTS_PER_TENANT)
         )
         try:
-            async with own_slots, self._slots, asyncio.timeout(TIMEOUT_SECONDS):
+            async with own_slots, self._shared_slot(webhook_id), asyncio.timeout(TIMEOUT_SECONDS):
                 status = await self._post(webhook, event)
         except TimeoutError:
             return f"the endpoint did not respond within {TIMEOUT_SECONDS} s"
@@ -91,6 +98,22 @@ class Sender:
         except (aiohttp.ClientError, OSError, ValueError):
             return "the endpoint sent no valid HTTP response"
         return None if 200 <= status < 300 else f"the endpoint responded with {status}"
+
+    def forget(self, webhook_id: str) -> None:
+        """Discard what is known about a webhook that this gateway no longer serves."""
+        self._slow_webhooks.discard(webhook_id)
+
+    @asynccontextmanager
+    async def _shared_slot(self, webhook_id: str) -> AsyncIterator[None]:
+        async with self._slow_slots if webhook_id in self._slow_webhooks else self._slots:
+            started = time.monotonic()
+            try:
+                yield
+            finally:
+                if time.monotonic() - started >= _SLOW_FRACTION * TIMEOUT_SECONDS:
+                    self._slow_webhooks.add(webhook_id)
+                else:
+                    self._slow_webhooks.discard(webhook_id)
 
     async def _post(self, webhook: Webhook, event: Event) -> int:
         context = self._context

@@ -147,6 +147,7 @@ class Dispatcher:
                 await self._run_outbox(webhook, outbox)
             finally:
                 del self._outboxes[webhook]
+                self._sender.forget(webhook_id)
         if key not in self._store.state.records:
             await queue.clear()
 
