@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
 MAX_BODY: Final = 65_536
+_MAX_REQUEST_IDS: Final = 10
 _MAX_WAIT: Final = 30 * 86_400
 _BODILESS: Final = (204, 205, 304)
 _STATUSES: Final = frozenset(map(str, range(400, 600)))
@@ -71,12 +72,16 @@ class ErrorPlugin(Plugin):
 
     def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
-        self._bodies: dict[int, bytes] = {}
+        self._bodies: dict[int, tuple[bytes, list[bytes]]] = {}
+        """For each status, the Content-Type line, and the text around the placeholders."""
         for status in settings:
             body = settings.text(status, MAX_BODY).encode()
-            reject_placeholders(settings, status, _REQUEST_ID.sub(b"", body))
+            parts = _REQUEST_ID.split(body)
+            reject_placeholders(settings, status, b"".join(parts))
+            if len(parts) > _MAX_REQUEST_IDS + 1:
+                settings.refuse(status, f"use {{request_id}} at most {_MAX_REQUEST_IDS} times")
             if status in _STATUSES:
-                self._bodies[int(status)] = body
+                self._bodies[int(status)] = media_type(body), parts
             else:
                 settings.refuse(
                     status, 'is not an error status; use a code from 400 to 599, such as "503"'
@@ -87,16 +92,16 @@ class ErrorPlugin(Plugin):
     def response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse
     ) -> PluginOperation | None:
-        body = self._bodies.get(response.status)
+        page = self._bodies.get(response.status)
         # Responses reach a route's plugins first, so the most specific page wins.
-        if body is None or response.reason is None or response.has_custom_page:
+        if page is None or response.reason is None or response.has_custom_page:
             return None
-        content_type = media_type(body)
+        content_type, parts = page
         is_for_browsers = content_type != _JSON
         if is_model_api(exchange) or is_for_browsers != prefers_html(exchange):
             return None
         request_id = html.escape(exchange.request_id.decode()).encode()
-        response.body = request_id.join(_REQUEST_ID.split(body))
+        response.body = request_id.join(parts)
         response.has_custom_page = True
         response.lines = [
             content_type if line.startswith(b"Content-Type:") else line for line in response.lines

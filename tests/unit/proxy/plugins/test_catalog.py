@@ -66,6 +66,7 @@ INVALID_ENTRIES: list[tuple[object, str]] = [
     ({"require_caller": {}}, "/require_caller"),
     ({"require_caller": {"any": "yes"}}, "/require_caller/any"),
     ({"error": {"200": "a"}}, "/error/200"),
+    ({"error": {"503": "<p>" + "{request_id}" * 11}}, "/error/503"),
     ({"python": {"file": "../a.py"}}, "/python/file"),
 ]
 
