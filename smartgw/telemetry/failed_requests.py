@@ -7,13 +7,12 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from smartgw.base.errors import ERROR_SPECS
-from smartgw.base.table_quota import TableQuota
 
 SLOW_REQUEST_SECONDS: Final = 1.0
 """Responses that take at least this many seconds are recorded even if they succeed."""
 MAX_REQUESTS_PER_KIND: Final = 1000
-GUARANTEED_PER_KIND: Final = 50
-"""The requests of each kind that a tenant can store, however many the other tenants have."""
+MAX_REQUESTS: Final = 20_000
+"""The limit for all tenants and kinds together."""
 RETENTION_SECONDS: Final = 7 * 86_400
 MAX_PATH: Final = 200
 MESSAGES: Final = {
@@ -68,11 +67,10 @@ class FailedRequest(NamedTuple):
 
 
 class FailedRequestLog:
-    """Stores recent requests. A request evicts only an older one of the same tenant and kind."""
+    """Stores recent requests. Each tenant and kind has a queue, so a flood spares the others."""
 
     def __init__(self) -> None:
         self._requests: dict[tuple[str, str], deque[FailedRequest]] = {}
-        self._quotas: dict[str, TableQuota] = {}
 
     def __iter__(self) -> Iterator[FailedRequest]:
         return chain.from_iterable(self._requests.values())
@@ -80,22 +78,31 @@ class FailedRequestLog:
     def add(self, requests: Iterable[FailedRequest]) -> None:
         """Add requests, oldest first."""
         for request in requests:
-            if request.kind not in self._quotas:
-                self._quotas[request.kind] = TableQuota(MAX_REQUESTS_PER_KIND, GUARANTEED_PER_KIND)
-            quota = self._quotas[request.kind]
-            stored = self._requests.setdefault((request.tenant, request.kind), deque())
-            if quota.available(request.tenant):
-                quota.add(request.tenant)
+            key = request.tenant, request.kind
+            if key not in self._requests:
+                self._requests[key] = deque(maxlen=MAX_REQUESTS_PER_KIND)
+            self._requests[key].append(request)
+        if (excess := sum(map(len, self._requests.values())) - MAX_REQUESTS) > 0:
+            self._evict(excess)
+
+    def _evict(self, count: int) -> None:
+        """Remove `count` requests, each time the oldest one of the longest queue."""
+        longest = [(-len(stored), stored[0].started, key) for key, stored in self._requests.items()]
+        heapq.heapify(longest)
+        for _ in range(count):
+            key = heapq.heappop(longest)[2]
+            stored = self._requests[key]
+            stored.popleft()
+            if stored:
+                heapq.heappush(longest, (-len(stored), stored[0].started, key))
             else:
-                stored.popleft()
-            stored.append(request)
+                del self._requests[key]
 
     def expire(self, now: float) -> None:
         """Free the room of old requests, such as those of deleted tenants. `now` is monotonic."""
         for (tenant, kind), stored in list(self._requests.items()):
             while stored and stored[0].started + stored[0].seconds < now - RETENTION_SECONDS:
                 stored.popleft()
-                self._quotas[kind].remove(tenant)
             if not stored:
                 del self._requests[tenant, kind]
 

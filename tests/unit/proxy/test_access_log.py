@@ -19,7 +19,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.proxy.access_log import AccessLog, _Writer
-from smartgw.proxy.log_line import MAX_CACHED_VALUES, MAX_FAILURES_PER_KIND, Entry, Formatter
+from smartgw.proxy.log_line import (
+    MAX_CACHED_VALUES,
+    MAX_FAILURES_PER_KIND,
+    Entry,
+    Formatter,
+    summarize_failure,
+)
 from smartgw.telemetry.failed_requests import (
     MAX_REQUESTS_PER_KIND,
     RETENTION_SECONDS,
@@ -346,3 +352,15 @@ async def test_flushing_pauses_until_the_next_entry(tmp_path: Path) -> None:
         assert log.append == busy_append
     await until(lambda: log.written == 2)
     await log.stop()
+
+
+def test_failed_requests_are_bounded_however_many_tenants_fail() -> None:
+    """17.10: the tenants with the most requests make room."""
+    request = summarize_failure("slow", entry())
+    recent = FailedRequestLog()
+    recent.add([request._replace(tenant="quiet")] * 3)
+    for number in range(600):
+        recent.add([request._replace(tenant=f"noisy-{number}")] * 60)
+    assert len(list(recent)) == 20_000
+    assert len(recent.find(99, tenants=["quiet"])) == 3
+    assert len(recent.find(99, tenants=["noisy-599"])) >= 33
