@@ -110,11 +110,15 @@ class Claim(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The result of a check: the deciding proof, its finding and the domain's zone."""
+    """The result of a check: the deciding proof, its finding and the domain's zone.
+
+    `is_reassigned` means that the domain's CNAME record leads to another app's target.
+    """
 
     proof: DomainProof
     finding: ProofFinding
     zone: str
+    is_reassigned: bool = False
 
 
 class ProofProber:
@@ -162,7 +166,13 @@ class ProofProber:
         except TimeoutError:
             pass
         proof, finding = proofs.decisive_finding(findings, claim.proof)
-        return CheckResult(proof, finding, min(zones, key=len, default=""))
+        alias = findings.get(DomainProof.SHARED) or findings.get(DomainProof.CNAME)
+        is_reassigned = (
+            alias is not None
+            and alias.reason is ProofFailure.OTHER_VALUE
+            and self._reserved().has_hostname(alias.seen)
+        )
+        return CheckResult(proof, finding, min(zones, key=len, default=""), is_reassigned)
 
     async def _check_proof(self, proof: DomainProof, claim: Claim, zones: set[str]) -> ProofFinding:
         match proof:

@@ -518,6 +518,8 @@ class DomainWatcher:
         result = await self._prober.check(claim)
         if not claim.served or result.finding.verdict is not ProofVerdict.GONE:
             return result
+        if result.is_reassigned:
+            return result  # it reaches the gateways, but the owner has chosen a different app
         if self._reaches_gateways is not None and await self._reaches_gateways(claim.domain):
             return replace(result, finding=ProofFinding(ProofVerdict.REACHABLE))
         return result

@@ -160,3 +160,37 @@ def test_a_target_does_not_follow_its_app_to_another_tenant(backend: Backend) ->
     assert not backend.verifies("sold", "dangling", target)
     backend.platform.call_ok("PUT", "apps/sold?force=true", {"tenant": "acme"})
     assert backend.share("sold") != target
+
+
+@pytest.mark.parametrize("is_reassigned", [False, True])
+def test_reaching_the_gateways_keeps_a_domain_unless_dns_names_another_app(
+    backend: Backend, is_reassigned: bool
+) -> None:
+    """7.4: every app's target leads to the gateways, so a probe cannot tell them apart."""
+    name = "reassigned" if is_reassigned else "hidden"
+    backend.create_app(name)
+    backend.site.set_record("CNAME", name, f"{backend.share(name)}.")
+    path = f"apps/{name}/domains/{name}.example.com"
+    wait_until(lambda: backend.call("PUT", path, {})["state"] == "active")
+    wait_until(lambda: backend.platform.gateway.request(f"{name}.example.com").status != 404)
+    backend.create_app("successor")
+    backend.site.set_record("A", "edge", "127.0.0.1")
+    target = backend.share("successor") if is_reassigned else "edge.example.com"
+    backend.site.set_record("CNAME", name, f"{target}.")
+    state = backend.call("POST", f"{path}/check")["state"]
+    assert state == ("failing" if is_reassigned else "active")
+
+
+def test_a_status_shows_only_the_code_of_a_failed_order(backend: Backend) -> None:
+    """The rest of the error may name gateways, ACME accounts or the platform's DNS provider."""
+    backend.site.set_record("A", "forbidden", "127.0.0.1")
+    backend.site.set_record("CAA", "forbidden", '0 issue "other-ca.example"')
+    path = "apps/shop/domains/forbidden.example.com"
+    records = backend.call("PUT", path, {})["records"]
+    record = next(record for record in records if record["proof"] == "txt")
+    backend.site.set_record("TXT", record["host"], record["value"])
+    backend.call("POST", f"{path}/check")
+    wait_until(lambda: "last order" in backend.call("GET", path)["status"]["message"])
+    status = backend.call("GET", path)["status"]
+    assert status["message"].endswith("(last order: caa).")
+    assert "CAA records" in status["next_step"]
