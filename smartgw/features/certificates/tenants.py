@@ -28,6 +28,10 @@ _HINTS: Final = MappingProxyType(
         "caa": "allow the CA in the domain's CAA records, or remove them",
         "limits": _WAIT,
         "rateLimited": _WAIT,
+        "rejectedIdentifier": "the CA's policy forbids this name; upload your own certificate",
+        "the CA cannot be reached": (
+            "ask the operator to check the CA's status and the gateways' outbound connections"
+        ),
         "connection": _POINT_DNS,
         "unauthorized": _POINT_DNS,
         ProofFailure.HTTP_UNREACHABLE.value: _POINT_DNS,
