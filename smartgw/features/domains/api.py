@@ -290,7 +290,8 @@ class Domains(Endpoints, tag="domains"):
             )
 
         holder = f"{call.service.role} {self._gateway.apps.tenant_of(app_id)}"
-        await self._waiters.wait(holder, is_settled, query.wait)
+        is_platform = call.service.role is not Role.SESSION and call.can_access(None)
+        await self._waiters.wait(holder, is_settled, query.wait, is_platform=is_platform)
         return await self._read(call, domain, app_id)
 
     @endpoint(

@@ -11,6 +11,8 @@ from smartgw.base.os import descriptors
 from smartgw.control.api.responses import ApiError
 
 MAX_WAITERS: Final = 256
+MAX_PER_TENANT: Final = 16
+"""Half of the default `concurrent_requests` quota, so that a tenant can still check its domains."""
 POLL_SECONDS: Final = 0.25
 
 
@@ -20,13 +22,17 @@ class Waiters:
     def __init__(self) -> None:
         self._counts = Counter[str]()
 
-    async def wait(self, holder: str, is_done: Callable[[], bool], seconds: float) -> None:
+    async def wait(
+        self, holder: str, is_done: Callable[[], bool], seconds: float, *, is_platform: bool = False
+    ) -> None:
         """Return once `is_done` or after `seconds`. Raises ApiError if too many requests wait."""
         if not seconds or is_done():
             return
         # Most of the API's connections must remain available for other requests.
         limit = min(MAX_WAITERS, descriptors.auxiliary_file_limit() // 4)
-        if not can_acquire_share(limit, self._counts.total(), self._counts[holder]):
+        held = self._counts[holder]
+        has_room = is_platform or held < MAX_PER_TENANT
+        if not has_room or not can_acquire_share(limit, self._counts.total(), held):
             message = "too many requests are waiting for domains; omit `wait`, or use a webhook"
             raise ApiError(429, "rate_limited", message, headers={"Retry-After": "5"})
         deadline = time.monotonic() + seconds

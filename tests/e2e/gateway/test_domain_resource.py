@@ -3,6 +3,7 @@
 import json
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from datetime import datetime
 from typing import Any
 
@@ -194,3 +195,19 @@ def test_a_status_shows_only_the_code_of_a_failed_order(backend: Backend) -> Non
     status = backend.call("GET", path)["status"]
     assert status["message"].endswith("(last order: caa).")
     assert "CAA records" in status["next_step"]
+
+
+def test_waiting_requests_leave_room_in_the_tenants_quota(backend: Backend) -> None:
+    path = "apps/shop/domains/awaited.example.com"
+    backend.call("PUT", path, {})
+    with ThreadPoolExecutor(33) as pool:
+        waits = [
+            pool.submit(backend.platform.call, "GET", f"{path}?wait=20", token=backend.token)
+            for _ in range(33)
+        ]
+        try:
+            assert next(as_completed(waits)).result().status == 429
+            wait_until(lambda: sum(wait.done() for wait in waits) == 17)
+            backend.call("POST", f"{path}/check")
+        finally:
+            backend.platform.call("DELETE", path)
