@@ -53,7 +53,7 @@ def redact_failure(reason: str) -> tuple[str, str | None]:
 
     The rest of the text is dropped, because it may name gateways or ACME accounts.
     """
-    code = reason.partition(":")[0]
+    code = reason.partition(":")[0].partition(" (")[0]
     if code not in _HINTS:
         code = _OTHER_FAILURE
     return code, _HINTS[code]

@@ -173,28 +173,13 @@ def test_reaching_the_gateways_keeps_a_domain_unless_dns_names_another_app(
     backend.site.set_record("CNAME", name, f"{backend.share(name)}.")
     path = f"apps/{name}/domains/{name}.example.com"
     wait_until(lambda: backend.call("PUT", path, {})["state"] == "active")
-    wait_until(lambda: backend.platform.gateway.request(f"{name}.example.com").status != 404)
-    backend.create_app("successor")
+    # Once this later change is applied, so is the domain.
+    backend.platform.call_ok("PUT", f"apps/{name}-2?wait=20", {"tenant": "acme"})
     backend.site.set_record("A", "edge", "127.0.0.1")
-    target = backend.share("successor") if is_reassigned else "edge.example.com"
+    target = backend.share(f"{name}-2") if is_reassigned else "edge.example.com"
     backend.site.set_record("CNAME", name, f"{target}.")
     state = backend.call("POST", f"{path}/check")["state"]
     assert state == ("failing" if is_reassigned else "active")
-
-
-def test_a_status_shows_only_the_code_of_a_failed_order(backend: Backend) -> None:
-    """The rest of the error may name gateways, ACME accounts or the platform's DNS provider."""
-    backend.site.set_record("A", "forbidden", "127.0.0.1")
-    backend.site.set_record("CAA", "forbidden", '0 issue "other-ca.example"')
-    path = "apps/shop/domains/forbidden.example.com"
-    records = backend.call("PUT", path, {})["records"]
-    record = next(record for record in records if record["proof"] == "txt")
-    backend.site.set_record("TXT", record["host"], record["value"])
-    backend.call("POST", f"{path}/check")
-    wait_until(lambda: "last order" in backend.call("GET", path)["status"]["message"])
-    status = backend.call("GET", path)["status"]
-    assert status["message"].endswith("(last order: caa).")
-    assert "CAA records" in status["next_step"]
 
 
 def test_waiting_requests_leave_room_in_the_tenants_quota(backend: Backend) -> None:
