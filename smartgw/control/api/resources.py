@@ -6,16 +6,16 @@ It is applied atomically, or rejected with 409, 412 or 503.
 
 import asyncio
 import time
-from bisect import insort
+from bisect import bisect_right, insort
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from operator import itemgetter
 from typing import Any, Final, Generic, TypeVar
 
 from pydantic import BaseModel
 
+from smartgw.base import slices
 from smartgw.base.encryption import Encryptor
 from smartgw.base.hostnames import split_hostname_key
 from smartgw.control.api.models import Page, page_of
@@ -62,6 +62,8 @@ _ATTEMPTS: Final = 6
 _CATCH_UP_SECONDS: Final = 0.05
 """Seconds to wait for a concurrent change before the next attempt."""
 _ROWS_PER_BATCH: Final = 4
+_RECORDS_PER_BATCH: Final = 128
+"""On a busy gateway, each yield takes milliseconds, so smaller batches make a scan take seconds."""
 _KEYS_PER_SLICE: Final = 128
 _SLICE_SECONDS: Final = 0.000_02
 """Seconds of work before yielding to the event loop. A request may wait for six such slices."""
@@ -103,6 +105,7 @@ class Records:
         self._shown = shown
         self._with_etag = with_etag
         self._keys: list[str] = []
+        self._sorted_keys: list[str] = []
         self._keys_version: object = None
 
     def json(self, state: ConfigState, stored: Stored) -> dict[str, Any]:
@@ -141,42 +144,48 @@ class Records:
         cursor, limit, store = call.query.cursor, call.query.limit, loaded_store(self._context)
         state = store.state
         accepts = predicate or _filter(call.query)
-        after = f"{self._kind}.{cursor}"
-
-        def is_on_page(pair: tuple[str, Stored | Skipped | None]) -> bool:
-            key, stored = pair
-            return (
-                key > after
-                and isinstance(stored, Stored)
+        keys = await self._keys_in(state)
+        first = bisect_right(keys, f"{self._kind}.{cursor}")
+        rows: list[tuple[str, Stored]] = []
+        async for start in slices.sliced(range(first, len(keys), _RECORDS_PER_BATCH)):
+            rows += (
+                (key, stored)
+                for key in keys[start : start + _RECORDS_PER_BATCH]
+                if isinstance(stored := state.records.get(key), Stored)
                 and accepts(stored.record)
                 and can_access_record(call, state, stored.record)
             )
-
-        records = ((key, state.records.get(key)) for key in await self._keys_in(state))
-        rows, _, _ = await top_rows(records, itemgetter(0), limit + 1, is_on_page)
+            if len(rows) > limit:
+                break
         has_more = len(rows) > limit
         rows = rows[:limit]
+        items: list[dict[str, Any]] = []
+        async for start in slices.sliced(range(0, len(rows), _ROWS_PER_BATCH)):
+            batch = rows[start : start + _ROWS_PER_BATCH]
+            items += (self.json(state, stored) for _, stored in batch)
         body = {
-            members: [self.json(state, stored) for _, stored in rows if isinstance(stored, Stored)],
+            members: items,
             "next_cursor": rows[-1][0].removeprefix(f"{self._kind}.") if has_more else None,
             "age_seconds": round(store.age or 0.0, 3),
         }
         return Reply(body, 200, etag=None, headers=self._age(store))
 
     async def _keys_in(self, state: ConfigState) -> list[str]:
-        """Return the keys of this kind. Dashboards poll lists, so scan only a changed state."""
+        """Return this kind's sorted keys. Dashboards poll lists, so scan only a changed state."""
         version = (state.bucket, state.revision, state.total)
         if version == self._keys_version:
-            return self._keys
+            return self._sorted_keys
         prefix = f"{self._kind}."
         keys: list[str] = []
         remaining = iter(state.records)
         while batch := list(islice(remaining, _KEYS_PER_SLICE)):
             keys += [key for key in batch if key.startswith(prefix)]
             await asyncio.sleep(0)
-        self._keys = keys
+        if keys != self._keys:
+            self._sorted_keys = await slices.sort(keys, key=str)
+            self._keys = keys
         self._keys_version = version
-        return keys
+        return self._sorted_keys
 
     async def put(
         self,
