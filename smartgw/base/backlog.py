@@ -34,9 +34,11 @@ class Backlog:
         if self._due and self._next is None:
             self._next = self._loop.call_at(self._begin, self._run_slice)
 
-    def has(self, handle: Callable[[str], None], key: str) -> bool:
-        """Return whether a call is queued."""
-        return (handle, key) in self._due
+    def run_now(self, handle: Callable[[str], None], key: str) -> None:
+        """Make a call ahead of its turn, if it is queued."""
+        if (handle, key) in self._due:
+            del self._due[handle, key]
+            handle(key)
 
     def stop(self) -> None:
         """Discard the pending work."""

@@ -142,12 +142,14 @@ class HostnameStatuses:
 
     def _current(self, name: Name) -> _Entry | None:
         """Return a name's entry, without waiting for the backlog if the entry is outdated."""
+        if self._backlog:
+            self._backlog.run_now(self._refresh_hostname, name.hostname)
+            self._backlog.run_now(self._refresh_serving, name.hostname)
         entry = self._entries.get(name.app_id, {}).get(name.hostname)
         if (
             entry is None
             or entry.valid_until <= time.time()
             or entry.claim is not self._claim(name)
-            or self._backlog.has(self._refresh_hostname, name.hostname)
         ):
             return self._refresh(name)
         return entry
@@ -158,11 +160,11 @@ class HostnameStatuses:
         """Apply a change of the shared state."""
         self._backlog.add(self._refresh_record, diff.of(DOMAINS) | diff.of(LABELED_HOSTNAMES))
         self._backlog.add(self._refresh_app, changed_apps(diff))
-        self._backlog.add(self.app_changed, apps_of_keys(diff.of(SHARED_TARGETS)))
+        self._backlog.add(self._refresh_app, apps_of_keys(diff.of(SHARED_TARGETS)))
 
     def app_changed(self, app_id: str) -> None:
         """Update an app's hostnames, because the result of `serving` has changed."""
-        self._backlog.add(self._refresh_hostname, self._entries.get(app_id, ()))
+        self._backlog.add(self._refresh_serving, self._entries.get(app_id, ()))
 
     def tick(self, now: float) -> None:
         """Evaluate the names that the end of startup, new settings or a deadline affect."""
@@ -249,14 +251,21 @@ class HostnameStatuses:
         if (domain := domain_of(app_id)) is not None:
             self._refresh_hostname(domain)
             return
-        self.app_changed(app_id)
         known = self._entries.get(app_id, ())
+        self._backlog.add(self._refresh_hostname, known)
         added = (name for name in self._configured_names(app_id) if name not in known)
         self._backlog.add(self._refresh_record, (hostname_key(name, app_id) for name in added))
 
     def _refresh_hostname(self, hostname: str) -> None:
         for app_id in self._apps_by_hostname.get(hostname, ()):
             self._refresh(Name(hostname, app_id))
+
+    def _refresh_serving(self, hostname: str) -> None:
+        """Apply a change of `serving`, without reading the hostname's certificate again."""
+        for app_id in self._apps_by_hostname.get(hostname, ()):
+            entry = self._entries[app_id][hostname]
+            if entry.reachability is not None:
+                self._conclude(Name(hostname, app_id), entry, entry.reachability, time.time())
 
     # ---- evaluating a name ----
 
@@ -268,7 +277,6 @@ class HostnameStatuses:
         if claim is None and not is_configured:
             self._remove(name)
             return None
-        serving = self._serving(app_id) if app_id else None
         entry = self._entries.setdefault(app_id, {}).get(hostname)
         if entry is None:
             records = (hostname_key(hostname, app_id), app_key(app_id))
@@ -281,12 +289,23 @@ class HostnameStatuses:
             entry.added = claim.since
         reachability = self._evaluate(name, entry, None if is_configured else claim, now)
         self._next_deadline = min(self._next_deadline, entry.valid_until)
+        previous = entry.reachability
+        self._conclude(name, entry, reachability, now)
+        entry.is_provisional = not self._has_started
+        if entry.reachability != previous and is_configured and app_id:
+            for listener in self.on_change:
+                listener(app_id)
+        return entry
+
+    def _conclude(self, name: Name, entry: _Entry, reachability: Status, now: float) -> None:
+        """Combine a name's reachability with its app's status, and report the result."""
+        app_id = name.app_id
+        claim = entry.claim
+        serving = self._serving(app_id) if app_id else None
         status = reachability if serving is None else verdict.combine(reachability, serving)
         if not entry.is_provisional:
             reachability = verdict.following(entry.reachability, reachability, now)
             status = verdict.following(entry.status, status, now)
-        entry.is_provisional = not self._has_started
-        has_changed = reachability != entry.reachability
         entry.reachability = reachability
         # Nobody expects a suspended or retired app to be reachable.
         is_expected = not app_id or self._context.apps.is_active(app_id)
@@ -295,10 +314,6 @@ class HostnameStatuses:
             name, reachability if is_expected else None, is_domain=claim is not None
         )
         self._set_status(name, entry, status)
-        if has_changed and is_configured and app_id:
-            for listener in self.on_change:
-                listener(app_id)
-        return entry
 
     def _evaluate(self, name: Name, entry: _Entry, claim: DomainClaim | None, now: float) -> Status:
         """Return whether visitors reach the gateways, and plan the name's next checks."""
