@@ -5,6 +5,7 @@ gateway with a different result then repeats its own probe.
 """
 
 import asyncio
+import contextlib
 import json
 import logging
 import time
@@ -24,6 +25,7 @@ from smartgw_hosts.files import write_atomic
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 _FILE: Final = "probes.json"
+_APPLY_TIMEOUT_SECONDS: Final = 2.0
 _GAP_SECONDS: Final = 0.1
 """The minimum time between the starts of two background probes."""
 _SAVE_SECONDS_PER_NAME: Final = 0.005
@@ -49,6 +51,7 @@ class ProbeMonitor:
         self.results: dict[str, Routing] = {}
         self.on_result: list[Callable[[str], None]] = []
         self._heartbeat = context.heartbeat
+        self._plane = context.data_plane
         self._probes = probes
         self._schedule = ProbeSchedule()
         self._announced: deque[tuple[float, str, str]] = deque(maxlen=MAX_PROBED)
@@ -102,6 +105,11 @@ class ProbeMonitor:
         # One at a time, so that a slow probe cannot overwrite the result of a later one.
         async with self._locks.setdefault(hostname, asyncio.Lock()):
             previous = self.results.get(hostname)
+            if previous is None:
+                # Otherwise, this gateway may refuse a hostname that has only just been added.
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_APPLY_TIMEOUT_SECONDS):
+                        await self._plane.wait_applied()
             routing = await self._probes.probe(hostname, previous or Routing())
             failures = self._schedule.record(
                 hostname, time.monotonic(), failed=bool(routing.failure)

@@ -61,7 +61,8 @@ class ProbeSchedule:
         while self._queue and self._queue[0][0] <= now:
             due, hostname = heapq.heappop(self._queue)
             if (plan := self._plans.get(hostname)) is not None and plan.due == due:
-                self._slots.enqueue(plan.tenant, hostname)
+                # The confirmation of a failure must not wait for thousands of first probes.
+                self._slots.enqueue(plan.tenant, hostname, first=plan.failures == 1)
         while (job := self._slots.acquire_next()) is not None and job[1] not in self._plans:
             self._slots.release(job[0])
         return job

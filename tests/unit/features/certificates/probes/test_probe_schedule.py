@@ -38,3 +38,13 @@ def test_tenants_take_turns() -> None:
         schedule.add(hostname, tenant, now=0)
         schedule.expedite(hostname)
     assert "x.test" in run_due(schedule, 0)[:2]
+
+
+def test_a_failure_is_confirmed_ahead_of_a_backlog() -> None:
+    schedule = ProbeSchedule()
+    for number in range(50):
+        schedule.add(f"{number}.test", "acme", now=0)
+        schedule.expedite(f"{number}.test")
+    schedule.add("broken.test", "acme", now=0)
+    schedule.record("broken.test", now=0, failed=True)
+    assert run_due(schedule, 5)[0] == "broken.test"
