@@ -38,6 +38,8 @@ class EventSource:
         observe: Given the audiences that have a webhook, yields all current subjects. It runs on
             one gateway, at most once a second. It must not block the event loop for long.
         is_complete: Returns False while a subject may be missing only because it is not known yet.
+        version: Returns a value that changes whenever `observe` or `is_complete` may have a new
+            result. By default, the value always changes.
     """
 
     name: str
@@ -45,6 +47,7 @@ class EventSource:
     final_state: str
     observe: Callable[[Set[str | None]], AsyncIterator[Observation]]
     is_complete: Callable[[], bool] = lambda: True
+    version: Callable[[], object] = object
 
     @property
     def types(self) -> list[str]:

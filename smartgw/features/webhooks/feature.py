@@ -11,7 +11,7 @@ from smartgw.features.webhooks.api import WebhooksApi
 from smartgw.features.webhooks.problems import WEBHOOK_FAILING, WEBHOOKS_STALLED
 from smartgw.features.webhooks.records import WEBHOOKS
 from smartgw.features.webhooks.service import Dispatcher
-from smartgw.features.webhooks.sources import domain_source, problem_source
+from smartgw.features.webhooks.sources import DomainEvents, problem_source
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -29,7 +29,8 @@ class WebhooksFeature(Feature):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        context.event_sources += (domain_source(context), problem_source(context))
+        self._domains = DomainEvents(context)
+        context.event_sources += (self._domains.source, problem_source(context))
         self._dispatcher: Dispatcher | None = None
         self._task: asyncio.Task[None] | None = None
         self._is_stopped = False
@@ -45,6 +46,7 @@ class WebhooksFeature(Feature):
             # A gateway that is still starting would report that working domains are down.
             if not self.context.readiness.check().ready:
                 return ()
+            self.context.statuses.subscribe(self._domains.on_transition)
             self._dispatcher = Dispatcher(self.context, store)
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._dispatcher.run(), name="webhooks")

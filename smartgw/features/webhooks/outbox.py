@@ -2,10 +2,13 @@
 
 import asyncio
 import heapq
+import itertools
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
+from smartgw.base import slices
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.event_source import EventSource, Observation
 from smartgw.features.webhooks.queue import SUMMARY, Entry, Event, Queue, WebhookDelivery
@@ -15,6 +18,7 @@ MAX_RETRY_SECONDS: Final = 300
 MAX_FINAL_ENTRIES: Final = 10_000
 """The limit on subjects that are gone but have undelivered events. Quotas limit all others."""
 CONCURRENT_EVENTS: Final = 4
+_CONCURRENT_WRITES: Final = 8
 SUBJECTS_PER_SLICE: Final = 50
 """How many subjects to examine before yielding to the event loop."""
 
@@ -41,8 +45,10 @@ class Outbox:
         self._send = send
         self._entries: dict[_Key, Entry] = {}
         self._final_entries = 0
-        self._schedule: list[tuple[float, _Key]] = []
-        """A heap with the time of the next attempt for each entry that has events."""
+        self._schedule: list[tuple[float, int, _Key]] = []
+        """A heap with the time and rank of the next attempt for each entry that has events."""
+        self._ranks = itertools.count()
+        """Restarts in each `reconcile`, so that a single change overtakes a mass of changes."""
         self._retry_delays: dict[_Key, int] = {}
         self._is_accepting = False
 
@@ -64,10 +70,11 @@ class Outbox:
         self, source: EventSource, observed: Mapping[str, Observation], now: float
     ) -> None:
         """Queue an event for each subject whose state differs from the last reported one."""
-        for count, observation in enumerate(observed.values()):
-            if count % SUBJECTS_PER_SLICE == 0:
-                await asyncio.sleep(0)
-            await self._report(source, observation, now)
+        self._ranks = itertools.count()
+        changed = await slices.select(observed.values(), partial(self._is_news, source))
+        for start in range(0, len(changed), _CONCURRENT_WRITES):
+            batch = changed[start : start + _CONCURRENT_WRITES]
+            await asyncio.gather(*(self._report(source, seen, now) for seen in batch))
         if not source.is_complete():
             return
         for key in [k for k in self._entries if k[0] == source.name and k[1] not in observed]:
@@ -80,13 +87,15 @@ class Outbox:
                 )
                 await self._report(source, final, now)
 
+    def _is_news(self, source: EventSource, seen: Observation) -> bool:
+        old = self._entries.get((source.name, seen.subject))
+        reported = old and (old.state, old.reason, old.identity)
+        return seen.state is not None and reported != (seen.state, seen.reason, seen.identity)
+
     async def _report(self, source: EventSource, seen: Observation, now: float) -> None:
-        if seen.state is None:
-            return
+        assert seen.state is not None
         old = self._entries.get((source.name, seen.subject))
         has_changed = old is None or (old.state, old.reason) != (seen.state, seen.reason)
-        if old is not None and not has_changed and old.identity == seen.identity:
-            return
         events = () if old is None else old.events
         event_type = f"{source.name}.{seen.state}"
         if has_changed and self._wants(event_type):
@@ -114,10 +123,9 @@ class Outbox:
         limit = CONCURRENT_EVENTS if self._is_accepting else 1
         keys: list[_Key] = []
         while self._schedule and self._schedule[0][0] <= now and len(keys) < limit:
-            keys.append(heapq.heappop(self._schedule)[1])
+            keys.append(heapq.heappop(self._schedule)[-1])
         errors = await asyncio.gather(*(self._send(self._entries[key].events[0]) for key in keys))
-        for key, error in zip(keys, errors, strict=True):
-            await self._record_attempt(key, error, now)
+        await asyncio.gather(*map(partial(self._record_attempt, now=now), keys, errors))
         if keys and not self._retry_delays:
             self._update_summary(failing_since=None, error=None)
         self._is_accepting = None in errors
@@ -134,12 +142,12 @@ class Outbox:
             self._update_summary(failing_since=since, error=error)
             delay = self._retry_delays.get(key, 1)
             self._retry_delays[key] = min(2 * delay, MAX_RETRY_SECONDS)
-            heapq.heappush(self._schedule, (now + delay, key))
+            heapq.heappush(self._schedule, (now + delay, 0, key))
             return
         self._retry_delays.pop(key, None)
         await self._store(entry.without_oldest())
         if len(entry.events) > 1:
-            heapq.heappush(self._schedule, (now, key))
+            heapq.heappush(self._schedule, (now, 0, key))
 
     async def _store(self, entry: Entry) -> None:
         if entry.is_final and not entry.events:
@@ -158,12 +166,12 @@ class Outbox:
             self._entries[key] = entry
             self._final_entries += entry.is_final
         if entry.events and not queued_before:
-            heapq.heappush(self._schedule, (0.0, key))  # ahead of all retries
+            heapq.heappush(self._schedule, (0.0, next(self._ranks), key))  # ahead of all retries
         self._update_summary(pending=self.summary.pending + len(entry.events) - queued_before)
 
     def _unschedule(self, key: _Key) -> None:
         self._retry_delays.pop(key, None)
-        self._schedule = [item for item in self._schedule if item[1] != key]
+        self._schedule = [item for item in self._schedule if item[-1] != key]
         heapq.heapify(self._schedule)
 
     def _update_summary(self, **fields: Any) -> None:

@@ -52,6 +52,8 @@ class Dispatcher:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._outboxes: dict[Webhook, Outbox] = {}
         self._snapshots: dict[str | None, _Snapshot] = {}
+        self._versions: dict[EventSource, object] = {}
+        """The version and the audiences of each source when it was last observed."""
         self._errors: dict[str, tuple[float, str]] = {}
         """For each job that cannot use NATS, the Unix time of its first error, and the last one."""
 
@@ -114,6 +116,7 @@ class Dispatcher:
                 await asyncio.sleep(max(_TICK_SECONDS, pause))
         finally:
             self._snapshots = {}
+            self._versions = {}
             await cancel_and_wait(*self._tasks.values())
 
     async def _observe(self, webhooks: list[Webhook]) -> dict[str | None, _Snapshot]:
@@ -121,7 +124,12 @@ class Dispatcher:
         for source in self._context.event_sources:
             types = source.types
             audiences = {hook.tenant for hook in webhooks if any(map(hook.wants, types))}
-            if not audiences:
+            version = source.version(), audiences
+            is_unchanged = version == self._versions.get(source)
+            self._versions[source] = version
+            if is_unchanged or not audiences:
+                for tenant in audiences:
+                    snapshots[tenant][source] = self._snapshots[tenant][source]
                 continue
             observed = {tenant: snapshots[tenant].setdefault(source, {}) for tenant in audiences}
             async for observation in source.observe(audiences):
@@ -153,14 +161,17 @@ class Dispatcher:
 
     async def _run_outbox(self, webhook: Webhook, outbox: Outbox) -> None:
         await outbox.load()
-        reconciled = None
+        reconciled: _Snapshot = {}
         while self._lease.held and webhook.key in self._store.state.records:
-            if (snapshot := self._snapshots.get(webhook.tenant, {})) is not reconciled:
-                reconciled = snapshot
-                for source, observed in snapshot.items():
-                    if any(map(webhook.wants, source.types)):
-                        await outbox.reconcile(source, observed, time.time())
-            has_more = await outbox.deliver(time.time())
+            for source, observed in self._snapshots.get(webhook.tenant, {}).items():
+                if observed is not reconciled.get(source) and any(map(webhook.wants, source.types)):
+                    reconciled[source] = observed
+                    await outbox.reconcile(source, observed, time.time())
+            # Each write costs an fsync, so the summary is stored only once per tick.
+            until = time.monotonic() + _TICK_SECONDS
+            has_more = True
+            while has_more and self._lease.held and time.monotonic() < until:
+                has_more = await outbox.deliver(time.time())
             await outbox.store_summary()
             self._errors.pop(webhook.id, None)
             if not has_more:

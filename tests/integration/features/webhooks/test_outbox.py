@@ -133,3 +133,10 @@ async def test_gone_subjects_are_limited(bucket: KeyValue, monkeypatch: pytest.M
 async def test_a_successor_loads_ten_thousand_subjects(bucket: KeyValue) -> None:
     await (await lead(bucket)).observe(SOURCE, **dict.fromkeys(map(str, range(10_000)), "on"))
     assert len(await (await lead(bucket)).attempts()) == 10_000
+
+
+async def test_a_single_change_overtakes_a_mass_of_changes(bucket: KeyValue) -> None:
+    leader = await lead(bucket)
+    await leader.observe(SOURCE, **dict.fromkeys(map(str, range(30)), "off"))
+    await leader.observe(replace(SOURCE, name="problem"), outage="opened")
+    assert "outage problem.opened" in (await leader.attempts())[:2]
