@@ -150,7 +150,8 @@ def phase(platform: Platform, name: str) -> Iterator[None]:
         f" (maximum {metric(platform, 'event_loop_lag_max_seconds'):.3f} s), {dict(work)}"
     )
     assert work["probes"] <= 10 * seconds + 20
-    assert work["orders"] == 0
+    assert work["dns"] <= 150 * seconds + 5_000
+    assert work["orders"] <= 1  # the hostname of the API may still need its certificate
 
 
 def print_latencies(platform: Platform, repeats: int = 9) -> None:
