@@ -256,7 +256,7 @@ def test_a_healthy_installation_has_no_problems(platform: Platform, tenant: Tena
 @pytest.mark.usefixtures("neglected_site")
 def test_dns_mistakes_during_setup(platform: Platform, tenant: Tenant) -> None:
     site = tenant.add_domain()
-    site.expect("pending", "ownership_pending")
+    site.expect("pending", "no record was found")
 
     site.set_records(f"CNAME shop.{BASE_DOMAIN}.")
     site.expect("pending", "ownership_incorrect", check=True)
@@ -274,7 +274,7 @@ def test_dns_mistakes_during_setup(platform: Platform, tenant: Tenant) -> None:
 
 def test_dns_record_is_created_late_without_a_check(tenant: Tenant) -> None:
     site = tenant.add_domain()
-    site.expect("pending", "ownership_pending")
+    site.expect("pending", "no record was found")
     site.add_proof("cname")
     site.expect("live", timeout=240)
 
