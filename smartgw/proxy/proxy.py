@@ -555,6 +555,7 @@ class Proxy(ExchangeHandler):
             # nothing.
             probe_body = self.answer_probe(exchange)
             if probe_body is not None:
+                exchange.is_probe = True
                 lines = [*_PROBE_LINES, b"Content-Length: %d" % len(probe_body)]
                 self._send_local_reply(
                     exchange, status=200, lines=lines, body=probe_body, close=False
@@ -661,7 +662,7 @@ class Proxy(ExchangeHandler):
             self.router.end_attempt(exchange, None)
         duration = self._loop.time() - exchange.started
         self._count(exchange, duration)
-        if self._log is not None:
+        if self._log is not None and not exchange.is_probe:
             entry = build_log_entry(exchange, duration, self.cluster)
             self._log.append(entry)
             if exchange.trace is not None and self.filters.tracer is not None:

@@ -638,6 +638,7 @@ class Exchange:
         charged: time of the rate limit charge, on the limiter's clock, or 0 if not charged.
         status: status of the response, 0 until there is one.
         admitted: the request counts toward its app's share.
+        is_probe: the request is one of the gateways' own probes, so it is not an app's traffic.
         tenant: the tenant whose share of queues and pools the request uses (see `FairShare`). It is
             empty if all apps belong to one tenant, and for requests that are not for an app.
         routed: the result of the app's rules, None for an app without rules.
@@ -665,6 +666,7 @@ class Exchange:
         "forwarding",
         "hostname",
         "idle_timeout",
+        "is_probe",
         "limits",
         "next_filter",
         "pending",
@@ -748,6 +750,7 @@ class Exchange:
         self.received = 0
         self.sent_bytes = 0
         self.admitted = False
+        self.is_probe = False
         self.tenant = ""
 
     @property

@@ -78,6 +78,18 @@ def test_the_gateways_own_hostname_is_verified(probed_gateway: Gateway) -> None:
     assert probed_gateway.request(API, f"{PATH}forged").status == 404
 
 
+def test_probes_are_not_an_apps_traffic(probed_gateway: Gateway) -> None:
+    """16.18: a request with a forged nonce still counts."""
+    hostname = "idle.smart-app.test"
+    call(probed_gateway, "PUT", "apps/idle", {})
+    nonce = make_nonce(time.time() + 600, bytes(16), identity_of("probed"))
+    wait_until(lambda: b'"served": true' in probed_gateway.request(hostname, PATH + nonce).body)
+    assert probed_gateway.request(hostname, f"{PATH}forged").status == 404
+
+    wait_until(lambda: call(probed_gateway, "GET", "traffic/apps/idle")["errors"])
+    assert call(probed_gateway, "GET", "traffic/apps/idle")["stats"]["requests"] == 1
+
+
 def test_only_expected_nonces_are_answered(probed_gateway: Gateway) -> None:
     """16.18, 3.1: forged and expired nonces and those signed by another key are rejected."""
 
