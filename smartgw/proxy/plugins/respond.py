@@ -2,6 +2,7 @@
 
 import html
 import re
+from codecs import BOM_UTF8
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
@@ -49,7 +50,7 @@ class RespondPlugin(Plugin):
 
 def media_type(body: bytes) -> bytes:
     """Infer the Content-Type line for a body: HTML starts with `<`, JSON with `{`."""
-    first = body.lstrip()[:1]
+    first = body.removeprefix(BOM_UTF8).lstrip()[:1]
     if first == b"{":
         return _JSON
     return b"Content-Type: text/%b; charset=utf-8" % (b"html" if first == b"<" else b"plain")

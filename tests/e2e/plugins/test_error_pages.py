@@ -41,6 +41,14 @@ def test_an_app_has_its_own_page_for_each_format(plugged: PluginGateway) -> None
     assert json.loads(error.body) == {"id": error.header("x-request-id")}
 
 
+def test_a_template_may_have_css_and_a_byte_order_mark(plugged: PluginGateway) -> None:
+    template = "\ufeff<!doctype html><style>@media print{p{margin:0}}</style>"
+    host = plugged.app({"routes": ROUTES, "plugins": [{"error": {"404": template}}]})
+    page = plugged.gateway.request(host.hostname, "/", "GET", BROWSER)
+    assert page.body.decode() == template
+    assert page.header("content-type") == "text/html; charset=utf-8"
+
+
 def test_model_errors_keep_their_format(plugged: PluginGateway) -> None:
     host = plugged.app([{"error": {"404": "{}"}}])
     plugged.put(host.app, "", {"protocol": "llm", "callers": ["anyone"]})
