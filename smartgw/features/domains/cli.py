@@ -125,7 +125,10 @@ def _check(api: ApiClient, path: str) -> ApiResponse:
 
 def _app_of(api: ApiClient, domain: str) -> str:
     """Return the app that claims a domain, if there is exactly one."""
-    name = domain.lower().removesuffix(".")
+    name = ".".join(
+        label if label.isascii() else f"xn--{label.encode('punycode').decode()}"
+        for label in domain.lower().removesuffix(".").split(".")
+    )
     claims = [claim for claim in DOMAINS.items(api, match=name) if claim["domain"] == name]
     live = [claim for claim in claims if claim["state"] not in ("released", "expired")] or claims
     if not live:

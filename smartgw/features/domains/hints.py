@@ -129,12 +129,15 @@ def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[ProofRecor
         case ProofFailure.WRONG_NAME:
             return f"the record has the wrong name {seen}: delete it, and {instruction}"
         case ProofFailure.SHARED_TARGET:
-            return f"{seen} is shared by all apps and does not prove ownership: {instruction}"
+            return f"{seen} is not this domain's verification target: {instruction}"
         case ProofFailure.NO_CNAME:
+            if not records[0].routes:
+                return f"no record was found yet: {_txt_instruction(records)}"
             return (
-                "the name has address records but no CNAME, which is typical of a CDN or "
-                "CNAME flattening: "
-            ) + _txt_instruction(records)
+                "the name has address records but no CNAME: delete them and "
+                f"{_instruction(records[0])} To keep a CDN or the current server instead, "
+                f"{_txt_instruction(records)}"
+            )
         case ProofFailure.LOOP:
             return f"the CNAME chain of {expected_record.name} loops or is too long: {instruction}"
         case ProofFailure.NOT_PROPAGATED:
@@ -173,6 +176,16 @@ def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[ProofRecor
                 f"the domain resolves to {seen}, which is not a public address: "
                 f"{_txt_instruction(records)}"
             )
+
+
+def routing_step(domain: str, zone: str, target: str) -> str:
+    """Return how a domain's owner, who knows nothing of gateways, sends visitors to `target`."""
+    if domain == zone:
+        return (
+            f"Replace all A and AAAA records of @ with those of {target}, or with an ALIAS to it."
+        )
+    host, _ = _host_and_name(domain, zone)
+    return f"Delete any A and AAAA records of {host}, and set CNAME {host} to {target}."
 
 
 def _txt_instruction(records: Sequence[ProofRecord]) -> str:

@@ -15,7 +15,7 @@ from smartgw.features.certificates.probes.verdict import Routing
 from smartgw.features.domains import hints
 from smartgw.features.domains.lifecycle import ENDED_STATES, GRACE_SECONDS, ClaimState
 from smartgw.features.domains.names import proof_domain
-from smartgw.features.domains.proofs import ProofFailure
+from smartgw.features.domains.proofs import ProofFailure, cname_target
 from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.features.domains.records import DomainClaim
 
@@ -162,6 +162,18 @@ def check_routing(routing: Routing, coverage: Coverage | None, now: float) -> St
         next_step=step,
         since=routing.since,
     )
+
+
+def with_dns_step(status: Status, claim: DomainClaim, *, base: str, shared_token: str) -> Status:
+    """Replace the general DNS advice of `check_routing` with the domain's own record."""
+    if status.reason not in ("no_address", "wrong_address"):
+        return status
+    zone = claim.zone or registered_domain(proof_domain(claim.domain))
+    target = cname_target(shared_token or claim.token, base)
+    step = hints.routing_step(claim.domain, zone, target)
+    if status.reason == "wrong_address":
+        step += " If that server is your CDN, make it forward the Host header and /.well-known/."
+    return replace(status, next_step=step)
 
 
 def internal_app(since: float) -> Status:

@@ -327,7 +327,15 @@ class HostnameStatuses:
             return verdict.internal_app(entry.added)
         routing = self._probes.results.get(name.hostname, _UNPROBED)
         coverage = self._certificates.coverage(name.hostname)
-        checks = [ownership, verdict.check_routing(routing, coverage, now)]
+        routed = verdict.check_routing(routing, coverage, now)
+        if claim is not None:
+            routed = verdict.with_dns_step(
+                routed,
+                claim,
+                base=self._context.settings.base_domain,
+                shared_token=shared_token(self._context.state, claim),
+            )
+        checks = [ownership, routed]
         if coverage is not None:
             checks.append(verdict.check_certificate(coverage, routing, added=entry.added, now=now))
             entry.valid_until = _next_deadline(coverage, now)

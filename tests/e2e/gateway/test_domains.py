@@ -236,6 +236,8 @@ def test_domain_commands(
     assert len(output.splitlines()) < 12
     assert main(["domains", "show", domain]) == 0
     assert expected(claim, "txt")["value"] in capsys.readouterr().out
+    assert main(["domains", "create", "bücher.example.com", "--app", "shop", "--no-wait"]) == 0
+    assert main(["domains", "delete", "bücher.example.com"]) == 0
     # A zone apex cannot have a CNAME, so it needs an additional record for its traffic.
     assert main(["domains", "create", "example.com", "--app", "shop", "--no-wait"]) == 0
     target = call(cluster, path_of("shop", "example.com"))["target"]

@@ -85,6 +85,28 @@ def problems_of_claims(state: ClaimState, failure: ProofFailure) -> list[Problem
     return rendered(problems)
 
 
+@pytest.mark.parametrize(
+    ("domain", "ownership_step", "routing_step"),
+    [
+        ("www.example.org", "Delete them and set CNAME www to shared.", "set CNAME www to"),
+        ("example.org", "Set TXT _smartgw-challenge to", "records of @ with those of"),
+    ],
+)
+def test_next_steps_name_the_record(domain: str, ownership_step: str, routing_step: str) -> None:
+    """The domain still has the address of its previous server."""
+    finding = ProofFinding(ProofVerdict.GONE, ProofFailure.NO_CNAME)
+    checks = (("east", ClusterCheck(proof=DomainProof.CNAME, finding=finding, at=0)),)
+    claim = DomainClaim(domain, "shop", "a" * 32, ClaimState.PENDING, True, 0, 0, checks=checks)
+    status = verdict.check_ownership(
+        claim, base="apps.test", quorum=1, held_by_other=False, shared_token="shared"
+    )
+    assert str(status.next_step).startswith(ownership_step)
+
+    status = verdict.check_routing(Routing(failure="wrong_address"), ISSUED, DAY)
+    status = verdict.with_dns_step(status, claim, base="apps.test", shared_token="shared")
+    assert f"{routing_step} shared.verify.apps.test" in str(status.next_step)
+
+
 def test_typos_are_one_notice_and_new_claims_are_none() -> None:
     assert problems_of_claims(ClaimState.PENDING, ProofFailure.NOT_FOUND) == []
     (problem,) = problems_of_claims(ClaimState.PENDING, ProofFailure.WRONG_NAME)
