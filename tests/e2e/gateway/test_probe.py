@@ -108,9 +108,12 @@ def test_wrong_address_is_detected(probed_gateway: Gateway) -> None:
         assert [*probe(probed_gateway, f"http://{SHOP}:{other.port}")] == ["wrong_address"]
 
 
-@pytest.mark.parametrize(("name", "findings"), [(SHOP, []), (API, ["cdn_certificate"])])
-def test_cdn_needs_a_certificate_for_the_hostname(
-    probed_gateway: Gateway, tmp_path: Path, name: str, findings: list[str]
+@pytest.mark.parametrize(
+    ("name", "host", "findings"),
+    [(SHOP, SHOP, []), (API, SHOP, ["cdn_certificate"]), (SHOP, "192.0.2.7", ["cdn_host_header"])],
+)
+def test_cdn_needs_the_hostname_in_its_certificate_and_requests(
+    probed_gateway: Gateway, tmp_path: Path, name: str, host: str, findings: list[str]
 ) -> None:
     """16.18: a CDN may terminate TLS with its own certificate."""
     files = write_certificate(tmp_path, names=[name])
@@ -120,7 +123,7 @@ def test_cdn_needs_a_certificate_for_the_hostname(
     def relay(connection: Connection) -> None:
         with context.wrap_socket(connection.socket, server_side=True) as client:
             target = client.recv(4096).split()[1].decode()
-            body = probed_gateway.request(SHOP, target, "GET", "X-Forwarded-For: 192.0.2.1").body
+            body = probed_gateway.request(host, target, "GET", "X-Forwarded-For: 192.0.2.1").body
             client.sendall(b"HTTP/1.1 200 OK\r\nServer: cdn\r\n\r\n" + body)
 
     with closing(Upstream(relay)) as cdn:

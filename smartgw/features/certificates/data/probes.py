@@ -45,6 +45,7 @@ def answer_probe(plane: LocalDataPlane, gateway: ProbedGateway, exchange: Exchan
         "gateway": gateway.name,
         "generation": gateway.generation,
         "added": b", ".join(sorted(names)).decode("latin-1"),
+        "hostname": exchange.hostname.decode("latin-1"),
         "served": exchange.vhost is not None,
         "trusted": exchange.downstream.client_address.trusted,
         "needs_https": _needs_https(plane, exchange),

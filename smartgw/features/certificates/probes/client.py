@@ -11,6 +11,7 @@ import time
 from dataclasses import replace
 from typing import Final, cast
 
+from smartgw.base.hostnames import HOSTNAME_BYTES
 from smartgw.features.certificates.data.probe_nonce import PATH
 from smartgw.features.certificates.probes.findings import ProbeObservation, ProbeTicket, fingerprint
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES
@@ -112,6 +113,7 @@ def _parse_response(observation: ProbeObservation, data: bytes, nonce: str) -> P
             return replace(
                 observation,
                 served=bool(body.get("served")),
+                hostname=str(body.get("hostname", ""))[:HOSTNAME_BYTES],
                 trusted=bool(body.get("trusted")),
                 needs_https=bool(body.get("needs_https")),
                 signature=str(body.get("signature", ""))[: 2 * SIGNATURE_BYTES],
