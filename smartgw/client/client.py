@@ -350,7 +350,12 @@ def _send_once(
             "run `smartgw login https://api.DOMAIN`, start a gateway on this machine, or pass "
             "its internal listener with --endpoint HOST:PORT"
         )
-        if endpoint.context:
+        if "UNRECOGNIZED_NAME" in str(reason):
+            fix = (
+                "the server has no certificate for this name, so check the URL, or run "
+                "`smartgw certs` on a gateway to see whether it is still being ordered"
+            )
+        elif endpoint.context:
             fix = f"this is context {endpoint.context}, see smartgw login list"
         elif endpoint.address.startswith("https://"):
             fix = "check the URL, which is usually https://api.DOMAIN, and its DNS record"

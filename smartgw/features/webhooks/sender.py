@@ -49,7 +49,9 @@ def _allowed(context: Context, webhook: Webhook, addresses: Sequence[str]) -> Se
     permitted = dialer.allowed(origin, addresses, _networks(context, webhook))
     if allowed := [ip for ip in permitted if not dialer.is_own_listener(ip, origin.port)]:
         return allowed
-    raise AddressRefused("the address belongs to this gateway")
+    raise AddressRefused(
+        "the address belongs to this gateway; use a URL that reaches your backend directly"
+    )
 
 
 def _networks(context: Context, webhook: Webhook) -> Networks | None:
