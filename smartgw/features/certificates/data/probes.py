@@ -47,6 +47,7 @@ def answer_probe(plane: LocalDataPlane, gateway: ProbedGateway, exchange: Exchan
         "added": b", ".join(sorted(names)).decode("latin-1"),
         "hostname": exchange.hostname.decode("latin-1"),
         "served": exchange.vhost is not None,
+        "needs_sni": exchange.vhost is None and exchange.downstream.client_address.peer_port,
         "trusted": exchange.downstream.client_address.trusted,
         "needs_https": _needs_https(plane, exchange),
     }

@@ -114,6 +114,7 @@ def _parse_response(observation: ProbeObservation, data: bytes, nonce: str) -> P
                 observation,
                 served=bool(body.get("served")),
                 hostname=str(body.get("hostname", ""))[:HOSTNAME_BYTES],
+                needs_sni=bool(body.get("needs_sni")),
                 trusted=bool(body.get("trusted")),
                 needs_https=bool(body.get("needs_https")),
                 signature=str(body.get("signature", ""))[: 2 * SIGNATURE_BYTES],

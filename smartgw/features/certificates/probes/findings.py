@@ -25,6 +25,10 @@ CDN_FIXES: Final = {
         "make the CDN forward the visitor's Host header; in nginx, add "
         "`proxy_set_header Host $host`"
     ),
+    "cdn_sni": (
+        "make the CDN connect to the HTTPS port and send the hostname as SNI; in nginx, add "
+        "`proxy_ssl_server_name on` and `proxy_ssl_name $host`"
+    ),
     "cdn_certificate": (
         "give the CDN a valid certificate for this hostname; in Cloudflare, see SSL/TLS > "
         "Edge Certificates"
@@ -65,6 +69,8 @@ class ProbeObservation:
         between: The headers that intermediaries added to the request or response.
         trusted: Whether the request arrived through a proxy that the gateway trusts.
         needs_https: Whether the request arrived over plain HTTP, where visitors are not served.
+        needs_sni: Whether the gateway took the connection for a host's or a peer's, on which
+            apps are not served.
         certificate_fits: Whether the certificate covers the hostname and is within its validity
             period. Its issuer is not checked.
         signature: The gateway's signature of the nonce and the hostname in hex, or "".
@@ -82,6 +88,7 @@ class ProbeObservation:
     between: tuple[str, ...] = ()
     trusted: bool = False
     needs_https: bool = False
+    needs_sni: bool = False
     certificate_fits: bool = True
     signature: str = ""
 
@@ -154,6 +161,10 @@ def _findings(ticket: ProbeTicket, observation: ProbeObservation) -> Iterator[tu
     elif not observation.served and observation.hostname not in ("", ticket.hostname):
         text = "a CDN that replaces the Host header with a name that no app has"
         yield "cdn_host_header", f"a request for {ticket.hostname}", text
+        return
+    elif observation.proxied and observation.needs_sni:
+        text = "a CDN that connects without SNI, or to the port for peers"
+        yield "cdn_sni", f"a TLS connection for {ticket.hostname}", text
         return
     elif ticket.https and observation.needs_https:
         text = "a CDN that forwards HTTPS requests over plain HTTP, which redirects to HTTPS again"

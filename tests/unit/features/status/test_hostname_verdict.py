@@ -54,6 +54,7 @@ def rendered(problems: HostnameProblems) -> list[Problem]:
         ([ANSWER, ProbeObservation(OTHER, "TLS handshake failed")], True, "down wrong_address"),
         ([ANSWER, ProbeObservation(OTHER, status=404)], True, "down wrong_address"),
         ([replace(THROUGH_CDN, needs_https=True)], False, "down cdn_redirect_loop"),
+        ([replace(THROUGH_CDN, served=False, needs_sni=True)], False, "down cdn_sni"),
     ],
 )
 def test_only_what_visitors_would_see_counts(
