@@ -2,7 +2,7 @@
 
 import base64
 import secrets
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -167,7 +167,9 @@ class WebhooksApi(Endpoints, tag="webhooks"):
         except ValueError as refusal:
             raise BadBody(("/url", str(refusal))) from None
 
-    async def _add_delivery(self, rows: Iterable[dict[str, Any]]) -> None:
+    async def _add_delivery(self, rows: Sequence[dict[str, Any]]) -> None:
+        if not rows:
+            return
         bucket = queue_bucket(store_of(self._context).requests, self._context.settings.state.bucket)
         with suppress(NatsUnavailable, JetStreamError):
             for row in rows:

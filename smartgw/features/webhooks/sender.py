@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from ipaddress import ip_network
 from typing import Final
+from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
 import aiohttp
@@ -18,11 +19,13 @@ from smartgw.base.http_client import new_session
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
+from smartgw.features.apps.queries import app_tenant, name_holder, serving_app
 from smartgw.features.tenants.entitlements import tenant_in
 from smartgw.features.webhooks.queue import Event
 from smartgw.features.webhooks.records import Webhook, origin_of, webhook_key
 from smartgw.routing.rules.egress import Networks
 from smartgw.settings.keys import load_encryptor
+from smartgw.settings.values import split_host_port
 from smartgw.transport.upstream.dialer import url_owner
 from smartgw_hosts.protocol.addresses import AddressRefused
 
@@ -50,8 +53,30 @@ def _allowed(context: Context, webhook: Webhook, addresses: Sequence[str]) -> Se
     if allowed := [ip for ip in permitted if not dialer.is_own_listener(ip, origin.port)]:
         return allowed
     raise AddressRefused(
-        "the address belongs to this gateway; use a URL that reaches your backend directly"
+        "the address belongs to this gateway; use the HTTPS URL of one of your own apps"
     )
+
+
+def _local_listener(context: Context, webhook: Webhook) -> tuple[str, int] | None:
+    """Return this gateway's HTTPS address if the URL belongs to an app of the webhook's owner.
+
+    Other tenants' apps stay unreachable, because their IP filters may trust a gateway's address.
+    """
+    settings, state, origin = context.settings, context.state, origin_of(webhook.url)
+    if not origin.https or not settings.listen.https:
+        return None
+    address, port = split_host_port(settings.listen.https[0])
+    label, _, domain = origin.host.partition(".")
+    app_id = None
+    if state.claimants(origin.host):
+        app_id = serving_app(state, origin.host)
+    elif domain in settings.base_domains:
+        app_id = name_holder(state, label)
+    if app_id is None or webhook.tenant not in (None, app_tenant(state, app_id)):
+        return None
+    if origin.port not in (443, port):
+        return None
+    return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(address, address), port
 
 
 def _networks(context: Context, webhook: Webhook) -> Networks | None:
@@ -121,19 +146,26 @@ class Sender:
         context = self._context
         dialer = context.data_plane.local.pools.dialer
         check_ip_in_url(context, webhook)
+        listener = _local_listener(context, webhook)
 
         async def resolve(host: str) -> Sequence[str]:
+            if listener is not None:
+                return (listener[0],)
             addresses = await dialer.urls.resolve(host, url_owner(webhook.tenant or ""))
             return _allowed(context, webhook, addresses)
 
         payload = {"type": event.type, "timestamp": rfc3339(event.time), "data": event.data}
         body = json.dumps(payload).encode()
         headers = self._signed_headers(webhook, event.id, body)
-        if _networks(context, webhook) is not None:
+        url = urlsplit(webhook.url)
+        if listener is not None:
+            headers["Host"] = url.netloc
+            url = url._replace(netloc=f"{url.hostname}:{listener[1]}")
+        elif _networks(context, webhook) is not None:
             headers["Via"] = dialer.tenant_via.decode().removeprefix("Via: ")
         async with (
             new_session(resolve, tls=dialer.tls_for_urls(None), keep_alive=False) as session,
-            session.post(webhook.url, data=body, headers=headers, allow_redirects=False) as reply,
+            session.post(url.geturl(), data=body, headers=headers, allow_redirects=False) as reply,
         ):
             return reply.status
 

@@ -26,7 +26,14 @@ from tests.support.servers import WAIT_TIMEOUT
 pytestmark = pytest.mark.smoke
 
 ADMIN = ["read", "write", "gateways", "admin"]
-DOMAIN_OPERATIONS = {"read_domain", "put_domain", "check_domain", "delete_domain"}
+DOMAIN_OPERATIONS = {
+    "read_domain",
+    "put_domain",
+    "check_domain",
+    "delete_domain",
+    "read_domain_target",
+    "put_domain_target",
+}
 FILTERED_OPERATIONS = {
     "whoami",
     "list_domains",

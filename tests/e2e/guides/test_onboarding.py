@@ -72,3 +72,24 @@ def test_the_backend_learns_when_each_domain_is_live(tmp_path: Path) -> None:
         assert [domain for _, domain in reported[::-5] if not platform.visit(domain).works] == []
         summary = platform.call("GET", f"/webhooks/{webhook['id']}", gateway=survivor.name)
         assert summary["delivery"]["dropped"] == 0
+
+
+def test_a_webhook_reaches_only_the_apps_of_its_owner(tmp_path: Path) -> None:
+    with run_platform(tmp_path) as platform:
+        for tenant in ("acme", "rival"):
+            platform.call("PUT", f"/tenants/{tenant}", {})
+            platform.call("PUT", f"/apps/{tenant}", {"tenant": tenant})
+            platform.call("PUT", f"/apps/{tenant}/domains/{tenant}.example.org", {})
+        # The status is unusual so that it shows up in the webhook's last error.
+        rules = {"routes": [{"name": "all", "plugins": [{"respond": {"status": 418}}]}]}
+        platform.call("PUT", "/apps/acme/rules", rules)
+        wait_until(lambda: "418" in platform.visit(f"acme.{BASE_DOMAIN}").write, 120)
+
+        def delivery_error(tenant: str | None) -> str:
+            endpoint = {"url": f"https://acme.{BASE_DOMAIN}/hooks", "tenant": tenant}
+            path = f"/webhooks/{platform.call('POST', '/webhooks', endpoint)['id']}"
+            wait_until(lambda: (platform.call("GET", path).get("delivery") or {}).get("error"), 60)
+            return str(platform.call("GET", path)["delivery"]["error"])
+
+        assert delivery_error("acme") == delivery_error(None) == "the endpoint responded with 418"
+        assert "responded" not in delivery_error("rival")
