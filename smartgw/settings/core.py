@@ -406,15 +406,14 @@ class IssuerConfig(Section):
         ),
     )
     roles: Annotated[
-        tuple[Literal["service", "session", "caller", "dashboard"], ...], AfterValidator(unique)
+        tuple[Literal["service", "session", "caller"], ...], AfterValidator(unique)
     ] = Field(
         default=("session",),
         min_length=1,
         description=(
             'Roles that this issuer\'s tokens may have: "service" has full control, "session" is '
             'a signed-in user, and "caller" can only call apps. A token states its role in the '
-            '`role` claim, which is optional for "caller" and for an issuer with a single role. '
-            '"dashboard" makes it the provider for signing in to the dashboard; see `[oidc]`.'
+            '`role` claim, which is optional for "caller" and for an issuer with a single role.'
         ),
     )
     permissions: tuple[
@@ -451,11 +450,6 @@ class IssuerConfig(Section):
             "system trust store."
         ),
     )
-
-    @property
-    def token_roles(self) -> tuple[str, ...]:
-        """The roles in which the issuer's JWTs are accepted as bearer tokens."""
-        return tuple(role for role in self.roles if role != "dashboard")
 
     @field_validator("jwks_url")
     @classmethod
@@ -520,17 +514,7 @@ class AuthConfig(Section):
     @classmethod
     def _check_unique_issuers(cls, value: tuple[IssuerConfig, ...]) -> tuple[IssuerConfig, ...]:
         unique(tuple(each.issuer for each in value))
-        providers = [each for each in value if "dashboard" in each.roles]
-        if len(providers) > 1:
-            refuse('has several issuers with the role "dashboard"', "keep the role on one of them")
-        if providers and not is_keys_url(providers[0].issuer):
-            refuse('needs a URL as the issuer with the role "dashboard"', "write its https URL")
         return value
-
-    @property
-    def dashboard_issuer(self) -> IssuerConfig | None:
-        """The provider through which people sign in to the dashboard."""
-        return next((each for each in self.issuer if "dashboard" in each.roles), None)
 
 
 def _origin(value: str) -> str:

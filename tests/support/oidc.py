@@ -14,7 +14,7 @@ from urllib.parse import parse_qsl
 import jwt
 
 from smartgw.features.credentials.tokens.oidc import code_challenge
-from tests.support.api.issuer import AUDIENCE, NAME, key_set, signing_key
+from tests.support.api.issuer import key_set, signing_key
 from tests.support.servers import Server, find_binary
 from tests.support.shared_state import SecretReference
 from tests.support.system_packages import MissingProgram
@@ -27,16 +27,10 @@ _PACKAGE = "oidc-provider@9.16.1"
 
 
 def oidc_settings(issuer: str, grants: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the settings for a provider, which also keep trusting the tests' own issuer."""
-    services = {
-        "issuer": NAME,
-        "audience": AUDIENCE,
-        "jwks": key_set("k1").decode(),
-        "roles": ["service", "session"],
-    }
+    """Return the settings for a provider."""
     return {
-        "auth": {"issuer": [services, {"issuer": issuer, "roles": ["dashboard"]}]},
         "oidc": {
+            "issuer": issuer,
             "client_id": CLIENT_ID,
             "client_secret": SecretReference.to("oidc", CLIENT_SECRET),
             "grants": grants,

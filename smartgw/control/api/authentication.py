@@ -467,7 +467,7 @@ class Credentials:
             config.issuer: Issuer(
                 config.issuer,
                 config.audience,
-                frozenset(Role(role) for role in config.token_roles),
+                frozenset(Role(role) for role in config.roles),
                 self._sources[config.issuer].keys,
                 granted=frozenset(map(Permission, config.permissions)),
             )
@@ -506,8 +506,6 @@ class Credentials:
         """Start key loaders for the configured issuers, and return the loaders to stop."""
         before, self._sources = self._sources, {}
         for config in self.auth.issuer:
-            if not config.token_roles:
-                continue  # the dashboard contacts its provider only while somebody signs in
             source = before.pop(config.issuer, None)
             if source is None or source.source != (config.jwks, config.jwks_url, config.tls_ca):
                 if source is not None:

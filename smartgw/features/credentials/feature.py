@@ -97,10 +97,8 @@ class CredentialsFeature(Feature):
     def configure(self) -> None:
         config = self.context.settings.section(OidcConfig)
         secret = config.client_secret and self.context.settings.secret(config.client_secret)
-        auth = self.context.settings.auth
-        trusted = auth.dashboard_issuer
-        self._provider = None if trusted is None else Provider(trusted, config, secret)
-        self._grant_ids = grant_ids(auth, config)
+        self._provider = None if config.issuer is None else Provider(config, secret)
+        self._grant_ids = grant_ids(config)
 
     def _verify(self, token: str) -> Caller | Refusal:
         state = self.context.state

@@ -1,4 +1,4 @@
-"""The settings for signing in to the dashboard through OpenID Connect."""
+"""The settings for signing in through OpenID Connect."""
 
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
@@ -8,9 +8,11 @@ from pydantic import AfterValidator, Field, field_validator
 from smartgw.settings.values import (
     FeatureSection,
     Id,
+    PemCertificates,
     SecretReference,
     Section,
     Text,
+    is_keys_url,
     refuse,
     unique,
 )
@@ -54,23 +56,33 @@ class Grant(Section):
 
 
 class OidcConfig(FeatureSection):
-    """Single sign-on for the dashboard through the `[[auth.issuer]]` with the role "dashboard"."""
+    """The OpenID Connect provider through which people sign in to apps and the dashboard."""
 
     name = "oidc"
     after = "dashboard"
 
+    issuer: Text | None = Field(
+        default=None,
+        examples=["https://id.example.com"],
+        description="The provider's issuer URL, from which its endpoints and keys are discovered.",
+    )
     client_id: Text | None = Field(
         default=None,
         examples=["smartgw"],
-        description=(
-            "The ID of the client that you registered with the provider. Its redirect URI is the "
-            "dashboard's address, such as `https://api.smart-app.example/`."
-        ),
+        description="The ID of the client that you registered with the provider.",
     )
     client_secret: SecretReference | None = Field(
         default=None,
         examples=["secret:oidc"],
         description="The secret that authenticates the client. Omit it for a public client.",
+    )
+    tls_ca: PemCertificates | None = Field(
+        default=None,
+        examples=["@ca.pem"],
+        description=(
+            "PEM text of the CA certificates for verifying the provider's URLs. Defaults to the "
+            "system trust store."
+        ),
     )
     scopes: Annotated[tuple[Text, ...], AfterValidator(unique)] = Field(
         default=("email", "profile"),
@@ -90,35 +102,40 @@ class OidcConfig(FeatureSection):
         default=(),
         max_length=1000,
         description=(
-            "Who may sign in, one `[[oidc.grants]]` table each. The first matching grant applies, "
-            "and a person without one cannot sign in. Changing or removing a grant ends its "
-            "sessions."
+            "Who may sign in to the dashboard, one `[[oidc.grants]]` table each. The first "
+            "matching grant applies, and a person without one cannot sign in. Changing or "
+            "removing a grant ends its sessions."
         ),
     )
+
+    @field_validator("issuer")
+    @classmethod
+    def _require_https(cls, value: str | None) -> str | None:
+        if value is not None and not is_keys_url(value):
+            refuse("is not an https URL", 'write issuer = "https://id.example.com"')
+        return value
 
     @classmethod
     def check(cls, name: str, valid: Mapping[str, Any]) -> None:
         if name != cls.name or "auth" not in valid:
             return
-        provider = valid["auth"].dashboard_issuer
-        if provider is None:
-            if valid[name].model_dump(exclude_defaults=True):
-                refuse("has no provider", 'add an [[auth.issuer]] with roles = ["dashboard"]')
+        config = valid[name]
+        if not config.model_dump(exclude_defaults=True):
             return
-        if "service" in provider.roles and provider.audience == valid[name].client_id:
-            refuse(
-                "is also the issuer's audience, so every ID token would pass as a service token",
-                "set another audience for the issuer",
-                "client_id",
-            )
-        for key, example in (
-            ("client_id", '"smartgw"'),
-            ("grants", '[{ claim = "groups", value = "ops", permissions = ["read"] }]'),
-        ):
-            if not getattr(valid[name], key):
-                refuse("is required to sign in through OIDC", f"write {key} = {example}", key)
-        if "dashboard" in valid and not valid["dashboard"].public:
-            refuse("needs the public dashboard", "also set dashboard.public=true")
+        for key, example in (("issuer", "https://id.example.com"), ("client_id", "smartgw")):
+            if not getattr(config, key):
+                refuse("is required to sign in through OIDC", f"also set oidc.{key}={example}", key)
+        for trusted in valid["auth"].issuer:
+            is_same_client = (trusted.issuer, trusted.audience) == (config.issuer, config.client_id)
+            if is_same_client and "service" in trusted.roles:
+                refuse(
+                    "is also the issuer's audience, so every ID token would pass as a service "
+                    "token",
+                    "set another audience in auth.issuer",
+                    "client_id",
+                )
+        if config.grants and "dashboard" in valid and not valid["dashboard"].public:
+            refuse("needs the public dashboard", "also set dashboard.public=true", "grants")
 
 
 SECTIONS = (OidcConfig,)

@@ -103,7 +103,7 @@ class AppTokens:
         self._skew = skew
         self._verified.clear()
         for config in issuers:
-            roles = frozenset(map(Role, config.token_roles))
+            roles = frozenset(map(Role, config.roles))
             entry = _CachedIssuer(
                 Issuer(
                     name=config.issuer,

@@ -339,6 +339,13 @@ def test_a_rollback_asks_before_it_trusts_an_issuer_again(site: Site) -> None:
     site.ok("POST", "rollbacks", {"generation": rollback.body["generation"]})
 
 
+def test_a_rollback_asks_before_it_trusts_a_sign_in_provider_again(site: Site) -> None:
+    provider = {"oidc.issuer": "https://old.example", "oidc.client_id": "smartgw"}
+    site.ok("PATCH", "settings", {"settings": provider})
+    removal = site.ok("PATCH", "settings", {"settings": dict.fromkeys(provider)})
+    assert site.call("POST", "rollbacks", {"generation": removal["generation"]}).status == 409
+
+
 def test_revocation_lists_the_hosts_that_a_token_enrolled(site: Site) -> None:
     token, body = site.token("enroller"), enrollment("web")
     created = site.ok("PUT", "enrollments/east/put", body, token)

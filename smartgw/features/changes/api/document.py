@@ -396,6 +396,10 @@ class ChangeDocument:
 def _warn_about_restored_trust(desired: ConfigState, earlier: SharedSettings) -> None:
     """Require confirmation for a rollback that restores an issuer, its keys or a sign-in grant."""
     current = stored_settings(desired).values
+    for setting in ("oidc.issuer", "oidc.tls_ca"):
+        if earlier.values.get(setting) not in (None, current.get(setting)):
+            message = f"the earlier value of {setting} is trusted again"
+            warn(desired, Effect(SETTINGS_KEY, "exposed", message, needs_force=True))
     for setting, name in (("auth.issuer", "issuer"), ("oidc.grants", "value")):
         for entry in earlier.values.get(setting, ()):
             if entry not in current.get(setting, ()):

@@ -20,7 +20,6 @@ from smartgw.base.http_client import fetch
 from smartgw.base.jwks import MAX_JWKS_BYTES, MAX_NAME, InvalidKeySet, KeySet, parse_keys
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.credentials.tokens.sessions import Claims, claim_value
-from smartgw.settings.core import IssuerConfig
 from smartgw.settings.values import is_keys_url
 from smartgw_hosts.protocol.identity import encode64
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -56,7 +55,7 @@ def parse_metadata(document: Mapping[str, Any], issuer: str) -> Metadata:
     """Validate a discovery document. Raises ProviderError."""
     if document.get("issuer") != issuer:
         raise ProviderError(
-            f"the provider calls itself {str(document.get('issuer'))[:200]!a}; set its issuer to "
+            f"the provider calls itself {str(document.get('issuer'))[:200]!a}; set oidc.issuer to "
             "exactly that name"
         )
 
@@ -128,13 +127,11 @@ def _without_unverified_email(claims: Claims) -> Claims:
 class Provider:
     """The identity provider of one version of the settings."""
 
-    def __init__(
-        self, trusted: IssuerConfig, config: OidcConfig, client_secret: str | None = None
-    ) -> None:
+    def __init__(self, config: OidcConfig, client_secret: str | None = None) -> None:
+        assert config.issuer is not None
         assert config.client_id is not None
         self.config = config
-        self.issuer = trusted.issuer
-        self._trusted = trusted
+        self.issuer = config.issuer
         self.client_id = config.client_id
         self._client_secret = client_secret
         self._resolver = CachingResolver()
@@ -169,7 +166,7 @@ class Provider:
         if not isinstance(tokens.get("id_token"), str):
             raise ProviderError("the token endpoint returned no ID token")
         # Only a valid code gets this far, so the keys need no cache, and a rotation just works.
-        keys = await self._keys(self._trusted.jwks_url or metadata.jwks_uri)
+        keys = await self._keys(metadata.jwks_uri)
         claims = verify_id_token(
             tokens["id_token"],
             keys,
@@ -216,8 +213,6 @@ class Provider:
         raise ProviderError(f"{url} responded with status {status} ({error}){hint}")
 
     async def _keys(self, url: str) -> KeySet:
-        if self._trusted.jwks is not None:
-            return parse_keys(self._trusted.jwks.encode())
         try:
             return parse_keys(await self._get(url))
         except InvalidKeySet as error:
@@ -235,10 +230,8 @@ class Provider:
     async def _fetch(self, url: str, **options: Any) -> tuple[int, bytes]:
         try:
             tls = None
-            if self._trusted.tls_ca is not None:
-                tls = await asyncio.to_thread(
-                    ssl.create_default_context, cadata=self._trusted.tls_ca
-                )
+            if self.config.tls_ca is not None:
+                tls = await asyncio.to_thread(ssl.create_default_context, cadata=self.config.tls_ca)
             status, content, _ = await fetch(
                 url, self._resolver, MAX_JWKS_BYTES, _FETCH_SECONDS, tls, error_body=True, **options
             )
@@ -246,7 +239,7 @@ class Provider:
             raise ProviderError(f"{url} did not respond within {_FETCH_SECONDS:g} s") from None
         except aiohttp.ClientConnectorCertificateError:
             raise ProviderError(
-                f"{url} has an untrusted certificate; for a private CA, set the issuer's tls_ca"
+                f"{url} has an untrusted certificate; for a private CA, set oidc.tls_ca"
             ) from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise ProviderError(f"{url} cannot be reached ({type(error).__name__})") from None

@@ -17,7 +17,6 @@ from smartgw.features.credentials.tokens.records import (
     generate_token,
     tokens_in,
 )
-from smartgw.settings.core import AuthConfig
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings
 
@@ -106,11 +105,11 @@ def sessions_to_delete(sessions: Iterable[ApiToken], person: str, now: float) ->
     return expired[:_MAX_EXPIRED_PER_SIGN_IN] + evicted
 
 
-def grant_ids(auth: AuthConfig, config: OidcConfig) -> frozenset[str]:
+def grant_ids(config: OidcConfig) -> frozenset[str]:
     """Return the IDs of the grants in these settings."""
-    if (provider := auth.dashboard_issuer) is None:
+    if config.issuer is None:
         return frozenset()
-    return frozenset(grant_id(provider.issuer, config, grant) for grant in config.grants)
+    return frozenset(grant_id(config.issuer, config, grant) for grant in config.grants)
 
 
 def sessions_ended_by(state: ConfigState, change: StateChange) -> StateChange:
@@ -134,9 +133,12 @@ def sessions_ended_by(state: ConfigState, change: StateChange) -> StateChange:
 
 def _stored_grant_ids(record: object) -> frozenset[str]:
     values = record.values if isinstance(record, SharedSettings) else {}
-    auth = {"issuer": values.get("auth.issuer", [])}
-    oidc = {"client_id": values.get("oidc.client_id"), "grants": values.get("oidc.grants", [])}
+    oidc = {
+        "issuer": values.get("oidc.issuer"),
+        "client_id": values.get("oidc.client_id"),
+        "grants": values.get("oidc.grants", []),
+    }
     try:
-        return grant_ids(AuthConfig.model_validate(auth), OidcConfig.model_validate(oidc))
+        return grant_ids(OidcConfig.model_validate(oidc))
     except ValueError:
         return frozenset()

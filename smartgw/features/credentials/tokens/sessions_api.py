@@ -234,7 +234,11 @@ class SessionsApi(Endpoints, tag="tokens"):
         return Reply(None, 204)
 
     def _offered_provider(self, call: ApiRequest) -> Provider | None:
-        return None if call.request.app[IS_INTERNAL] else self._provider()
+        provider = self._provider()
+        # Without grants, the provider is only for apps.
+        if provider is None or not provider.config.grants or call.request.app[IS_INTERNAL]:
+            return None
+        return provider
 
     def _require_provider(self, call: ApiRequest) -> Provider:
         provider = self._offered_provider(call)

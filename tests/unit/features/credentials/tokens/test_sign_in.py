@@ -36,14 +36,13 @@ from tests.support.oidc import CLIENT_ID, VERIFIER, id_token
 from tests.support.settings import combined_settings
 
 ISSUER = "https://id.example"
-PROVIDER = {"issuer": ISSUER, "roles": ["dashboard"]}
 GRANT = Grant(claim="groups", value="acme", tenant="acme")
 CONFIG = OidcConfig(client_id=CLIENT_ID, grants=(GRANT,))
 SETTINGS = {
     "hostnames": ["api.smart-app.example"],
     "proxy.trusted_proxies": ["10.0.0.1/32"],
     "dashboard.public": True,
-    "auth.issuer": [PROVIDER],
+    "oidc.issuer": ISSUER,
     "oidc.client_id": CLIENT_ID,
     "oidc.grants": [{"claim": "groups", "value": "acme", "tenant": "acme"}],
 }
@@ -51,6 +50,11 @@ SETTINGS = {
 
 def grants_with(*permissions: str) -> list[dict[str, Any]]:
     return [{"claim": "groups", "value": "ops", "permissions": permissions}]
+
+
+def test_a_provider_needs_neither_grants_nor_the_dashboard() -> None:
+    settings = combined_settings({**SETTINGS, "dashboard.public": False, "oidc.grants": []})
+    assert settings.section(OidcConfig).issuer == ISSUER
 
 
 def test_complete_settings_are_accepted() -> None:
@@ -64,14 +68,13 @@ def test_complete_settings_are_accepted() -> None:
         ("proxy.trusted_proxies", None, "needs HTTPS"),
         ("auth.control_on_hostnames", False, "needs the control API"),
         ("dashboard.public", None, "needs the public dashboard"),
-        ("auth.issuer", None, "has no provider"),
-        ("auth.issuer", [{**PROVIDER, "issuer": "http://id.example"}], "https URL"),
-        ("auth.issuer", [PROVIDER, {**PROVIDER, "issuer": f"{ISSUER}/2"}], "several issuers"),
-        ("auth.issuer", [{**PROVIDER, "roles": ["dashboard", "service"]}], "every ID token"),
-        ("oidc.grants", None, "oidc.grants: is required"),
+        ("oidc.issuer", None, "oidc.issuer: is required"),
+        ("oidc.issuer", "http://id.example", "https URL"),
+        ("oidc.client_id", None, "oidc.client_id: is required"),
+        ("auth.issuer", [{"issuer": ISSUER, "roles": ["service"]}], "every ID token"),
         ("oidc.grants", grants_with("read", "admin"), "permissions"),
         ("oidc.grants", grants_with("write"), "lacks read"),
-        ("auth.issuer", [{**PROVIDER, "tls_ca": "text"}], "PEM certificates"),
+        ("oidc.tls_ca", "text", "PEM certificates"),
     ],
 )
 def test_settings_that_cannot_work_are_rejected(name: str, value: object, error: str) -> None:
