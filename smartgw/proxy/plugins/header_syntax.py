@@ -5,11 +5,12 @@ from collections.abc import Callable, Container, Iterable
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
+from smartgw.base.secrets import split_secret_reference
 from smartgw.proxy.plugins.plugin import PluginSettings
 from smartgw.proxy.plugins.rewrite import PLACEHOLDERS, placeholder_value
-from smartgw.routing.rules.form import format_value
+from smartgw.routing.rules.form import FieldReader, format_value
 from smartgw.routing.rules.routed import Routed
-from smartgw_hosts.http.syntax import is_token, normalize_header_name
+from smartgw_hosts.http.syntax import LINE_BYTES, is_token, normalize_header_name
 
 IsReserved = Callable[[bytes], bool]
 """Returns whether the gateway manages the header with this name."""
@@ -130,15 +131,19 @@ _DELIMITER: Final = re.compile(rb"[=;, ]")
 _UNSAFE: Final = re.compile(rb'[^!-~]|["<>\\]')
 _UNSAFE_IN_LIST: Final = re.compile(rb"""[^!-~]|["<>\\;,']""")
 _UNSAFE_IN_DECODED: Final = re.compile(rb"[^A-Za-z0-9._~@+:|-]")
+_REGEX: Final = re.compile(r"\A\^|\(\.[*+]\)")
+_SLASHES: Final = rb"[/\\](?:\t*[/\\])+"
+"""Two or more slashes. In URLs, browsers ignore tabs and read a backslash as a slash."""
 _NETWORK_PATH: Final = {
-    b"location": re.compile(rb"()//+"),
-    b"content-location": re.compile(rb"()//+"),
-    b"refresh": re.compile(rb"""([\d.]*[\s;,]*(?:url\s*=\s*)?['"]?)//+""", re.IGNORECASE),
-    b"link": re.compile(rb"(<)//+"),
+    b"location": re.compile(rb"()" + _SLASHES),
+    b"content-location": re.compile(rb"()" + _SLASHES),
+    b"refresh": re.compile(rb"""([\d.]*[\s;,]*(?:url\s*=\s*)?['"]?)""" + _SLASHES, re.IGNORECASE),
+    b"link": re.compile(rb"(<)" + _SLASHES),
 }
 """For each URL-valued header, a pattern that matches a value whose URL starts with `//` and
 therefore points to another site. The group captures the text before the URL.
 """
+_MAX_REPLACEMENT_BYTES: Final = 1_024
 _CACHED_BYTES: Final = 128
 """The length above which a cache lookup is cheaper than scanning a value for unsafe bytes."""
 
@@ -192,8 +197,8 @@ class HeaderTemplate:
             for piece in self._pieces
         ]
         value = b"".join(parts).strip(b" \t")
-        if self._network_path is not None and (match := self._network_path.match(value)):
-            value = match[1] + b"/" + value[match.end() :]
+        if self._network_path is not None:
+            value = _on_same_site(value, self._network_path)
         return b"%b: %b" % (self._name, value) if value else None
 
     def _value(self, name: str, exchange: "Exchange", routed: Routed) -> bytes:
@@ -202,6 +207,59 @@ class HeaderTemplate:
             return _escape(routed.found.variables[name], _UNSAFE_IN_DECODED)
         unsafe = _UNSAFE_IN_DECODED if name == "user" else self._unsafe
         return _escape(placeholder_value(name, exchange, routed), unsafe)
+
+
+class HeaderReplacement:
+    """Replaces the first occurrence of literal text in a header's value.
+
+    Later occurrences are kept, so that the sender cannot control how much the value grows.
+    """
+
+    def __init__(self, settings: PluginSettings, name: bytes, reader: FieldReader) -> None:
+        """Read `from` and `to` for a normalized name. Errors are recorded in `settings`."""
+        self._old = _read_literal(settings, reader, "from")
+        self._new = _read_literal(settings, reader, "to")
+        if reader.value("from") == "":
+            reader.refuse("from", "is empty; to replace the whole value, use `set`")
+        reader.end()
+        self._network_path = _NETWORK_PATH.get(name)
+        if self._network_path is not None and self._network_path.match(self._new):
+            self._network_path = None  # The rule itself names another site.
+
+    def apply(self, line: bytes) -> bytes:
+        """Return the edited header line."""
+        name, _, value = line.partition(b":")
+        old = value.strip(b" \t")
+        new = old.replace(self._old, self._new, 1).strip(b" \t")
+        if new == old:
+            return line
+        if self._network_path is not None and not self._network_path.match(old):
+            # Removing `/app` from `/app//evil.example` must not create an open redirect.
+            new = _on_same_site(new, self._network_path)
+        return b"%b: %b" % (name, new)
+
+
+def _read_literal(settings: PluginSettings, reader: FieldReader, field: str) -> bytes:
+    def unescape(match: re.Match[str]) -> str:
+        if settings.strict and not match[0].startswith("\\"):
+            fix = f"remove {match[0]}, or put a backslash before it to use it literally"
+            reader.refuse(field, f"cannot contain placeholders; {fix}")
+        return match[0].removeprefix("\\")
+
+    text = reader.text(field, _MAX_REPLACEMENT_BYTES)
+    if text.encode().translate(None, LINE_BYTES):
+        reader.refuse(field, "has a control character; remove it")
+    if split_secret_reference(text)[1] is not None:
+        reader.refuse(field, "cannot refer to a secret; use `request.set` instead")
+    if settings.strict and _REGEX.search(text):
+        reader.refuse(field, "appears to use a regular expression; write the literal text")
+    return _SYNTAX.sub(unescape, text).encode()
+
+
+def _on_same_site(value: bytes, network_path: re.Pattern[bytes]) -> bytes:
+    """Turn a URL that starts with `//` into a path."""
+    match = network_path.match(value)
+    return value if match is None else match[1] + b"/" + value[match.end() :]
 
 
 def escape_placeholders(text: str) -> str:

@@ -10,7 +10,13 @@ from smartgw.base.header_names import (
     without_names,
 )
 from smartgw.base.secrets import split_secret_reference
-from smartgw.proxy.plugins.header_syntax import HeaderTemplate, IsReserved, read_name, read_names
+from smartgw.proxy.plugins.header_syntax import (
+    HeaderReplacement,
+    HeaderTemplate,
+    IsReserved,
+    read_name,
+    read_names,
+)
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation, PluginSettings
 from smartgw.routing.rules.form import FieldReader, format_value
 from smartgw.routing.rules.routed import PluginResponse, Routed
@@ -39,27 +45,38 @@ _STATUS_CLASSES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx")
 
 
 class HeaderChanges:
-    """Header edits, applied in this order: remove, set, default, add.
+    """Header edits, applied in this order: remove, replace, set, default, add.
 
     Names are normalized the way apps read them, so `X_User` cannot bypass a removal of `X-User`.
     """
 
     def __init__(
-        self, dropped: Container[bytes], defaults: list[tuple[bytes, bytes]], added: list[bytes]
+        self,
+        dropped: Container[bytes],
+        defaults: list[tuple[bytes, bytes]],
+        added: list[bytes],
+        replacements: dict[bytes, HeaderReplacement] | None = None,
     ) -> None:
-        """The names in `dropped` and `defaults` must be normalized."""
+        """The names in `dropped`, `defaults` and `replacements` must be normalized."""
         self.dropped = dropped
         self._defaults = defaults
         self._added = added
+        self._replacements = replacements or None
 
     def __bool__(self) -> bool:
-        return bool(self.dropped or self._defaults or self._added)
+        return bool(self.dropped or self._defaults or self._added or self._replacements)
 
     def apply(self, lines: list[bytes]) -> list[bytes]:
         """Return the edited header lines."""
         names, dropped = LINE_NAMES, self.dropped
         if dropped:
             lines = [line for line in lines if names[line] not in dropped]
+        replacements = self._replacements
+        if replacements is not None:
+            lines = [
+                replacements[names[line]].apply(line) if names[line] in replacements else line
+                for line in lines
+            ]
         if self._defaults:
             present = {names[line] for line in lines}
             lines = lines + [line for name, line in self._defaults if name not in present]
@@ -91,6 +108,7 @@ class _HeaderRules:
         if self.public_cors:
             replaced.append(_ALLOW_CREDENTIALS)
         self._dropped = read_names(settings, removed, is_reserved, replaced)
+        self._replacements = self._read_replacements(settings, reader.form("replace"), is_reserved)
         reader.end()
         placeholders = sum([value.placeholders for _, value in self._added + self._defaults])
         if placeholders > _MAX_PLACEHOLDERS and settings.strict:
@@ -99,6 +117,7 @@ class _HeaderRules:
             self._dropped,
             [(name, value.constant()) for name, value in self._defaults],
             [value.constant() for _, value in self._added],
+            self._replacements,
         )
         self.is_empty: bool = not constant
         self._constant: HeaderChanges | None = None if placeholders else constant
@@ -114,7 +133,21 @@ class _HeaderRules:
             needed = [(name, template) for name, template in needed if name not in present]
         defaults = _expanded(needed, exchange, routed)
         added = [line for _, line in _expanded(self._added, exchange, routed)]
-        return HeaderChanges(self._dropped, defaults, added)
+        return HeaderChanges(self._dropped, defaults, added, self._replacements)
+
+    def _read_replacements(
+        self, settings: PluginSettings, reader: FieldReader, is_reserved: IsReserved
+    ) -> dict[bytes, HeaderReplacement]:
+        """Return the replacements by normalized header name."""
+        replacements: dict[bytes, HeaderReplacement] = {}
+        for name in reader:
+            normalized = read_name(settings, reader.pointer_of(name), name, is_reserved)
+            if normalized in replacements or normalized in self._dropped:
+                reader.refuse(
+                    name, "is already set, removed or replaced here; use a separate `headers` entry"
+                )
+            replacements[normalized] = HeaderReplacement(settings, normalized, reader.form(name))
+        return replacements
 
     def _read(
         self, settings: PluginSettings, reader: FieldReader, is_reserved: IsReserved

@@ -124,6 +124,33 @@ def test_name_patterns(plugged: PluginGateway) -> None:
     assert (answer.header("content-type"), bool(answer.header("content-length"))) == ("", True)
 
 
+def test_replacing_part_of_a_request_header(plugged: PluginGateway) -> None:
+    replace = {"X-Url": {"from": "Url", "to": r"\{path}"}, "X-Big": {"from": "a", "to": "b" * 999}}
+    host = plugged.app([{"headers": {"request": {"replace": replace, "add": {"X-A": "{path}"}}}}])
+    sent = ("X-Url: Url Url", "x-url: url", "X_Url: 1 Url", "X-Other: Url")
+    headers = received(get(plugged, host, "/", *sent))
+    assert headers["x-url"] == "{path} Url & url"
+    assert (headers["x_url"], headers["x-other"]) == ("1 {path}", "Url")
+    assert "x-big" not in headers
+    answer = get(plugged, host, "/", *["X-Big: a"] * 80)
+    assert plugged.reason(answer.body) == "plugin_headers_too_large"
+
+
+def test_replacing_part_of_a_response_header(plugged: PluginGateway) -> None:
+    reply = (
+        b"HTTP/1.1 302 Found\r\nContent-Length: 0\r\nLocation: /app/\t\\evil.example\r\n"
+        b"Content-Location: //cdn.example/app/x\r\n"
+        b"Set-Cookie: a=1; Path=/app/a\r\nSet-Cookie: b=2; Path=/app/b\r\n\r\n"
+    )
+    names = ("Location", "Content-Location", "Set-Cookie")
+    replace = {name: {"from": "/app", "to": ""} for name in names}
+    host = plugged.app([{"headers": {"response": {"replace": replace}}}], respond_raw(reply))
+    answer = get(plugged, host)
+    assert answer.header("location") == "/evil.example"
+    assert answer.header("content-location") == "//cdn.example/x"
+    assert answer.header_values("set-cookie") == [b"a=1; Path=/a", b"b=2; Path=/b"]
+
+
 def test_every_origin_without_credentials(plugged: PluginGateway) -> None:
     cors = {"Access-Control-Allow-Origin": "*", "Access-Control-Max-Age": "60"}
     public = {"headers": {"response": {"set": cors}}}

@@ -28,6 +28,7 @@ _STRING = {"type": "string"}
 _UPSTREAMS = {f"{kind.title()}Upstream": kind for kind in ("hosts", "app", "urls", "status")}
 _ABSENT = [{"type": "boolean", "enum": [False]}, {"type": "null"}]
 _CRITERIA = _map({"anyOf": [_STRING, _ref("ExactValue"), *_ABSENT]})
+_REPLACEMENT = _object(**{"from": _STRING, "to": _STRING}) | {"required": ["from", "to"]}
 _BY_HAND: Mapping[str, Schema] = {
     "AppRules.routes": {"items": _ref("Route")},
     "AppRules.upstreams": _map({"anyOf": [*map(_ref, _UPSTREAMS)]}),
@@ -46,6 +47,8 @@ _BY_HAND: Mapping[str, Schema] = {
         for message in ("request", "response")
         for action in ("set", "add", "default")
     },
+    "HeadersPlugin.request.replace": _map(_REPLACEMENT),
+    "HeadersPlugin.response.replace": _map(_REPLACEMENT),
     "HeadersPlugin.response.status": {"items": {"anyOf": [_STRING, {"type": "integer"}]}},
     "PythonPlugin.settings": {"anyOf": [_map(True), {"type": "null"}]},
 }

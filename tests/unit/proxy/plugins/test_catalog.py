@@ -36,6 +36,23 @@ INVALID_ENTRIES: list[tuple[object, str]] = [
     ({"gzip": {}}, ""),
     ({"compress": {"level": 9}}, "/compress/level"),
     ({"compress": None}, "/compress"),
+    *(
+        (
+            {"headers": {side: {"remove": ["Gone"], "replace": {name: {"from": old, "to": new}}}}},
+            f"/headers/{side}/replace/{name}{field}",
+        )
+        for side, name, old, new, field in (
+            ("request", "X_Forwarded_For", "1", "2", ""),
+            ("request", "X-Smartgw-Client", "1", "2", ""),
+            ("response", "Content-Length", "1", "2", ""),
+            ("request", "Gone", "a", "b", ""),
+            ("request", "X", "", "b", "/from"),
+            ("request", "X", "^https", "b", "/from"),
+            ("request", "X", "a", "b\r\nHost: c", "/to"),
+            ("request", "X", "a", "{host}", "/to"),
+            ("request", "X", "a", "secret:key", "/to"),
+        )
+    ),
     ({"headers": {"request": {"set": {"X A": "1"}}}}, "/headers/request/set/X A"),
     ({"headers": {"request": {"set": {"X": "a\r\nb"}}}}, "/headers/request/set/X"),
     ({"headers": {"request": {"set": {"HOST": "a"}}}}, "/headers/request/set/HOST"),
