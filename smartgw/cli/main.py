@@ -163,6 +163,9 @@ COMMANDS = {
     "tokens": Entry(
         "smartgw.features.credentials.tokens.cli", Group.MANAGE, "Manage API tokens and join tokens"
     ),
+    "policies": Entry(
+        "smartgw.features.apps.cli.policies", Group.MANAGE, "Define who may use your apps"
+    ),
     "secrets": Entry(
         "smartgw.features.tenants.cli.secrets", Group.MANAGE, "Manage the secrets that plugins use"
     ),

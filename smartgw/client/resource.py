@@ -57,6 +57,10 @@ class Resource:
     parse: Callable[[str], str] = str
 
     @property
+    def plural(self) -> str:
+        return f"{self.noun[:-1]}ies" if self.noun.endswith("cy") else f"{self.noun}s"
+
+    @property
     def name(self) -> Argument:
         """The positional argument that selects an item, parsed into `args.name`."""
         text = f"{'name or ID' if self.name_of else 'name'} of the {self.noun}"
@@ -66,7 +70,7 @@ class Resource:
         return list(api.list_all(self.path, self.key, filters)[self.key])
 
     def table(self, items: Sequence[Item]) -> Iterator[str]:
-        empty = f"No {self.noun}s. To create one, run: {self.create_hint}"
+        empty = f"No {self.plural}. To create one, run: {self.create_hint}"
         return item_table(self.columns, items, empty, self.optional)
 
     def details(self, item: Item) -> Iterator[str]:
@@ -97,7 +101,7 @@ class Resource:
         ids = [str(_cell(item, next(iter(self.columns.values())))) for item in named]
         if len(ids) > 1:
             raise CommandError(
-                f'{len(ids)} {self.noun}s are named "{name}"; use one of these IDs: '
+                f'{len(ids)} {self.plural} are named "{name}"; use one of these IDs: '
                 + cell_text(ids, 20)
             )
         return ids[0] if ids else None
@@ -135,7 +139,7 @@ class Resource:
             page = connect(args).list_all(self.path, self.key, query_parameters(args, filters))
             return print_list(args, page, (lines or self.table)(page[self.key]))
 
-        return action(f"list {self.noun}s", *filters, run=run)
+        return action(f"list {self.plural}", *filters, run=run)
 
     def show_action(
         self, text: str, lines: Callable[[Item], Iterable[str]] = field_lines

@@ -13,7 +13,7 @@ from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.plugins.registry import read_plugin
 from smartgw.routing.rules.document import Rules, RulesRefused, RulesViolation
 from smartgw.routing.rules.form import FieldReader
-from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.plugin_entry import POLICY, PluginEntry, check_policy_name
 from smartgw.routing.rules.reader import Readers, read_plugins, read_rules
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, PlatformUpdate
@@ -35,10 +35,32 @@ def read(value: object, secrets: Reveal | None = None, *, strict: bool = True) -
     """Parse app rules from a JSON value. Raises RulesRefused listing every error.
 
     Stored rules are parsed with `strict=False`, because they must keep loading when a later version
-    adds write-time validation.
+    adds write-time validation. Rules that will serve requests, and therefore come with `secrets`,
+    must already have their policies expanded.
     """
-    plugin = partial(read_plugin, reveal=secrets, strict=strict)
+
+    def plugin(entry: object, pointer: str, variables: frozenset[str]) -> PluginEntry:
+        if secrets is None and isinstance(entry, dict) and entry.keys() == {POLICY}:
+            return _policy_reference(entry[POLICY], pointer)
+        return read_plugin(entry, pointer, variables, secrets, strict)
+
     return read_rules(value, Readers(plugin, _is_forwarded_header, canonical_label, strict))
+
+
+def _policy_reference(name: object, pointer: str) -> PluginEntry:
+    try:
+        text = f"{POLICY} {check_policy_name(name)}"
+    except ValueError as error:
+        raise RulesRefused(RulesViolation(f"{pointer}/{POLICY}", str(error))) from None
+    reference = PluginEntry(text, text)
+    reference.guard = True
+    return reference
+
+
+def check_policy(value: object) -> None:
+    """Validate the content of a policy. Raises RulesRefused listing every error."""
+    if not read_platform(value):
+        raise RulesRefused(RulesViolation("/plugins", "must list at least one plugin"))
 
 
 def read_platform(

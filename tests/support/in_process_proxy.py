@@ -78,7 +78,7 @@ class InProcessProxy:
         """Register or replace an app that has one host."""
         app = register(app_id=app_id, tenant=tenant, access=read_access_policy(terms))
         document = None if rules is None else json.dumps(rules).encode()
-        update = AppUpdate(app_id, app_id.encode(), (), app.policy, document, tenant or "")
+        update = AppUpdate(app_id, app_id.encode(), (), app.routing_policy, document, tenant or "")
         self._table.register([with_compiled_rules(update)], ())
         self._table.publish()
         key = identity_of(app_id).public_key

@@ -8,10 +8,12 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.api.apps import AppDeletions, AppsApi
+from smartgw.features.apps.api.policies import PoliciesApi
 from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.monitor import BypassMonitor, RegisteredApps
 from smartgw.features.apps.placement import check_placement
+from smartgw.features.apps.policies import check_policies
 from smartgw.features.apps.problems import (
     APP_NOT_SERVED,
     CATALOG_BYPASSED,
@@ -25,6 +27,7 @@ from smartgw.features.apps.queries import (
     routing_update,
 )
 from smartgw.proxy.worker import topics
+from smartgw.routing.rules.plugin_entry import POLICY_NAME
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.problem import Finding, Severity
 
@@ -39,6 +42,9 @@ class AppsFeature(Feature):
             "The percent-encoded app ID: 1 to 256 bytes of UTF-8.",
             example="shop",
             max_length=256,
+        ),
+        PathParameter(
+            "policy", "The name of a policy.", example="staff", pattern=f"^{POLICY_NAME}$"
         ),
     )
     kinds = KINDS
@@ -59,11 +65,13 @@ class AppsFeature(Feature):
             context.store.checks.append(
                 lambda state, change: check_placement(context.view, state, change)
             )
+            context.store.checks.append(check_policies)
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context
         yield from AppsApi(context, self.deletions).routes()
         yield from RulesApi(context).routes()
+        yield from PoliciesApi(context).routes()
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         # Register even an empty change, because the data plane serves no app until the first call.

@@ -14,8 +14,10 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import find_secret_references
 from smartgw.features.apps.deleted import DELETED_APP_KIND, was_deleted
 from smartgw.features.apps.effects import app_effects
+from smartgw.features.apps.expansion import may_name_policies
 from smartgw.features.apps.holders import disagreement_of
 from smartgw.features.apps.queries import (
+    APP_POLICIES,
     DEPLOYED,
     DISAGREEMENTS,
     MOVING,
@@ -24,10 +26,12 @@ from smartgw.features.apps.queries import (
     ROUTING,
     app_of_claim,
     apps_under_wildcards,
+    apps_with_policies,
     deployments_of,
     get_app,
     get_rules,
     is_catalog_only,
+    missing_file_in,
     missing_plugin,
     name_holder,
     stored_deployments,
@@ -37,11 +41,13 @@ from smartgw.features.apps.records import (
     APPS,
     PLATFORM,
     PLATFORM_KEY,
+    POLICIES,
     RULE_PARTS,
     RULES,
     RULES_CODEC,
     RULES_PART_CODEC,
     App,
+    Policy,
     RulesHead,
     RulesPart,
     app_key,
@@ -113,6 +119,10 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
     _count_registration(draft, before, -1)
     _count_registration(draft, after, 1)
     _index_placement(draft, before, after)
+    if isinstance(after, App) and after.policy_key is not None:
+        draft.index(APP_POLICIES).put(after.app_id, after.policy_key)
+    elif isinstance(before, App) and before.policy is not None:
+        draft.index(APP_POLICIES).drop(before.app_id)
     if isinstance(after, App) and after.moving_to is not None:
         draft.index(MOVING).put(after.app_id, after.owner_epoch)
     elif isinstance(before, App) and before.moving_to is not None:
@@ -148,7 +158,7 @@ def _count_registration(draft: Draft, app: Record | None, step: int) -> None:
 
 def _index_placement(draft: Draft, before: Record | None, after: Record | None) -> None:
     if isinstance(after, App) and after.has_placement:
-        app_id, placement = after.app_id, after.policy.placement
+        app_id, placement = after.app_id, after.routing_policy.placement
         if placement is not None and draft.index(PLACEMENTS).get(app_id) != placement:
             draft.index(PLACEMENTS).put(app_id, placement)
             draft.mark(PLACED, app_id)
@@ -204,6 +214,8 @@ def _rules_references(desired: ConfigState, head: RulesHead) -> Iterator[str]:
 
 
 def _missing_file(desired: ConfigState, key: str, has_file: HasFile) -> str | None:
+    if (policy := desired.get(key, Policy)) is not None:
+        return missing_file_in(policy.content, has_file)
     app_id = app_of_rules_key(key)
     return None if app_id is None else missing_plugin(desired, app_id, has_file)
 
@@ -211,6 +223,11 @@ def _missing_file(desired: ConfigState, key: str, has_file: HasFile) -> str | No
 def _rules_path(key: str) -> str | None:
     app_id = app_of_rules_key(key)
     return "plugins" if app_id == PLATFORM else app_id and f"rules/{app_id}"
+
+
+def _policy_path(key: str) -> str:
+    """Return `policies/NAME`, or `policies/TENANT/NAME` outside the default tenant."""
+    return key.replace(f".{DEFAULT_TENANT}.", ".", 1).replace(".", "/")
 
 
 KINDS: Final = (
@@ -257,7 +274,9 @@ KINDS: Final = (
         ),
         parent=app_key_of_rules,
         references=_rules_references,
-        listed=lambda head: bool(head.parts or find_secret_references(head.content)),
+        listed=lambda head: bool(
+            head.parts or find_secret_references(head.content) or may_name_policies(head.content)
+        ),
         index=_index_rules,
         effects=rule_effects,
         frees_quota=lambda _: False,
@@ -279,6 +298,20 @@ KINDS: Final = (
         is_part=True,
         history="kept",
         staging=Staging(),
+    ),
+    LinkedKind(
+        prefix=POLICIES,
+        model=Policy,
+        key=attrgetter("key"),
+        describe=lambda name: f"policy {name.removeprefix(f'{DEFAULT_TENANT}.').replace('.', '/')}",
+        tenants=lambda policy: (policy.tenant,),
+        listed=lambda _: True,
+        index=lambda draft, key, _old, _new: draft.mark_later(ROUTING, apps_with_policies, key),
+        frees_quota=lambda _: False,
+        history="kept",
+        staging=Staging(missing_file=_missing_file),
+        quota="policies",
+        path=_policy_path,
     ),
     DELETED_APP_KIND,
 )

@@ -9,17 +9,21 @@ from typing import Final, NamedTuple
 from smartgw.base.hostnames import hostname_key, is_wildcard, wildcard_of, wildcards_above
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, find_secret_references, secret_key
+from smartgw.features.apps.expansion import UnusablePolicy, expand, policy_names
 from smartgw.features.apps.holders import SITE_PREFIX, Disagreement
 from smartgw.features.apps.records import (
     APPS,
     PLATFORM,
+    POLICIES,
     RULES,
     App,
+    Policy,
     RulesHead,
     RulesPart,
     app_key,
     app_of_key,
     app_of_rules_key,
+    policy_key,
     rules_key,
     rules_part_key,
     salvage_deployments,
@@ -27,8 +31,16 @@ from smartgw.features.apps.records import (
 )
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
-from smartgw.state.config_state import ConfigState, Entry, Index, Skipped, StateDiff, record_of
-from smartgw.state.kinds import HasFile, Record, kind_at
+from smartgw.state.config_state import (
+    ConfigState,
+    Entry,
+    Index,
+    Skipped,
+    StateChange,
+    StateDiff,
+    record_of,
+)
+from smartgw.state.kinds import HasFile, Record, kind_at, kind_of
 
 
 class TenantPolicy(NamedTuple):
@@ -52,6 +64,8 @@ DISAGREEMENTS: Final = Index[Disagreement]()
 """The sites whose Kubernetes controllers want different content, by app ID."""
 TENANT_POLICIES: Final = Index[TenantPolicy]()
 """Non-default tenant policies by tenant, maintained by the tenants feature."""
+APP_POLICIES: Final = Index[str]()
+"""The `App.policy_key` of each app that has one."""
 _DEFAULT_POLICY: Final = TenantPolicy()
 _NO_APPS: Final[frozenset[str]] = frozenset()
 
@@ -218,9 +232,93 @@ def get_rules(desired: ConfigState, app_id: str) -> bytes | None:
     return head.content + b"".join(pieces) if len(pieces) == len(parts) else b""
 
 
+def effective_rules(desired: ConfigState, app_id: str) -> bytes | None:
+    """Like `get_rules`, but with policies expanded. Returns empty bytes if one is unusable."""
+    try:
+        return expand_policies(get_app(desired, app_id), get_rules(desired, app_id), desired.record)
+    except UnusablePolicy:
+        return b""
+
+
+def policy_problem(desired: ConfigState, app_id: str) -> UnusablePolicy | None:
+    """Return why an app's policies keep it from being served, or None."""
+    try:
+        expand_policies(get_app(desired, app_id), get_rules(desired, app_id), desired.record)
+    except UnusablePolicy as problem:
+        return problem
+    return None
+
+
+def expand_policies(
+    app: App | None, document: bytes | None, record_at: Callable[[str], Record | None]
+) -> bytes | None:
+    """Return an app's rules with its tenant's policies expanded. Raises UnusablePolicy."""
+    if app is None:
+        return document
+
+    def content_of(name: str) -> bytes | None:
+        policy = record_at(policy_key(app.effective_tenant, name))
+        return policy.content if isinstance(policy, Policy) else None
+
+    return expand(document, app.policy, content_of)
+
+
+def create_policy_command(tenant: str, name: str) -> str:
+    """Return the command that creates a missing policy."""
+    option = "" if tenant == DEFAULT_TENANT else f" --tenant {tenant}"
+    return f"smartgw policies set {name}{option} --allow-domain DOMAIN"
+
+
+def policy_keys_of(desired: ConfigState, app_id: str) -> set[str]:
+    """Return the keys of the policies that an app or its rules name, even if they are missing."""
+    if (app := get_app(desired, app_id)) is None:
+        return set()
+    names = filter(None, (app.policy, *policy_names(get_rules(desired, app_id))))
+    return {policy_key(app.effective_tenant, name) for name in names}
+
+
+def apps_with_policies(desired: ConfigState, keys: Iterable[str]) -> set[str]:
+    """Return the apps that use any of these policies. Keys of other kinds are ignored."""
+    policies = {key for key in keys if kind_of(key) == POLICIES}
+    if not policies:
+        return set()
+    apps = {app_id for app_id, key in desired.index(APP_POLICIES).items() if key in policies}
+    tenants = {key.split(".")[1] for key in policies if "." in key}
+    for app_id in filter(None, map(app_of_rules_key, desired.listed(RULES))):
+        if app_tenant(desired, app_id) in tenants and policies & policy_keys_of(desired, app_id):
+            apps.add(app_id)
+    return apps
+
+
+def apps_with_changed_rules(desired: ConfigState, change: StateChange) -> set[str]:
+    """Return the apps, or `PLATFORM`, whose `effective_rules` a change may add to or reassign."""
+    apps = apps_with_policies(desired, change)
+    for key, record in change.items():
+        if isinstance(record, RulesHead):
+            apps.add(record.app_id)
+        elif isinstance(record, App):
+            old = desired.get(key, App)
+            moves = old is None or old.effective_tenant != record.effective_tenant
+            has_rules = rules_key(record.app_id) in desired.records
+            if (moves and has_rules) or record.policy_key != (old and old.policy_key):
+                apps.add(record.app_id)
+    return apps
+
+
+def policies_using(desired: ConfigState, secret_keys: Set[str]) -> Iterator[str]:
+    """Yield the keys of the policies that reference any of the given secrets."""
+    for policy in desired.listed_records(POLICIES, Policy):
+        names = find_secret_references(policy.content)
+        if any(secret_key(policy.tenant, name) in secret_keys for name in names):
+            yield policy.key
+
+
 def secret_keys_of(desired: ConfigState, app_id: str) -> dict[str, str]:
-    """Return the keys of the secrets that an app's rules reference, by secret name."""
+    """Return the keys of the secrets that an app's rules and policies reference, by name."""
     names = find_secret_references(get_rules(desired, app_id))
+    for key in sorted(policy_keys_of(desired, app_id)):
+        if (policy := desired.get(key, Policy)) is not None:
+            names += find_secret_references(policy.content)
     tenant = app_tenant(desired, app_id) if names else None
     if tenant is None and app_id != PLATFORM:
         return {}
@@ -234,8 +332,10 @@ def app_secrets(desired: ConfigState, app_id: str) -> tuple[Secret, ...]:
 
 
 def apps_using(desired: ConfigState, secret_keys: Set[str]) -> Iterator[str]:
-    """Yield the apps whose rules reference any of the given secrets."""
-    for app_id in map(app_of_rules_key, desired.listed(RULES)):
+    """Yield the apps whose rules or policies reference any of the given secrets."""
+    through_policies = apps_with_policies(desired, policies_using(desired, secret_keys))
+    yield from through_policies
+    for app_id in {*map(app_of_rules_key, desired.listed(RULES))} - through_policies:
         if app_id is not None and not secret_keys.isdisjoint(
             secret_keys_of(desired, app_id).values()
         ):
@@ -245,17 +345,23 @@ def apps_using(desired: ConfigState, secret_keys: Set[str]) -> Iterator[str]:
 def undecryptable_secrets(
     desired: ConfigState, can_decrypt: Callable[[str], bool]
 ) -> Iterator[tuple[str, str]]:
-    """Yield (secret key, rules key) for each referenced secret that cannot be decrypted."""
+    """Yield (secret key, user's key) for each referenced secret that cannot be decrypted."""
     secrets = desired.listed_records(SECRETS, Secret)
     locked = {secret.key for secret in secrets if not can_decrypt(secret.sealed)}
     for app_id in sorted(apps_using(desired, locked), key=rules_key) if locked else ():
         for key in sorted(locked.intersection(secret_keys_of(desired, app_id).values())):
             yield key, rules_key(app_id)
+    for key in sorted(locked):
+        yield from ((key, policy) for policy in sorted(policies_using(desired, {key})))
 
 
 def missing_plugin(desired: ConfigState, app_id: str, has_file: HasFile) -> str | None:
     """Return a Python plugin file that an app's rules need but this gateway lacks, or None."""
-    document = get_rules(desired, app_id)
+    return missing_file_in(effective_rules(desired, app_id), has_file)
+
+
+def missing_file_in(document: bytes | None, has_file: HasFile) -> str | None:
+    """Like `missing_plugin`, for the JSON of rules or of a policy."""
     if not document or b'"python"' not in document:
         return None
     try:
@@ -312,8 +418,8 @@ def routing_update(
     if app is None:
         return _closed_update(desired, app_id)
     label, hostnames = app_names(desired, app)
-    rules = get_rules(desired, app_id)
-    policy = _catalog_only_policy(app) if is_catalog_only(desired, app_id) else app.policy
+    rules = effective_rules(desired, app_id)
+    policy = _catalog_only_policy(app) if is_catalog_only(desired, app_id) else app.routing_policy
     tenant_policy = desired.index(TENANT_POLICIES).get(app.effective_tenant) or _DEFAULT_POLICY
     if tenant_policy.suspended:
         policy = replace(policy, state=AppState.SUSPENDED)
@@ -342,4 +448,4 @@ def _closed_update(desired: ConfigState, app_id: str) -> AppUpdate | None:
 
 
 def _catalog_only_policy(app: App) -> AppPolicy:
-    return replace(app.as_internal().policy, catalog_only=True)
+    return replace(app.as_internal().routing_policy, catalog_only=True)

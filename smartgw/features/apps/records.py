@@ -53,6 +53,7 @@ from smartgw.routing.policy import (
     read_sticky,
     write_sticky,
 )
+from smartgw.routing.rules.plugin_entry import check_policy_name
 from smartgw.state.config_state import links_at
 from smartgw.state.kinds import MAX_BYTES, MAX_VALUES, Record
 from smartgw.state.parts import PartContent, PartName, PartNames
@@ -132,6 +133,7 @@ _LabelValue = Annotated[
     _require(str.isprintable, "a label value must contain only printable characters"),
 ]
 Labels = Annotated[dict[_LabelKey, _LabelValue], Field(max_length=64)]
+PolicyName = Annotated[str, checked_by(check_policy_name)]
 _Seconds = Annotated[int, Field(ge=1, le=3600)]
 
 
@@ -299,6 +301,22 @@ class App:
         OPTIONAL,
         Writable(description="Whether the gateways order certificates for the app's hostnames."),
     ] = True
+    policy: Annotated[
+        PolicyName | None,
+        OPTIONAL,
+        Writable(
+            examples=[None],
+            description=(
+                "The policy whose plugins run for every request, before the app's own. If the "
+                "app's tenant has no such policy, requests receive 503."
+            ),
+        ),
+    ] = None
+
+    @property
+    def policy_key(self) -> str | None:
+        """The record key of the app's `policy`, or None."""
+        return None if self.policy is None else policy_key(self.effective_tenant, self.policy)
 
     @property
     def has_placement(self) -> bool:
@@ -371,7 +389,7 @@ class App:
         return self.hostname_keys if label is None else (label, *self.hostname_keys)
 
     @property
-    def policy(self) -> AppPolicy:
+    def routing_policy(self) -> AppPolicy:
         """The routing policy of the app."""
         response, idle = self.timeouts.response_headers, self.timeouts.idle
         has_overrides = self.origins or self.cors_passthrough or self.limit or response or idle
@@ -577,6 +595,37 @@ def upstream_apps(document: bytes | None) -> dict[str, str]:
         return {name: str(upstream["app"]) for name, upstream in upstreams if upstream.get("app")}
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return {}
+
+
+POLICIES: Final = "policies"
+
+
+def _check_plugin_list(content: bytes) -> None:
+    plugins = parse_object(content).get("plugins")
+    if not isinstance(plugins, list) or not all(isinstance(entry, dict) for entry in plugins):
+        raise ValueError("must contain a list of plugins")
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """A named list of plugins. `content` is `{"plugins": [...]}` as canonical JSON."""
+
+    tenant: Id
+    name: PolicyName
+    content: Annotated[PartContent, checked_by(_check_plugin_list)]
+
+    @property
+    def key(self) -> str:
+        return policy_key(self.tenant, self.name)
+
+    @property
+    def plugins(self) -> list[dict[str, Any]]:
+        return list(json.loads(self.content)["plugins"])
+
+
+def policy_key(tenant: str, name: str) -> str:
+    """Return the record key of a policy."""
+    return f"{POLICIES}.{tenant}.{name}"
 
 
 _CALLER_FIELDS: Final = ("anyone", "keys", "sessions", "issuers")

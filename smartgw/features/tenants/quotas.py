@@ -14,6 +14,7 @@ class Quota(StrEnum):
     API_KEYS = "api_keys"
     DOMAINS = "domains"
     SECRETS = "secrets"
+    POLICIES = "policies"
     WEBHOOKS = "webhooks"
     HOSTS = "hosts"
     REMOTE_GATEWAYS = "remote_gateways"
@@ -62,6 +63,7 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
         "Delete an unused app together with its domains",
     ),
     Quota.SECRETS: QuotaSpec(1_000, "secrets", "Delete a secret"),
+    Quota.POLICIES: QuotaSpec(100, "policies", "Delete a policy"),
     Quota.WEBHOOKS: QuotaSpec(5, "webhooks", "Delete a webhook"),
     Quota.HOSTS: QuotaSpec(
         200,

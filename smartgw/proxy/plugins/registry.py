@@ -19,6 +19,7 @@ from smartgw.proxy.plugins.respond import ErrorPlugin, RespondPlugin
 from smartgw.proxy.plugins.rewrite import RedirectPlugin, RewritePlugin
 from smartgw.routing.rules.document import RulesRefused, RulesViolation
 from smartgw.routing.rules.form import format_value
+from smartgw.routing.rules.plugin_entry import POLICY
 
 PLUGINS: Final[Mapping[str, type[Plugin]]] = {
     "ip_filter": IpFilterPlugin,
@@ -56,6 +57,9 @@ def read_plugin(
         )
         raise RulesRefused(RulesViolation(pointer, message))
     name, settings = next(iter(value.items()))
+    if name == POLICY:
+        message = "only an app's rules can name a policy; list the policy's plugins here instead"
+        raise RulesRefused(RulesViolation(pointer, message))
     if name not in PLUGINS:
         message = (
             f"unknown plugin {format_value(name)}; the available plugins are {', '.join(PLUGINS)}"

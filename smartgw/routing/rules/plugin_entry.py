@@ -1,5 +1,19 @@
 """The plugin base class, with only the attributes that routing needs."""
 
+import re
+from typing import Final
+
+POLICY: Final = "policy"
+"""The name of the entry that stands for the plugins of a policy."""
+POLICY_NAME: Final = "[A-Za-z0-9][A-Za-z0-9_-]{0,62}"
+
+
+def check_policy_name(name: object) -> str:
+    """Validate and return a policy name. Raises ValueError."""
+    if not isinstance(name, str) or not re.fullmatch(POLICY_NAME, name):
+        raise ValueError("a policy name must be 1 to 63 letters, digits, - and _")
+    return name
+
 
 class PluginEntry:
     """One entry in a plugin list, and the base class of every plugin.

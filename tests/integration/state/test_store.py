@@ -360,5 +360,5 @@ async def test_the_state_of_an_app_reaches_its_policy(gateways: StoreGroup) -> N
     await gateway.store.write(register(app_id="shop", state="retired"))
     app = get_app(gateway.store.state, "shop")
     assert app is not None
-    assert app.policy.state is AppState.RETIRED
+    assert app.routing_policy.state is AppState.RETIRED
     assert jetstream.stream(BUCKET) == "KV_smartgw"

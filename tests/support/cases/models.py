@@ -107,7 +107,7 @@ class Catalogs:
 
     def _app(self, app_id: str, state: str, access: Mapping[str, Any], *names: str) -> AppUpdate:
         app = register(app_id=app_id, state=state, access=read_access_policy(access))
-        return AppUpdate(app_id, None, tuple(name.encode() for name in names), app.policy)
+        return AppUpdate(app_id, None, tuple(name.encode() for name in names), app.routing_policy)
 
     def _catalog(self, app_id: str, spec: Mapping[str, Any]) -> AppUpdate:
         for name in spec["keys"]:

@@ -73,6 +73,9 @@ def schemas() -> dict[str, Schema]:
     (page,) = found["ErrorPlugin"].pop("properties").values()  # the example has one status
     found["ErrorPlugin"]["additionalProperties"] = page
     entry = _object(**{name: _ref(schema) for name, schema in plugins.items()})
+    entry["properties"]["policy"] = _STRING | {
+        "description": "The name of a policy, whose plugins run here. Only in an app's rules."
+    }
     return found | {
         "Plugin": entry | {"minProperties": 1, "maxProperties": 1},
         "ExactValue": _object(exact=_STRING) | {"required": ["exact"]},

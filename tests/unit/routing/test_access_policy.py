@@ -31,7 +31,7 @@ def test_policy_round_trips(fields: dict[str, Any]) -> None:
 def test_default_app_has_no_policy() -> None:
     """14.1: access policies are optional and cost nothing when unused."""
     assert read_access_policy({"callers": ["anyone"], "protocol": "http"}) is None
-    assert register(app_id="shop").policy is DEFAULT_POLICY
+    assert register(app_id="shop").routing_policy is DEFAULT_POLICY
 
 
 def test_llm_apps_have_budgets_and_longer_timeouts() -> None:
@@ -39,7 +39,7 @@ def test_llm_apps_have_budgets_and_longer_timeouts() -> None:
     access = read_access_policy({"protocol": "llm"})
     assert access is not None
     assert (access.budget, access.max_body) == (LLM_BUDGETS, 32 << 20)
-    policy = register(app_id="chat", timeouts={"idle": 5}, access=access).policy
+    policy = register(app_id="chat", timeouts={"idle": 5}, access=access).routing_policy
     assert (policy.response_timeout, policy.idle_timeout) == (600, 5)
 
 

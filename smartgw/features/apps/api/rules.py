@@ -377,11 +377,11 @@ def _with_lines(faults: tuple[RulesViolation, ...], text: str) -> list[RulesViol
     ]
 
 
-def canonical_json(value: object) -> bytes:
+def canonical_json(value: object, max_bytes: int = MAX_BYTES) -> bytes:
     """Serialize a document for storage. Raises BadBody if it is too large."""
     document = json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
-    if len(document) > MAX_BYTES:
-        raise BadBody(("", f"is {len(document):,} bytes as JSON, but the maximum is {MAX_BYTES:,}"))
+    if len(document) > max_bytes:
+        raise BadBody(("", f"is {len(document):,} bytes as JSON, but the maximum is {max_bytes:,}"))
     return document
 
 

@@ -78,6 +78,7 @@ BUDGET: Final = Option(
 )
 OPTIONS: Final = (
     CALLERS,
+    Option("policy", "NAME", 'policy for every request (see `smartgw policies`), or "" for none'),
     Option("label", "LABEL", 'subdomain under the base domains, or "" for the default'),
     Option(
         "hostnames",

@@ -43,6 +43,7 @@ _SECTIONS: Final = frozenset(
     (
         "apps",
         "rules",
+        "policies",
         "enrollments",
         "domains",
         "zones",

@@ -1,0 +1,93 @@
+"""Replaces the policy names in a rules document with the plugins of those policies.
+
+Workers receive only the result, so a policy costs a request no more than its plugins do.
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from smartgw.routing.rules.plugin_entry import POLICY
+from smartgw.routing.rules.reader import MAX_BYTES, MAX_PLUGINS
+
+_REFERENCE: Final = re.compile(rb'[\[,]\{"policy":"')
+_MALFORMED: Final = (AttributeError, KeyError, RecursionError, TypeError, ValueError)
+
+
+class UnusablePolicy(Exception):
+    """An app's policies cannot be applied. The message is a lowercase clause that says why."""
+
+
+class MissingPolicy(UnusablePolicy):
+    """A policy does not exist, or this version cannot read it."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"policy {name} does not exist")
+        self.name = name
+
+
+def may_name_policies(document: bytes | None) -> bool:
+    """Return False if a compact JSON document certainly names no policy, without parsing it."""
+    return document is not None and b'"policy"' in document and bool(_REFERENCE.search(document))
+
+
+def policy_names(document: bytes | None) -> set[str]:
+    """Return the policies that the plugin lists of a rules document name."""
+    if document is None or not may_name_policies(document):
+        return set()
+    try:
+        entries = (entry for owner in _owners(json.loads(document)) for entry in owner["plugins"])
+        return {entry[POLICY] for entry in entries if POLICY in entry}
+    except _MALFORMED:
+        return set()  # malformed rules reject all requests anyway
+
+
+def expand(
+    document: bytes | None, app_policy: str | None, content_of: Callable[[str], bytes | None]
+) -> bytes | None:
+    """Return a rules document without policy names.
+
+    Args:
+        document: The stored rules: None if there are none, and empty if they are unreadable.
+        app_policy: The policy of the whole app, which runs before the app's own plugins.
+        content_of: Returns the `Policy.content` for a name, or None.
+
+    Raises:
+        UnusablePolicy: A policy is missing, or the result exceeds the limits of rules.
+    """
+    if document == b"" or (app_policy is None and not may_name_policies(document)):
+        return document
+    size = len(document or b"")
+
+    def plugins_of(name: str) -> list[Any]:
+        nonlocal size
+        if (content := content_of(name)) is None:
+            raise MissingPolicy(name)
+        size += len(content)
+        if size > MAX_BYTES:
+            raise UnusablePolicy(f"policy {name} makes the rules larger than {MAX_BYTES:,} bytes")
+        return list(json.loads(content)["plugins"])
+
+    try:
+        rules = json.loads(document or b"{}")
+        shared = [] if app_policy is None else plugins_of(app_policy)
+        rules.setdefault("plugins", [])
+        for owner in _owners(rules):
+            plugins = shared if owner is rules else []
+            for entry in owner["plugins"]:
+                if POLICY not in entry:
+                    plugins.append(entry)
+                elif entry[POLICY] != app_policy:  # otherwise, it has already run
+                    plugins += plugins_of(entry[POLICY])
+            if len(plugins) > MAX_PLUGINS:
+                raise UnusablePolicy(f"policies make a list longer than {MAX_PLUGINS} plugins")
+            owner["plugins"] = plugins
+        return json.dumps(rules, separators=(",", ":"), ensure_ascii=False).encode()
+    except _MALFORMED:
+        raise UnusablePolicy("the rules or one of their policies cannot be read") from None
+
+
+def _owners(rules: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the parts of a document that have a plugin list."""
+    return (owner for owner in (rules, *(rules.get("routes") or ())) if "plugins" in owner)
