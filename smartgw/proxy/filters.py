@@ -454,8 +454,8 @@ class Filters:
             return None
         if plugins is None or (rules is not None and not rules.readable):
             exchange.detail = (
-                "This gateway cannot load the app's rules: they use a secret that it cannot "
-                "decrypt, or a newer version wrote them."
+                "This gateway cannot load the app's rules: they use a missing policy or a secret "
+                "that it cannot decrypt, or a newer version wrote them."
             )
             return Reason.NOT_READY
         plugins = self.shared_plugins(exchange)

@@ -7,6 +7,7 @@ from http import HTTPStatus
 from typing import Final, cast
 
 from smartgw.base.errors import Reason
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.proxy import sticky
 from smartgw.proxy.plugins.header_syntax import escape_path
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
@@ -141,7 +142,8 @@ def _resolve_upstream(
     routed: Routed, vhost: VirtualHost, snapshot: Snapshot
 ) -> VirtualHost | Reason:
     if routed.deployed is not None:
-        return snapshot.app(routed.deployed.app_id) or Reason.NO_UPSTREAM
+        deployed = snapshot.app(routed.deployed.app_id)
+        return Reason.NO_UPSTREAM if deployed is None or skips_policy(vhost, deployed) else deployed
     name, rules, match = routed.upstream, vhost.policy.rules, routed.found
     if name == HOSTS:
         if rules is None or match is None or match.route.name not in rules.others:
@@ -157,7 +159,18 @@ def _resolve_upstream(
         return Reason.NOT_READY
     if other is None or other.tenant != vhost.tenant or other.policy.catalog_only:
         return Reason.UNRESOLVED_UPSTREAM
+    if skips_policy(vhost, other):
+        return Reason.UNRESOLVED_UPSTREAM
     return INACTIVE_REASONS.get(other.policy.state, other)
+
+
+def skips_policy(source: VirtualHost, target: VirtualHost) -> bool:
+    """Return whether `target` has a policy that the requests of `source` have not passed."""
+    name = target.policy.named_policy
+    if name is None:
+        return False
+    same_tenant = (source.tenant or DEFAULT_TENANT) == (target.tenant or DEFAULT_TENANT)
+    return not same_tenant or name != source.policy.named_policy
 
 
 def is_owned(exchange: Exchange) -> bool:

@@ -105,6 +105,7 @@ class AppPolicy:
         owner_epoch: the ownership epoch, which every step of a move raises.
         moving_to: the target of the move in progress, or None.
         https_only: plain HTTP is redirected even while there is no valid certificate.
+        named_policy: the name of the app's policy, whose plugins are part of `rules`.
     """
 
     state: AppState = AppState.ACTIVE
@@ -123,6 +124,7 @@ class AppPolicy:
     owner_epoch: int = 0
     moving_to: str | None = None
     https_only: bool = False
+    named_policy: str | None = None
 
     @property
     def placement(self) -> Placement | None:

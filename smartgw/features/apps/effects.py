@@ -8,12 +8,16 @@ from typing import Final
 from smartgw.features.apps.deleted import get_marker
 from smartgw.features.apps.queries import (
     app_names,
+    bypasses_policy,
     deployments_of,
+    get_app,
     get_rules,
     is_closed_app,
     is_internal_app,
+    policy_keys_of,
 )
 from smartgw.features.apps.records import App, app_key
+from smartgw.features.apps.rule_effects import bypass_effect, guard_effects
 from smartgw.routing.access_policy import OPEN_ACCESS, UnitBudgets
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
@@ -39,8 +43,10 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
         )
         yield Effect(key, "ineffective", message)
     yield from _catalog_effects(after, old, new)
+    if old is None or (old.policy, old.tenant) != (new.policy, new.tenant):
+        yield from _policy_effects(before, after, new)
     if old is None:
-        is_guarded = is_closed_app(after, new.app_id) or get_rules(after, new.app_id)
+        is_guarded = is_closed_app(after, new.app_id) or new.policy or get_rules(after, new.app_id)
         marker = get_marker(before, new.app_id)
         if marker and marker.tenant == new.effective_tenant and not is_guarded:
             message = f"app {new.app_id} was deleted earlier; its hosts now serve it to anyone"
@@ -51,6 +57,11 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
     for text in (*_lost_names(before, after, old, new), *_lost_settings(old, new)):
         yield Effect(key, "removed", f"app {new.app_id} {text}")
     yield from _lost_callers(old, new)
+
+
+def _policy_effects(before: ConfigState, after: ConfigState, app: App) -> Iterator[Effect]:
+    if policy_keys_of(before, app.app_id) or policy_keys_of(after, app.app_id):
+        yield from guard_effects(before, after, app_key(app.app_id), app.app_id)
 
 
 def _exposures(old: App, new: App, was_internal: bool, is_internal: bool) -> Iterator[str]:
@@ -110,7 +121,9 @@ def _catalog_effects(after: ConfigState, old: App | None, new: App) -> Iterator[
     """Say who can reach the new deployments of a catalog."""
     added = deployments_of(new) - deployments_of(old)
     for app_id in sorted(added):
-        if not is_internal_app(after, app_id):
+        if bypasses_policy(new, get_app(after, app_id)):
+            yield bypass_effect(new.app_id, app_id)
+        elif not is_internal_app(after, app_id):
             message = f"app {app_id} is public, so catalog {new.app_id} does not protect it"
             yield Effect(app_key(app_id), "exposed", message)
         else:

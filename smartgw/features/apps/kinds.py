@@ -34,6 +34,7 @@ from smartgw.features.apps.queries import (
     missing_file_in,
     missing_plugin,
     name_holder,
+    policy_keys_of,
     stored_deployments,
     undecryptable_secrets,
 )
@@ -63,7 +64,7 @@ from smartgw.features.apps.records import (
     with_narrower_facts,
     write_app,
 )
-from smartgw.features.apps.rule_effects import rule_effects
+from smartgw.features.apps.rule_effects import policy_effects, rule_effects
 from smartgw.state.config_state import (
     ConfigState,
     Draft,
@@ -178,6 +179,8 @@ def _is_listed(app: App) -> bool:
 
 
 def _app_references(_: ConfigState, app: App) -> Iterator[str]:
+    if app.policy_key is not None:
+        yield app.policy_key
     if app.access is not None and app.access.catalog is not None:
         for deployments in app.access.catalog.models.values():
             yield from (app_key(deployment.app_id) for deployment in deployments)
@@ -210,7 +213,8 @@ def _index_part(draft: Draft, _key: str, old: Entry | None, new: Entry | None) -
 
 
 def _rules_references(desired: ConfigState, head: RulesHead) -> Iterator[str]:
-    return map(app_key, (head.app_id, *upstream_apps(get_rules(desired, head.app_id)).values()))
+    yield from policy_keys_of(desired, head.app_id)
+    yield from map(app_key, (head.app_id, *upstream_apps(get_rules(desired, head.app_id)).values()))
 
 
 def _missing_file(desired: ConfigState, key: str, has_file: HasFile) -> str | None:
@@ -310,6 +314,7 @@ KINDS: Final = (
         frees_quota=lambda _: False,
         history="kept",
         staging=Staging(missing_file=_missing_file),
+        effects=policy_effects,
         quota="policies",
         path=_policy_path,
     ),

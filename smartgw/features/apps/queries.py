@@ -28,6 +28,7 @@ from smartgw.features.apps.records import (
     rules_part_key,
     salvage_deployments,
     salvage_names,
+    tenant_of_policy_key,
 )
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
@@ -263,6 +264,13 @@ def expand_policies(
     return expand(document, app.policy, content_of)
 
 
+def bypasses_policy(source: App | None, target: App | None) -> bool:
+    """Return whether requests from one app to another are refused for skipping its policy."""
+    if source is None or target is None:
+        return False
+    return target.policy_key not in (None, source.policy_key)
+
+
 def create_policy_command(tenant: str, name: str) -> str:
     """Return the command that creates a missing policy."""
     option = "" if tenant == DEFAULT_TENANT else f" --tenant {tenant}"
@@ -283,7 +291,7 @@ def apps_with_policies(desired: ConfigState, keys: Iterable[str]) -> set[str]:
     if not policies:
         return set()
     apps = {app_id for app_id, key in desired.index(APP_POLICIES).items() if key in policies}
-    tenants = {key.split(".")[1] for key in policies if "." in key}
+    tenants = set(map(tenant_of_policy_key, policies))
     for app_id in filter(None, map(app_of_rules_key, desired.listed(RULES))):
         if app_tenant(desired, app_id) in tenants and policies & policy_keys_of(desired, app_id):
             apps.add(app_id)

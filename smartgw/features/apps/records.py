@@ -396,7 +396,7 @@ class App:
         has_options = self.sticky is not None or self.plain_http or self.access is not None
         # The Kubernetes controller turns off `plain_http` only if an object asks for TLS.
         https_only = self.app_id.startswith(SITE_PREFIX) and not self.plain_http
-        has_options = has_options or self.has_placement or https_only
+        has_options = has_options or self.has_placement or https_only or self.policy is not None
         if self.state is AppState.ACTIVE and not has_overrides and not has_options:
             return DEFAULT_POLICY
         origins = frozenset(origin.encode() for origin in self.origins)
@@ -416,6 +416,7 @@ class App:
             owner_epoch=self.owner_epoch,
             moving_to=self.moving_to,
             https_only=https_only,
+            named_policy=self.policy,
         )
 
 
@@ -626,6 +627,12 @@ class Policy:
 def policy_key(tenant: str, name: str) -> str:
     """Return the record key of a policy."""
     return f"{POLICIES}.{tenant}.{name}"
+
+
+def tenant_of_policy_key(key: str) -> str | None:
+    """Return the tenant for a key built by `policy_key`, or None for any other key."""
+    kind, _, rest = key.partition(".")
+    return rest.partition(".")[0] if kind == POLICIES else None
 
 
 _CALLER_FIELDS: Final = ("anyone", "keys", "sessions", "issuers")

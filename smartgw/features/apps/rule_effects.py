@@ -11,11 +11,20 @@ from functools import cache
 from typing import Any, Final
 
 from smartgw.features.apps.holders import SITE_PREFIX
-from smartgw.features.apps.queries import get_app, get_rules, is_closed_app
-from smartgw.features.apps.records import PLATFORM, app_key, app_of_rules_key, upstream_apps
+from smartgw.features.apps.queries import (
+    apps_with_policies,
+    bypasses_policy,
+    effective_rules,
+    get_app,
+    get_rules,
+    is_closed_app,
+    policy_problem,
+)
+from smartgw.features.apps.records import PLATFORM, Policy, app_key, app_of_rules_key, upstream_apps
 from smartgw.routing.access_policy import ACCESS_PLUGINS
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
+from smartgw.state.kinds import describe_key
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
 _DEFAULT_ROUTE: Final = "(default)"
@@ -56,20 +65,56 @@ def rule_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[
         return
     old, new = get_rules(before, app_id), get_rules(after, app_id)
     subject = "every app" if app_id == PLATFORM else f"app {app_id}"
-    try:
-        messages = (
-            [] if old is None else [*lost_guards(subject, json.loads(old), json.loads(new or "{}"))]
-        )
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
-        messages = [f"{subject} had unreadable rules, which may have had guards"]
-    yield from (Effect(key, "exposed", message) for message in messages)
+    yield from guard_effects(before, after, key, app_id)
     for target in sorted({*upstream_apps(new).values()} - {*upstream_apps(old).values()}):
         # A Kubernetes backend is internal only so that its site is the one way to reach it.
         if app_id.startswith(SITE_PREFIX) and target.startswith(BACKEND_PREFIX):
             continue
-        if is_closed_app(after, target) and not is_closed_app(after, app_id):
+        if bypasses_policy(get_app(after, app_id), get_app(after, target)):
+            yield bypass_effect(app_id, target)
+        elif is_closed_app(after, target) and not is_closed_app(after, app_id):
             message = f"the public {subject} sends requests to the protected app {target}"
             yield Effect(app_key(target), "exposed", message)
+
+
+def bypass_effect(source: str, target: str) -> Effect:
+    """Return the warning for two apps for which `bypasses_policy` is true."""
+    message = f"app {source} cannot send requests to app {target} unless it has the same policy"
+    return Effect(app_key(target), "ineffective", message)
+
+
+def guard_effects(
+    before: ConfigState, after: ConfigState, key: str, app_id: str
+) -> Iterator[Effect]:
+    """Yield the effects on the guards in an app's rules and policies, attributed to `key`."""
+    subject = "every app" if app_id == PLATFORM else f"app {app_id}"
+    if problem := policy_problem(after, app_id):
+        yield Effect(key, "ineffective", f"{subject} is not served, because {problem}")
+    elif problem := policy_problem(before, app_id):
+        yield Effect(key, "exposed", f"{subject} is served again; it was closed because {problem}")
+    elif (old := effective_rules(before, app_id)) is not None:
+        yield from _exposures(key, subject, old, effective_rules(after, app_id))
+
+
+def policy_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
+    """Yield the effects of creating or changing a policy that apps use."""
+    old, new = before.get(key, Policy), after.get(key, Policy)
+    if new is None or not (apps := name_some(apps_with_policies(before, {key}))):
+        return
+    if old is None:
+        yield Effect(key, "notice", f"{describe_key(key)} now applies to {apps}")
+    else:
+        yield from _exposures(
+            key, f"{describe_key(key)} (used by {apps})", old.content, new.content
+        )
+
+
+def _exposures(key: str, subject: str, old: bytes, new: bytes | None) -> list[Effect]:
+    try:
+        messages = [*lost_guards(subject, json.loads(old), json.loads(new or "{}"))]
+    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
+        messages = [f"{subject} had unreadable rules, which may have had guards"]
+    return [Effect(key, "exposed", message) for message in messages]
 
 
 def lost_guards(subject: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:

@@ -15,6 +15,7 @@ from smartgw.control.health.changes import ReportedChange
 from smartgw.features.apps.queries import apps_of_keys, get_app
 from smartgw.features.apps.records import (
     APPS,
+    POLICIES,
     RULES,
     App,
     RulesHead,
@@ -47,6 +48,7 @@ _REVERSIBLE: Final = frozenset(
     (
         APPS,
         RULES,
+        POLICIES,
         ENROLLMENTS,
         DOMAINS,
         TENANTS,

@@ -20,6 +20,7 @@ from smartgw.features.apps.queries import DEPLOYED, app_tenant, is_catalog_only,
 from smartgw.features.apps.records import (
     APPS,
     PLATFORM,
+    POLICIES,
     App,
     app_key,
     app_key_of_rules,
@@ -46,7 +47,7 @@ from smartgw_hosts.protocol.enrollment import Enrollment, allows
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.strict_json import parse_object
 
-_TENANT_KINDS: Final = frozenset((APPS, KEYS, SECRETS, TENANTS))
+_TENANT_KINDS: Final = frozenset((APPS, KEYS, POLICIES, SECRETS, TENANTS))
 _PLATFORM_PARENT: Final = app_key_of_rules(rules_key(PLATFORM))
 _HOST_KINDS: Final = frozenset((ENROLLMENTS, TOKENS))
 _REMOTE_SETTINGS: Final = (

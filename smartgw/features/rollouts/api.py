@@ -32,11 +32,14 @@ from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.deleted import rollout_markers
 from smartgw.features.apps.queries import apps_of_keys, get_app, get_rules
 from smartgw.features.apps.records import (
+    APPS,
+    POLICIES,
     RULE_PARTS,
+    RULES,
     App,
+    Policy,
     app_fields,
     app_key,
-    app_of_key,
     app_of_rules_key,
 )
 from smartgw.features.domains.records import DomainClaim
@@ -571,20 +574,22 @@ def _shown_actor(call: ApiRequest, name: str) -> str:
 
 
 def _diff(desired: ConfigState, rollout: Rollout, pinned: Pinned) -> list[dict[str, Any]]:
-    """Return each app and rules document in a rollout's head as a `RolloutDiff`."""
+    """Return each app, policy and rules document in a rollout's head as a `RolloutDiff`."""
     after, _ = desired.with_change(pinned.merged_with(desired))
     return [
         {"record": path_of(key), "before": _value(desired, key), "after": _value(after, key)}
         for key in rollout.keys
-        if app_of_key(key) is not None or app_of_rules_key(key) is not None
+        if kind_of(key) in (APPS, RULES, POLICIES)
     ]
 
 
 def _value(state: ConfigState, key: str) -> Any:
-    """Return an app or a rules document as JSON values, or None if it does not exist."""
+    """Return an app, a policy or rules as JSON values, or None if it does not exist."""
     app_id = app_of_rules_key(key)
     if app_id is not None:
         return json.loads(get_rules(state, app_id) or b"null")
+    if (policy := state.get(key, Policy)) is not None:
+        return json.loads(policy.content)
     app = state.record(key)
     return app_fields(app) if isinstance(app, App) else None
 

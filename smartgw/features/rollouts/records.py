@@ -20,7 +20,7 @@ from pydantic import (
 from smartgw.base.codec import Base64
 from smartgw.base.permissions import Permissions
 from smartgw.base.persistent_map import PersistentMap
-from smartgw.features.apps.queries import referenced_apps
+from smartgw.features.apps.queries import apps_with_policies, referenced_apps
 from smartgw.features.apps.records import app_of_key, app_of_rules_key, with_facts
 from smartgw.features.rollouts.strategy import ALL, MAX_WAVES, RolloutValue, Strategy
 from smartgw.state.config_state import ConfigState, StateChange
@@ -232,6 +232,10 @@ class Pinned:
             *(referenced_apps(isolated_state, key) for key in change)
         )
         self.names = {name: key for key, record in change.items() for name in claims_of(record)}
+
+    def affected_apps(self, desired: ConfigState) -> frozenset[str]:
+        """Return `apps`, plus the apps that currently use a policy that changes."""
+        return self.apps | apps_with_policies(desired, self.change)
 
     def merged_with(self, desired: ConfigState) -> StateChange:
         """Return the change merged with each app's current state and access settings."""

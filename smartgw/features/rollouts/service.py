@@ -23,7 +23,12 @@ from smartgw.control.health.heartbeat import GatewayReport, ReportedRollout
 from smartgw.control.sync.applier import ChangeApplier
 from smartgw.control.sync.nacks import NackReason
 from smartgw.control.workers.data_plane import DataPlane
-from smartgw.features.apps.queries import changed_apps, missing_plugin, routing_update
+from smartgw.features.apps.queries import (
+    changed_apps,
+    missing_plugin,
+    policy_keys_of,
+    routing_update,
+)
 from smartgw.features.apps.records import PLATFORM, app_key, rules_key
 from smartgw.features.domains.records import DOMAINS, without_claims
 from smartgw.features.rollouts.data.extension import CANARIES
@@ -149,10 +154,11 @@ class Participant:
     def _rejection_reason(self, rollout: Rollout, pinned: Pinned, after: ConfigState) -> str:
         """Return why this gateway cannot apply the new rules, or "" if it can."""
         acceptance = self._acceptance
-        for app_id in sorted(pinned.apps):
+        for app_id in sorted(pinned.affected_apps(after)):
             if file := missing_plugin(after, app_id, acceptance.has_file):
                 return f"{NackReason.MISSING_PLUGIN}: no file {file} in plugins.dir"
-            for key in {app_key(app_id), rules_key(app_id)} - pinned.change.keys():
+            keys = {app_key(app_id), rules_key(app_id), *policy_keys_of(after, app_id)}
+            for key in keys - pinned.change.keys():
                 if acceptance.holds_back(key):
                     return f"it rejected an earlier change ({describe_key(key)})"
         generation = generation_of(after, rollout.id, FIRST_PINNED_PIECE)
@@ -170,7 +176,9 @@ class Participant:
         """Return the baseline traffic of a rollout's apps from before it started here."""
         if rollout.id in self._reports:
             return self._reports[rollout.id].before
-        apps = None if PLATFORM in pinned.apps else pinned.apps
+        apps = (
+            None if PLATFORM in pinned.apps else pinned.affected_apps(self._acceptance.active_state)
+        )
         return self._traffic(apps, _BASELINE_SECONDS)
 
 
@@ -180,7 +188,9 @@ def _state_after(desired: ConfigState, pinned: Pinned) -> ConfigState:
 
 def build_canary(rollout: Rollout, pinned: Pinned, after: ConfigState, share: int) -> Canary:
     """Convert a rollout to a data plane canary. `after` is the state with its change applied."""
-    updates = {app_id: routing_update(after, app_id) for app_id in sorted(pinned.apps)}
+    updates = {
+        app_id: routing_update(after, app_id) for app_id in sorted(pinned.affected_apps(after))
+    }
     valid_updates = [
         item for item in updates.values() if isinstance(item, AppUpdate | PlatformUpdate)
     ]
@@ -408,13 +418,21 @@ class Rollouts:
                 self._rollouts,
                 {rollout.id: rollout for rollout, _ in in_progress},
             )
-            self._apps = frozenset(app for _, pinned in in_progress for app in pinned.apps)
             for rollout_id in before | self._rollouts:
                 self._record_stage_change(before.get(rollout_id), rollout_in(desired, rollout_id))
             (self._active.set if in_progress else self._active.clear)()
+        earlier_apps = self._apps
+        # An app can start or stop using a policy while that policy is being rolled out.
+        if difference.of(ROLLOUTS) or (self._rollouts and changed_apps(difference)):
+            self._apps = frozenset(
+                app
+                for _, pinned in active_rollouts(desired)
+                for app in pinned.affected_apps(desired)
+            )
         if (
             difference.of(ROLLOUTS)
             or (self._rollouts and (difference.of(SECRETS) or difference.of(DOMAINS)))
+            or self._apps != earlier_apps
             or not self._apps.isdisjoint(changed_apps(difference))
         ):
             self._changed.set()

@@ -19,7 +19,7 @@ class RolloutsConfig(FeatureSection):
         description=(
             "Record types that can be changed only through a rollout; direct writes are "
             "rejected. Operational changes, such as suspending an app, always take effect "
-            "immediately."
+            "immediately. `rules` includes policies."
         ),
     )
     approvals: int = Field(

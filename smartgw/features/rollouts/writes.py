@@ -4,12 +4,22 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
+from itertools import product
 from typing import Final
 
 from smartgw.base.secrets import Secret
-from smartgw.features.apps.queries import referenced_apps, secret_keys_of
+from smartgw.features.apps.queries import (
+    apps_of_keys,
+    get_app,
+    policies_using,
+    policy_keys_of,
+    referenced_apps,
+    secret_keys_of,
+)
 from smartgw.features.apps.records import (
     PLATFORM,
+    POLICIES,
+    RULES,
     App,
     app_key,
     app_of_key,
@@ -35,7 +45,7 @@ from smartgw.features.rollouts.records import (
     rollouts_in,
 )
 from smartgw.features.tenants.entitlements import QuotaExceeded, tenant_in
-from smartgw.features.tenants.grants import shared_deployments
+from smartgw.features.tenants.grants import Grant, shared_deployments
 from smartgw.features.tenants.quotas import Quota
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState, StateChange
@@ -83,16 +93,18 @@ def check_order(desired: ConfigState, facts: StateChange, rest: StateChange) -> 
     for key, app in facts.items():
         old = desired.record(key)
         widens_access = with_facts(old, app) != with_narrower_facts(old, app)
-        if (
-            widens_access
-            and isinstance(app, App)
-            and {*map(rules_key, (app.app_id, PLATFORM))} & {*rest}
-        ):
+        if widens_access and isinstance(app, App) and _changes_guards(desired, app, rest):
             message = (
                 f"{describe_key(key)} would immediately accept more callers while still using its "
                 "old rules; change its state, callers and exposure after the rollout instead"
             )
             raise ChangeRefused("would_expose_app", message)
+
+
+def _changes_guards(desired: ConfigState, app: App, change: StateChange) -> bool:
+    keys = {rules_key(app.app_id), rules_key(PLATFORM), *policy_keys_of(desired, app.app_id)}
+    new = change.get(app_key(app.app_id))
+    return not keys.isdisjoint(change) or (isinstance(new, App) and new.policy != app.policy)
 
 
 def check_later_facts(desired: ConfigState, rollout_id: str, pinned: Pinned) -> None:
@@ -141,8 +153,9 @@ def initial_records(desired: ConfigState, rollout: Rollout, change: StateChange)
         message = f"{MAX_ACTIVE} rollouts are already in progress; complete or abort one first"
         raise ChangeRefused("too_many_rollouts", message)
     check_pins(desired, change)
+    after, _ = desired.with_change(change)
     for other, pinned in _pinning_rollouts(desired):
-        for app_id in new.apps & pinned.apps:
+        for app_id in new.affected_apps(after) & pinned.affected_apps(after):
             # A request uses the same variant for an app's record and for its rules.
             raise _pinned_error(app_key(app_id), other.id)
     for name in new.names:
@@ -183,6 +196,8 @@ def check_pins(desired: ConfigState, change: StateChange) -> None:
             for name in claims_of(record):
                 if (holder := pinned.names.get(name, key)) != key and key not in pinned.change:
                     raise NameTaken.claimed_by(name, holder)
+        if (app_id := _shared_catalog_in_policy_rollout(desired, pinned, change)) is not None:
+            raise _pinned_error(app_key(app_id), rollout.id)
         if deleted := {app_of_key(key) for key, record in pinned.change.items() if record is None}:
             for app_id in deleted.intersection(_newly_referenced_apps(desired, change)):
                 raise _pinned_error(app_key(str(app_id)), rollout.id)
@@ -194,6 +209,8 @@ def check_required(desired: ConfigState, change: StateChange, kinds: Collection[
         return
     for key, record in change.items():
         kind = "plugins" if app_of_rules_key(key) == PLATFORM else kind_of(key)
+        if kind == POLICIES:
+            kind = RULES
         if kind in kinds and with_facts(desired.record(key), record) != record:
             message = f"changes to {kind} require a rollout; use smartgw apply --rollout canary"
             raise ChangeRefused("needs_rollout", f"{describe_key(key)}: {message}")
@@ -212,7 +229,16 @@ def _conflicts_with(desired: ConfigState, pinned: Pinned, key: str, record: Reco
         return True
     if record is None and isinstance(before, Secret):
         after, _ = desired.with_change(pinned.change)
+        if not pinned.change.keys().isdisjoint(policies_using(after, {key})):
+            return True
         return any(key in secret_keys_of(after, app_id).values() for app_id in pinned.apps)
+    if kind_of(key) == POLICIES:
+        # The checks of this write cannot see the apps that the rollout attaches the policy to.
+        after, _ = desired.with_change(pinned.change)
+        return any(
+            key in policy_keys_of(after, app_id) - policy_keys_of(desired, app_id)
+            for app_id in pinned.apps
+        )
     if not isinstance(before, App) or before.app_id not in pinned.required_apps:
         return False
     if not isinstance(record, App) or record.tenant != before.tenant:
@@ -221,6 +247,23 @@ def _conflicts_with(desired: ConfigState, pinned: Pinned, key: str, record: Reco
     # pinned rules were authorized.
     granted = shared_deployments(desired, record) - shared_deployments(desired, before)
     return bool(granted) and before.app_id in pinned.apps
+
+
+def _shared_catalog_in_policy_rollout(
+    desired: ConfigState, pinned: Pinned, change: StateChange
+) -> str | None:
+    """Return a catalog through which a change lets a pinned policy reach another tenant's hosts."""
+    if all(kind_of(key) != POLICIES for key in pinned.change):
+        return None
+
+    def reach(state: ConfigState, app_id: str) -> set[tuple[str, Grant]]:
+        policies = policy_keys_of(state, app_id) & pinned.change.keys()
+        return set(product(policies, shared_deployments(state, get_app(state, app_id))))
+
+    after, _ = desired.with_change(change)
+    return next(
+        (app for app in apps_of_keys(change) if reach(after, app) - reach(desired, app)), None
+    )
 
 
 def _newly_referenced_apps(desired: ConfigState, change: StateChange) -> Iterator[str]:

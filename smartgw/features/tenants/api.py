@@ -42,7 +42,12 @@ from smartgw.control.api.revocation import commit_in_batches, revoked_effect
 from smartgw.control.context import Context
 from smartgw.features.hosts.records import reserved_hosts
 from smartgw.features.tenants.admission import TenantAdmission
-from smartgw.features.tenants.deletion import credentials_of, secrets_of, without_access
+from smartgw.features.tenants.deletion import (
+    credentials_of,
+    policies_of,
+    secrets_of,
+    without_access,
+)
 from smartgw.features.tenants.entitlements import Ledger, PendingChanges, tenant_in
 from smartgw.features.tenants.quotas import QUOTAS, Quota
 from smartgw.features.tenants.records import TENANT_CODEC, TENANTS, Tenant, tenant_key
@@ -165,7 +170,7 @@ class SecretsApi(Endpoints, tag="tenants"):
     async def delete_secret(self, call: ApiRequest) -> Reply:
         """Delete a secret.
 
-        Fails with 409 `in_use` if any rules still reference the secret.
+        Fails with 409 `in_use` if rules or policies still reference the secret.
         """
         tenant, name = _secret_from_request(call)
         return await self._records.delete(call, secret_key(tenant, name), {"secret": name})
@@ -320,8 +325,8 @@ class TenantsApi(Endpoints, tag="tenants"):
         """Delete a tenant.
 
         Revokes its API keys and API tokens, including sessions and remote gateways, and deletes its
-        secrets. JWTs and sign-in grants cannot act for it until it is created again. A suspended
-        tenant stays listed as suspended. Fails with 409 `in_use` if the tenant still has apps.
+        secrets and policies. JWTs and sign-in grants cannot act for it until it is created again. A
+        suspended tenant stays listed as suspended. Fails with 409 `in_use` if it still has apps.
         """
         name = _tenant_id(call)
         store = store_of(self._context)
@@ -338,7 +343,8 @@ class TenantsApi(Endpoints, tag="tenants"):
             raise newer_version("the tenant")
         self._records.check_match(call, state.stored(key))
         secrets = [secret.name for secret in secrets_of(state, name).values()]
-        if key not in state.records and not credentials and not secrets:
+        policies = [policy.name for policy in policies_of(state, name).values()]
+        if key not in state.records and not (credentials or secrets or policies):
             raise unknown("tenant", name)
         if count := self._ledger.usage(state, name)[Quota.APPS]:
             message = f"tenant {name} is needed by its apps ({count:,}); delete or move them first"
@@ -346,9 +352,10 @@ class TenantsApi(Endpoints, tag="tenants"):
         if credentials:
             reason = f"the credentials of tenant {name} are revoked"
             warn(state, revoked_effect(key, reason, credentials.values()))
-        if secrets:
-            message = f"the secrets of tenant {name} are deleted: {name_some(secrets)}"
-            warn(state, Effect(key, "removed", message))
+        for noun, names in (("secrets", secrets), ("policies", policies)):
+            if names:
+                message = f"the {noun} of tenant {name} are deleted: {name_some(names)}"
+                warn(state, Effect(key, "removed", message))
         remains = None
         if tenant_in(state, name).suspended:
             remains = Tenant(name, suspended=True)

@@ -17,11 +17,19 @@ from smartgw.features.apps.queries import (
     app_tenant,
     get_rules,
     is_tenant_suspended,
-    missing_plugin,
+    missing_file_in,
     name_holder,
     referenced_apps,
 )
-from smartgw.features.apps.records import APPS, App, RulesHead, app_key, app_of_key, rules_key
+from smartgw.features.apps.records import (
+    APPS,
+    App,
+    Policy,
+    RulesHead,
+    app_key,
+    app_of_key,
+    rules_key,
+)
 from smartgw.features.hosts.former_hosts import is_own_deleted_app
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -33,6 +41,7 @@ from smartgw.features.tenants.grants import (
     deployed_apps,
     manages,
 )
+from smartgw.features.tenants.records import Tenant
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 from smartgw.state.kinds import HasFile, describe_key
@@ -92,7 +101,7 @@ class SelfService:
             return
         after, _ = desired.with_change(change)
         names: set[str] = set()
-        for record in change.values():
+        for key, record in change.items():
             if isinstance(record, App):
                 tenant = tenant_in(desired, record.effective_tenant)
                 if not manages(author.permissions, record.app_id):
@@ -101,9 +110,18 @@ class SelfService:
             elif isinstance(record, RulesHead):
                 if not author.permissions.can_access(app_tenant(after, record.app_id)):
                     raise UnknownApp(record.app_id)
-                self._check_python(desired, after, record.app_id)
-                is_managed = manages(author.permissions, record.app_id)
-                _check_urls(desired, after, record.app_id, allow_services=is_managed)
+                old, new = get_rules(desired, record.app_id), get_rules(after, record.app_id)
+                tenant = tenant_in(after, app_tenant(after, record.app_id) or DEFAULT_TENANT)
+                self._check_python(tenant, key, old, new)
+                _check_urls(
+                    key, old, new, allow_services=manages(author.permissions, record.app_id)
+                )
+            elif isinstance(record, Policy):
+                # Only the author is checked, so a tenant can attach what the operator wrote for it.
+                previous = desired.get(key, Policy)
+                old = None if previous is None else previous.content
+                self._check_python(tenant_in(after, record.tenant), key, old, record.content)
+                _check_urls(key, old, record.content, allow_services=False)
         _check_deletions(after, change)
         # The platform may have prepared hosts or catalogs for an app that has no record yet.
         if names and not author.permissions.can_access(DEFAULT_TENANT):
@@ -113,19 +131,20 @@ class SelfService:
                 if not (isinstance(app, App) and is_own_deleted_app(desired, app)):
                     raise NameTaken(name, name)
 
-    def _check_python(self, before: ConfigState, after: ConfigState, app_id: str) -> None:
+    def _check_python(
+        self, tenant: Tenant, key: str, before: bytes | None, after: bytes | None
+    ) -> None:
         """Reject new Python plugin entries unless the tenant is entitled to them."""
         old_entries, new_entries = (
-            [entry for entry in rules_in(state, app_id)[1] if "python" in entry]
-            for state in (before, after)
+            [entry for entry in rules_in(document)[1] if "python" in entry]
+            for document in (before, after)
         )
         if all(entry in old_entries for entry in new_entries):
             return
-        tenant = tenant_in(after, app_tenant(after, app_id) or DEFAULT_TENANT)
         if "python" not in (tenant.plugins or ()):
             raise NotEntitled(tenant, "may not use the python plugin unless the operator allows it")
-        if file := missing_plugin(after, app_id, self._has_file):
-            message = f"rules of app {app_id}: the platform has no plugin {file}"
+        if file := missing_file_in(after, self._has_file):
+            message = f"{describe_key(key)}: the platform has no plugin {file}"
             raise ChangeRefused("missing_plugin", message)
 
 
@@ -149,10 +168,10 @@ def _check_deletions(after: ConfigState, change: StateChange) -> None:
 
 
 def _check_urls(
-    before: ConfigState, after: ConfigState, app_id: str, *, allow_services: bool
+    key: str, before: bytes | None, after: bytes | None, *, allow_services: bool
 ) -> None:
     """Reject new plain HTTP URLs and Host overrides, which could bypass other apps' protection."""
-    new = _plain_urls(after, app_id) - _plain_urls(before, app_id)
+    new = _plain_urls(after) - _plain_urls(before)
     if allow_services:
         new = {url for url in new if kubernetes_service(urlsplit(url).hostname or "") is None}
     if new:
@@ -160,16 +179,16 @@ def _check_urls(
             f"only the operator can add the plain HTTP URL {min(new)}, even in an allowed network; "
             "use an https URL, or one of your apps as the upstream"
         )
-        raise NotAllowed("not_allowed", f"rules of app {app_id}: {message}")
+        raise NotAllowed("not_allowed", f"{describe_key(key)}: {message}")
     # Servers in an allowed network may trust a Host header such as localhost.
-    if added := _host_headers(after, app_id) - _host_headers(before, app_id):
+    if added := _host_headers(after) - _host_headers(before):
         message = f"only the operator can set host_header for {min(added)[0]}"
-        raise NotAllowed("not_allowed", f"rules of app {app_id}: {message}")
+        raise NotAllowed("not_allowed", f"{describe_key(key)}: {message}")
 
 
-def _host_headers(desired: ConfigState, app_id: str) -> set[tuple[str, str]]:
+def _host_headers(document: bytes | None) -> set[tuple[str, str]]:
     """Return a (URL, Host header) pair for each upstream URL that sets `host_header`."""
-    upstreams = json.loads(get_rules(desired, app_id) or b"{}").get("upstreams") or {}
+    upstreams = json.loads(document or b"{}").get("upstreams") or {}
     return {
         (url, upstream["host_header"])
         for upstream in upstreams.values()
@@ -178,10 +197,10 @@ def _host_headers(desired: ConfigState, app_id: str) -> set[tuple[str, str]]:
     }
 
 
-def _plain_urls(desired: ConfigState, app_id: str) -> set[str]:
-    upstreams = json.loads(get_rules(desired, app_id) or b"{}").get("upstreams") or {}
+def _plain_urls(document: bytes | None) -> set[str]:
+    upstreams = json.loads(document or b"{}").get("upstreams") or {}
     urls = [url for upstream in upstreams.values() for url in upstream.get("urls") or ()]
-    _, entries = rules_in(desired, app_id)
+    _, entries = rules_in(document)
     urls += (entry["forward_auth"]["url"] for entry in entries if "forward_auth" in entry)
     return {url for url in urls if not url.startswith("https://")}
 

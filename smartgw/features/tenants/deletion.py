@@ -4,6 +4,7 @@ import time
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret
+from smartgw.features.apps.records import POLICIES, Policy
 from smartgw.features.tenants.records import DeletedTenant, Tenant
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.credentials import credentials_in
@@ -26,13 +27,21 @@ def secrets_of(state: ConfigState, tenant: str) -> dict[str, Secret]:
     return {secret.key: secret for secret in secrets if secret.tenant == tenant}
 
 
+def policies_of(state: ConfigState, tenant: str) -> dict[str, Policy]:
+    """Like `secrets_of`, for policies."""
+    if tenant == DEFAULT_TENANT:
+        return {}
+    policies = state.listed_records(POLICIES, Policy)
+    return {policy.key: policy for policy in policies if policy.tenant == tenant}
+
+
 def without_access(state: ConfigState, tenant: str) -> StateChange:
-    """Return the change that marks a tenant as deleted, and ends its credentials and secrets."""
+    """Return the change that marks a tenant as deleted, and removes what it still owns."""
     if tenant == DEFAULT_TENANT:
         return {}
     marker = DeletedTenant(tenant)
-    secrets = dict.fromkeys(secrets_of(state, tenant))
-    return {marker.key: marker, **_without_credentials(state, tenant), **secrets}
+    owned = dict.fromkeys((*policies_of(state, tenant), *secrets_of(state, tenant)))
+    return {marker.key: marker, **_without_credentials(state, tenant), **owned}
 
 
 def _without_credentials(state: ConfigState, tenant: str) -> StateChange:
@@ -66,9 +75,10 @@ def check_tenant_deletion(state: ConfigState, change: StateChange) -> None:
                 f"{name}` to revoke its credentials, or `smartgw tenants resume {name}`"
             )
             raise ChangeRefused("in_use", message)
-        if {*credentials_of(state, name), *secrets_of(state, name)} - change.keys():
+        owned = {*credentials_of(state, name), *secrets_of(state, name), *policies_of(state, name)}
+        if owned - change.keys():
             message = (
-                f"tenant {name} still has credentials or secrets; to delete it with them, run: "
-                f"smartgw tenants delete {name}"
+                f"tenant {name} still has credentials, secrets or policies; to delete it with "
+                f"them, run: smartgw tenants delete {name}"
             )
             raise ChangeRefused("in_use", message)

@@ -9,27 +9,43 @@ Lowering a limit affects only later writes and never removes existing records.
 import json
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 from smartgw.base.creator import OPERATOR
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.base.secrets import MAX_REVEALED_BYTES, Secret, find_secret_references
+from smartgw.base.secrets import MAX_REVEALED_BYTES, Secret, find_secret_references, secret_key
+from smartgw.features.apps.expansion import UnusablePolicy
 from smartgw.features.apps.queries import (
     app_secrets,
     app_tenant,
     apps_using,
+    apps_with_changed_rules,
+    apps_with_policies,
+    effective_rules,
+    expand_policies,
     get_app,
     get_rules,
-    secret_keys_of,
+    policies_using,
+    policy_keys_of,
 )
-from smartgw.features.apps.records import App, RulesHead, RulesPart, rules_key, rules_part_key
+from smartgw.features.apps.records import (
+    App,
+    Policy,
+    RulesHead,
+    RulesPart,
+    app_key,
+    rules_key,
+    rules_part_key,
+)
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.tenants.quotas import QUOTAS, Quota, exceeded_message
 from smartgw.features.tenants.records import TENANTS, Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.policy import AppState
+from smartgw.routing.rules.plugin_entry import POLICY
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
 from smartgw.state.kinds import Record, describe_key, encode, kind_for, kind_of
@@ -87,11 +103,19 @@ class _View:
         parent = kind.parent(kind.key(record))
         return kind.tenants(record) if parent is None else self.owners(self.record(parent))
 
-    def document(self, head: RulesHead) -> bytes:
-        parts = (self.record(rules_part_key(head.app_id, name)) for name in head.parts)
-        return head.content + b"".join(
-            part.content for part in parts if isinstance(part, RulesPart)
-        )
+    def document(self, app_id: str) -> bytes:
+        """Return an app's rules as workers load them, so that each use of a policy counts."""
+        head, app = self.record(rules_key(app_id)), self.record(app_key(app_id))
+        document = b"{}"
+        if isinstance(head, RulesHead):
+            parts = (self.record(rules_part_key(app_id, name)) for name in head.parts)
+            document = head.content + b"".join(
+                part.content for part in parts if isinstance(part, RulesPart)
+            )
+        if isinstance(app, App):
+            with suppress(UnusablePolicy):
+                return expand_policies(app, document, self.record) or b""
+        return document
 
 
 def tenants_touched(desired: ConfigState, change: StateChange) -> set[str]:
@@ -238,19 +262,30 @@ class _Accounts:
             elif isinstance(record, App) and old.owners(before) != new.owners(after):
                 keys.add(rules_key(record.app_id))
                 keys.update(self._domains.get(record.app_id, ()))
+            elif isinstance(before, App) and isinstance(after, App):
+                if before.policy != after.policy:
+                    keys.add(rules_key(after.app_id))
+            elif isinstance(record, RulesHead):
+                keys.add(app_key(record.app_id))  # an app without rules is charged for its policy
+        for app_id in apps_with_policies(old.desired, keys):
+            keys.update((app_key(app_id), rules_key(app_id)))
         return keys
 
     def _cost(self, view: _View, record: Record | None) -> Account:
         """Return a record's cost. Suspending an app and revoking or rotating a key are free."""
         cost: Account = Counter()
         if isinstance(record, RulesHead):
-            return self._cached_rules_cost(record.app_id, view.document(record))
+            return self._cached_rules_cost(record.app_id, view.document(record.app_id))
         if record is not None and (quota := kind_for(record).quota) is not None:
             cost[Quota(quota)] = 1
             cost[Quota.STORED_BYTES] = _FLAT_BYTES
         match record:
             case App():
                 cost[Quota.STORED_BYTES] = len(encode(replace(record, state=AppState.ACTIVE)))
+                if record.policy is not None and view.record(rules_key(record.app_id)) is None:
+                    cost += self._cached_rules_cost(record.app_id, view.document(record.app_id))
+            case Policy():
+                cost[Quota.STORED_BYTES] = len(record.content)
             case ApiKey():
                 settings = replace(record, before=None, revoked=None, creator=OPERATOR)
                 cost[Quota.STORED_BYTES] = len(encode(settings))
@@ -368,9 +403,11 @@ class Entitlements:
                     grown_secrets.add(key)
             elif record is None and isinstance(before, Secret | Tenant):
                 deleted.append(before)
+        policies = {key for key, record in change.items() if isinstance(record, Policy)}
+        expanded = apps_with_changed_rules(desired, change)
         after = (
             desired.with_change(change)[0]
-            if apps_with_new_rules or grown_secrets or deleted
+            if expanded or policies or grown_secrets or deleted
             else desired
         )
         for one in deleted:
@@ -381,9 +418,15 @@ class Entitlements:
         for name in sorted(tenants_touched(desired, counted)):
             self._check_quotas(desired, change, _tenant_after(desired, change, name))
         for app_id in sorted(apps_with_new_rules):
-            _check_rules(after, app_id)
+            tenant_id = app_tenant(after, app_id)
+            _check_rules(after, tenant_id, rules_key(app_id), get_rules(after, app_id))
+        for app_id in expanded:
+            policies |= policy_keys_of(after, app_id) - policy_keys_of(desired, app_id)
+        for key in sorted(policies):
+            if (policy := after.get(key, Policy)) is not None:
+                _check_rules(after, policy.tenant, key, policy.content)
         for app_id in sorted(
-            apps_with_new_rules.union(apps_using(after, grown_secrets) if grown_secrets else ())
+            expanded.union(apps_using(after, grown_secrets) if grown_secrets else ())
         ):
             _check_expansion(after, app_id)
 
@@ -397,7 +440,9 @@ class Entitlements:
 
     def _check_unused(self, desired: ConfigState, record: Secret | Tenant) -> None:
         if isinstance(record, Secret):
-            users = sorted(map(describe_key, map(rules_key, apps_using(desired, {record.key}))))
+            keys = [*policies_using(desired, {record.key})]
+            keys = keys or [*map(rules_key, apps_using(desired, {record.key}))]
+            users = sorted(map(describe_key, keys))
         else:
             count = self._ledger.usage(desired, record.tenant)[Quota.APPS]
             users = [f"its apps ({count:,}); delete or move them first"] if count else []
@@ -451,9 +496,9 @@ def check_hostnames(desired: ConfigState, app: App, tenant: Tenant, limit: int) 
         raise NotEntitled(tenant, f"is limited to {limit} hostnames per app; {hint}")
 
 
-def rules_in(desired: ConfigState, app_id: str) -> tuple[list[Any], list[Any]]:
-    """Return an app's routes and all of its plugin entries, as JSON values."""
-    rules: dict[str, Any] = json.loads(get_rules(desired, app_id) or b"{}")
+def rules_in(document: bytes | None) -> tuple[list[Any], list[Any]]:
+    """Return the routes and all plugin entries of rules or a policy, as JSON values."""
+    rules: dict[str, Any] = json.loads(document or b"{}")
     routes = rules.get("routes") or []
     return routes, [entry for owner in (rules, *routes) for entry in owner.get("plugins") or ()]
 
@@ -470,7 +515,9 @@ def _moves_rules(desired: ConfigState, record: object) -> bool:
 def _check_expansion(desired: ConfigState, app_id: str) -> None:
     """Reject rules if their expanded secrets exceed the hard size limit, whatever the quota."""
     sizes = {secret.name: secret.size for secret in app_secrets(desired, app_id)}
-    total = sum(sizes.get(name, 0) for name in find_secret_references(get_rules(desired, app_id)))
+    total = sum(
+        sizes.get(name, 0) for name in find_secret_references(effective_rules(desired, app_id))
+    )
     if total > MAX_REVEALED_BYTES:
         message = (
             f"The secrets in the {describe_key(rules_key(app_id))} would expand to {total:,} "
@@ -480,25 +527,26 @@ def _check_expansion(desired: ConfigState, app_id: str) -> None:
         raise ChangeRefused("secrets_too_large", message)
 
 
-def _check_rules(desired: ConfigState, app_id: str) -> None:
-    name, subject = app_tenant(desired, app_id), describe_key(rules_key(app_id))
+def _check_rules(desired: ConfigState, name: str | None, key: str, document: bytes | None) -> None:
+    """Check the rules or the policy under `key` against what the tenant `name` may use."""
+    subject = describe_key(key)
     tenant = None if name is None else desired.record(tenant_key(name))
     if isinstance(tenant, Tenant):
-        routes, entries = rules_in(desired, app_id)
+        routes, entries = rules_in(document)
         if tenant.routes is not None and len(routes) > tenant.routes:
             restriction = (
                 f"is limited to {tenant.routes} routes per app, but the {subject} have "
                 f"{len(routes)}"
             )
             raise NotEntitled(tenant, restriction)
-        used = {plugin for entry in entries for plugin in entry}
+        used = {plugin for entry in entries for plugin in entry} - {POLICY}
         if tenant.plugins is not None and (disallowed := used.difference(tenant.plugins)):
             allowed = ", ".join(tenant.plugins) or "none"
             raise NotEntitled(
                 tenant, f"may not use the plugin {min(disallowed)}; allowed plugins: {allowed}"
             )
-    for secret, key in secret_keys_of(desired, app_id).items():
-        if desired.record(key) is None:
+    for secret in find_secret_references(document):
+        if desired.record(secret_key(name, secret)) is None:
             owner_flag = "--platform" if name is None else f"--tenant {name}"
             hint = f"smartgw secrets set {secret} {owner_flag}"
             message = f"{subject}: secret {secret} does not exist; run: {hint}"

@@ -13,8 +13,9 @@ from smartgw.base.permissions import DEFAULT_TENANT, UNRESTRICTED, Permissions
 from smartgw.features.apps.holders import LABEL_PREFIX, SITE_PREFIX, is_controller_app
 from smartgw.features.apps.queries import (
     app_tenant,
+    apps_with_policies,
+    effective_rules,
     get_app,
-    get_rules,
     name_holder,
     wildcard_holder,
 )
@@ -78,6 +79,8 @@ def check_grants(desired: ConfigState, change: StateChange) -> None:
             )
         elif (app_id := app_of_rules_key(key)) and _deployments(get_app(desired, app_id)):
             catalogs.add(app_id)
+    users = apps_with_policies(desired, change)
+    catalogs.update(app_id for app_id in users if _deployments(get_app(desired, app_id)))
     if moves_app:
         catalogs.update(filter(None, map(app_of_key, desired.listed(APPS))))
     if not apps_with_hostnames and not catalogs:
@@ -253,7 +256,7 @@ def _check_catalog(
         raise _platform_only_error(app_id, action)
     if _app_budget(new) > _app_budget(old):
         raise _platform_only_error(app_id, "raise or remove budget.app")
-    if get_rules(before, app_id) != get_rules(after, app_id) and (
+    if effective_rules(before, app_id) != effective_rules(after, app_id) and (
         _rewrites_paths(before, app_id) or _rewrites_paths(after, app_id)
     ):
         raise _platform_only_error(app_id, "change rules that use rewrite, strip_path or python")
@@ -298,7 +301,7 @@ def _check_new_grants(
         raise ChangeRefused("in_use", message)
     if (
         not old
-        and get_rules(before, app_id) == get_rules(after, app_id)
+        and effective_rules(before, app_id) == effective_rules(after, app_id)
         and _rewrites_paths(after, app_id)
     ):
         message = (
@@ -353,6 +356,6 @@ def _llm(catalog: App | None) -> LlmPolicy:
 
 
 def _rewrites_paths(desired: ConfigState, app_id: str) -> bool:
-    routes, plugins = rules_in(desired, app_id)
+    routes, plugins = rules_in(effective_rules(desired, app_id))
     strips = any(route.get("strip_path") for route in routes)
     return strips or not all(map(_REWRITING_PLUGINS.isdisjoint, plugins))

@@ -10,7 +10,8 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.health.problems import HOST_FAILING
-from smartgw.features.apps.queries import get_app
+from smartgw.features.apps.queries import apps_with_policies, get_app
+from smartgw.features.apps.records import rules_key
 from smartgw.features.changes.feature import ChangesFeature
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.hosts.feature import HostsFeature
@@ -88,9 +89,11 @@ class TrafficFeature(Feature):
                 # At startup, every record appears to be newly written, so skip old ones.
                 if stored is not None and stored.time < oldest:
                     continue
-                change = app_change(key, before, state, revision + state.generation_offset)
-                if change is not None and not self.context.applier.holds_back(key):
-                    self._regressions.watch_change(change, now)
+                # Changing a policy amounts to changing the rules of its apps.
+                for affected in (key, *map(rules_key, apps_with_policies(state, {key}))):
+                    change = app_change(affected, before, state, revision + state.generation_offset)
+                    if change is not None and not self.context.applier.holds_back(key):
+                        self._regressions.watch_change(change, now)
 
     async def check(self, now: float) -> Sequence[Finding]:
         authors = cache(self.context.feature(ChangesFeature).history.authors)

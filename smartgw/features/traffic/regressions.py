@@ -13,7 +13,7 @@ from typing import Final
 from smartgw.base.errors import ERROR_SPECS, ROUTING_ERRORS, Reason
 from smartgw.base.table_quota import TableQuota
 from smartgw.features.apps.problems import CHANGE_FAILING
-from smartgw.features.apps.queries import get_app, get_rules
+from smartgw.features.apps.queries import effective_rules, get_app
 from smartgw.features.apps.records import PLATFORM, App, app_of_key, app_of_rules_key
 from smartgw.features.traffic.detector import MIN_REQUESTS
 from smartgw.features.traffic.recorder import MINUTE_STEPS, STEP_SECONDS, Recorder, Table
@@ -341,7 +341,7 @@ def app_change(
     reasons: set[str] = set()
     if (app_id := app_of_rules_key(key)) is not None:
         reasons.update(_RULES_ERRORS)
-        if b'"rate_limit"' in (get_rules(after, app_id) or b""):
+        if b'"rate_limit"' in (effective_rules(after, app_id) or b""):
             reasons.add(Reason.RATE_LIMITED)
         return AppChange(None if app_id == PLATFORM else app_id, generation, frozenset(reasons))
     if (app_id := app_of_key(key)) is None:
@@ -353,6 +353,8 @@ def app_change(
     new = new or App(app_id)
     if _may_reject_more(old.access, new.access):
         reasons.update(_ACCESS_POLICY_ERRORS)
+    if new.policy != old.policy:
+        reasons.update(_RULES_ERRORS)
     if new.limit != old.limit:
         reasons.add(Reason.RATE_LIMITED)
     if get_app(before, app_id) is None and new.access and new.access.catalog:

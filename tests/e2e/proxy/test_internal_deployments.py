@@ -175,3 +175,16 @@ def test_the_default_catalog_is_served_at_the_gateways_address(platform: Platfor
     assert listing("127.0.0.1") == 401
     put(platform, "default", catalog(exposure="internal"))
     assert listing("127.0.0.1") == 404
+
+
+def test_a_catalog_cannot_skip_the_policy_of_a_deployment(platform: Platform) -> None:
+    """15.17: the catalog needs the same policy."""
+    platform.cluster.host(serve, "private-gpu")
+    platform.call_ok(
+        "PUT", "policies/local", {"plugins": [{"ip_filter": {"allow": ["127.0.0.0/8"]}}]}
+    )
+    put(platform, "private-gpu", {"policy": "local"})
+    put(platform, "private-models", catalog("private-gpu", policy="local"))
+    wait_until(lambda: status(platform, "private-models") == 200)
+    put(platform, "private-models", catalog("private-gpu"))
+    wait_until(lambda: status(platform, "private-models") == 503)

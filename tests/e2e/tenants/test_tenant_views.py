@@ -75,6 +75,9 @@ def populate(platform: Platform, tenant: str, app: str, domain: str, bearer: str
     add_domain(platform, app, domain, bearer)
     platform.call_ok("PUT", f"apps/{app}/domains/{CONTESTED}", {}, bearer)
     platform.call_ok("PUT", f"secrets/{app}", {"value": "v"}, bearer)
+    platform.call_ok(
+        "PUT", "policies/staff", {"plugins": [{"body_limit": {"max_bytes": 1}}]}, bearer
+    )
     platform.call_ok("PUT", f"gateways/{app}", {"tenants": [tenant]}, bearer)
     key = platform.call_ok("POST", "keys", {"apps": [app], "labels": {"team": app}}, bearer)
     platform.call_ok("POST", f"apps/{app}/join-tokens", {}, bearer)

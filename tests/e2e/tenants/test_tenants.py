@@ -39,6 +39,9 @@ def create_resources(platform: Platform, name: str) -> dict[str, Any]:
     applied = platform.call("POST", "changes", change, headers={"X-Request-Id": name})
     platform.call_ok("PUT", f"apps/{name}/domains/shop.example.com", {})
     platform.call_ok("PUT", f"secrets/{name}?tenant={name}", {"value": "v"})
+    platform.call_ok(
+        "PUT", f"policies/{name}?tenant={name}", {"plugins": [{"body_limit": {"max_bytes": 1}}]}
+    )
     platform.call_ok("PUT", f"gateways/{name}", {"tenants": [name]})
     key = platform.call_ok("POST", "keys", {"apps": ["*"], "tenant": name})
     webhook = platform.call_ok("POST", "webhooks", {"url": "https://a.invalid", "tenant": name})
@@ -54,7 +57,7 @@ def create_resources(platform: Platform, name: str) -> dict[str, Any]:
 
 
 def resource_params(name: str) -> dict[str, Any]:
-    values = dict.fromkeys(("app_id", "tenant", "gateway", "secret", "request_id"), name)
+    values = dict.fromkeys(("app_id", "tenant", "gateway", "secret", "policy", "request_id"), name)
     return values | {
         "token_id": "app-0",
         "rollout_id": "r999",
@@ -92,6 +95,7 @@ class ApiOperation:
             "put_app": {"tenant": tenant},
             "move_app": {"to": "any"},
             "create_webhook": {"url": "https://a.invalid", "tenant": tenant},
+            "put_policy": {"plugins": [{"compress": {}}]},
             "put_secret": {"value": "other"},
             "put_remote_gateway": {"tenants": [tenant]},
             "apply_change": {"rules": {resources["app_id"]: {"literal_paths": True}}},

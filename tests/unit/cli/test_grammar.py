@@ -15,6 +15,7 @@ RESOURCES = {
     "apps": VERBS - {"revoke"},
     "models": VERBS - {"revoke"},
     "secrets": VERBS - {"revoke"},
+    "policies": VERBS - {"revoke"},
     "tenants": VERBS - {"revoke"},
     "zones": VERBS - {"revoke"},
     "api-keys": VERBS - {"delete"},

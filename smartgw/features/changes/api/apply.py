@@ -12,7 +12,7 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 
-from smartgw.base.permissions import Permission
+from smartgw.base.permissions import DEFAULT_TENANT, Permission
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
@@ -36,7 +36,15 @@ from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.api.rules import advice_for, read_body
 from smartgw.features.apps.queries import app_tenant, get_app
-from smartgw.features.apps.records import App, app_fields, app_key, app_of_key, rules_key
+from smartgw.features.apps.records import (
+    App,
+    Policy,
+    app_fields,
+    app_key,
+    app_of_key,
+    rules_key,
+    tenant_of_policy_key,
+)
 from smartgw.features.changes.api.deletions import (
     Deletions,
     assignments_for_apply,
@@ -227,7 +235,9 @@ def authorize(
         if call.can_access(app_tenant(desired, app_id))
     }
     for key, content in [*document.contents.items()]:
-        if not (app_id := _app_of(key)):
+        if (tenant := tenant_of_policy_key(key)) is not None:
+            call.allow(tenant, unknown("tenant", tenant))
+        elif not (app_id := _app_of(key)):
             call.allow(None)
         elif not call.can_access(app_tenant(desired, app_id)):
             owner_key = app_key(app_id)
@@ -250,9 +260,11 @@ async def can_access_past_change(
     """
     if call.can_access(None):
         return True
-    app_ids = {_app_of(item.key) for item in past if not is_inventory(item.key)}
-    if not app_ids:
+    keys = {item.key for item in past if not is_inventory(item.key)}
+    policies = {key for key in keys if tenant_of_policy_key(key) is not None}
+    if not keys or not all(call.can_access(tenant_of_policy_key(key)) for key in policies):
         return False
+    app_ids = set(map(_app_of, keys - policies))
     apps = [app for item in past for app in (item.before, item.after) if isinstance(app, App)]
     # Rules don't record their tenant, and the app ID may have belonged to another tenant when the
     # change was made.
@@ -267,7 +279,7 @@ async def can_access_past_change(
 def can_access_record(call: ApiRequest, desired: ConfigState, key: str) -> bool:
     """Return whether the caller's token grants access to a record."""
     app_id = _app_of(key)
-    return call.can_access(app_tenant(desired, app_id) if app_id else None)
+    return call.can_access(app_tenant(desired, app_id) if app_id else tenant_of_policy_key(key))
 
 
 def _app_of(key: str) -> str:
@@ -339,7 +351,7 @@ class ApplyApi(Endpoints, tag="changes"):
 
         Accepts JSON or TOML with these optional fields: `apps` and `rules` (keyed by app ID),
         `enrollments` (keyed by `cluster/host`), `domains`, `zones` and `tenants` (keyed by name),
-        `plugins` (for all apps), `settings` (which needs the `admin` permission),
+        `policies`, `plugins` (for all apps), `settings` (which needs the `admin` permission),
         `delete` (names such as `apps/shop`), `if_match`, `manager`,
         `prune`, `force`, `note`, `dry_run` and `rollout`. A change can contain up to 1,000 records,
         and either all or none of them are stored. Zones are the exception: they are stored first,
@@ -349,7 +361,11 @@ class ApplyApi(Endpoints, tag="changes"):
         durable = store_of(self._gateway)
         await authorize_names(call, body, durable)
         document = await self._executor.run(
-            call.tenants, read_document, body, reserved_names(self._gateway.settings)
+            call.tenants,
+            read_document,
+            body,
+            reserved_names(self._gateway.settings),
+            call.service.permissions.only_tenant or DEFAULT_TENANT,
         )
         if body.prune or None in document.contents.values():
             await self._deletions.prepare(durable.state)
@@ -747,6 +763,8 @@ def _display_value(content: Content, in_full: bool) -> Any:
         return None
     if isinstance(content, DomainClaim):
         return _declared(content)
+    if isinstance(content, Policy):
+        content = content.content
     if isinstance(content, bytes):
         # Plugin settings may contain secrets.
         return json.loads(content) if in_full else {"digest": sha256(content).hexdigest()[:16]}

@@ -2,7 +2,7 @@
 
 Records are named by section and ID: `apps/shop`, `rules/shop`, `enrollments/eu-1/shop-1`,
 `domains/shop/www.example.com`, `zones/example.com`, `tenants/acme`, `plugins` for the global
-plugins, and `settings` for the shared settings.
+plugins, `policies/staff` or `policies/acme/staff`, and `settings` for the shared settings.
 """
 
 import json
@@ -16,12 +16,14 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field, SkipValidation
 
 from smartgw.base.hostnames import WILDCARD, is_hostname
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import Reserved
 from smartgw.control.api.models import Model, WriteWarning, checked_by
 from smartgw.control.api.operations import json_pointer, validated
 from smartgw.control.api.responses import BadBody, BodyError
 from smartgw.control.settings import updated_settings
 from smartgw.features.apps.api.apps import AppWrite, app_of
+from smartgw.features.apps.api.policies import policy_of
 from smartgw.features.apps.api.rules import canonical_json
 from smartgw.features.apps.placement import keep_placement, needs_move, same_placement
 from smartgw.features.apps.queries import get_app, get_rules, name_holder
@@ -32,6 +34,7 @@ from smartgw.features.apps.records import (
     RulesPart,
     app_key,
     app_of_rules_key,
+    policy_key,
     rules_key,
     rules_part_key,
     upstream_apps,
@@ -60,6 +63,7 @@ from smartgw.features.tenants.api import TenantWrite, tenant_of
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import Rules, RulesRefused
+from smartgw.routing.rules.plugin_entry import check_policy_name
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.interface import MAX_CHANGE, warn
@@ -94,6 +98,10 @@ class ChangeWrite(Model):
 
     apps: dict[str, Any] = Field(default={}, examples=[{"shop": {"limit": 600}}])
     rules: dict[str, Any] = Field(default={}, description="Rules, keyed by app ID.")
+    policies: dict[str, Any] = Field(
+        default={},
+        description="Policies, keyed by `tenant/name`, or by name for the caller's default tenant.",
+    )
     plugins: list[SkipValidation[dict[str, Any]]] | None = Field(
         default=None, description="Plugins that run for all apps."
     )
@@ -203,7 +211,7 @@ class AppliedChange(Model):
 PLUGINS: Final = "plugins"
 _INVALID_NAME_MESSAGE: Final = (
     "must be apps/APP, rules/APP, enrollments/CLUSTER/HOST, domains/APP/DOMAIN, zones/ZONE, "
-    "tenants/TENANT, plugins or settings"
+    "tenants/TENANT, policies/[TENANT/]NAME, plugins or settings"
 )
 
 
@@ -426,11 +434,17 @@ def _restored_enrollment(desired: ConfigState, earlier: Enrollment, now: float) 
     return {key: with_creator(earlier)}
 
 
-def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
-    """Parse all records in a change. Raises BadBody only if there are too many."""
+def read_document(
+    body: ChangeWrite, reserved: Reserved, tenant: str = DEFAULT_TENANT
+) -> ChangeDocument:
+    """Parse all records in a change. Raises BadBody only if there are too many.
+
+    `tenant` owns the policies whose names have no tenant.
+    """
     sections = {
         "apps": body.apps,
         "rules": body.rules,
+        "policies": body.policies,
         "enrollments": body.enrollments,
         "tenants": body.tenants,
     }
@@ -442,9 +456,11 @@ def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
     for section, records in sections.items():
         for name, value in records.items():
             with _collect_errors(json_pointer((section, name)), document):
-                key = key_for_name(f"{section}/{name}")
+                key = key_for_name(f"{section}/{name}", tenant)
+                if key in document.contents:
+                    raise ValueError(f"is a duplicate of {path_of(key)}; list it only once")
                 document.invalid.add(key)
-                document.contents[key] = _content(document, section, name, value)
+                document.contents[key] = _content(document, section, name, value, tenant)
                 document.invalid.remove(key)
     domains: set[str] = set()
     for name, value in body.domains.items():
@@ -471,7 +487,7 @@ def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
         document.contents[SETTINGS_KEY] = SharedSettings.of(body.settings)
     for number, name in enumerate(body.delete):
         with _collect_errors(f"/delete/{number}", document):
-            key = key_for_name(name)
+            key = key_for_name(name, tenant)
             if (deleted := origin_of_key(key)) is None:
                 is_written = document.contents.setdefault(key, None) is not None
             else:
@@ -482,7 +498,7 @@ def read_document(body: ChangeWrite, reserved: Reserved) -> ChangeDocument:
         raise BadBody(("/if_match", f"has more than {MAX_CHANGE:,} entries"))
     for name, etag in body.if_match.items():
         with _collect_errors(json_pointer(("if_match", name)), document):
-            key = key_for_name(name)
+            key = key_for_name(name, tenant)
             # The store compares revisions only for the records that it writes.
             if key not in document.contents and key not in document.invalid:
                 raise ValueError(
@@ -505,9 +521,13 @@ def _add_domain(document: ChangeDocument, domain: str, entry: _DomainEntry) -> N
         document.sources[key_of(claim)] = entry.source
 
 
-def _content(document: ChangeDocument, section: str, name: str, value: Any) -> Content:
+def _content(
+    document: ChangeDocument, section: str, name: str, value: Any, default_tenant: str
+) -> Content:
     if value is None:
         raise ValueError(f'must be an object; to delete it, list "{section}/{name}" under delete')
+    if section == "policies":
+        return policy_of(*_policy_id(name, default_tenant), value)
     if section == "rules":
         content = canonical_json(value)
         document.rules[name] = app_rules.read(value)
@@ -568,7 +588,13 @@ def _rules_records(desired: ConfigState, app_id: str, document: bytes | None) ->
 # ---- record names ----
 
 
-def key_for_name(name: str) -> str:
+def _policy_id(text: str, default_tenant: str) -> tuple[str, str]:
+    """Return the tenant and the name in `TENANT/NAME` or `NAME`. Raises ValueError."""
+    tenant, slash, name = text.rpartition("/")
+    return check_id("tenant", tenant) if slash else default_tenant, check_policy_name(name)
+
+
+def key_for_name(name: str, default_tenant: str = DEFAULT_TENANT) -> str:
     """Return the key for a record name such as `apps/shop`. Raises ValueError."""
     section, _, rest = name.partition("/")
     if name == SETTINGS:
@@ -577,6 +603,8 @@ def key_for_name(name: str) -> str:
         return rules_key(PLATFORM)
     if section in ("apps", "rules"):
         return (app_key if section == "apps" else rules_key)(check_app_id(rest))
+    if section == "policies":
+        return policy_key(*_policy_id(rest, default_tenant))
     if section == "tenants":
         return tenant_key(check_id("tenant", rest))
     if section == "zones" and rest:

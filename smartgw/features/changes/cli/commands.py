@@ -109,7 +109,7 @@ def _changes(args: argparse.Namespace) -> int:
 ROLLBACK_EXAMPLES = """\
 Restores the records affected by one change to their previous values, and leaves other changes in
 place. Use `smartgw history` to find the generation number. You can undo changes to apps, rules,
-plugins, enrollments, domains and tenants.
+policies, plugins, enrollments, domains and tenants.
 
 examples:
   smartgw rollback 42 --dry-run

@@ -5,9 +5,11 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Final
 
+from smartgw.base.secrets import find_secret_references
 from smartgw.features.apps.queries import (
     app_tenant,
     apps_of_keys,
+    get_rules,
     referenced_apps,
     secret_keys_of,
 )
@@ -72,7 +74,10 @@ def check_app_limit(state: ConfigState, change: StateChange) -> None:
         if added := referenced_apps(after, key) - referenced_apps(state, key) - allowed:
             raise TokenRefused(f"your token cannot refer to app {min(added)}; {fix}")
     for app_id in apps_of_keys(change):
-        if names := secret_keys_of(after, app_id).keys() - secret_keys_of(state, app_id).keys():
+        names = secret_keys_of(after, app_id).keys() - secret_keys_of(state, app_id).keys()
+        # Rules could reveal a secret that the app's policy only compares, such as a password.
+        old, new = ({*find_secret_references(get_rules(item, app_id))} for item in (state, after))
+        if names := names | (new - old):
             raise TokenRefused(f"your token cannot give an app the secret {min(names)}; {fix}")
 
 

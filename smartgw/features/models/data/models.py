@@ -13,6 +13,7 @@ from smartgw.base.errors import MAX_LISTED_NAMES, Reason, quoted_names
 from smartgw.features.models.data.fallback import CooldownKey, Cooldowns
 from smartgw.features.models.data.salts import salts_of
 from smartgw.proxy.targets import Targets
+from smartgw.proxy.upstreams import skips_policy
 from smartgw.routing.access_policy import LLM_IDLE_TIMEOUT, LlmPolicy
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.consumer import Consumer, may_use_model
@@ -99,7 +100,8 @@ class Catalogs:
             exchange.detail = _describe_available_models(catalog, exchange.consumer)
             return Reason.MODEL_NOT_FOUND
         view = self._targets.view
-        standings = self._standings(deployments)
+        assert exchange.vhost is not None
+        standings = self._standings(exchange.vhost, deployments)
         peers = bool(view.peers) and view.failover
         order = candidates(deployments, standings, random.random, peers=peers)
         if not order:
@@ -113,7 +115,6 @@ class Catalogs:
             ]
         if not order:
             return Reason.NO_UPSTREAM
-        assert exchange.vhost is not None
         first, *others = self._postpone_cooling(
             exchange.vhost.app_id, model, exchange.caller, order
         )
@@ -218,12 +219,16 @@ class Catalogs:
         deployed.cache_salt = salts[0] if salts else ""
         return deployed
 
-    def _standings(self, deployments: Sequence[Deployment]) -> dict[str, AppAvailability]:
+    def _standings(
+        self, catalog: VirtualHost, deployments: Sequence[Deployment]
+    ) -> dict[str, AppAvailability]:
         """Return the availability of local hosts for each deployment whose app is active."""
         standings = {}
         for entry in deployments:
             vhost = self._targets.snapshot.app(entry.app_id) if entry.weight else None
-            if vhost is not None and vhost.policy.state is AppState.ACTIVE:
+            if vhost is None or skips_policy(catalog, vhost):
+                continue
+            if vhost.policy.state is AppState.ACTIVE:
                 serving = vhost.for_deployment(entry.deployment_id)
                 standings[entry.deployment_id] = self._standing(serving, entry.deployment_id)
         return standings

@@ -10,7 +10,15 @@ from typing import Final
 
 from smartgw.control.health.heartbeat import UpstreamGroup
 from smartgw.control.live_status import LiveState, Status
-from smartgw.features.apps.queries import get_app, is_catalog_only, is_tenant_suspended
+from smartgw.features.apps.expansion import MissingPolicy
+from smartgw.features.apps.queries import (
+    bypasses_policy,
+    create_policy_command,
+    get_app,
+    is_catalog_only,
+    is_tenant_suspended,
+    policy_problem,
+)
 from smartgw.features.apps.records import App
 from smartgw.features.status.apps.routes import Destination, Hosts, Target, Url
 from smartgw.routing.clusters.view import ClusterView
@@ -43,6 +51,18 @@ _TEXTS: Final = {
     ),
     "rules_loading": ("The app's rules are being loaded.", "Wait a few seconds."),
     "rules_unreadable": ("This gateway cannot read the app's rules.", "Upgrade the gateway."),
+    "policy_missing": (
+        'App "{app}" is not served, because its policy "{policy}" does not exist.',
+        "Correct the name, or create the policy: {command}",
+    ),
+    "policy_unusable": (
+        'App "{app}" is not served, because {problem}.',
+        "Replace the policy or the app's rules.",
+    ),
+    "policy_bypassed": (
+        'Requests from "{app}" to "{other}" are refused, because they would skip its policy.',
+        "Run: smartgw apps set {quoted} --policy {policy}",
+    ),
     "no_hosts": (
         'App "{app}" has no hosts{where}.',
         "Start its host, or add one: smartgw invite host --app {quoted}{option}",
@@ -143,7 +163,7 @@ def serving_status(app: App, destinations: Sequence[Destination] | None, facts: 
     if inactive := _inactive(app, facts):
         return inactive
     if destinations is None:
-        return fault("rules_unreadable", app.app_id)
+        return _unusable_rules(app, facts.state)
     # A redirect or a blocked path says nothing about whether the app behind the others works.
     relevant = [item for item in destinations if item.is_default or not _is_fixed(item)]
     results = [(item, _destination(app, item, facts)) for item in relevant or destinations]
@@ -172,6 +192,16 @@ def with_hostnames(serving: Status, hostnames: Mapping[str, Status]) -> Status:
     if not any(status.live for status in hostnames.values()):
         return worst
     return serving if serving.reason else replace(worst, state=LiveState.DEGRADED)
+
+
+def _unusable_rules(app: App, state: ConfigState) -> Status:
+    problem = policy_problem(state, app.app_id)
+    if isinstance(problem, MissingPolicy):
+        command = create_policy_command(app.effective_tenant, problem.name)
+        return fault("policy_missing", app.app_id, policy=problem.name, command=command)
+    if problem is not None:
+        return fault("policy_unusable", app.app_id, problem=problem)
+    return fault("rules_unreadable", app.app_id)
 
 
 def _is_fixed(destination: Destination) -> bool:
@@ -213,6 +243,9 @@ def _target(app: App, target: Target, facts: Facts) -> Status:
     is_deployed = is_catalog_only(facts.state, other.app_id)
     if other.app_id != app.app_id and not target.deployment and (is_foreign or is_deployed):
         return fault("upstream_missing", app.app_id)
+    if bypasses_policy(app, other):
+        reason = "deployment_down" if is_foreign else "policy_bypassed"
+        return fault(reason, app.app_id, other=other.app_id, policy=other.policy)
     status = _inactive(other, facts) or _hosts(other, target, facts, is_deployed=is_deployed)
     if is_foreign:
         return SERVED if status.live else fault("deployment_down", app.app_id)

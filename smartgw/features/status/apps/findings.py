@@ -15,7 +15,14 @@ from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 
 RESTART_SECONDS: Final = 10.0
 """How long an app may be down before it is reported, so that a restart pages nobody."""
-_REPORTED: Final = (*HOST_REASONS, "upstream_missing", "upstream_unreachable")
+_REPORTED: Final = (
+    *HOST_REASONS,
+    "upstream_missing",
+    "upstream_unreachable",
+    "policy_missing",
+    "policy_unusable",
+    "policy_bypassed",
+)
 """The other reasons are intentional, or have their own problem."""
 
 

@@ -11,8 +11,12 @@ from typing import Final
 from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status, Transition
-from smartgw.features.apps.queries import changed_apps, get_app, get_rules
-from smartgw.features.apps.records import App, rules_key
+from smartgw.features.apps.queries import (
+    changed_apps,
+    effective_rules,
+    get_app,
+)
+from smartgw.features.apps.records import POLICIES, App, rules_key
 from smartgw.features.hosts.problems import APP_DOWN
 from smartgw.features.status.apps import decide
 from smartgw.features.status.apps.findings import down_findings
@@ -88,6 +92,8 @@ class AppStatuses:
     def apply(self, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
         self._stale |= changed_apps(diff)
+        for app_id in changed_apps(diff) if diff.of(POLICIES) else ():
+            self._set_routing(app_id, None)
         for app_id in self._dependents.keys() & changed_apps(diff):
             self.invalidate(app_id)
 
@@ -145,11 +151,14 @@ class AppStatuses:
         async for app_id in slices.sliced(list(self._stale)):
             state = context.state
             if (app := get_app(state, app_id)) is not None and not self._load_routing(app):
-                found = await asyncio.to_thread(destinations, app, get_rules(state, app_id))
+                document = effective_rules(state, app_id)
+                found = await asyncio.to_thread(destinations, app, document)
+                if document != effective_rules(context.state, app_id):
+                    continue  # the rules or a policy have changed again
                 rules = state.records.get(rules_key(app_id))
                 self._set_routing(app_id, _Routing(app, rules, found))
                 if context.state is not state and not self._load_routing(app):
-                    continue  # the rules have changed again
+                    continue  # the app has changed again
             self._stale.discard(app_id)
             self._update(app_id)
         if context.readiness.complete:
@@ -213,10 +222,10 @@ class AppStatuses:
         state = self._context.state
         rules = state.records.get(rules_key(app.app_id))
         known = self._routing.get(app.app_id)
-        if rules is None and not (app.access and app.access.catalog):
+        if rules is None and app.policy is None and not (app.access and app.access.catalog):
             self._set_routing(app.app_id, None)
         elif known is None or known.app is not app or known.rules is not rules:
-            document = get_rules(state, app.app_id)
+            document = effective_rules(state, app.app_id)
             if len(document or b"") > _MAX_INLINE_RULES_BYTES:
                 return False
             self._set_routing(app.app_id, _Routing(app, rules, destinations(app, document)))

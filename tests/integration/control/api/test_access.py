@@ -25,7 +25,7 @@ PARAMETERS = {
         for feature in feature_classes()
         for parameter in feature.path_parameters
     },
-    **{"tenant": "acme", "secret": "stripe", "gateway": "edge-1"},
+    **{"tenant": "acme", "secret": "stripe", "policy": "staff", "gateway": "edge-1"},
     **{"app_id": "shop", "host_id": "h1", "cluster": "east", "token_id": "t1"},
     **{"zone": "z", "name": "www.z", "type": "A", "domain": "shop.example.com"},
     **{"hostname": "shop.example.com", "request_id": "r1", "key_id": "4f1c9ab2d7e0"},

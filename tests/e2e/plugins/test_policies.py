@@ -1,0 +1,206 @@
+"""Named policies on real gateways (contract 15.17)."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from smartgw.cli.main import main
+from tests.support.api import issuer as issuing
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.rollout_gateways import RolloutDriver, marked_rules, served_markers
+from tests.support.tenant_gateways import Platform, run_platform
+
+OFFICE = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
+LOCAL = {"plugins": [{"ip_filter": {"allow": ["127.0.0.0/8"]}}]}
+WITH_SECRET = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:key"}}}}]}
+
+
+@pytest.fixture(scope="module")
+def platform() -> Iterator[Platform]:
+    with run_platform() as instance:
+        instance.cluster.host(app=["wiki", "blog", "back", "shop", "moved", "keyed"])
+        yield instance
+
+
+def put(platform: Platform, path: str, body: object, token: str = "") -> str:
+    """Write a record, and return the warnings as text."""
+    return str(platform.call_ok("PUT", path, body, token).get("warnings", ""))
+
+
+def expect(gateway: Gateway, app: str, status: int, path: str = "/") -> None:
+    wait_until(lambda: gateway.request(f"{app}.{BASE_DOMAIN}", path).status == status)
+
+
+def expect_reason(platform: Platform, app: str, reason: str, *, present: bool = True) -> None:
+    def status() -> Any:
+        return platform.call_ok("GET", f"apps/{app}")["status"]
+
+    wait_until(lambda: (status()["reason"] == reason) == present)
+
+
+def test_an_app_follows_its_policy(platform: Platform) -> None:
+    """15.17: a missing policy closes the app, and changes and rollbacks reach it."""
+    gateway = platform.gateway
+    assert "policy staff does not exist" in put(platform, "apps/wiki", {"policy": "staff"})
+    expect(gateway, "wiki", 503)
+    expect_reason(platform, "wiki", "policy_missing")
+    put(platform, "policies/staff", OFFICE)
+    expect(gateway, "wiki", 403)
+    expect_reason(platform, "wiki", "policy_missing", present=False)
+    put(platform, "apps/wiki/rules?wait=30", {"routes": [{"name": "all"}]})
+    expect(gateway, "wiki", 403)
+
+    change = platform.call_ok("POST", "changes", {"policies": {"staff": LOCAL}})
+    assert "policy staff (used by wiki) may admit more" in str(change["warnings"])
+    expect(gateway, "wiki", 200)
+    platform.call_ok("POST", "rollbacks", {"generation": change["generation"]})
+    expect(gateway, "wiki", 403)
+
+    assert platform.call("DELETE", "policies/staff").outcome == (409, "in_use")
+    assert "app wiki loses the guard ip_filter" in put(platform, "apps/wiki", {})
+    platform.call_ok("DELETE", "policies/staff")
+    assert "192.0.2.0" not in (platform.folder / "audit.jsonl").read_text()
+
+
+def test_a_route_uses_a_policy_from_a_file(
+    platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """15.17: the policy guards only its route, under every spelling of the path."""
+
+    def run(*words: str) -> int:
+        return main(["policies", *words, "--endpoint", platform.url, "--token", issuing.token()])
+
+    file = tmp_path / "admins.toml"
+    file.write_text('[[plugins]]\nip_filter = { allow = ["192.0.2.0/24"] }\n')
+    assert run("create", "admins", "-f", str(file)) == 0
+    admin = {"name": "admin", "match": [{"prefix": "/admin"}], "plugins": [{"policy": "admins"}]}
+    put(platform, "apps/blog/rules", {"routes": [admin, {"name": "rest"}]})
+    expect(platform.gateway, "blog", 403, "/admin")
+    expect(platform.gateway, "blog", 200)
+    assert platform.gateway.request(f"blog.{BASE_DOMAIN}", "/x/../admin").status in (400, 403)
+    assert (run("list"), run("show", "admins"), run("delete", "admins")) == (0, 0, 1)
+    output = capsys.readouterr()
+    assert "app blog" in output.out
+    assert "policy admins is needed by app blog" in output.err
+    put(platform, "policies/admins", LOCAL)
+    expect(platform.gateway, "blog", 200, "/admin")
+
+
+def test_invalid_policies_are_rejected(platform: Platform) -> None:
+    """15.17: policies do not nest, are never empty, and cannot outgrow the limits of rules."""
+    nested = {"plugins": [{"policy": "other"}]}
+    for path, body in (("policies/bad", nested), ("plugins", nested), ("policies/bad", {})):
+        assert platform.call("PUT", path, body).status == 400
+    change = {
+        "policies": {"long": OFFICE},
+        "apps": {"long": {"policy": "long"}},
+        "rules": {"long": LOCAL},
+    }
+    platform.call_ok("POST", "changes", change)
+    longest = {"plugins": OFFICE["plugins"] * 50}
+    assert platform.call("PUT", "policies/long", longest).outcome == (409, "unusable_policy")
+
+
+def test_another_app_cannot_skip_the_policy(platform: Platform) -> None:
+    """15.17: an app can be an upstream only for apps with the same policy."""
+    rules = {"upstreams": {"back": {"app": "back"}}, "routes": [{"name": "all", "to": "back"}]}
+    change = {"policies": {"inner": LOCAL}, "apps": {"front": {}}, "rules": {"front": rules}}
+    platform.call_ok("POST", "changes", change)
+    expect(platform.gateway, "front", 200)
+    put(platform, "apps/back?wait=30", {"policy": "inner"})
+    wait_until(lambda: platform.gateway.request(f"front.{BASE_DOMAIN}").status >= 500)
+    expect_reason(platform, "front", "policy_bypassed")
+    put(platform, "apps/front", {"policy": "inner"})
+    expect(platform.gateway, "front", 200)
+
+
+def test_policies_belong_to_one_tenant(platform: Platform) -> None:
+    """15.17, 16.16: a policy neither follows an app nor outlives its tenant."""
+    owner, rival = issuing.token(tenants=["one"]), issuing.token(tenants=["two"])
+    put(platform, "policies/own", LOCAL, owner)
+    change = platform.call_ok("POST", "changes", {"policies": {"own": OFFICE}}, owner)
+    undo = {"generation": change["generation"]}
+    assert platform.call_ok("GET", "policies", token=rival)["policies"] == []
+    for method, path, body in (
+        ("GET", "policies/own?tenant=one", None),
+        ("PUT", "policies/own?tenant=one", LOCAL),
+        ("POST", "changes", {"delete": ["policies/one/own"]}),
+        ("POST", "rollbacks", undo),
+    ):
+        assert platform.call(method, path, body, rival).status == 404
+    put(platform, "apps/moved", {"tenant": "one", "policy": "own"})
+    expect(platform.gateway, "moved", 403)
+    platform.call_ok("POST", "rollbacks", undo, owner)
+    assert "is not served" in put(platform, "apps/moved", {"tenant": "two", "policy": "own"})
+    expect_reason(platform, "moved", "policy_missing")
+    platform.call_ok("DELETE", "tenants/one?force=true")
+    assert platform.call("GET", "policies/own?tenant=one").status == 404
+
+
+def test_a_policy_has_the_entitlements_of_rules(platform: Platform) -> None:
+    """16.16: a policy gives a tenant nothing that its rules could not have."""
+    token = issuing.token(tenants=["small"])
+
+    def write(path: str, *plugins: object) -> str:
+        return platform.call("PUT", path, {"plugins": plugins}, token).outcome[1]
+
+    assert write("policies/p", {"python": {"file": "a.py"}}) == "not_entitled"
+    assert write("policies/p", {"forward_auth": {"url": "http://10.0.0.1/"}}) == "not_allowed"
+    assert write("policies/p", *WITH_SECRET["plugins"]) == "unknown_secret"
+    quotas = {"policies": 1, "limit_entries": 2}
+    put(platform, "tenants/small", {"plugins": ["rate_limit"], "quotas": quotas})
+    assert write("policies/p", *OFFICE["plugins"]) == "not_entitled"
+    limits = [{"rate_limit": {"requests": count, "window": 60}} for count in (1, 2)]
+    assert (write("policies/p", limits[0]), write("policies/q", limits[0])) == ("", "not_entitled")
+
+    put(platform, "apps/small-1", {"policy": "p"}, token)
+    put(platform, "apps/small-2", {}, token)
+    assert write("apps/small-2/rules", {"policy": "p"}) == ""
+    assert platform.call("PUT", "apps/small-3", {"policy": "p"}, token).status == 403
+    assert write("policies/p", *limits) == "not_entitled"
+    platform.call_ok("DELETE", "apps/small-1", token=token)
+    assert write("policies/p", *limits) == ""
+
+
+def test_secrets_of_a_policy(platform: Platform) -> None:
+    """15.17: they stay current, cannot be deleted, and are out of reach of an app's token."""
+    put(platform, "secrets/key", {"value": "first-value"})
+    put(platform, "policies/keyed", WITH_SECRET)
+    assert platform.call("DELETE", "secrets/key").outcome == (409, "in_use")
+    fields = {"name": "deploy", "permissions": ["read", "write"], "apps": ["keyed"]}
+    token = json.loads(platform.gateway.internal("/api/v3/tokens", "POST", fields)[1])["token"]
+    assert platform.call("PUT", "policies/keyed", LOCAL, token).status == 403
+    assert platform.call("PUT", "apps/keyed", {"policy": "keyed"}, token).status == 403
+    put(platform, "apps/keyed", {"policy": "keyed"})
+    assert platform.call("PUT", "apps/keyed/rules", WITH_SECRET, token).status == 403
+
+    def echo() -> bytes:
+        return platform.gateway.request(f"keyed.{BASE_DOMAIN}", "/echo").body
+
+    wait_until(lambda: b"first-value" in echo())
+    put(platform, "secrets/key", {"value": "second-value"})
+    wait_until(lambda: b"second-value" in echo())
+
+
+def test_a_policy_is_rolled_out_to_a_remote_gateway(platform: Platform) -> None:
+    """16.9, 16.11: a rollout of a policy stages the apps that use it."""
+    put(platform, "policies/mark?tenant=acme", marked_rules("old"))
+    put(platform, "policies/mark?tenant=beta", OFFICE)
+    put(platform, "apps/shop", {"tenant": "acme", "policy": "mark"})
+    (edge,) = platform.cluster.start(platform.remote_gateway("edge-1", "acme"))
+    gateways = [edge, platform.gateway]
+    wait_until(lambda: platform.row("edge-1").get("version"))
+    wait_until(lambda: served_markers(gateways, "shop") == [{"old"}, {"old"}])
+    assert b"policies.beta" not in platform.call_ok("GET", "bundle?gateway=edge-1")
+    waves = {"waves": [{"gateways": ["c1/edge-1"]}]}
+    rollout = RolloutDriver(platform.gateway, waves, policies={"acme/mark": marked_rules("new")})
+    rollout.wait_for_state("paused", "start")
+    wait_until(lambda: served_markers(gateways, "shop") == [{"new"}, {"old"}])
+    assert platform.call("PUT", "policies/mark?tenant=acme", LOCAL).outcome == (409, "in_rollout")
+    overlapping = {"rules": {"shop": LOCAL}, "rollout": "canary"}
+    assert platform.call("POST", "changes", overlapping).outcome == (409, "in_rollout")
+    rollout.wait_for_state("complete", "promote")
+    wait_until(lambda: served_markers(gateways, "shop") == [{"new"}, {"new"}])
