@@ -42,6 +42,7 @@ FEATURES = (
     "smartgw.features.gateways.feature.GatewaysFeature",
     "smartgw.features.traffic.feature.TrafficFeature",
     "smartgw.features.webhooks.feature.WebhooksFeature",
+    "smartgw.features.sign_in.feature.SignInFeature",
     "smartgw.features.dashboard.feature.DashboardFeature",
 )
 """The features, in the order in which their hooks are called."""

@@ -383,7 +383,8 @@ class Explanation:
 
     def _describe_route(self, routed: Routed) -> None:
         """Report the route and its plugins in execution order."""
-        plugins = [plugin.name for plugin in routed.plugins if not self._is_hidden(plugin)]
+        configured = [plugin for plugin in routed.plugins if plugin.text]
+        plugins = [plugin.name for plugin in configured if not self._is_hidden(plugin)]
         route_match = routed.found
         if route_match is not None:
             route = route_match.route

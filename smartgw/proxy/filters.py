@@ -18,7 +18,7 @@ from smartgw.base.hostnames import hostname_of
 from smartgw.base.os import descriptors
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.proxy import edge
-from smartgw.proxy.auth.filter import Authenticator, reaches_tenant
+from smartgw.proxy.auth.filter import Authenticator, reaches_tenant, signs_in
 from smartgw.proxy.forwarded_charges import charged_app, receive_charge
 from smartgw.proxy.hooks import Filter
 from smartgw.proxy.https import HttpsRules
@@ -32,7 +32,7 @@ from smartgw.routing.canary import RolloutVariant
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.egress import is_from_tenant
-from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.plugin_entry import SIGN_IN_PATHS, PluginEntry
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.rules.table import RouteMiss
 from smartgw.routing.snapshot import Snapshot, VirtualHost
@@ -69,7 +69,10 @@ class Filters:
         callers: authenticates callers.
         platform: the platform-wide plugins. If None, they failed to load and requests are rejected.
         select_variant: chooses the old or new rules for a request. None if no rollout is active.
+        sign_in_gate: returns the plugin that runs first for apps with `sign_in`. A feature sets it.
     """
+
+    sign_in_gate: Callable[[], PluginEntry]
 
     def __init__(
         self,
@@ -458,7 +461,13 @@ class Filters:
                 "that it cannot decrypt, or a newer version wrote them."
             )
             return Reason.NOT_READY
+        has_sign_in = (rules is not None and len(rules.sign_ins) > 0) or signs_in(plugins)
         plugins = self.shared_plugins(exchange)
+        if has_sign_in:
+            if exchange.request.target.startswith(SIGN_IN_PATHS):
+                exchange.routed = Routed(None, (self.sign_in_gate(),))
+                return None
+            plugins = (self.sign_in_gate(), *plugins)
         if rules is None or not rules.rows:
             exchange.routed = Routed(None, plugins)
             return None

@@ -209,7 +209,7 @@ def _guard(name: str, settings: Mapping[str, Any]) -> _Guard:
     # Neither the content of a refusal nor the realm decides who gets in.
     other = {} if name == "respond" else {**settings, "realm": None}
     allowed = {f"user {user}" for user in other.pop("users", None) or ()}
-    for field in ("allow", "ids", "groups"):
+    for field in ("allow", "ids", "groups", "emails", "domains", "exempt"):
         allowed.update(f"{field} {item}" for item in other.pop(field, None) or ())
     if other.pop("any", False) or not allowed:
         allowed.add("anyone")

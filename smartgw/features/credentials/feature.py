@@ -54,14 +54,14 @@ class CredentialsFeature(Feature):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._provider: Provider | None = None
+        self.provider: Provider | None = None
         self._grant_ids: frozenset[str] = frozenset()
         self._published: dict[str, tuple[str, ...]] = {}
         """The digests that the data planes have, by record key."""
         context.credentials.verify_api_token = self._verify
 
     def routes(self) -> Iterable[BoundOperation]:
-        sessions = SessionsApi(self.context, lambda: self._provider)
+        sessions = SessionsApi(self.context, lambda: self.provider)
         tunnels = self.context.feature(TunnelsFeature).service
         distribution = self.context.feature(DistributionFeature).api
         return (
@@ -97,7 +97,7 @@ class CredentialsFeature(Feature):
     def configure(self) -> None:
         config = self.context.settings.section(OidcConfig)
         secret = config.client_secret and self.context.settings.secret(config.client_secret)
-        self._provider = None if config.issuer is None else Provider(config, secret)
+        self.provider = None if config.issuer is None else Provider(config, secret)
         self._grant_ids = grant_ids(config)
 
     def _verify(self, token: str) -> Caller | Refusal:

@@ -98,6 +98,11 @@ class OidcConfig(FeatureSection):
             "unverified email address, `sub` is used."
         ),
     )
+    groups_claim: Text = Field(
+        default="groups",
+        examples=["realm_access.roles"],
+        description="The claim with a person's groups, for `sign_in`. Use dots for nested claims.",
+    )
     grants: tuple[Grant, ...] = Field(
         default=(),
         max_length=1000,

@@ -45,6 +45,7 @@ from smartgw.routing.credentials import (
     has_key,
     without_keys,
 )
+from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.transport import headers
@@ -145,6 +146,9 @@ class CredentialWatch:
             return None
         if credential.expires_at is not None and now >= credential.expires_at:
             return _EXPIRED
+        is_still_allowed = None if exchange.routed is None else exchange.routed.is_still_allowed
+        if is_still_allowed is not None and not is_still_allowed(exchange):
+            return _UNAUTHORIZED
         return _UNAUTHORIZED if credential.issuer and not self._is_trusted(credential) else None
 
     def _end(self, exchange: Exchange, refusal: CallerRefusal) -> None:
@@ -167,6 +171,22 @@ def requires_caller(routed: Routed | None) -> bool:
     if routed is None:
         return False
     return any([plugin.name == consumers.NAME for plugin in routed.plugins])
+
+
+def signs_in(plugins: Sequence[PluginEntry]) -> bool:
+    """Return whether the plugins include `sign_in`."""
+    for plugin in plugins:  # noqa: SIM110 - `any` is slower
+        if plugin.signs_in:
+            return True
+    return False
+
+
+def _has_key_for_sign_in(exchange: Exchange, key_id: str = "") -> bool:
+    """Return whether an API key replaces signing in. Other credentials belong to the app."""
+    value = exchange.request.captured.get(headers.CREDENTIAL)
+    if (value is None and not key_id) or exchange.routed is None:
+        return False
+    return signs_in(exchange.routed.plugins) and (bool(key_id) or has_key(value or b""))
 
 
 def _apply_key(
@@ -336,7 +356,7 @@ class Authenticator:
         if access is None or not access.checks_credentials:
             if access is not None and self.stale and access.closed:
                 return Reason.ACCESS_POLICY_STALE
-            if not requires_caller(exchange.routed):
+            if not requires_caller(exchange.routed) and not _has_key_for_sign_in(exchange):
                 self._strip_api_keys(exchange)
                 return None
             access = _ANY_CREDENTIAL
@@ -444,7 +464,8 @@ class Authenticator:
         assert exchange.vhost is not None
         policy = access = exchange.vhost.policy.access
         if access is None or not access.checks_credentials:
-            access = _ANY_CREDENTIAL if requires_caller(exchange.routed) else None
+            is_checked = requires_caller(exchange.routed) or _has_key_for_sign_in(exchange, key_id)
+            access = _ANY_CREDENTIAL if is_checked else None
         presented = extract_credential(exchange.request.lines, self._cookies)
         credential = presented.cookie if presented.credential is None else presented.credential
         is_anonymous = credential is None and not key_id

@@ -1,5 +1,6 @@
-"""Prevents rules from making errors and rejections cacheable."""
+"""Prevents rules from making errors, rejections and private responses cacheable."""
 
+import re
 from typing import Final
 
 from smartgw.base.header_names import LINE_NAMES
@@ -7,6 +8,8 @@ from smartgw.routing.rules.routed import PluginResponse, Routed
 
 _NO_STORE: Final = b"Cache-Control: no-store"
 _CACHING: Final = frozenset((b"expires", b"surrogate-control", b"edge-control", b"x-accel-expires"))
+_DIRECTIVE: Final = re.compile(rb'[^\s,"]+(?:"[^"]*")?')
+_SHARING: Final = (b"public", b"private", b"s-maxage")
 _PERMANENT: Final = (404, 410)
 """Statuses of fixed responses that the author of the rules may want to have cached."""
 
@@ -24,6 +27,21 @@ def keep_uncacheable(routed: Routed, response: PluginResponse) -> None:
     current = _caching_lines(response.lines)
     if current != original:
         response.lines = [*(line for line in response.lines if line not in current), _NO_STORE]
+
+
+def made_private(lines: list[bytes]) -> list[bytes]:
+    """Return response headers that let the browser cache as before, but no shared cache."""
+    kept = []
+    directives = [b"private"]
+    for line in lines:
+        name = LINE_NAMES[line]
+        if name == b"cache-control":
+            parts = _DIRECTIVE.findall(line, len(b"cache-control:"))
+            directives += [part for part in parts if not part.lower().startswith(_SHARING)]
+        elif name == b"expires" or not (name in _CACHING or name.endswith(b"cache-control")):
+            kept.append(line)
+    kept.append(b"Cache-Control: " + b", ".join(directives))
+    return kept
 
 
 def _is_refusal(routed: Routed, status: int) -> bool:

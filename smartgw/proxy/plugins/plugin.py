@@ -7,6 +7,7 @@ runner in `proxy/plugins/runner.py` executes before passing the result to `Plugi
 except its arguments.
 """
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -35,6 +36,20 @@ class PluginOperation:
 
 Outcome = PluginAnswer | PluginRefusal | PluginOperation | None
 """A plugin's decision. None means that the request continues."""
+
+
+@dataclass(frozen=True)
+class Decide(PluginOperation):
+    """Leaves the decision to a coroutine function, which may have side effects."""
+
+    run: Callable[[], Awaitable[Outcome]]
+
+
+@dataclass(frozen=True)
+class Decision:
+    """The result of `Decide`."""
+
+    outcome: Outcome
 
 
 class PluginSettings(FieldReader):
@@ -104,7 +119,8 @@ class Plugin(PluginEntry):
 
     def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         """Continue `request` with the result of its operation."""
-        raise NotImplementedError
+        assert isinstance(result, Decision)
+        return result.outcome
 
     def response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse

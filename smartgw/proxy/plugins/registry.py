@@ -17,6 +17,7 @@ from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.proxy.plugins.rate_limit import RateLimitPlugin
 from smartgw.proxy.plugins.respond import ErrorPlugin, RespondPlugin
 from smartgw.proxy.plugins.rewrite import RedirectPlugin, RewritePlugin
+from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.routing.rules.document import RulesRefused, RulesViolation
 from smartgw.routing.rules.form import format_value
 from smartgw.routing.rules.plugin_entry import POLICY
@@ -35,6 +36,7 @@ PLUGINS: Final[Mapping[str, type[Plugin]]] = {
     "redirect": RedirectPlugin,
     "respond": RespondPlugin,
     "rewrite": RewritePlugin,
+    "sign_in": SignInPlugin,
     "timeout": TimeoutPlugin,
 }
 

@@ -1,5 +1,6 @@
 """Runs a request's plugins and performs the I/O that they request."""
 
+import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -9,7 +10,7 @@ from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.basic_auth import CheckPassword, PasswordChecks
 from smartgw.proxy.plugins.caching import keep_uncacheable
 from smartgw.proxy.plugins.forward_auth import AuthRequest
-from smartgw.proxy.plugins.plugin import Plugin, PluginOperation, PluginRefusal
+from smartgw.proxy.plugins.plugin import Decide, Decision, Plugin, PluginOperation, PluginRefusal
 from smartgw.proxy.plugins.python.plugin import CallPython
 from smartgw.proxy.plugins.rate_limit import Charge, PluginLimits
 from smartgw.routing import cors
@@ -19,6 +20,7 @@ from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import MARK, ResponseHead
 from smartgw_hosts.http.syntax import HeadLimits
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
     from smartgw.proxy.limits.shared_counters import SharedCounters
@@ -63,6 +65,7 @@ class PluginRunner:
         self._passwords: PasswordChecks | None = None
         self._logins: LoginServices | None = None
         self._files: PythonFiles | None = None
+        self._decisions: set[asyncio.Task[None]] = set()
 
     def configure(self, settings: "PluginsConfig") -> None:
         """Apply the Python plugin settings, restarting plugin processes if they changed."""
@@ -75,6 +78,7 @@ class PluginRunner:
     async def stop(self) -> None:
         """Cancel all pending plugin operations."""
         self._limits.stop()
+        await cancel_and_wait(*self._decisions)
         if self._passwords is not None:
             self._passwords.stop()
         if self._files is not None:
@@ -149,6 +153,11 @@ class PluginRunner:
                 assert self._settings is not None
                 self._files = PythonFiles(self._settings)
             return self._files.call(exchange, operation, callback)
+        if isinstance(operation, Decide):
+            task = asyncio.create_task(self._decide(exchange, operation, callback))
+            self._decisions.add(task)
+            task.add_done_callback(self._decisions.discard)
+            return None
         assert isinstance(operation, AuthRequest)
         if self._logins is None:
             # Imported lazily to save memory when `forward_auth` is not used.
@@ -156,6 +165,16 @@ class PluginRunner:
 
             self._logins = LoginServices(self._dialer)
         return self._logins.submit(exchange, operation, callback, self.head_bounds)
+
+    async def _decide(
+        self, exchange: Exchange, operation: Decide, callback: ResultCallback
+    ) -> None:
+        if exchange.stopped:
+            return
+        try:
+            callback(exchange, Decision(await operation.run()))
+        except Exception as error:
+            self._handler.crashed(exchange, error)
 
     def _on_request_result(self, exchange: Exchange, result: object) -> None:
         """Resume the plugin that is waiting, unless the request has already failed."""

@@ -6,6 +6,8 @@ from typing import Final
 POLICY: Final = "policy"
 """The name of the entry that stands for the plugins of a policy."""
 POLICY_NAME: Final = "[A-Za-z0-9][A-Za-z0-9_-]{0,62}"
+SIGN_IN_PATHS: Final = b"/.smartgw/"
+"""The prefix of the paths that the gateway serves for an app whose visitors sign in."""
 
 
 def check_policy_name(name: object) -> str:
@@ -22,11 +24,13 @@ class PluginEntry:
         name: the plugin name, such as `headers`.
         text: the entry as canonical JSON. Entries with equal text are the same guard.
         guard: whether the plugin can reject a request.
+        signs_in: whether the plugin needs the visitor's session.
         rewrites: whether the plugin can change the request path.
         advice: a warning about a setting that is valid but probably unintended, or empty.
     """
 
     guard: bool = False
+    signs_in: bool = False
     rewrites: bool = False
     advice: str = ""
 

@@ -1,8 +1,8 @@
 """The routing decisions and plugin state of one request."""
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 from smartgw.base.errors import Reason
 from smartgw.routing.rules.plugin_entry import PluginEntry
@@ -171,7 +171,9 @@ class Routed:
             tenant's app, or None. Only the platform's login services get these credentials.
         charged_app: for a forwarded request, the app that the client called if known, else "".
         operation: for a forwarded request, the format or price name that the sender supplied.
-        user: the user name that `basic_auth` has verified, or empty.
+        user: the user name that `basic_auth` or `sign_in` has verified, or empty.
+        visit: the `sign_in.Visit` of a request to an app whose visitors sign in, or None.
+        is_still_allowed: given the exchange, returns whether a visitor's stream may stay open.
         public_cors: a rule allows every origin to read the response, instead of the app's list.
         login_failed: the response is a 5xx from the `forward_auth` login service.
     """
@@ -190,6 +192,7 @@ class Routed:
         "guarded_in_response",
         "held",
         "io_result",
+        "is_still_allowed",
         "login_failed",
         "max_body_bytes",
         "next_plugin",
@@ -201,6 +204,7 @@ class Routed:
         "timeout",
         "upstream",
         "user",
+        "visit",
         "withheld",
     )
 
@@ -228,5 +232,7 @@ class Routed:
         self.charged_app = ""
         self.operation = b""
         self.user = b""
+        self.visit: object = None
+        self.is_still_allowed: Callable[[Any], bool] | None = None
         self.public_cors = False
         self.login_failed = False

@@ -151,6 +151,7 @@ class RouteTable:
         others: per route, the hosts that `HOSTS` selects after excluding the route's host subsets.
             This keeps a new version from getting more than its share of callers.
         index: the rows indexed by path.
+        sign_ins: the `sign_in` plugins of the app and all of its routes.
     """
 
     def __init__(self, app_id: str, rules: Rules | None) -> None:
@@ -158,6 +159,8 @@ class RouteTable:
         self.app_id = app_id
         self.readable = rules is not None
         self.rules = rules = rules or Rules()
+        plugins = [*rules.plugins, *[each for route in rules.routes for each in route.plugins]]
+        self.sign_ins = tuple([plugin for plugin in plugins if plugin.signs_in])
         self.upstreams = dict(rules.upstreams)
         self.statuses: dict[str, int] | None = {
             name: upstream.status

@@ -8,7 +8,7 @@ import base64
 import re
 import ssl
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, Final
@@ -133,6 +133,7 @@ class Provider:
         self.config = config
         self.issuer = config.issuer
         self.client_id = config.client_id
+        self.scope = " ".join(dict.fromkeys(("openid", *config.scopes)))
         self._client_secret = client_secret
         self._resolver = CachingResolver()
         self._lock = asyncio.Lock()
@@ -149,8 +150,12 @@ class Provider:
             raise ProviderError(self._discovered)
         return self._discovered
 
-    async def redeem(self, *, code: str, verifier: str, redirect_uri: str, skew: float) -> Claims:
+    async def redeem(
+        self, *, code: str, verifier: str, redirect_uri: str, skew: float, needed: Iterable[str]
+    ) -> Claims:
         """Exchange an authorization code for a person's verified claims.
+
+        The UserInfo endpoint is queried if the ID token lacks any of the `needed` claims.
 
         Raises:
             InvalidSignIn, ProviderError: The person is not signed in.
@@ -175,7 +180,6 @@ class Provider:
             nonce=code_challenge(verifier),
             skew=skew,
         )
-        needed = {self.config.username_claim, *(grant.claim for grant in self.config.grants)}
         if metadata.userinfo_endpoint and any(claim_value(claims, name) is None for name in needed):
             info = await self._get_object(metadata.userinfo_endpoint, _access_token(tokens))
             if info.get("sub") != claims["sub"]:

@@ -101,7 +101,8 @@ class CreatedSession(Model):
 class AttemptLimiter:
     """Limits the requests that anonymous clients can make the gateway send to the provider."""
 
-    def __init__(self) -> None:
+    def __init__(self, per_minute: int = ATTEMPTS_PER_MINUTE) -> None:
+        self._per_minute = per_minute
         self._span = Span.of(60.0)
         self._clients = Table(self._span, _MAX_CLIENTS)
         self._running = 0
@@ -111,7 +112,7 @@ class AttemptLimiter:
         """Count an attempt while it runs. Raises ApiError if there are too many."""
         now = time.monotonic_ns() // 1000
         window = self._clients.find(("sign-in", client_ip_key(client)), now)
-        wait = window.charge(now, 1, ATTEMPTS_PER_MINUTE, self._span)
+        wait = window.charge(now, 1, self._per_minute, self._span)
         if wait or self._running >= MAX_CONCURRENT_ATTEMPTS:
             seconds = max(1, math.ceil(wait / SECOND))
             message = f"too many sign-in attempts; try again in {seconds} s"
@@ -121,6 +122,23 @@ class AttemptLimiter:
             yield
         finally:
             self._running -= 1
+
+
+@contextmanager
+def reporting_failures(log: RateLimitedLogger) -> Iterator[None]:
+    """Log why a sign-in failed. The anonymous client learns only what it can act on."""
+    try:
+        yield
+    except ProviderError as error:
+        log(logging.ERROR, "provider", f"single sign-on failed: {error}")
+        message = (
+            "the identity provider is unavailable or misconfigured; try again, or ask an "
+            "operator to check the gateway's log"
+        )
+        raise ApiError(502, "provider_unavailable", message) from None
+    except InvalidSignIn as error:
+        log(logging.WARNING, str(error), f"rejected a sign-in: {error}")
+        raise ApiError(403, "invalid_sign_in", f"{error}; sign in again") from None
 
 
 class SessionsApi(Endpoints, tag="tokens"):
@@ -168,12 +186,12 @@ class SessionsApi(Endpoints, tag="tokens"):
         Returns what a browser needs for an authorization code request with PKCE.
         """
         provider = self._require_provider(call)
-        with self._reporting_failures():
+        with reporting_failures(self._log):
             metadata = await provider.metadata()
         parameters = OidcParameters(
             authorization_endpoint=metadata.authorization_endpoint,
             client_id=provider.client_id,
-            scope=" ".join(dict.fromkeys(("openid", *provider.config.scopes))),
+            scope=provider.scope,
         )
         return Reply(parameters)
 
@@ -194,13 +212,15 @@ class SessionsApi(Endpoints, tag="tokens"):
         the first grant in the settings that matches the person.
         """
         provider = self._require_provider(call)
+        config = provider.config
         self._check_origin(call, body.redirect_uri)
-        with self._limiter.attempt(call.request[CLIENT]), self._reporting_failures():
+        with self._limiter.attempt(call.request[CLIENT]), reporting_failures(self._log):
             claims = await provider.redeem(
                 code=body.code,
                 verifier=body.code_verifier,
                 redirect_uri=body.redirect_uri,
                 skew=self._context.settings.auth.max_clock_skew,
+                needed={config.username_claim, *(grant.claim for grant in config.grants)},
             )
         grant = find_grant(provider.config.grants, claims)
         # A later grant may be broader, so it must not take over from that of a deleted tenant.
@@ -259,22 +279,6 @@ class SessionsApi(Endpoints, tag="tokens"):
             raise BadBody(("/redirect_uri", "must be the dashboard's HTTPS address"))
         if {*call.request.headers.getall("Origin", ())} - {origin}:
             raise ApiError(403, "origin_not_allowed", "only the dashboard can create a session")
-
-    @contextmanager
-    def _reporting_failures(self) -> Iterator[None]:
-        """Log why a sign-in failed. The anonymous client learns only what it can act on."""
-        try:
-            yield
-        except ProviderError as error:
-            self._log(logging.ERROR, "provider", f"single sign-on failed: {error}")
-            message = (
-                "the identity provider is unavailable or misconfigured; try again, or ask an "
-                "operator to check the gateway's log"
-            )
-            raise ApiError(502, "provider_unavailable", message) from None
-        except InvalidSignIn as error:
-            self._log(logging.WARNING, str(error), f"rejected a sign-in: {error}")
-            raise ApiError(403, "invalid_sign_in", f"{error}; sign in again") from None
 
     def _not_granted(self, call: ApiRequest, subject: str, claims: Claims) -> ApiError:
         # The names of the claims show an operator whether a scope or a mapping is missing.

@@ -1,0 +1,1 @@
+"""Signs visitors in to apps that have the `sign_in` plugin."""

@@ -1,0 +1,200 @@
+"""The pages on the API hostname that take an app's visitor through the provider.
+
+A failure is shown here and never redirected, because the app may not learn anything about a visitor
+who has not agreed to sign in to it.
+"""
+
+import json
+import logging
+import re
+import secrets
+import time
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final
+from urllib.parse import quote
+
+from aiohttp import web
+from yarl import URL
+
+from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.control.api.quotas import CLIENT
+from smartgw.control.api.responses import ApiError
+from smartgw.control.context import Context
+from smartgw.features.credentials.tokens.oidc import Provider, code_challenge
+from smartgw.features.credentials.tokens.sessions import Claims, claim_value
+from smartgw.features.credentials.tokens.sessions_api import AttemptLimiter, reporting_failures
+from smartgw.features.sign_in.data import browser
+from smartgw.features.sign_in.data.tickets import (
+    CALLBACK_PATH,
+    CODE_SECONDS,
+    START_PATH,
+    Purpose,
+    Ticket,
+    Tickets,
+    digest,
+    group_hint,
+)
+from smartgw.proxy.plugins.sign_in import EMAIL
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+
+_STATE_PREFIX: Final = "app."
+"""Distinguishes an app's sign-in from the dashboard's, which has the same redirect URI."""
+_ATTEMPTS_PER_MINUTE: Final = 300
+"""Per client address, which a whole office may share."""
+_MAX_GROUP_BYTES: Final = 2_000
+"""Keeps a session within the 4,096 bytes that browsers allow for a cookie."""
+_INVALID: Final = "this sign-in has expired or began in another browser; open the app again"
+
+
+def is_sign_in(request: web.Request) -> bool:
+    """Return whether a request is a step of signing in to an app."""
+    if request.path == START_PATH:
+        return request.method in ("GET", "POST")
+    is_root = request.path == "/" and request.method == "GET"
+    return is_root and request.query.get("state", "").startswith(_STATE_PREFIX)
+
+
+class SignInPages:
+    """Runs the authorization code flow. Each step may reach a different gateway."""
+
+    def __init__(self, context: Context, provider: Provider, tickets: Tickets) -> None:
+        self._context = context
+        self._provider = provider
+        self._tickets = tickets
+        self._limiter = AttemptLimiter(_ATTEMPTS_PER_MINUTE)
+        self._log = RateLimitedLogger(60.0, logging.getLogger(__name__))
+
+    async def serve(self, request: web.Request) -> web.Response:
+        """Respond to a request for which `is_sign_in` is true."""
+        try:
+            if request.headers.get("X-Forwarded-Proto") != "https":
+                raise _rejected("you can sign in only over HTTPS")
+            with reporting_failures(self._log):
+                if request.path != START_PATH:
+                    return await self._callback(request)
+                if request.method == "POST":
+                    return await self._consent(request)
+                return await self._start(request)
+        except ApiError as error:
+            text = f"{error.message[0].upper()}{error.message[1:]}."
+            return _page(error.status, "Sign-in failed", text)
+
+    async def _start(self, request: web.Request) -> web.Response:
+        ticket = self._tickets.open(Purpose.REQUEST, request.query.get("request", ""), time.time())
+        if ticket is None:
+            raise _rejected(_INVALID)
+        metadata = await self._provider.metadata()
+        verifier = secrets.token_urlsafe(32)
+        state = self._tickets.seal(Purpose.STATE, replace(ticket, api_cookie=digest(verifier)))
+        url = URL(metadata.authorization_endpoint).update_query(
+            response_type="code",
+            client_id=self._provider.client_id,
+            scope=self._provider.scope,
+            redirect_uri=f"{ticket.api}/",
+            state=_STATE_PREFIX + state,
+            nonce=code_challenge(verifier),
+            code_challenge=code_challenge(verifier),
+            code_challenge_method="S256",
+        )
+        if ticket.reauthenticate:
+            url = url.update_query(prompt="login")
+        return _redirect(str(url), browser.add_state(_cookies(request), verifier))
+
+    async def _callback(self, request: web.Request) -> web.Response:
+        state = request.query["state"].removeprefix(_STATE_PREFIX)
+        ticket, verifier = self._resume(request, Purpose.STATE, state)
+        if not request.query.get("code"):
+            raise _rejected("the identity provider did not sign you in; open the app to try again")
+        groups_claim = self._provider.config.groups_claim
+        with self._limiter.attempt(request[CLIENT]):
+            claims = await self._provider.redeem(
+                code=request.query["code"],
+                verifier=verifier,
+                redirect_uri=f"{ticket.api}/",
+                skew=self._context.settings.auth.max_clock_skew,
+                needed=("email", groups_claim) if ticket.wanted else ("email",),
+            )
+        ticket = _with_identity(ticket, claims, groups_claim)
+        return self._consent_page(ticket) if ticket.consent else self._hand_back(request, ticket)
+
+    def _consent_page(self, ticket: Ticket) -> web.Response:
+        tenant, app_id, _ = ticket.audience
+        owner = "" if tenant == DEFAULT_TENANT else f' of the tenant "{tenant}"'
+        groups = f", a member of {', '.join(ticket.groups)}" if ticket.groups else ""
+        text = (
+            f'The app "{app_id}"{owner} at {ticket.origin} will learn that you are '
+            f"{ticket.user}{groups}. If you do not trust this address, close this page."
+        )
+        sealed = self._tickets.seal(Purpose.CONSENT, ticket)
+        form = (
+            f'<form method="post" action="{START_PATH}">'
+            f'<button name="consent" value="{sealed}">Continue</button></form>'
+        )
+        return _page(200, f"Sign in to {app_id}?", text, form)
+
+    async def _consent(self, request: web.Request) -> web.Response:
+        sealed = (await request.read()).decode("latin-1").removeprefix("consent=")
+        ticket, _ = self._resume(request, Purpose.CONSENT, sealed)
+        if request.headers.get("Origin") != ticket.api:
+            raise _rejected("another site cannot agree to a sign-in for you")
+        return self._hand_back(request, ticket)
+
+    def _resume(self, request: web.Request, purpose: Purpose, sealed: str) -> tuple[Ticket, str]:
+        """Return a ticket and its PKCE verifier, which only the browser that began it has."""
+        ticket = self._tickets.open(purpose, sealed, time.time())
+        if ticket and (verifier := browser.find_state(_cookies(request), ticket.api_cookie)):
+            return ticket, verifier
+        raise _rejected(_INVALID)
+
+    def _hand_back(self, request: web.Request, ticket: Ticket) -> web.Response:
+        tenant, app_id, hostname = ticket.audience
+        details = {
+            "subject": f"user:{ticket.user}",
+            "tenant": tenant,
+            "app_id": app_id,
+            "hostname": hostname,
+            "client_ip": request[CLIENT],
+        }
+        self._context.audit.event("app.sign_in", details)
+        expires = int(time.time()) + CODE_SECONDS
+        code = self._tickets.seal(Purpose.CODE, replace(ticket, expires=expires))
+        deletion = browser.set_cookie(browser.state_name(ticket.api_cookie))
+        return _redirect(f"{ticket.origin}{CALLBACK_PATH}?code={code}", [deletion])
+
+
+def _with_identity(ticket: Ticket, claims: Claims, groups_claim: str) -> Ticket:
+    """Add the visitor to a ticket, with only the groups that the app's rules name."""
+    email = claims.get("email")
+    email = email.lower() if isinstance(email, str) and re.fullmatch(EMAIL, email) else ""
+    value = claim_value(claims, groups_claim)
+    hints = set(ticket.wanted.split())
+    groups = [
+        group
+        for group in (value if isinstance(value, list) else [value])
+        if isinstance(group, str) and ("*" in hints or group_hint(group) in hints)
+    ]
+    if len(json.dumps(groups)) > _MAX_GROUP_BYTES:
+        raise _rejected("your groups do not fit in a session; ask the app's owner to list fewer")
+    # Some providers let people choose their subject, which must not pass for an email address.
+    user = email or f"sub:{quote(claims['sub'], safe='|')}"
+    return replace(ticket, user=user, email=email, groups=groups, wanted="")
+
+
+def _cookies(request: web.Request) -> dict[str, str]:
+    return browser.split_cookies(";".join(request.headers.getall("Cookie", ())))[0]
+
+
+def _rejected(message: str) -> ApiError:
+    return ApiError(403, "invalid_sign_in", message)
+
+
+def _page(status: int, title: str, text: str, action: str = "") -> web.Response:
+    body = browser.page(title, text, action)
+    return web.Response(status=status, body=body, headers=browser.PAGE_HEADERS)
+
+
+def _redirect(location: str, cookies: Iterable[str]) -> web.Response:
+    headers = [("Location", location), ("Referrer-Policy", "no-referrer")]
+    headers += [("Set-Cookie", cookie) for cookie in cookies]
+    return web.Response(status=303, headers=headers)

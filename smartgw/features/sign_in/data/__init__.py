@@ -1,0 +1,1 @@
+"""The part of signing in that runs on the hostnames of apps."""

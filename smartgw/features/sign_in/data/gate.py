@@ -1,0 +1,232 @@
+"""Handles every request to an app that has the `sign_in` plugin on any route."""
+
+import time
+from collections.abc import Mapping
+from functools import partial
+from typing import Final, cast
+
+from smartgw.base.errors import Reason
+from smartgw.base.header_names import LINE_NAMES
+from smartgw.features.sign_in.data import browser
+from smartgw.features.sign_in.data.sessions import SIGNED_OUT, Session, Sessions, origin_of
+from smartgw.features.sign_in.data.tickets import CALLBACK_PATH, SESSION_SECONDS, SIGN_OUT_PATH
+from smartgw.proxy.auth.filter import reaches_tenant
+from smartgw.proxy.plugins.caching import made_private
+from smartgw.proxy.plugins.headers import HeaderChanges, change_request
+from smartgw.proxy.plugins.plugin import Decide, Outcome, Plugin, PluginRefusal
+from smartgw.proxy.plugins.sign_in import SignInPlugin
+from smartgw.proxy.proxy import Proxy
+from smartgw.routing import cors
+from smartgw.routing.consumer import ConsumerKind, ValidCredential
+from smartgw.routing.rules.plugin_entry import SIGN_IN_PATHS, PluginEntry
+from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
+from smartgw.routing.rules.table import RouteMiss
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.headers import ORIGIN, first_value
+
+_IDENTITY: Final = frozenset((b"remote-user", b"remote-email", b"remote-groups", b"remote-name"))
+_REPLACED: Final = _IDENTITY | {b"cookie"}
+_COOKIE_PREFIX: Final = browser.COOKIE_PREFIX.lower().encode()
+_PAGE_LINES: Final = tuple(": ".join(header).encode() for header in browser.PAGE_HEADERS.items())
+_SIGN_IN_LINK: Final = '<a href="/">Sign in again</a>'
+_SIGN_OUT_LINK: Final = f'<a href="{SIGN_OUT_PATH}">Sign out</a>'
+
+
+class Gate(Plugin):
+    """Runs outside all other plugins, so that neither they nor the app handle its cookies."""
+
+    handles_responses = True
+    depends_on = "the visitor's cookies"
+
+    def __init__(self, proxy: Proxy, sessions: Sessions) -> None:
+        PluginEntry.__init__(self, "sign_in", "")
+        self._proxy = proxy
+        self._sessions = sessions
+
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
+        cookies: dict[str, str] = {}
+        kept = []
+        is_stream = exchange.upgrade is not None
+        for line in exchange.request.lines:
+            name = LINE_NAMES[line]
+            if name == b"cookie":
+                own, others = browser.split_cookies(line[len(b"cookie:") :].decode("latin-1"))
+                cookies |= own
+                if others:
+                    # The line's type may mark it as never indexed (see http2_fields.py).
+                    kept.append(type(line)(b"Cookie: " + "; ".join(others).encode("latin-1")))
+            elif name == b"accept" and line.find(b"text/event-stream") > 0:
+                is_stream = True
+        change_request(exchange, routed, HeaderChanges(_REPLACED, [], kept))
+        visit = routed.visit = Visit(self._proxy, self._sessions, cookies, is_stream)
+        if exchange.request.target.startswith(SIGN_IN_PATHS):
+            return Decide(partial(visit.serve_endpoint, exchange))
+        return None
+
+    def response(self, exchange: Exchange, routed: Routed, response: PluginResponse) -> None:
+        lines = [
+            line
+            for line in response.lines
+            if LINE_NAMES[line] != b"set-cookie" or _COOKIE_PREFIX not in line.lower()
+        ]
+        visit = cast("Visit | None", routed.visit)
+        if visit is not None:
+            if visit.is_admitted:
+                lines = made_private(lines)
+            for cookie in visit.new_cookies:
+                lines.append(b"Set-Cookie: " + cookie.encode())
+        response.lines = lines
+
+
+class Visit:
+    """The sign-in state of one request.
+
+    Attributes:
+        is_admitted: whether a `sign_in` plugin has let the request pass with a credential.
+        new_cookies: the Set-Cookie values for the response.
+    """
+
+    def __init__(
+        self, proxy: Proxy, sessions: Sessions, cookies: Mapping[str, str], is_stream: bool
+    ) -> None:
+        self._proxy = proxy
+        self._sessions = sessions
+        self._cookies = cookies
+        self._is_stream = is_stream
+        self._checked_rules: object = None
+        self.is_admitted = False
+        self.new_cookies: list[str] = []
+
+    def authorize(self, rule: SignInPlugin, exchange: Exchange, routed: Routed) -> Outcome:
+        """Admit or reject the request, or ask the visitor to sign in."""
+        assert exchange.vhost is not None
+        has_key = exchange.consumer is not None and exchange.consumer.kind is ConsumerKind.KEY
+        # A tenant creates its own keys, so they must not get it past the operator's rule.
+        if has_key and not (rule.is_platform and reaches_tenant(exchange.vhost)):
+            self.is_admitted = True
+            return None
+        if self._sessions.problem:
+            return PluginRefusal(Reason.AUTH_UNAVAILABLE, self._sessions.problem)
+        session = self._session(exchange)
+        if session is None or not rule.allows(session.ticket.email, session.groups):
+            return Decide(partial(self._challenge, exchange, session))
+        is_read = exchange.request.method in (b"GET", b"HEAD") and exchange.upgrade is None
+        if (not is_read or ORIGIN in exchange.request.captured) and _is_cross_origin(exchange):
+            return PluginRefusal(Reason.NOT_ALLOWED, "another origin cannot use this session")
+        change_request(exchange, routed, HeaderChanges(_IDENTITY, [], session.lines))
+        routed.user = session.user
+        self.is_admitted = True
+        return Decide(partial(self._watch, exchange)) if self._is_stream else None
+
+    async def serve_endpoint(self, exchange: Exchange) -> Outcome:
+        """Respond to a request for one of the gateway's paths on the app's hostname."""
+        path = exchange.request.target.partition(b"?")[0].decode("latin-1")
+        if path == CALLBACK_PATH:
+            redirect = await self._sessions.finish(exchange, self._cookies, time.time())
+            if redirect is not None:
+                return self._redirect(*redirect)
+            text = "This sign-in has expired, was already used, or began in another browser."
+            return _page(403, "Sign-in failed", text, _SIGN_IN_LINK)
+        if path != SIGN_OUT_PATH:
+            return PluginRefusal(Reason.RESERVED_PATH)
+        hostname = exchange.hostname.decode()
+        if _is_cross_origin(exchange):
+            return _page(200, "Sign out?", f"This ends your session at {hostname}.", _SIGN_OUT_LINK)
+        self.new_cookies = [browser.set_cookie(browser.SESSION_COOKIE, SIGNED_OUT, SESSION_SECONDS)]
+        return _page(200, "You are signed out", f"You have left {hostname}.", _SIGN_IN_LINK)
+
+    def _session(self, exchange: Exchange) -> Session | None:
+        cookie = self._cookies.get(browser.SESSION_COOKIE)
+        return None if cookie is None else self._sessions.verify(exchange, cookie, time.time())
+
+    async def _challenge(self, exchange: Exchange, session: Session | None) -> Outcome:
+        """Respond to a visitor who has no session, or is not listed."""
+        if not _is_navigation(exchange):
+            if session is None:
+                return PluginRefusal(Reason.UNAUTHORIZED, "sign in with a browser, or send a key")
+            return PluginRefusal(Reason.NOT_ALLOWED, "this account has no access")
+        if session is not None and self._sessions.has_current_groups(exchange, session):
+            account = session.ticket.email or "Your account has no verified email address, and"
+            text = f"{account} has no access to this page. Ask its owner, or use another account."
+            return _page(403, "Access denied", text, _SIGN_OUT_LINK)
+        if exchange.downstream.client_address.caller_scheme(exchange.request) != b"https":
+            return _page(403, "HTTPS required", "You can sign in to this app only over HTTPS.", "")
+        return self._redirect(*self._sessions.begin(exchange, self._cookies, time.time()))
+
+    def _redirect(self, location: str, cookies: list[str]) -> PluginAnswer:
+        self.new_cookies = cookies
+        return PluginAnswer(302, (b"Location: " + location.encode(), b"Cache-Control: no-store"))
+
+    async def _watch(self, exchange: Exchange) -> None:
+        """End a WebSocket or an event stream once its visitor is no longer allowed."""
+        if exchange.variant is not None:
+            # The rules of a rollout may admit somebody whom the stable rules do not admit yet.
+            self._rules_allow(exchange, None)
+        exchange.credential = exchange.credential or ValidCredential(None)
+        assert exchange.routed is not None
+        exchange.routed.is_still_allowed = self._is_still_allowed
+        self._proxy.filters.callers.watch.add(exchange)
+
+    def _is_still_allowed(self, exchange: Exchange) -> bool:
+        session = self._session(exchange)
+        return session is not None and self._rules_allow(exchange, session)
+
+    def _rules_allow(self, exchange: Exchange, session: Session | None) -> bool:
+        """Return False if the rules have changed since the last call, and reject the session."""
+        assert exchange.vhost is not None
+        vhost = self._proxy.targets.snapshot.app(exchange.vhost.app_id)
+        rules = None if vhost is None else vhost.policy.rules
+        plugins = self._proxy.filters.platform or ()
+        if self._checked_rules == (rules, plugins):
+            return True
+        self._checked_rules = rules, plugins
+        if session is None or (rules is not None and not rules.readable):
+            return False
+        assert exchange.routed is not None
+        request = exchange.routed.received or exchange.request
+        if rules is not None:
+            plugins += rules.rules.plugins
+        if rules is not None and rules.rows:
+            found = rules.find(
+                request.method,
+                exchange.hostname,
+                exchange.downstream.client_address.server_name,
+                request.target,
+                request.lines,
+                exchange.client,
+            )
+            if isinstance(found, RouteMiss):
+                return False
+            plugins += found.route.plugins
+        return all(
+            rule.is_exempt(request.target) or rule.allows(session.ticket.email, session.groups)
+            for rule in plugins
+            if isinstance(rule, SignInPlugin)
+        )
+
+
+def _is_navigation(exchange: Exchange) -> bool:
+    request = exchange.request
+    if request.method != b"GET" or exchange.upgrade is not None:
+        return False
+    # A script cannot follow the redirect. Service workers pass navigations on as "same-origin".
+    if first_value(request.lines, b"sec-fetch-mode") in (b"cors", b"no-cors"):
+        return False
+    return b"text/html" in (first_value(request.lines, b"accept") or b"")
+
+
+def _is_cross_origin(exchange: Exchange) -> bool:
+    """Return whether an unlisted origin caused a request. SameSite does not stop siblings."""
+    assert exchange.routed is not None
+    request = exchange.routed.received or exchange.request
+    assert exchange.vhost is not None
+    if cors.allows(exchange.vhost.policy, request.captured.get(ORIGIN)):
+        return False
+    site = first_value(request.lines, b"sec-fetch-site")
+    if site is not None:
+        return site not in (b"same-origin", b"none")
+    return request.captured.get(ORIGIN) not in (None, origin_of(exchange).encode())
+
+
+def _page(status: int, title: str, text: str, action: str) -> PluginAnswer:
+    return PluginAnswer(status, _PAGE_LINES, browser.page(title, text, action))

@@ -1,0 +1,189 @@
+"""Starts sign-ins on an app's hostname, and issues and verifies its session cookies."""
+
+import secrets
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Final
+from urllib.parse import quote
+
+from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.features.certificates.settings import CertsConfig
+from smartgw.features.credentials.settings import OidcConfig
+from smartgw.features.sign_in.data import browser
+from smartgw.features.sign_in.data.tickets import (
+    ATTEMPT_SECONDS,
+    SESSION_SECONDS,
+    START_PATH,
+    Purpose,
+    Ticket,
+    Tickets,
+    digest,
+    group_hint,
+)
+from smartgw.proxy.plugins.rewrite import placeholder_value
+from smartgw.proxy.plugins.sign_in import SignInPlugin
+from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
+from smartgw.settings.core import Settings
+from smartgw.transport.exchange import Exchange
+from smartgw_hosts.protocol.identity import decode64, encode64
+
+SIGNED_OUT: Final = "signed-out"
+"""Replaces the session, because the provider would otherwise sign the visitor right back in."""
+_MAX_CACHED_SESSIONS: Final = 2_048
+_MAX_TARGET_BYTES: Final = 2_500
+_MAX_HINTS: Final = 200
+
+Redirect = tuple[str, list[str]]
+"""A location and Set-Cookie values."""
+
+
+class Session:
+    """A verified session. `lines` are the identity headers for the app."""
+
+    __slots__ = ("groups", "lines", "ticket", "user")
+
+    def __init__(self, ticket: Ticket) -> None:
+        self.ticket = ticket
+        self.user = ticket.user.encode()
+        self.groups = frozenset(ticket.groups)
+        self.lines = [b"Remote-User: " + self.user]
+        if ticket.email:
+            self.lines.append(b"Remote-Email: " + ticket.email.encode())
+        if ticket.groups:
+            names = (name.replace("%", "%25").replace(",", "%2C") for name in ticket.groups)
+            self.lines.append(b"Remote-Groups: " + ",".join(names).encode().strip())
+
+
+class Sessions(Extension):
+    """The sessions of one process. `problem` says why nobody can sign in here, or is empty."""
+
+    def __init__(self, plane: LocalDataPlane, claim_code: Callable[[str], Awaitable[bool]]) -> None:
+        self._plane = plane
+        self._claim_code = claim_code
+        self.configure(plane.settings)
+
+    def configure(self, settings: Settings) -> None:
+        self._cache: dict[tuple[str, str, str, bytes], Session] = {}
+        self._tickets: Tickets | None = None
+        self.problem = ""
+        config = settings.section(OidcConfig)
+        encryptor = self._plane.routes.encryptor
+        if settings.state.sources:
+            self.problem = "remote gateways cannot sign people in; use an API key"
+        elif config.issuer is None or encryptor is None or not settings.hostnames:
+            self.problem = "signing in requires oidc.issuer, hostnames and encryption.key_file"
+        else:
+            self._tickets = Tickets(encryptor, config)
+
+    def verify(self, exchange: Exchange, cookie: str, now: float) -> Session | None:
+        """Return the session in a cookie, if it is valid for the request's app and hostname."""
+        vhost = exchange.vhost
+        assert vhost is not None
+        key = cookie, vhost.tenant, vhost.app_id, exchange.hostname
+        session = self._cache.get(key)
+        if session is None:
+            ticket = self._open(Purpose.SESSION, cookie, exchange, now)
+            if ticket is None:
+                return None
+            if len(self._cache) >= _MAX_CACHED_SESSIONS:
+                self._cache.clear()
+            session = self._cache[key] = Session(ticket)
+        return session if now < session.ticket.expires else None
+
+    def has_current_groups(self, exchange: Exchange, session: Session) -> bool:
+        """Return whether the app's rules name the same groups as when the session began."""
+        return session.ticket.scope == _scope(self._named_groups(exchange))
+
+    def begin(self, exchange: Exchange, cookies: Mapping[str, str], now: float) -> Redirect:
+        """Send a visitor to the API hostname. The URL to return to stays in the state cookie."""
+        assert self._tickets is not None
+        settings = self._plane.settings
+        target = exchange.request.target
+        if len(target) > _MAX_TARGET_BYTES or not target.startswith(b"/"):
+            target = b"/"
+        state = f"{secrets.token_urlsafe(16)}.{encode64(target)}"
+        origin = origin_of(exchange)
+        port = origin.removeprefix(f"https://{exchange.hostname.decode()}")
+        api_port = port and _public_port(settings)
+        groups = self._named_groups(exchange)
+        request = Ticket(
+            expires=int(now) + ATTEMPT_SECONDS,
+            audience=_audience(exchange),
+            origin=origin,
+            api=f"https://{settings.hostnames[0]}{api_port}",
+            app_cookie=digest(state),
+            # The client chooses the port, and somebody else may be listening there.
+            consent=port != api_port or not self._is_operators_hostname(exchange),
+            reauthenticate=cookies.get(browser.SESSION_COOKIE) == SIGNED_OUT,
+            wanted="*" if len(groups) > _MAX_HINTS else " ".join(map(group_hint, groups)),
+            scope=_scope(groups),
+        )
+        sealed = self._tickets.seal(Purpose.REQUEST, request)
+        return f"{request.api}{START_PATH}?request={sealed}", browser.add_state(cookies, state)
+
+    async def finish(
+        self, exchange: Exchange, cookies: Mapping[str, str], now: float
+    ) -> Redirect | None:
+        """Exchange the code in a callback for a session. Return None if the code is invalid."""
+        tickets = self._tickets
+        text = exchange.request.target.partition(b"?code=")[2].decode("latin-1")
+        code = self._open(Purpose.CODE, text, exchange, now)
+        if code is None or tickets is None:
+            return None
+        state = browser.find_state(cookies, code.app_cookie)
+        if state is None or not await self._claim_code(code.app_cookie):
+            return None
+        session = Ticket(
+            expires=int(now) + SESSION_SECONDS,
+            audience=code.audience,
+            scope=code.scope,
+            user=code.user,
+            email=code.email,
+            groups=sorted(self._named_groups(exchange).intersection(code.groups)),
+        )
+        sealed = tickets.seal(Purpose.SESSION, session)
+        target = quote(decode64(state.partition(".")[2]), safe=bytes(range(0x21, 0x7F)))
+        # The location is absolute, so that a target such as //example.com stays on this origin.
+        return code.origin + target, [
+            browser.set_cookie(browser.SESSION_COOKIE, sealed, SESSION_SECONDS),
+            browser.set_cookie(browser.state_name(code.app_cookie)),
+        ]
+
+    def _open(self, purpose: Purpose, text: str, exchange: Exchange, now: float) -> Ticket | None:
+        ticket = None if self._tickets is None else self._tickets.open(purpose, text, now)
+        return ticket if ticket is not None and ticket.audience == _audience(exchange) else None
+
+    def _is_operators_hostname(self, exchange: Exchange) -> bool:
+        tenant, app_id, _ = _audience(exchange)
+        named = self._plane.routes.snapshot.lookup_exact(exchange.hostname)
+        return tenant == DEFAULT_TENANT and named is not None and named.app_id == app_id
+
+    def _named_groups(self, exchange: Exchange) -> set[str]:
+        assert exchange.vhost is not None
+        rules = exchange.vhost.policy.rules
+        plugins = self._plane.proxy.filters.shared_plugins(exchange)
+        plugins += () if rules is None else rules.sign_ins
+        return set().union(*(each.groups for each in plugins if isinstance(each, SignInPlugin)))
+
+
+def origin_of(exchange: Exchange) -> str:
+    """Return the HTTPS origin of a request's hostname and port."""
+    assert exchange.routed is not None
+    authority = placeholder_value("authority", exchange, exchange.routed)
+    return "https://" + authority.decode().removesuffix(":443")
+
+
+def _audience(exchange: Exchange) -> list[str]:
+    vhost = exchange.vhost
+    assert vhost is not None
+    return [vhost.tenant or DEFAULT_TENANT, vhost.app_id, exchange.hostname.decode()]
+
+
+def _scope(groups: Iterable[str]) -> str:
+    return digest("\n".join(sorted(groups)))[:8]
+
+
+def _public_port(settings: Settings) -> str:
+    """Return the gateway's public HTTPS port as ":8443", or "" for the default port."""
+    listening = (int(address.rpartition(":")[2]) for address in settings.listen.https)
+    port = settings.section(CertsConfig).redirect_port or next(listening, 443)
+    return "" if port == 443 else f":{port}"

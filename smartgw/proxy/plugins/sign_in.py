@@ -1,0 +1,82 @@
+"""The `sign_in` plugin, which admits the people that it lists.
+
+This module has only the rule. `features/sign_in` establishes who the visitor is.
+"""
+
+import re
+import unicodedata
+from typing import TYPE_CHECKING, Final, Protocol, cast
+
+from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings
+from smartgw.routing.rules.form import format_value
+from smartgw.routing.rules.paths import decoded
+from smartgw.routing.rules.routed import Routed
+
+if TYPE_CHECKING:
+    from smartgw.transport.exchange import Exchange
+
+_DOMAIN: Final = r"[A-Za-z0-9-]{1,63}(\.[A-Za-z0-9-]{1,63}){0,8}"
+EMAIL: Final = rf"[!-?A-~]{{1,64}}@{_DOMAIN}"
+"""Only ASCII, because other letters can turn into ASCII when their case is folded."""
+_GROUP: Final = r"[^\x00-\x1f\x7f]{1,256}"
+_PATH: Final = r"(/(?!\.+(/|$))[A-Za-z0-9._~@:+=-]+)+/?"
+_AMBIGUOUS: Final = re.compile(r"\.\.|[%\\;\x00-\x1f\ufffd]")
+_MAX_EXEMPT_PATH_BYTES: Final = 2_048
+
+
+class Visit(Protocol):
+    """The sign-in state of one request, in `Routed.visit`."""
+
+    def authorize(self, rule: "SignInPlugin", exchange: "Exchange", routed: Routed) -> Outcome:
+        """Admit or reject the request, or ask the visitor to sign in."""
+
+
+class SignInPlugin(Plugin):
+    """Admits people by verified email address, email domain or group. Any match is enough."""
+
+    guard = True
+    signs_in = True
+    depends_on = "who signs in"
+
+    def __init__(self, settings: PluginSettings) -> None:
+        super().__init__(settings)
+        emails = _read(settings, "emails", 1_000, EMAIL, "an address such as ann@example.com")
+        domains = _read(settings, "domains", 100, _DOMAIN, "a domain such as example.com")
+        self._emails = frozenset(map(str.lower, emails))
+        self._domains = frozenset(map(str.lower, domains))
+        self.groups = frozenset(_read(settings, "groups", 100, _GROUP, "a group name"))
+        exempt = _read(settings, "exempt", 100, _PATH, "a path prefix such as /webhooks")
+        self._exempt = tuple(path.rstrip("/").encode() + b"/" for path in exempt)
+        if not (emails or domains or self.groups or settings.errors):
+            settings.refuse("", "must specify who may sign in: set emails, domains or groups")
+
+    def allows(self, email: str, groups: frozenset[str]) -> bool:
+        """Return whether a person is listed. `email` is verified and in lowercase, or empty."""
+        return (
+            email in self._emails
+            or email.partition("@")[2] in self._domains
+            or not self.groups.isdisjoint(groups)
+        )
+
+    def is_exempt(self, target: bytes) -> bool:
+        """Return whether a target is below an exempt path, however the app decodes it."""
+        path = target.partition(b"?")[0]
+        if not (path + b"/").startswith(self._exempt) or len(path) > _MAX_EXEMPT_PATH_BYTES:
+            return False
+        text = unicodedata.normalize("NFKC", decoded(path).decode(errors="replace"))
+        return _AMBIGUOUS.search(text) is None
+
+    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+        if self._exempt and self.is_exempt(exchange.request.target):
+            return None
+        return cast("Visit", routed.visit).authorize(self, exchange, routed)
+
+
+def _read(
+    settings: PluginSettings, name: str, maximum: int, pattern: str, expected: str
+) -> list[str]:
+    entries = settings.texts(name, maximum)
+    for pointer, text in entries:
+        if not re.fullmatch(pattern, text):
+            settings.add_error(pointer, f"{format_value(text)} is not {expected}")
+    return [text for _, text in entries]

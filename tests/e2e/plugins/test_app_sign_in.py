@@ -1,0 +1,381 @@
+"""10.8: the `sign_in` plugin on real gateways, which are behind a proxy that terminates TLS."""
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+from urllib.parse import parse_qsl, urlsplit
+
+import pytest
+
+from smartgw.features.credentials.tokens.oidc import code_challenge
+from tests.support.gateway import Gateway, wait_until
+from tests.support.oidc import ScriptedProvider, oidc_settings
+from tests.support.raw_http import RawResponse
+from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.upstreams import Connection, Script, accept_websocket, respond_raw, serve
+
+pytestmark = pytest.mark.smoke
+
+API = "https://api.test"
+SESSION = "__Host-smartgw-session"
+STAFF = {"sign_in": {"domains": ["work.example"], "groups": ["staff"], "exempt": ["/hooks"]}}
+ONLY_BOB = {"sign_in": {"emails": ["bob@work.example"]}}
+UPGRADE = (
+    "Connection: Upgrade",
+    "Upgrade: websocket",
+    "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
+)
+_NUMBERS = count()
+
+
+@dataclass(frozen=True)
+class App:
+    id: str
+    hostname: str
+
+    def url(self, target: str = "/") -> str:
+        return f"https://{self.hostname}{target}"
+
+
+@dataclass(frozen=True)
+class Site:
+    platform: Platform
+    provider: ScriptedProvider
+
+    def app(self, script: Script = serve, **fields: object) -> App:
+        app_id = f"private-{next(_NUMBERS)}"
+        self.put(f"apps/{app_id}", fields)
+        self.put(f"apps/{app_id}/rules", {"plugins": [STAFF]})
+        return App(app_id, self.platform.cluster.host(script, app_id).hostname)
+
+    def put(self, path: str, body: object) -> None:
+        self.platform.call_ok("PUT", f"{path}?wait=30", body)
+
+    def key(self, app: App, **fields: str) -> str:
+        key = self.platform.call_ok("POST", "keys?wait=30", {"apps": [app.id], **fields})
+        return f"Authorization: Bearer {key['key']}"
+
+
+class Browser:
+    """Keeps cookies by hostname, and follows no redirects."""
+
+    def __init__(self, site: Site) -> None:
+        self.gateway: Gateway = site.platform.gateway
+        self.provider = site.provider
+        self.cookies: dict[str, dict[str, str]] = defaultdict(dict)
+
+    def open(self, url: str, *headers: str, method: str = "GET", body: bytes = b"") -> RawResponse:
+        host, _, path = url.removeprefix("https://").partition("/")
+        jar = self.cookies[host]
+        headers += ("Accept: text/html", "X-Forwarded-Proto: https")
+        if jar:
+            headers += ("Cookie: " + "; ".join(map("=".join, jar.items())),)
+        response = self.gateway.request(host, f"/{path}", method, *headers, body=body)
+        for line in response.header_values("set-cookie"):
+            name, _, value = line.decode().partition(";")[0].partition("=")
+            jar[name] = value
+            if b"Max-Age=0" in line:
+                del jar[name]
+        return response
+
+    def follow(self, url: str) -> str:
+        response = self.open(url)
+        assert response.status in (302, 303), response.body
+        return response.header("location")
+
+    def begin(self, url: str) -> dict[str, str]:
+        """Return the parameters of the authorization request."""
+        return dict(parse_qsl(urlsplit(self.follow(self.follow(url))).query))
+
+    def approve(self, query: dict[str, str], **changes: Any) -> str:
+        """Return the URL to which the provider sends the browser."""
+        claims = {"email": "Ann@work.example", "email_verified": True, "nonce": query["nonce"]}
+        self.provider.approve(**(claims | changes))
+        return f"{query['redirect_uri']}?code=abc&state={query['state']}"
+
+    def code_url(self, url: str, **claims: Any) -> str:
+        return self.follow(self.approve(self.begin(url), **claims))
+
+    def sign_in(self, url: str, **claims: Any) -> RawResponse:
+        assert self.follow(self.code_url(url, **claims)) == url
+        return self.open(url)
+
+
+def seen(response: RawResponse) -> list[str]:
+    """Return the identity and the credentials that the app received."""
+    assert response.status == 200, response.body
+    lines = map(": ".join, json.loads(response.body)["headers"])
+    return [line for line in lines if line.lower().startswith(("remote", "cookie", "auth"))]
+
+
+ANN = ["Remote-User: ann@work.example", "Remote-Email: ann@work.example"]
+
+
+@pytest.fixture(scope="module")
+def site() -> Iterator[Site]:
+    with ScriptedProvider() as provider:
+        settings: dict[str, Any] = {
+            "hostnames": ["api.test"],
+            "proxy": {"trusted_proxies": ["127.0.0.1/32"]},
+            "processes": {"workers": 2},
+            **oidc_settings(provider.issuer, []),
+        }
+        with run_platform(**settings) as platform:
+            yield Site(platform, provider)
+
+
+@pytest.fixture(scope="module")
+def app(site: Site) -> App:
+    return site.app(hostnames=["wiki.example", "*.wild.example"], origins=["https://ui.example"])
+
+
+@pytest.fixture
+def browser(site: Site) -> Browser:
+    return Browser(site)
+
+
+def test_signing_in_and_out(site: Site, app: App, browser: Browser) -> None:
+    query = browser.begin(app.url("/a?b=c"))
+    assert query["redirect_uri"] == f"{API}/"
+    assert "prompt" not in query
+    response = browser.open(browser.follow(browser.approve(query)))
+    assert code_challenge(site.provider.posts[-1][1]["code_verifier"]) == query["code_challenge"]
+    assert response.header("location") == app.url("/a?b=c")
+    assert response.header_values("set-cookie")[0].endswith(b"/; Secure; HttpOnly; SameSite=Lax")
+    assert [name for jar in browser.cookies.values() for name in jar] == [SESSION]
+    browser.open(app.url("/.smartgw/sign-out"), "Sec-Fetch-Site: same-site")
+    browser.cookies[app.hostname]["own"] = "1"
+    own = "Authorization: token of-the-app"
+    assert seen(browser.open(app.url(), own)) == [own, "Cookie: own=1", *ANN]
+    assert b"You are signed out" in browser.open(app.url("/.smartgw/sign-out")).body
+    assert browser.begin(app.url())["prompt"] == "login"
+
+
+@pytest.mark.parametrize(
+    "claims",
+    [
+        {"email_verified": False},
+        {"email": "ann@homework.example"},
+        {"email": "ann@sub.work.example"},
+        {"email": "ann@evil.example@work.example"},
+        {"email": "ann@wor\u212a.example"},
+        {"email": None, "sub": "ann@work.example"},
+        {"email": None, "groups": "staffers"},
+        {"email": None, "groups": ["x,staff", {"staff": 1}]},
+    ],
+)
+def test_unlisted_people_are_denied(app: App, browser: Browser, claims: dict[str, Any]) -> None:
+    response = browser.sign_in(app.url(), **claims)
+    assert (response.status, b"Access denied" in response.body) == (403, True)
+
+
+def test_only_named_groups_are_kept(app: App, browser: Browser) -> None:
+    groups = [*(f"group-{number}" for number in range(2_000)), "staff"]
+    response = browser.sign_in(app.url(), email=None, userinfo={"groups": groups})
+    assert seen(response) == ["Remote-User: sub:ann", "Remote-Groups: staff"]
+
+
+@pytest.mark.parametrize(
+    "target", ["//evil.example", "/\\evil.example", "/%0d%0aA:b", "/?rd=https://evil.example"]
+)
+def test_no_open_redirect(app: App, browser: Browser, target: str) -> None:
+    assert browser.follow(browser.code_url(app.url(target))) == app.url(target)
+
+
+def test_an_origin_that_the_client_chose_needs_consent(app: App, browser: Browser) -> None:
+    for url in ("https://any.wild.example/", f"https://{app.hostname}:8444/"):
+        assert b"Continue" in browser.open(browser.approve(browser.begin(url))).body
+    assert browser.open(f"{API}/sign-in?request=https://evil.example").status == 403
+
+
+def test_no_login_csrf(site: Site, app: App, browser: Browser) -> None:
+    attacker = Browser(site)
+    browser.begin(app.url())
+    assert browser.open(attacker.approve(attacker.begin(app.url()))).status == 403
+    assert browser.open(attacker.code_url(app.url())).status == 403
+    assert browser.open(browser.approve(browser.begin(app.url()), nonce="other")).status == 403
+    assert SESSION not in browser.cookies[app.hostname]
+
+
+def test_a_code_works_once_on_its_own_hostname(app: App, browser: Browser) -> None:
+    url = browser.code_url(app.url())
+    state = browser.cookies["wiki.example"] = dict(browser.cookies[app.hostname])
+    assert browser.open(url.replace(app.hostname, "wiki.example")).status == 403
+    browser.follow(url)
+    browser.cookies[app.hostname] = state
+    assert {browser.open(url).status for _ in range(10)} == {403}
+    assert browser.open(app.url(), f"Cookie: {SESSION}={url.partition('=')[2]}").status == 302
+
+
+def test_a_sibling_cannot_plant_a_session(site: Site, app: App, browser: Browser) -> None:
+    browser.sign_in(app.url())
+    value = browser.cookies[app.hostname][SESSION]
+    assert seen(Browser(site).open(app.url(), f"Cookie: {SESSION}={value}")) == ANN
+    names = ["smartgw-session", SESSION.lower(), SESSION.replace("_", "%5F")]
+    for name in (*names, *(prefix + SESSION for prefix in ("\xa0", "\x85", "=", "a=b, "))):
+        assert Browser(site).open(app.url(), f"Cookie: {name}={value}").status == 302
+
+
+def test_a_session_is_useless_elsewhere(site: Site, browser: Browser) -> None:
+    first = site.app(hostnames=["moved.example"])
+    assert seen(browser.sign_in("https://moved.example/")) == ANN
+    value = browser.cookies["moved.example"][SESSION]
+    assert browser.open(first.url(), f"Cookie: {SESSION}={value}").status == 302
+    assert browser.open(f"{API}/api/v3/whoami", f"Authorization: Bearer {value}").status == 401
+    site.put(f"apps/{first.id}", {"hostnames": []})
+    site.app(hostnames=["moved.example"])
+    assert browser.open("https://moved.example/").status == 302
+
+
+def test_identity_headers_cannot_be_forged(app: App, browser: Browser) -> None:
+    forged = [f"{name}: root" for name in ("Remote-User", "remote_email", "REMOTE.GROUPS")]
+    browser.sign_in(app.url())
+    assert seen(browser.open(app.url(), *forged)) == ANN
+    assert seen(browser.open(app.url(), "Connection: Remote-User")) == ANN
+    assert seen(browser.open(app.url("/hooks"), *forged)) == []
+
+
+def test_exempt_paths(app: App, browser: Browser) -> None:
+    for path in ("/hooks", "/hooks/", "/hooks/a%20b.json?next=../x"):
+        assert browser.open(app.url(path), method="POST").status == 200
+    dots = ("..", "%2e%2E", "%252e%252e", "..;", "..%20", "%c0%ae%c0%ae", "%ef%bc%8e.", ".%09.")
+    others = ("/hooksx", "/HOOKS", "/a?/hooks", "/a/hooks", "//hooks", "/hooks%2fa", "/hooks;/a")
+    for path in (*others, *(f"/hooks/{segment}/admin" for segment in dots)):
+        response = browser.open(app.url(path), "X-Forwarded-Uri: /hooks", method="POST")
+        assert response.status == 401, path
+    assert browser.open(app.url("/.smartgw/../admin")).status == 404
+
+
+def test_other_origins_cannot_use_a_session(app: App, browser: Browser) -> None:
+    browser.sign_in(app.url())
+    for header in ("Origin: https://sibling.example", "Origin: null", "Sec-Fetch-Site: same-site"):
+        assert browser.open(app.url(), header, method="POST").status == 403
+        assert browser.open(app.url(), header, *UPGRADE).status == 403
+    assert browser.open(app.url(), "Origin: https://sibling.example").status == 403
+    for origin in (app.url(""), "https://ui.example"):
+        assert seen(browser.open(app.url(), f"Origin: {origin}", method="POST")) == ANN
+
+
+def test_parallel_tabs_and_abandoned_attempts(app: App, browser: Browser) -> None:
+    for _ in range(12):
+        browser.follow(app.url("/" + "a" * 1_000))
+    tabs = {url: browser.begin(url) for url in (app.url("/1"), app.url("/2"))}
+    for url, query in tabs.items():
+        assert browser.follow(browser.follow(browser.approve(query))) == url
+
+
+def test_api_clients_use_a_key(site: Site, app: App, browser: Browser) -> None:
+    assert browser.gateway.request(app.hostname).status == 401
+    assert seen(browser.open(app.url(), site.key(app))) == []
+    assert browser.open(app.url(), site.key(site.app())).status == 403
+
+
+def test_a_tenants_key_does_not_satisfy_the_platform(site: Site, browser: Browser) -> None:
+    app = site.app(tenant="acme")
+    key = site.key(app, tenant="acme")
+    assert seen(browser.open(app.url(), key)) == []
+    site.put("plugins", {"plugins": [ONLY_BOB]})
+    try:
+        assert browser.open(app.url(), key).status == 302
+    finally:
+        site.put("plugins", {})
+
+
+def test_a_tenant_learns_nothing_before_consent(site: Site, browser: Browser) -> None:
+    app = site.app(tenant="acme")
+    query = browser.begin(app.url())
+    assert browser.open(f"{API}/?error=denied&state={query['state']}").status == 403
+    assert browser.open(browser.approve(query, email="eve@evil.example")).status == 200
+    page = browser.open(browser.approve(query))
+    assert "frame-ancestors 'none'" in page.header("content-security-policy")
+    (ticket,) = re.findall(r'value="([^"]+)"', page.body.decode())
+
+    def consent(sender: Browser, origin: str) -> RawResponse:
+        body = f"consent={ticket}".encode()
+        return sender.open(f"{API}/sign-in", f"Origin: {origin}", method="POST", body=body)
+
+    assert consent(browser, app.url("")).status == 403
+    assert consent(Browser(site), API).status == 403
+    assert browser.open(app.url(f"/.smartgw/callback?code={ticket}")).status == 403
+    assert seen(browser.open(browser.follow(consent(browser, API).header("location")))) == ANN
+
+
+def test_the_plugin_on_one_route(site: Site, browser: Browser) -> None:
+    app = site.app()
+    admin = {"name": "admin", "match": [{"prefix": "/admin"}], "plugins": [STAFF]}
+    docs = {"name": "docs", "match": [{"prefix": "/docs"}]}
+    site.put(f"apps/{app.id}/rules", {"routes": [admin, docs]})
+    assert seen(browser.sign_in(app.url("/admin"))) == ANN
+    assert seen(browser.open(app.url("/docs"), "Remote-User: root")) == []
+
+
+def test_the_app_cannot_set_the_cookie_or_fill_a_cdn(site: Site, browser: Browser) -> None:
+    head = (
+        f"HTTP/1.1 200 OK\r\nSet-Cookie: {SESSION}=x\r\nSet-Cookie: ={SESSION}=x\r\n"
+        "Set-Cookie: own=1\r\nCache-Control: public, max-age=60, s-maxage=600\r\n"
+        "CDN-Cache-Control: max-age=600\r\nContent-Length: 0\r\n\r\n"
+    )
+    response = browser.sign_in(site.app(respond_raw(head.encode())).url())
+    assert response.header("set-cookie") == "own=1"
+    assert response.header("cache-control") == "private, max-age=60"
+    assert not response.header("cdn-cache-control")
+
+
+def test_changed_rules_affect_sessions_and_websockets(site: Site, browser: Browser) -> None:
+    def hold(connection: Connection) -> None:
+        accept_websocket(connection, connection.head())
+        connection.head()
+
+    app = site.app(hold)
+    browser.follow(browser.code_url(app.url()))
+    cookie = f"Cookie: {SESSION}={browser.cookies[app.hostname][SESSION]}"
+    with browser.gateway.downstream() as client:
+        lines = ("GET / HTTP/1.1", f"Host: {app.hostname}", cookie, *UPGRADE, "\r\n")
+        client.send("\r\n".join(lines).encode())
+        assert client.head().status == 101
+        assert not client.readable(0.7)
+        site.put(f"apps/{app.id}/rules", {"plugins": [STAFF, ONLY_BOB]})
+        assert client.read_to_end().startswith(b"\x88")
+    assert browser.open(app.url()).status == 403
+    # The session does not say whether the visitor is in a group that was not named before.
+    site.put(f"apps/{app.id}/rules", {"plugins": [{"sign_in": {"groups": ["new"]}}]})
+    assert browser.open(app.url()).status == 302
+
+
+def test_sessions_outlast_the_provider(site: Site, app: App, browser: Browser) -> None:
+    browser.sign_in(app.url())
+    newcomer = Browser(site)
+    url = newcomer.approve(newcomer.begin(app.url()))
+    site.provider.answers["/token"] = 503, {}
+    assert newcomer.open(url).status == 502
+    assert seen(browser.open(app.url())) == ANN
+
+
+def test_the_audit_log_has_the_visitor_but_no_secret(site: Site, browser: Browser) -> None:
+    app = site.app()
+    url = browser.code_url(app.url(), email="audited@work.example")
+    browser.follow(url)
+    audit = site.platform.folder / "audit.jsonl"
+    wait_until(lambda: "user:audited@work.example" in audit.read_text())
+    for secret in (url.partition("=")[2], browser.cookies[app.hostname][SESSION]):
+        assert secret not in audit.read_text() + browser.gateway.log()
+
+
+def test_explain(site: Site, app: App) -> None:
+    result = site.platform.call_ok("GET", f"explain?host={app.hostname}")
+    assert result["depends_on"] == ["who signs in (sign_in)"]
+
+
+def test_a_remote_gateway_fails_closed(site: Site, browser: Browser) -> None:
+    app = site.app(tenant="far")
+    browser.gateway = site.platform.remote_gateway("edge", "far").start()
+    try:
+        wait_until(lambda: b"remote gateways cannot" in browser.gateway.request(app.hostname).body)
+        assert browser.open(app.url()).status == 503
+    finally:
+        browser.gateway.stop()
+        site.platform.call_ok("DELETE", "gateways/edge")
