@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -11,9 +12,13 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
+from smartgw.base.encryption import Encryptor
+from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.credentials.tokens.oidc import code_challenge
-from tests.support.gateway import Gateway, wait_until
-from tests.support.oidc import ScriptedProvider, oidc_settings
+from smartgw.features.sign_in.data.tickets import Purpose, Ticket, Tickets
+from tests.support.gateway import Gateway, identity_of, wait_until
+from tests.support.oidc import CLIENT_ID, ScriptedProvider, oidc_settings
+from tests.support.programs import run
 from tests.support.raw_http import RawResponse
 from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.upstreams import Connection, Script, accept_websocket, respond_raw, serve
@@ -379,3 +384,29 @@ def test_a_remote_gateway_fails_closed(site: Site, browser: Browser) -> None:
     finally:
         browser.gateway.stop()
         site.platform.call_ok("DELETE", "gateways/edge")
+
+
+def test_a_cached_session_expires(site: Site, app: App, browser: Browser) -> None:
+    config = OidcConfig(issuer=site.provider.issuer, client_id=CLIENT_ID)
+    tickets = Tickets(Encryptor([identity_of("the vault")]), config)
+
+    def is_admitted() -> bool:
+        return browser.open(app.url()).status == 200
+
+    def start_short_session() -> bool:
+        audience = ["default", app.id, app.hostname]
+        ticket = Ticket(expires=int(time.time()) + 2, audience=audience, groups=["staff"])
+        browser.cookies[app.hostname][SESSION] = tickets.seal(Purpose.SESSION, ticket)
+        return all(is_admitted() for _ in range(8))  # fills the cache of both workers
+
+    wait_until(start_short_session)
+    wait_until(lambda: not is_admitted())
+
+
+@pytest.mark.usefixtures("app")
+def test_a_provider_in_use_cannot_be_removed(site: Site) -> None:
+    endpoint = f"127.0.0.1:{site.platform.gateway.internal_port}"
+    keys = ("oidc.issuer", "oidc.client_id", "oidc.client_secret")
+    status, _, errors = run("config", "unset", *keys, "--endpoint", endpoint)
+    assert status != 0
+    assert "needs an identity provider" in errors

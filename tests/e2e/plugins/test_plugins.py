@@ -507,3 +507,12 @@ def test_concurrent_requests_with_same_password(plugged: PluginGateway) -> None:
         for client in clients:
             client.send(head.encode())
         assert {client.read_response().status for client in clients} == {200}
+
+
+def test_sign_in_needs_a_provider(plugged: PluginGateway) -> None:
+    """10.8: nobody could sign in, so the plugin is rejected wherever it is written."""
+    plugged.put("no-provider", "", {})
+    body = {"plugins": [{"sign_in": {"groups": ["staff"]}}]}
+    for path in ("apps/no-provider/rules", "policies/staff", "plugins"):
+        _, response = plugged.gateway.internal(f"/api/v3/{path}", "PUT", body)
+        assert plugged.reason(response) == "oidc_disabled"

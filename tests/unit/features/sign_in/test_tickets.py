@@ -1,0 +1,30 @@
+"""10.8: which gateways accept a ticket, and for how long."""
+
+from smartgw.base.encryption import Encryptor
+from smartgw.features.credentials.settings import OidcConfig
+from smartgw.features.sign_in.data.tickets import Purpose, Ticket, Tickets
+from tests.support.gateway import identity_of
+
+TICKET = Ticket(expires=100, audience=["default", "wiki", "wiki.example"], user="ann")
+
+
+def tickets(*keys: str, issuer: str = "https://id.example") -> Tickets:
+    return Tickets(Encryptor(map(identity_of, keys)), OidcConfig(issuer=issuer, client_id="a"))
+
+
+def test_a_session_lasts_until_its_key_is_retired() -> None:
+    sealed = tickets("old").seal(Purpose.SESSION, TICKET)
+    assert tickets("new", "old").open(Purpose.SESSION, sealed, now=0) == TICKET
+    assert tickets("new").open(Purpose.SESSION, sealed, now=0) is None
+
+
+def test_invalid_tickets() -> None:
+    own = tickets("key")
+    sealed = own.seal(Purpose.CODE, TICKET)
+    assert own.open(Purpose.CODE, sealed, now=99) == TICKET
+    assert own.open(Purpose.CODE, sealed, now=100) is None
+    assert own.open(Purpose.SESSION, sealed, now=0) is None
+    assert tickets("key", issuer="https://other.example").open(Purpose.CODE, sealed, now=0) is None
+    for length in range(len(sealed)):
+        for suffix in ("", "\xff", "\udc80"):
+            assert own.open(Purpose.CODE, sealed[:length] + suffix, now=0) is None
