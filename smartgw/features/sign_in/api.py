@@ -12,10 +12,9 @@ import time
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 from aiohttp import web
-from yarl import URL
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.quotas import CLIENT
@@ -87,19 +86,21 @@ class SignInPages:
         metadata = await self._provider.metadata()
         verifier = secrets.token_urlsafe(32)
         state = self._tickets.seal(Purpose.STATE, replace(ticket, api_cookie=digest(verifier)))
-        url = URL(metadata.authorization_endpoint).update_query(
-            response_type="code",
-            client_id=self._provider.client_id,
-            scope=self._provider.scope,
-            redirect_uri=f"{ticket.api}/",
-            state=_STATE_PREFIX + state,
-            nonce=code_challenge(verifier),
-            code_challenge=code_challenge(verifier),
-            code_challenge_method="S256",
-        )
+        query = {
+            "response_type": "code",
+            "client_id": self._provider.client_id,
+            "scope": self._provider.scope,
+            "redirect_uri": f"{ticket.api}/",
+            "state": _STATE_PREFIX + state,
+            "nonce": code_challenge(verifier),
+            "code_challenge": code_challenge(verifier),
+            "code_challenge_method": "S256",
+        }
         if ticket.reauthenticate:
-            url = url.update_query(prompt="login")
-        return _redirect(str(url), browser.add_state(_cookies(request), verifier))
+            query["prompt"] = "login"
+        endpoint = metadata.authorization_endpoint
+        url = endpoint + ("&" if "?" in endpoint else "?") + urlencode(query)
+        return _redirect(url, browser.add_state(_cookies(request), verifier))
 
     async def _callback(self, request: web.Request) -> web.Response:
         state = request.query["state"].removeprefix(_STATE_PREFIX)

@@ -98,7 +98,11 @@ class Browser:
 
     def approve(self, query: dict[str, str], **changes: Any) -> str:
         """Return the URL to which the provider sends the browser."""
-        claims = {"email": "Ann@work.example", "email_verified": True, "nonce": query["nonce"]}
+        claims: dict[str, Any] = {
+            "email": "Ann@work.example",
+            "email_verified": True,
+            "nonce": query["nonce"],
+        }
         self.provider.approve(**(claims | changes))
         return f"{query['redirect_uri']}?code=abc&state={query['state']}"
 
