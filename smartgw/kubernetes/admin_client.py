@@ -9,6 +9,7 @@ from urllib.parse import urlencode
 from smartgw.base.permissions import TENANT_HEADER
 from smartgw.client.client import LIST_PAGE_SIZE, ApiClient, ApiResponse, Body
 from smartgw.client.errors import CommandError
+from smartgw.features.apps.records import injects_secrets
 
 _TIMEOUT: Final = 45.0
 
@@ -85,6 +86,13 @@ class AdminClient:
             items += page[key]
             cursor = page["next_cursor"]
         return items
+
+    async def named_policies(self) -> dict[tuple[str, str], bool]:
+        """Return the value for `Policy.named_policies`. Raises Unavailable."""
+        return {
+            (item["tenant"], item["name"]): injects_secrets(item["plugins"])
+            for item in await self.list_all("/api/v3/policies", "policies")
+        }
 
 
 def _unavailable(method: str, path: str, response: ApiResponse) -> Unavailable:

@@ -191,7 +191,11 @@ class Leader:
 
     async def _refresh(self) -> Applier:
         gateway = await self._api.get("/api/v3/listener-pool")
-        self._policy = replace(self._policy, base_domains=tuple(gateway["base_domains"]))
+        self._policy = replace(
+            self._policy,
+            base_domains=tuple(gateway["base_domains"]),
+            named_policies=await self._api.named_policies(),
+        )
         applier = self._applier or Applier(
             self._api, holder=self._options.holder or gateway["cluster"]
         )

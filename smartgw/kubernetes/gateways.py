@@ -8,6 +8,7 @@ from typing import Final
 from smartgw.kubernetes.model import ANY_HOSTNAME, Certificate, Port, Source, Verdict, covers
 from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Manifest
 from smartgw.kubernetes.references import Invalid, References
+from smartgw_hosts.containers.labels import POLICY_LABEL
 
 ROUTE_KINDS: Final = ("HTTPRoute", "GRPCRoute")
 _PROTOCOLS: Final = ("HTTP", "HTTPS")
@@ -104,7 +105,7 @@ def class_rejection(gateway_class: Manifest) -> Invalid | None:
 def read_gateway(manifest: Manifest, gateway_class: Manifest, references: References) -> Gateway:
     """Validate a Gateway of one of our classes."""
     source = manifest.source
-    gateway = Gateway(source, rejection=class_rejection(gateway_class) or _rejection(manifest.spec))
+    gateway = Gateway(source, rejection=class_rejection(gateway_class) or _rejection(manifest))
     gateway.listeners = [_read_listener(source, entry) for entry in manifest.spec["listeners"]]
     supported = [entry for entry in gateway.listeners if entry.rejection is None]
     for listener in supported:
@@ -122,7 +123,10 @@ def read_gateway(manifest: Manifest, gateway_class: Manifest, references: Refere
     return gateway
 
 
-def _rejection(spec: Fields) -> Invalid | None:
+def _rejection(manifest: Manifest) -> Invalid | None:
+    if POLICY_LABEL in manifest.annotations or POLICY_LABEL in manifest.labels:
+        return Invalid("Invalid", f"{POLICY_LABEL} is not supported here; set it on the routes.")
+    spec = manifest.spec
     # The Service is in the operator's namespace, so a Gateway's author must not label or annotate
     # it. Ignoring an annotation could make an internal load balancer public.
     for name, value in (spec.get("infrastructure") or {}).items():

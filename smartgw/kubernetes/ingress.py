@@ -40,6 +40,7 @@ from smartgw.kubernetes.model import (
     plugin,
 )
 from smartgw.kubernetes.objects import Fields, Key, Manifest, Objects, service_port
+from smartgw.kubernetes.references import Invalid, check_policy, check_service_policy, policy_name
 from smartgw_hosts.containers.kubernetes.services import expects_tls
 from smartgw_hosts.protocol.ids import safe_repr
 
@@ -73,6 +74,7 @@ class _Ingress:
 
     manifest: Manifest
     tenant: str
+    named_policy: str | None = None
     options: Options = field(default_factory=Options)
     entries: list["_Entry"] = field(default_factory=list)
     secrets: dict[str, str | None] = field(default_factory=dict)
@@ -241,6 +243,7 @@ class _Translator:
             ingress.options.protected = True
             ingress.rejections.append((INVALID, message))
         ingress.add_notes(ingress.options.notes)
+        self._read_policy(ingress)
         try:
             _limit_size(ingress)
             self._read_paths(ingress)
@@ -249,6 +252,18 @@ class _Translator:
             # The API server validates objects, but files can contain anything.
             ingress.rejections.append(("Invalid", f"not a valid v1 Ingress: {error!r}"))
         return ingress
+
+    def _read_policy(self, ingress: _Ingress) -> None:
+        try:
+            name = ingress.named_policy = policy_name(ingress.manifest)
+            if name is None:
+                return
+            if not self._offline:
+                check_policy(self._policy, ingress.manifest.source.namespace, name)
+            ingress.options.guards.insert(0, plugin({"policy": name}))
+        except Invalid as error:
+            ingress.rejections.append((error.reason, error.message))
+        ingress.options.protected = True
 
     def _read_paths(self, ingress: _Ingress) -> None:
         spec = ingress.manifest.spec
@@ -302,6 +317,12 @@ class _Translator:
         name = reference["service"]["name"]
         port = reference["service"]["port"].get("number") or reference["service"]["port"]["name"]
         service = self._objects.services.get((namespace, name))
+        if service is not None:
+            try:
+                check_service_policy(service, [ingress.named_policy])
+            except Invalid as error:
+                ingress.unresolved.append((error.reason, error.message))
+                return _UNAVAILABLE
         entry = None if service is None else service_port(service, port)
         if service is None and self._offline:
             entry = {"port": port if isinstance(port, int) else 80}
@@ -471,6 +492,10 @@ class _Translator:
                 ingress.rejections.append(("NoPrimary", f"no other Ingress serves {where}"))
             elif primary.canary is not None:
                 ingress.rejections.append(("Conflicted", f"{where} already has an older canary"))
+            elif ingress.named_policy not in (None, primary.ingress.named_policy):
+                owner = primary.ingress.manifest.source
+                message = f"a canary uses the policy of {owner}; set it there"
+                ingress.rejections.append((INVALID, message))
             else:
                 ingress.add_notes(canary_notes(ingress.manifest, primary.ingress.manifest))
                 pairs.append((primary, entry))

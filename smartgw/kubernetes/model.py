@@ -231,6 +231,7 @@ class Policy:
         namespaces: the hostnames that are reserved for namespaces.
         site_tenants: the tenant of each hostname that already has a stored site.
         site_certificates: the fingerprint of the stored certificate of each Ingress hostname.
+        named_policies: whether each existing policy injects secrets, by tenant and name.
     """
 
     classes: frozenset[str] = frozenset()
@@ -240,6 +241,7 @@ class Policy:
     base_domains: tuple[str, ...] = ()
     site_tenants: Mapping[str, str] = field(default_factory=dict)
     site_certificates: Mapping[str, str] = field(default_factory=dict)
+    named_policies: Mapping[tuple[str, str], bool] = field(default_factory=dict)
     controller_name: str = CONTROLLER_NAME
 
     def tenant(self, namespace: str) -> str:

@@ -1,12 +1,16 @@
 """Resolves the references of Gateway API objects to Services and Secrets."""
 
 from collections import defaultdict
+from collections.abc import Collection
+from difflib import get_close_matches
 from functools import lru_cache
 
 from smartgw.features.certificates.supplied.checks import check_certificate
 from smartgw.kubernetes.model import Backend, Policy, Source
 from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Key, Manifest, Objects, service_port
 from smartgw_hosts.containers.kubernetes.services import expects_tls
+from smartgw_hosts.containers.labels import POLICY_LABEL
+from smartgw_hosts.protocol.ids import safe_repr
 
 
 class Invalid(Exception):
@@ -16,6 +20,51 @@ class Invalid(Exception):
         super().__init__(message)
         self.reason = reason
         self.message = message
+
+
+def policy_name(manifest: Manifest) -> str | None:
+    """Return the policy that an object names in an annotation or a label. Raises Invalid."""
+    names = set()
+    for key, value in (*manifest.annotations.items(), *manifest.labels.items()):
+        if key == POLICY_LABEL:
+            names.add(value)
+        elif key.lower().startswith("smartgw") and _resembles_policy(key):
+            # Ignoring a misspelled key would leave the object unguarded.
+            message = f"{safe_repr(key)} is unknown; did you mean {POLICY_LABEL}?"
+            raise Invalid("InvalidPolicy", message)
+    if len(names) > 1:
+        message = f"the label and the annotation {POLICY_LABEL} differ; remove one of them"
+        raise Invalid("InvalidPolicy", message)
+    return next(iter(names), None)
+
+
+def _resembles_policy(key: str) -> bool:
+    return bool(get_close_matches(key.lower().removeprefix("smartgw"), ["policy"]))
+
+
+def check_policy(policy: Policy, namespace: str, name: str) -> None:
+    """Raise Invalid unless the objects of a namespace can use a named policy."""
+    tenant = policy.tenant(namespace)
+    injects_secrets = policy.named_policies.get((tenant, name))
+    label = f"policy {safe_repr(name)} of tenant {tenant}"
+    if injects_secrets is None:
+        raise Invalid(
+            "PolicyNotFound", f"{label} does not exist; create it with `smartgw policies set`"
+        )
+    if injects_secrets:
+        message = f"{label} would pass the gateway's secrets to the pods; use another policy"
+        raise Invalid("RefNotPermitted", message)
+
+
+def check_service_policy(service: Manifest, policies: Collection[str | None]) -> None:
+    """Raise Invalid if a rule with these policies would bypass the policy of a Service."""
+    required = policy_name(service)
+    if required is not None and required not in policies:
+        raise Invalid(
+            "RefNotPermitted",
+            f"{service.source} requires policy {safe_repr(required)}; set the same "
+            f"{POLICY_LABEL} on this object",
+        )
 
 
 class References:
@@ -28,8 +77,22 @@ class References:
         for grant in objects.reference_grants.values():
             self._grants[grant.source.namespace].append(grant)
 
-    def backend(self, route: Source, reference: Fields) -> Backend:
-        """Resolve a backendRef. Raises Invalid."""
+    def policies(self, route: Manifest, rule: Fields) -> list[str]:
+        """Return the policy of a route and those of a rule's filters. Raises Invalid."""
+        names = [] if (name := policy_name(route)) is None else [name]
+        for entry in rule.get("filters") or ():
+            if entry["type"] == "ExtensionRef":
+                reference = entry["extensionRef"]
+                if (reference["group"], reference["kind"]) != ("smartgw.io", "Policy"):
+                    message = "an ExtensionRef must have the group smartgw.io and the kind Policy"
+                    raise Invalid("InvalidKind", message)
+                names.append(reference["name"])
+        for name in names:
+            check_policy(self._policy, route.source.namespace, name)
+        return list(dict.fromkeys(names))
+
+    def backend(self, route: Source, reference: Fields, policies: Collection[str]) -> Backend:
+        """Resolve a backendRef of a rule with these named policies. Raises Invalid."""
         if (kind := _qualified_kind(reference, default="Service")) != "Service":
             raise Invalid("InvalidKind", f"A backend cannot be a {kind}; refer to a Service.")
         namespace, name = self._permitted_key(route, "Service", reference)
@@ -41,6 +104,7 @@ class References:
             raise Invalid("BackendNotFound", f"{label} does not exist.")
         if service.spec.get("type") == "ExternalName":
             raise Invalid("InvalidKind", f"{label} has type ExternalName, which is not supported.")
+        check_service_policy(service, policies)
         number = reference.get("port", 0)
         port = service_port(service, number)
         if port is None:

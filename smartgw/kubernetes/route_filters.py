@@ -39,7 +39,7 @@ def plugins_of(rule: Fields, port: Port) -> tuple[str, ...]:
             final.append(_redirect(entry["requestRedirect"], rule, port))
         elif kind == "URLRewrite":
             final.append(_rewrite(entry["urlRewrite"], rule))
-        else:
+        elif kind != "ExtensionRef":  # see References.policies
             raise unsupported(f"the filter {kind} is not supported")
     if len(final) > 1:
         raise Invalid("IncompatibleFilters", "a rule can have only one redirect or rewrite")

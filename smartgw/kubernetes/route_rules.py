@@ -6,9 +6,9 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-from smartgw.kubernetes.model import Backend, Match, Port, Rule, Source, Target
+from smartgw.kubernetes.model import Backend, Match, Port, Rule, Source, Target, plugin
 from smartgw.kubernetes.objects import Fields, Manifest
-from smartgw.kubernetes.references import Invalid, References
+from smartgw.kubernetes.references import Invalid, References, policy_name
 from smartgw.kubernetes.route_filters import first_values, plugins_of, unsupported
 from smartgw.routing.rules.reader import MAX_WEIGHT
 
@@ -58,9 +58,11 @@ def translate_rules(route: Manifest, references: References, port: Port) -> Rout
         try:
             read_match = _http_match if source.kind == "HTTPRoute" else _grpc_match
             matches = [read_match(match) for match in rule.get("matches") or [{}]]
-            targets = _targets(source, rule, references, result.unresolved)
+            policies = _policies(route, rule, references, result.unresolved)
+            targets = _targets(source, rule, references, policies, result.unresolved)
             _check_supported(rule, matches)
-            plugins = plugins_of(rule, port)
+            guards = tuple(plugin({"policy": name}) for name in policies)
+            plugins = guards + plugins_of(rule, port)
         except Invalid as error:
             result.invalid[position] = error
         except (AttributeError, LookupError, TypeError, ValueError) as error:
@@ -71,17 +73,35 @@ def translate_rules(route: Manifest, references: References, port: Port) -> Rout
                 served = Rule(source, (position, number), entry.match, targets, plugins)
                 result.ranked.append(((*entry.rank, 0), served))
             continue
-        result.ranked += _closed(source, position, rule, matches)
+        result.ranked += _closed(route, position, rule, matches)
     result.has_valid_rule = not rules or len(result.invalid) < len(rules)
     return result
 
 
+def _policies(
+    route: Manifest, rule: Fields, references: References, unresolved: list[Invalid]
+) -> list[str]:
+    try:
+        return references.policies(route, rule)
+    except Invalid as error:
+        unresolved.append(error)
+        raise unsupported(error.message) from None
+
+
+def _names_policy(route: Manifest) -> bool:
+    try:
+        return policy_name(route) is not None
+    except Invalid:
+        return True
+
+
 def _closed(
-    source: Source, position: int, rule: Fields, matches: list[_RankedMatch]
+    route: Manifest, position: int, rule: Fields, matches: list[_RankedMatch]
 ) -> list[tuple[Rank, Rule]]:
     """Return rules that keep an invalid rule's requests away from broader rules."""
     filters = [entry.get("type") for entry in rule.get("filters") or ()]
     is_guard = not rule.get("backendRefs") or any(kind in _GUARD_FILTERS for kind in filters)
+    is_guard = is_guard or _names_policy(route)
     closed = []
     for number, entry in enumerate(matches):
         if entry.match.method in _UNPROXIED_METHODS:
@@ -94,7 +114,7 @@ def _closed(
             # The broadened match yields to an equal valid one, so that an unsupported header
             # pattern in a canary rule does not take down the main rule.
             rank = (*entry.rank, 1)
-        closed.append((rank, Rule(source, (position, number), entry.match).closed()))
+        closed.append((rank, Rule(route.source, (position, number), entry.match).closed()))
     return closed
 
 
@@ -187,18 +207,20 @@ def _literal_prefix(expression: str) -> str:
 
 
 def _targets(
-    source: Source, rule: Fields, references: References, unresolved: list[Invalid]
+    source: Source,
+    rule: Fields,
+    references: References,
+    policies: list[str],
+    unresolved: list[Invalid],
 ) -> tuple[Target, ...]:
     """Return a rule's backends. An invalid backend keeps its weight and responds with an error."""
     # gRPC clients see 503 as UNAVAILABLE, which the specification requires.
     failure = 500 if source.kind == "HTTPRoute" else 503
     filters = [entry["type"] for entry in rule.get("filters") or ()]
-    if "ExtensionRef" in filters:
-        unresolved.append(Invalid("InvalidKind", "No kind of ExtensionRef filter is supported."))
     weights: Counter[Backend | int] = Counter()
     for reference in rule.get("backendRefs") or ():
         try:
-            weights[references.backend(source, reference)] += reference.get("weight", 1)
+            weights[references.backend(source, reference, policies)] += reference.get("weight", 1)
         except Invalid as error:
             unresolved.append(error)
             weights[failure] += reference.get("weight", 1)

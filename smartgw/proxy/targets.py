@@ -150,6 +150,9 @@ class Targets(TargetSource):
                 self._handler.fail(exchange, Reason.NO_UPSTREAM)
                 return
             target = current
+        elif target.policy.named_policy is not None and _skipped_policy(exchange, target):
+            self._handler.fail(exchange, Reason.NO_UPSTREAM)
+            return
         if not self.admit(exchange):
             return
         self._failover.budget(target.app_id).count(exchange.started)
@@ -264,6 +267,8 @@ class Targets(TargetSource):
         target = self.table_of(exchange).app(previous.app_id)
         if target is None or target.tenant != previous.tenant:
             return None
+        if target.policy.named_policy is not None and _skipped_policy(exchange, target):
+            return None
         if previous.upstream is None:
             exchange.target = self.for_call(exchange, target)
         else:
@@ -300,6 +305,18 @@ class Targets(TargetSource):
         if lines is request.lines:
             return request
         return request.copy(request.method, request.target, request.authority, lines)
+
+
+def _skipped_policy(exchange: Exchange, target: VirtualHost) -> bool:
+    """Return whether the target's hosts require a policy that a request has not passed.
+
+    The request may be older than the policy, or come from a gateway that is behind.
+    """
+    if exchange.forward_token is not None:
+        passed = exchange.forward_token.policy
+    else:
+        passed = None if exchange.vhost is None else exchange.vhost.policy.named_policy
+    return passed != target.policy.named_policy and target.requires_policy()
 
 
 def new_plan(

@@ -44,6 +44,7 @@ class HostEntry:
             key for the entry.
         networks: the networks that `url` may reach; see `AppPolicy`.
         tenant: the tenant whose rules contain `url`.
+        policy: the named policy that every request to the host must have passed, or empty.
     """
 
     host_id: str
@@ -59,6 +60,7 @@ class HostEntry:
     networks: Networks | None = None
     tenant: str = ""
     deployment: str = ""
+    policy: str = ""
 
 
 @dataclass(frozen=True, eq=False)
@@ -144,6 +146,10 @@ class VirtualHost:
         if dedicated is None or (self.hosts and not dedicated.hosts):
             return self
         return dedicated
+
+    def requires_policy(self) -> bool:
+        """Return whether a host accepts only requests that have passed the app's named policy."""
+        return any([host.policy != "" for host in (*self.hosts, *self.drained, *self.dedicated)])
 
     def hostname(self, base: bytes) -> bytes:
         """Return the hostname of the app below a base domain, or empty if it has none."""
@@ -436,4 +442,6 @@ class Snapshot:
         placement = self.changing.get(host.host_id)
         if placement is None:
             return host
+        if placement.entry is not None and placement.entry.policy != host.policy:
+            return None
         return placement.entry if app_id in placement.apps else None

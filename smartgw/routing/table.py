@@ -51,6 +51,7 @@ class HostUpdate:
         version, region: the announced values, which host subset upstreams select by.
         unresponsive: the host reports that its app is frozen, so pending reads move elsewhere.
         deployment: the only model deployment whose calls the host gets, or empty.
+        policy: the named policy that an app must have for the host to serve it, or empty.
     """
 
     host_id: str
@@ -68,6 +69,7 @@ class HostUpdate:
     region: str = ""
     unresponsive: bool = False
     deployment: str = ""
+    policy: str = ""
 
     def may_serve(self, app_id: str) -> bool:
         """Return whether the host may finish a request for this app."""
@@ -163,7 +165,7 @@ class RoutingTable:
         # Sorted host ids by app. Apps with the same hosts usually share the id tuple and the host
         # entries.
         self._hosts_of: ShardedDict[tuple[str, ...]] = ShardedDict()
-        self._serving: dict[tuple[str, ...], HostGroups] = {}
+        self._serving: dict[tuple[tuple[str, ...], str | None], HostGroups] = {}
         self._complete = False
         self._grants: dict[str, HostGrant] = {}
         self._tenant_hosts: set[str] = set()  # hosts with a wildcard for one tenant
@@ -214,6 +216,7 @@ class RoutingTable:
                     version=host.version.encode(),
                     region=host.region.encode(),
                     deployment=host.deployment,
+                    policy=host.policy,
                 )
                 old = self.entry(host.host_id)
                 if old is not None and _entries_equal(old, entry):
@@ -514,12 +517,13 @@ class RoutingTable:
             draft.internal.drop(app_id)
             return
         policy, tenant = registered.policy, registered.tenant
-        # Decided here, so that an app's owner and its hosts change in the same snapshot.
+        # Decided here, so that an app's owner, policy and hosts change in the same snapshot.
         hosts = self.hosts_of(app_id, tenant)
-        serving = self._serving.get(hosts)
+        serving = self._serving.get((hosts, policy.named_policy))
         if serving is None:
             found = [self._placed[host_id].entry for host_id in hosts]
-            serving = self._serving[hosts] = group_hosts(found)
+            usable = [host for host in found if host and host.policy in ("", policy.named_policy)]
+            serving = self._serving[hosts, policy.named_policy] = group_hosts(usable)
         entries, shares, drained, dedicated = serving
         name = registered.label or _first_exact(registered.hostnames)
         if app_id in self._forced_suspended:
@@ -563,4 +567,5 @@ def _entry_fields(host: HostEntry) -> tuple[object, ...]:
         host.version,
         host.region,
         host.deployment,
+        host.policy,
     )

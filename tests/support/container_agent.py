@@ -27,9 +27,15 @@ def container(name: str, app: str, upstream: Upstream, **labels: Any) -> Contain
     return Container(name, app, ("127.0.0.1", upstream.port), f"container {name}", **labels)
 
 
-def join_token(gateway: Gateway, *, apps: Sequence[str], hostnames: Sequence[str] = ()) -> str:
+def join_token(
+    gateway: Gateway,
+    *,
+    apps: Sequence[str],
+    hostnames: Sequence[str] = (),
+    policy: str | None = None,
+) -> str:
     """Create a token like `invite host --kubernetes`, and return what an agent presents."""
-    body = {**FLEET_OPTIONS, "apps": apps, "hostnames": hostnames}
+    body = {**FLEET_OPTIONS, "apps": apps, "hostnames": hostnames, "policy": policy}
     status, response = gateway.internal(f"{JOIN_TOKENS_PATH}?wait=30", "POST", body)
     assert status == 201, response
     return JoinToken.parse(json.loads(response)["join"]).secret

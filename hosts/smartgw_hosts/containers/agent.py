@@ -86,6 +86,7 @@ class _Backend:
             http2=container.http2,
             hostnames=container.hostnames,
             deployment=container.deployment,
+            policy=container.policy,
             unready_reason="" if self.connections.up else self.connections.reason,
         )
 
@@ -177,7 +178,9 @@ class ContainerAgent(TunnelClient):
         wanted: dict[bytes, Container] = {}
         conflicts = []
         for container in inventory.containers:
-            name = container_name(container.name).encode()
+            # A gateway that has not yet seen a new policy must not find the container by its name.
+            suffix = container.policy and f"--{container.policy}"
+            name = container_name(container.name + suffix).encode()
             message = conflict(container)
             if name in wanted:
                 message = f"has the same name as {wanted[name].source}"

@@ -15,6 +15,7 @@ from smartgw_hosts.sidecar.options import read_check_path, read_host_header
 PREFIX: Final = "smartgw."
 APP_LABEL: Final = "smartgw.app"
 NETWORK_LABEL: Final = "smartgw.network"
+POLICY_LABEL: Final = "smartgw.policy"
 MAX_HOSTNAMES: Final = 16
 
 _CONSENT_LABEL: Final = "smartgw.ignore-other-proxies"
@@ -46,6 +47,7 @@ class Labels:
     host_header: str | None = None
     hostnames: tuple[str, ...] = ()
     deployment: str = ""
+    policy: str = ""
 
     def container(
         self, *, name: str, address: tuple[str, int], source: str, region: str = ""
@@ -64,6 +66,7 @@ class Labels:
             host_header=self.host_header,
             hostnames=self.hostnames,
             deployment=self.deployment,
+            policy=self.policy,
         )
 
 
@@ -97,7 +100,7 @@ def parse_labels(labels: Mapping[str, str], *, unsupported: Collection[str] = ()
     if not values.pop("ignore_other_proxies", False) and (guard := find_foreign_guard(labels)):
         raise LabelError(
             f"label {safe_repr(guard)} may restrict access in another proxy, but has no effect "
-            f"here; protect the app with rules, then add {_CONSENT_LABEL}=true"
+            f"here; protect the app with {POLICY_LABEL} or rules, then add {_CONSENT_LABEL}=true"
         )
     return Labels(**values)
 
@@ -165,9 +168,9 @@ def _is_hostname(name: str) -> bool:
     return len(name) <= 253 and all(map(is_dns_label, parts)) and not parts[-1].isdigit()
 
 
-def _deployment(text: str) -> str:
+def _identifier(text: str) -> str:
     if not re.fullmatch(ID_PATTERN, text):
-        raise ValueError("must be a deployment id: 1 to 64 letters, digits, hyphens or underscores")
+        raise ValueError("must be 1 to 64 letters, digits, hyphens or underscores")
     return text
 
 
@@ -181,6 +184,7 @@ _PARSERS: Final[Mapping[str, Callable[[str], object]]] = {
     "smartgw.health-path": read_check_path,
     "smartgw.host-header": read_host_header,
     "smartgw.hostnames": _hostnames,
-    "smartgw.deployment": _deployment,
+    "smartgw.deployment": _identifier,
+    POLICY_LABEL: _identifier,
     _CONSENT_LABEL: _boolean,
 }

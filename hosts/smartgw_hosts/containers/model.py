@@ -18,6 +18,7 @@ class Container:
         host_header: replaces the Host header of requests to the container.
         hostnames: additional hostnames for the app.
         deployment: the model deployment whose calls the container receives, or empty.
+        policy: the named policy that must guard the container, or empty.
     """
 
     name: str
@@ -32,6 +33,7 @@ class Container:
     host_header: str | None = None
     hostnames: tuple[str, ...] = ()
     deployment: str = ""
+    policy: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ class Enrollment:
         expires: Unix seconds, None for never.
         created_by, creator_tokens: the caller that stored this version of a manual enrollment, and
             the IDs of its chain of API tokens. Repeating a write as another caller changes nothing.
+        policy: the named policy that the host's join token requires, or empty.
     """
 
     host_id: str
@@ -31,6 +32,7 @@ class Enrollment:
     expires: float | None = None
     created_by: str = field(default="operator", compare=False)
     creator_tokens: tuple[str, ...] = field(default=(), compare=False)
+    policy: str = ""
 
     def allows(self, app: str) -> bool:
         """Return whether this host may serve `app`."""

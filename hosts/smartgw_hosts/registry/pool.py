@@ -533,7 +533,8 @@ class Pool:
         if isinstance(grant, Enrollment) and refused != host.record.refused_apps:
             self.counters[RejectionReason.APP_REFUSED] += len(refused)
         granted = grant.apps if isinstance(grant, Enrollment) else ()
-        self._change(host, apps=apps, refused_apps=refused, granted=granted)
+        policy = grant.policy if isinstance(grant, Enrollment) else ""
+        self._change(host, apps=apps, refused_apps=refused, granted=granted, policy=policy)
 
     def _check_capacity(self, number: int, cost: int) -> None:
         """Reject new unenrolled hosts once the limits are reached. Existing hosts stay."""

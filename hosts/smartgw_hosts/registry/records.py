@@ -55,6 +55,7 @@ class HostRecord:
         agent: it serves no app itself, but has containers that are hosts of their own.
         deployment: the only model deployment whose calls it gets, or empty.
         release: the version of Smart Gateway that it claims to run, or empty.
+        policy: the named policy that its join token or its label requires, or empty.
     """
 
     host_id: str
@@ -78,6 +79,7 @@ class HostRecord:
     agent: bool = False
     deployment: str = ""
     release: str = ""
+    policy: str = ""
 
 
 @dataclass(frozen=True, slots=True)

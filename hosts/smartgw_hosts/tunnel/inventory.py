@@ -51,8 +51,8 @@ MAX_POLL_BYTES: Final = 256 << 10
 _MAX_SOURCE_LENGTH: Final = 200
 _MAX_MESSAGE_LENGTH: Final = 400
 _MAX_HOSTNAME_LENGTH: Final = 253
-_MAX_JSON_VALUES: Final = 40 * MAX_CONTAINERS
-"""An entry has up to 33 strings, including the field names. Problems need room too."""
+_MAX_JSON_VALUES: Final = 42 * MAX_CONTAINERS
+"""An entry has up to 35 strings, including the field names. Problems need room too."""
 _MAX_CONTAINER_BYTES: Final = MAX_INVENTORY_BYTES - MAX_POLL_BYTES
 _SEPARATOR: Final = "."
 _NAME: Final = re.compile(ID_PATTERN)
@@ -67,6 +67,7 @@ class ContainerEntry:
         source: describes the container in messages, such as "Service prod/api".
         deployment: the model deployment that the container serves, or "".
         unready_reason: a key of `UNREADY_REASONS` while the container is down, otherwise "".
+        policy: the named policy that must guard the container, or "".
     """
 
     name: str
@@ -79,6 +80,7 @@ class ContainerEntry:
     hostnames: tuple[str, ...] = ()
     deployment: str = ""
     unready_reason: str = ""
+    policy: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,6 +221,7 @@ def _entry_to_json(entry: ContainerEntry) -> dict[str, object]:
         "http2": entry.http2,
         "hostnames": entry.hostnames,
         "deployment": entry.deployment,
+        "policy": entry.policy,
         "unready": entry.unready_reason,
     }
     present = {name: value for name, value in optional.items() if value}
@@ -274,6 +277,7 @@ def _read_entry(fields: Mapping[str, object], source: str) -> ContainerEntry:
     if not isinstance(http2, bool):
         raise ValueError("http2: must be true or false")
     deployment = _read_text(fields, "deployment")
+    policy = _read_text(fields, "policy")
     unready_reason = _read_text(fields, "unready")
     if unready_reason and unready_reason not in UNREADY_REASONS:
         unready_reason = APP_UNREACHABLE  # a newer agent may know more reasons
@@ -288,6 +292,7 @@ def _read_entry(fields: Mapping[str, object], source: str) -> ContainerEntry:
         hostnames=_read_hostnames(fields.get("hostnames", [])),
         deployment=deployment and check_id("deployment", deployment),
         unready_reason=unready_reason,
+        policy=policy and check_id("policy", policy),
     )
 
 

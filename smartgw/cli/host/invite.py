@@ -2,6 +2,7 @@
 
 import argparse
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from smartgw.cli.host.enroll import APPS_OPTION, CLUSTER_OPTION, gateway_cluster, print_notes
@@ -19,6 +20,7 @@ from smartgw.features.hosts.tokens import (
 )
 from smartgw.machine.cli import invite
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.protocol.ids import check_id
 
 EXAMPLES = """\
 Creates a join token, and prints the command to run on the new machine. The token is shown only
@@ -29,6 +31,7 @@ With several clusters, a host joins the cluster that owns its app. If you choose
 
 examples:
   smartgw invite host --app shop
+  smartgw invite host --app wiki --policy staff
   smartgw invite host --docker --app '*'
   smartgw invite host --kubernetes --app '*--prod' --hostname '*.shop.example'
   smartgw invite host --app 'ci-*' --uses 20 --ephemeral
@@ -75,6 +78,7 @@ def _create(api: ApiClient, args: argparse.Namespace) -> Any:
         "ephemeral": args.ephemeral,
         "hostnames": args.hostnames,
         "urls": args.url,
+        "policy": args.policy,
     }
     body = {name: value for name, value in options.items() if value}
     result = (_create_app_token if api.is_tenant() else _create_host_token)(api, args, body)
@@ -102,6 +106,7 @@ def _token(args: argparse.Namespace) -> int:
         "",
         *_INSTRUCTIONS[args.agent],
         *([_REQUIREMENTS] if installer else []),
+        *([f"Policy {args.policy} guards every app of the host."] if args.policy else []),
         f"The token expires at {result['expires']}.",
         "New hosts also cannot use it after the cluster key has been rotated.",
         f"The host will join cluster {result['cluster']}.",
@@ -188,6 +193,12 @@ def _token_cluster(placement: Placement, args: argparse.Namespace) -> str:
 _INVITE_HOST = action(
     "create a join token for an app's host",
     APPS_OPTION,
+    argument(
+        "--policy",
+        metavar="NAME",
+        type=argument_type(partial(check_id, "policy")),
+        help="policy that guards every app of the host",
+    ),
     argument(
         "--docker",
         action="store_const",

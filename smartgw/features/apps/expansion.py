@@ -27,6 +27,10 @@ class MissingPolicy(UnusablePolicy):
         self.name = name
 
 
+class LeakingPolicy(UnusablePolicy):
+    """A policy would disclose secrets. The message includes the fix."""
+
+
 def may_name_policies(document: bytes | None) -> bool:
     """Return False if a compact JSON document certainly names no policy, without parsing it."""
     return document is not None and b'"policy"' in document and bool(_REFERENCE.search(document))

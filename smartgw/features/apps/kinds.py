@@ -21,6 +21,7 @@ from smartgw.features.apps.queries import (
     DEPLOYED,
     DISAGREEMENTS,
     MOVING,
+    POLICY_CHANGED,
     REASSIGNED,
     REGISTRATIONS,
     ROUTING,
@@ -117,6 +118,8 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
         draft.mark_later(ROUTING, _apps_under_wildcards_of, after.app_id)
     if app_id and old is not None and (new is None or _tenant_of(before) != _tenant_of(after)):
         draft.mark(REASSIGNED, app_id)
+    if isinstance(before, App) and isinstance(after, App) and before.policy != after.policy:
+        draft.mark(POLICY_CHANGED, after.app_id)
     _count_registration(draft, before, -1)
     _count_registration(draft, after, 1)
     _index_placement(draft, before, after)

@@ -7,7 +7,7 @@ or annotation has a typing mistake, so the app is closed instead.
 import time
 from collections.abc import Iterator
 
-from smartgw.features.apps.expansion import MissingPolicy
+from smartgw.features.apps.expansion import LeakingPolicy, MissingPolicy
 from smartgw.features.apps.queries import (
     apps_with_changed_rules,
     apps_with_policies,
@@ -49,6 +49,8 @@ def check_policies(state: ConfigState, change: StateChange) -> None:
             raise ChangeRefused("in_use", f"{describe_key(key)} is needed by {users}")
     for app_id in sorted(apps_with_changed_rules(state, change)):
         problem = policy_problem(after, app_id)
+        if isinstance(problem, LeakingPolicy):
+            raise ChangeRefused("unusable_policy", f"app {app_id}: {problem}")
         if problem is not None and not isinstance(problem, MissingPolicy):
             message = f"app {app_id}: {problem}; shorten the rules or the policy"
             raise ChangeRefused("unusable_policy", message)

@@ -9,10 +9,11 @@ from typing import Final, NamedTuple
 from smartgw.base.hostnames import hostname_key, is_wildcard, wildcard_of, wildcards_above
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, find_secret_references, secret_key
-from smartgw.features.apps.expansion import UnusablePolicy, expand, policy_names
+from smartgw.features.apps.expansion import LeakingPolicy, UnusablePolicy, expand, policy_names
 from smartgw.features.apps.holders import SITE_PREFIX, Disagreement
 from smartgw.features.apps.records import (
     APPS,
+    LABELED_POLICY,
     PLATFORM,
     POLICIES,
     RULES,
@@ -23,6 +24,7 @@ from smartgw.features.apps.records import (
     app_key,
     app_of_key,
     app_of_rules_key,
+    injects_secrets,
     policy_key,
     rules_key,
     rules_part_key,
@@ -55,6 +57,8 @@ ROUTING: Final = "routing"
 """The `StateDiff` group that holds the IDs whose `routing_update` may have changed."""
 REASSIGNED: Final = "reassigned"
 """The `StateDiff` group that holds the apps that were deleted or have another tenant."""
+POLICY_CHANGED: Final = "policy changed"
+"""The `StateDiff` group that holds the apps that have another `policy` than before."""
 REGISTRATIONS: Final = Index[int]()
 """The number of apps for each of the `App.registration_accounts`."""
 DEPLOYED: Final = Index[int]()
@@ -259,7 +263,10 @@ def expand_policies(
 
     def content_of(name: str) -> bytes | None:
         policy = record_at(policy_key(app.effective_tenant, name))
-        return policy.content if isinstance(policy, Policy) else None
+        if not isinstance(policy, Policy):
+            return None
+        _check_secrets(app, policy)
+        return policy.content
 
     return expand(document, app.policy, content_of)
 
@@ -269,6 +276,18 @@ def bypasses_policy(source: App | None, target: App | None) -> bool:
     if source is None or target is None:
         return False
     return target.policy_key not in (None, source.policy_key)
+
+
+def _check_secrets(app: App, policy: Policy) -> None:
+    """Raise UnusablePolicy if an app would get secrets from a policy that its own backend chose."""
+    if policy.name == app.policy and (LABELED_POLICY, policy.name) in app.labels:
+        chooser = f"a container that chose it; to allow that, remove the app's {LABELED_POLICY}"
+    elif policy.name != app.policy and app.app_id.startswith(SITE_PREFIX):
+        chooser = "a Kubernetes object that chose it; put them in another policy"
+    else:
+        return
+    if injects_secrets(policy.plugins):
+        raise LeakingPolicy(f"policy {policy.name} would pass secrets to {chooser}")
 
 
 def create_policy_command(tenant: str, name: str) -> str:

@@ -32,6 +32,7 @@ from smartgw.base.hostnames import (
 )
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import default_label
+from smartgw.base.secrets import find_secret_references
 from smartgw.control.api.models import AppId, Id, Model, Writable, checked_by, request_model
 from smartgw.features.apps.access_policy import (
     ACCESS_POLICY_FIELDS,
@@ -63,6 +64,9 @@ from smartgw_hosts.protocol.strict_json import parse_object
 APPS: Final = "apps"
 REGISTERED_BY: Final = "smartgw/registered-by"
 """The app label that names the join token, or else the host, that registered the app."""
+LABELED_POLICY: Final = "smartgw/labeled-policy"
+"""The app label that names a policy that a container label attached, rather than an operator."""
+MAX_LABELS: Final = 64
 MAX_OWNER_EPOCH: Final = (1 << 32) - 1
 MAX_HOSTNAMES: Final = 1_000
 MAX_ORIGINS: Final = 100
@@ -132,7 +136,7 @@ _LabelValue = Annotated[
     Field(max_length=256),
     _require(str.isprintable, "a label value must contain only printable characters"),
 ]
-Labels = Annotated[dict[_LabelKey, _LabelValue], Field(max_length=64)]
+Labels = Annotated[dict[_LabelKey, _LabelValue], Field(max_length=MAX_LABELS)]
 PolicyName = Annotated[str, checked_by(check_policy_name)]
 _Seconds = Annotated[int, Field(ge=1, le=3600)]
 
@@ -622,6 +626,12 @@ class Policy:
     @property
     def plugins(self) -> list[dict[str, Any]]:
         return list(json.loads(self.content)["plugins"])
+
+
+def injects_secrets(plugins: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether plugins may pass a secret to an app. Password hashes are only compared."""
+    others = [entry for entry in plugins if "basic_auth" not in entry]
+    return bool(find_secret_references(json.dumps(others, separators=(",", ":")).encode()))
 
 
 def policy_key(tenant: str, name: str) -> str:

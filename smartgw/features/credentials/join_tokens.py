@@ -39,7 +39,9 @@ from smartgw.control.api.responses import (
 )
 from smartgw.control.context import Context
 from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
+from smartgw.features.apps.records import PolicyName
 from smartgw.features.distribution.api import DistributionApi, InstallerCommand
+from smartgw.features.hosts.policies import attach_invited
 from smartgw.features.hosts.records import (
     TOKENS,
     HostnamePatterns,
@@ -80,6 +82,7 @@ MAX_TTL: Final = 365 * DEFAULT_TTL
 _MAX_PRUNED: Final = 100
 _TOKEN_PATH: Final = f"{JOIN_TOKENS_PATH}/{{token_id}}"
 _GATEWAY_TTL: Final = 3_600
+_POLICY: Final = "The policy to attach to the hosts' apps. The hosts serve no app without it."
 
 
 class AppJoinTokenWrite(Model):
@@ -94,6 +97,7 @@ class AppJoinTokenWrite(Model):
     cluster: Id | None = Field(
         default=None, description="The cluster that the hosts join. Defaults to the app's owner."
     )
+    policy: PolicyName | None = Field(default=None, examples=[None], description=_POLICY)
 
 
 class JoinTokenWrite(Model):
@@ -120,6 +124,7 @@ class JoinTokenWrite(Model):
         description="How long they can join. Defaults to a day, or an hour for gateways.",
     )
     cluster: Id | None = Field(default=None, description="Defaults to this gateway's cluster.")
+    policy: PolicyName | None = Field(default=None, examples=[None], description=_POLICY)
     prefix: Id | Literal[""] = Field(default="", description="The required prefix of host IDs.")
     ephemeral: bool = Field(
         default=False,
@@ -161,6 +166,7 @@ class JoinTokenResource(CredentialFields):
     used: int = Field(examples=[1], description="The uses that are taken, also by revoked hosts.")
     prefix: str = Field(examples=["4f1c9a0b-"])
     ephemeral: bool
+    policy: str | None = Field(examples=["staff"], description=_POLICY)
     hostnames: list[str] = Field(examples=[["*.example.com"]])
     hosts: list[str] = Field(examples=[["4f1c9a0b-laptop-7b384c6d"]])
     machines: list[str] = Field(examples=[[]])
@@ -267,6 +273,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             ephemeral=body.ephemeral,
             hostnames=tuple(body.hostnames),
             local_to=body.local_to,
+            policy=body.policy or "",
             creator=call.service.creator,
         )
         invitation = await self._invitation(call, token, secret, parse_urls(body.urls))
@@ -293,6 +300,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             apps=[app_id],
             uses=body.uses,
             ttl_seconds=body.ttl_seconds,
+            policy=body.policy,
             cluster=body.cluster or self._owner_cluster(app_id),
             # Random, so that a tenant cannot take the ID that another host is going to use.
             prefix=f"{secrets.token_hex(4)}-",
@@ -439,7 +447,11 @@ def _plan_creation(
         for other in state.listed_records(TOKENS, EnrollmentToken)
         if other.expires <= cutoff and not other.hosts and token_tenant(state, other) == tenant
     ]
-    return {**dict.fromkeys(unused[:_MAX_PRUNED]), token_key(token.token_id): token}
+    return {
+        **dict.fromkeys(unused[:_MAX_PRUNED]),
+        **attach_invited(state, token),
+        token_key(token.token_id): token,
+    }
 
 
 def _check_limits(
@@ -511,6 +523,7 @@ def _token_json(token: EnrollmentToken) -> dict[str, Any]:
         "used": token.used,
         "prefix": token.prefix,
         "ephemeral": token.ephemeral,
+        "policy": token.policy or None,
         "hostnames": list(token.hostnames),
         "hosts": [host_id for host_id, _ in token.hosts],
         "machines": [machine_id for machine_id, _ in token.machines],

@@ -16,6 +16,7 @@ from smartgw_hosts.protocol.enrollment import allows
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, APP_UNRESPONSIVE
 from smartgw_hosts.registry.records import HostRecord, HostState
 from smartgw_hosts.tunnel.inventory import (
+    BACKEND_PREFIX,
     MAX_CONTAINERS,
     ContainerEntry,
     ContainerProblem,
@@ -113,7 +114,7 @@ class AgentContainers:
         expired = [*takewhile(lambda host_id: self._has_expired(host_id, now), self._left_at)]
         for host_id in expired:
             self._remove(host_id)
-        state = agent.boot, agent.key, agent.state, agent.reason, agent.granted
+        state = agent.boot, agent.key, agent.state, agent.reason, agent.granted, agent.policy
         agent_changed = state != self._agent_state
         if self._tenancy is not self._table.tenancy:
             self._follow_tenants()
@@ -195,6 +196,8 @@ class AgentContainers:
             is_new = held.get(host_id) != tenant
             if not is_allowed(entry.app):
                 self._refused.append(ContainerProblem(entry.source, _not_allowed(entry.app)))
+            elif error := _policy_conflict(entry, agent.policy):
+                self._refused.append(ContainerProblem(entry.source, error))
             elif error := self._room_error(tenant, is_new=is_new):
                 self._refused.append(ContainerProblem(entry.source, error))
                 self._waiting.add((tenant, is_new))
@@ -254,6 +257,17 @@ def _not_allowed(app_id: str) -> str:
     )
 
 
+def _policy_conflict(entry: ContainerEntry, invited: str) -> str:
+    """Return why the policy of an agent's join token rules out a container, or ""."""
+    if invited and entry.app.startswith(BACKEND_PREFIX):
+        fix = "to serve Ingresses and routes, invite the agent without --policy"
+    elif invited and entry.policy not in ("", invited):
+        fix = "remove the label smartgw.policy"
+    else:
+        return ""
+    return f"not served, because the agent's join token requires policy {invited}; {fix}"
+
+
 def _record(
     host_id: str, entry: ContainerEntry, agent: HostRecord, before: HostRecord | None, now: float
 ) -> HostRecord:
@@ -286,4 +300,5 @@ def _record(
         granted=agent.granted,
         http2=entry.http2,
         deployment=entry.deployment,
+        policy=agent.policy or entry.policy,
     )

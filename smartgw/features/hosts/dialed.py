@@ -360,6 +360,7 @@ class TunneledHosts:
             apps=apps,
             refused_apps=refused,
             granted=grant.apps if isinstance(grant, Enrollment) else (),
+            policy=grant.policy if isinstance(grant, Enrollment) else "",
             state=state,
             reason=reason,
             detail=detail,

@@ -14,7 +14,8 @@ from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.capacity import CounterWindow
 from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.feature import AppsFeature
-from smartgw.features.apps.queries import REASSIGNED, changed_apps, is_closed_app
+from smartgw.features.apps.queries import POLICY_CHANGED, REASSIGNED, changed_apps, is_closed_app
+from smartgw.features.apps.records import POLICIES
 from smartgw.features.hosts.api.drain import DrainApi
 from smartgw.features.hosts.api.enrollments import ENROLLMENTS_API
 from smartgw.features.hosts.api.hosts import HostsApi
@@ -150,6 +151,7 @@ class HostsFeature(Feature):
         self.registrar.configure()
         if context.store is not None:
             context.store.prerequisites.append(self.registrar.invited_apps)
+            context.store.checks.append(self.registrar.warn_of_lost_policies)
         context.data_plane.handlers.subscribe(topics.HOST_UNREACHABLE, self.known.suspect)
         context.data_plane.handlers.subscribe(topics.WRITE_REFUSED, self._on_write_refused)
         self.known.discovery = Discovery(
@@ -176,8 +178,8 @@ class HostsFeature(Feature):
         self.dialed.configure(settings.discovery.unhealthy_ttl, settings.discovery.max_hosts)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        if changed_apps(changed):
-            self.registrar.on_apps(changed.of(REASSIGNED))
+        if changed_apps(changed) or changed.of(POLICIES):
+            self.registrar.on_apps(changed.of(REASSIGNED) | changed.of(POLICY_CHANGED))
         if changed.of(DRAINS):
             cluster = self.context.settings.cluster
             self.known.apply_drains(

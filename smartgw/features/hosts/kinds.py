@@ -15,6 +15,7 @@ from smartgw.control.api.models import (
 )
 from smartgw.features.apps.records import app_key
 from smartgw.features.hosts.former_hosts import revoke_former_hosts, revoke_orphaned_tokens
+from smartgw.features.hosts.policies import token_policy_keys
 from smartgw.features.hosts.records import (
     DRAINS,
     ENROLLMENT_FIELDS,
@@ -97,12 +98,13 @@ _TOKEN_FIELDS: Final = {
     "hostnames": Annotated[tuple[str, ...], as_tuple(HostnamePatterns), OPTIONAL],
     "revoked": Annotated[tuple[str, ...], OPTIONAL],
     "machines": Annotated[tuple[tuple[str, str], ...], OPTIONAL],
+    "policy": Annotated[Id | Literal[""], OPTIONAL],
     "local_to": Annotated[Id | None, OPTIONAL],
     "creator": Annotated[StoredCreator, OPTIONAL],
     "last_used": Annotated[UnixSeconds | None, OPTIONAL],
 }
 _TOKEN: Final = Codec(EnrollmentToken, types=_TOKEN_FIELDS)
-_ENROLLMENT: Final = Codec(Enrollment, types=ENROLLMENT_FIELDS)
+_ENROLLMENT: Final = Codec(Enrollment, types=ENROLLMENT_FIELDS, exclude=("policy",))
 TOKEN_KIND: Final = LinkedKind(
     prefix=TOKENS,
     model=EnrollmentToken,
@@ -113,6 +115,7 @@ TOKEN_KIND: Final = LinkedKind(
     credential=_credential,
     effects=_effects,
     implied=_implied,
+    references=token_policy_keys,
     is_restored=lambda key: not key.startswith(token_key(ID_PREFIXES["gateway"])),
     listed=lambda _: True,
 )

@@ -168,6 +168,7 @@ def host_update(
         version=record.version,
         region=record.region,
         deployment=record.deployment,
+        policy=record.policy,
         unresponsive=record.reason == APP_UNRESPONSIVE,
     )
 

@@ -36,6 +36,7 @@ from smartgw.features.apps.queries import (
     DEPLOYED,
     REGISTRATIONS,
     app_tenant,
+    get_app,
     is_tenant_suspended,
     name_holder,
 )
@@ -43,6 +44,7 @@ from smartgw.features.apps.records import REGISTERED_BY, App, app_key
 from smartgw.features.hosts.api.pin import PinApi
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.notices import hosts_of
+from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.routing.grants import HostGrant, host_grant
@@ -76,6 +78,7 @@ _PAUSE_PER_APP: Final = 0.0005
 _ROUND_SECONDS: Final = 2.0
 """How long to write before the waiting apps are examined and ordered again, which is O(n)."""
 _RETRY_SECONDS: Final = 5.0
+POLICY_REFUSED: Final = "policy_not_attached"
 _WRITE_ERRORS: Final = (ChangeRefused, Conflict, NameTaken, StateUnavailable)
 
 _log = logging.getLogger(__name__)
@@ -111,7 +114,7 @@ _NAME_TAKEN: Final = Refusal(
     "app ID, or run: smartgw apps set {app} --label NAME",
 )
 _STATE_UNAVAILABLE: Final = Refusal(
-    "state_unavailable", "{app} is new, and will be registered once the shared state is available"
+    "state_unavailable", "{app} will be registered once the shared state is available"
 )
 
 
@@ -151,6 +154,10 @@ def check_limits(state: ConfigState, apps: Sequence[App]) -> None:
                 raise ChangeRefused("too_many_apps", message)
 
 
+def _claims(host: HostRecord) -> tuple[object, ...]:
+    return host.apps, host.granted, host.policy
+
+
 class Registrar:
     """Registers the apps that hosts announce, and knows why the others are not served.
 
@@ -168,7 +175,7 @@ class Registrar:
         self._trust = trust
         self._announcing: dict[str, HostRecord] = {}
         self._unserved: dict[str, dict[str, Refusal | None]] = {}
-        """By host ID, the apps that it does not serve. None means about to be registered."""
+        """By host ID, the apps that it does not serve. None means about to be written."""
         self._failures: dict[str, tuple[Refusal, float]] = {}
         """By app ID, why its record was not stored, and the monotonic time of the next attempt."""
         self._reassigned: set[str] = set()
@@ -200,10 +207,25 @@ class Registrar:
                     continue
                 refusal = registration_refusal(state, app_id, self._reserved, enabled=self._enabled)
                 if refusal is None:
-                    invited[app_key(app_id)] = App(app_id)
+                    invited[app_key(app_id)] = App(app_id, policy=token.policy or None)
                 else:
                     warn(state, Effect(app_key(app_id), "ineffective", refusal.message(app_id)))
         return invited
+
+    def warn_of_lost_policies(self, state: ConfigState, change: StateChange) -> None:
+        """Warn if a change takes away a policy that this gateway's hosts require."""
+        for key, app in change.items():
+            old = state.get(key, App)
+            if not isinstance(app, App) or old is None or old.policy in (None, app.policy):
+                continue
+            hosts = hosts_of({app.app_id}, self._announcing.values())
+            if any(host.policy == old.policy for host in hosts):
+                result = "attach it again" if self._enabled and not app.policy else "are not served"
+                message = (
+                    f"hosts of app {app.app_id} require policy {old.policy}, so they {result}; "
+                    "change their label, or invite them again"
+                )
+                warn(state, Effect(key, "ineffective", message))
 
     # ---- what hosts announce ----
 
@@ -217,13 +239,13 @@ class Registrar:
                 continue
             before = self._announcing.get(host.host_id)
             self._announcing[host.host_id] = host
-            if before is None or (before.apps, before.granted) != (host.apps, host.granted):
+            if before is None or _claims(before) != _claims(host):
                 self._evaluate(host, host.apps)
                 if host.host_id in self._unserved:
                     self._wake()
 
     def on_apps(self, reassigned: Set[str]) -> None:
-        """Handle changed apps. The `reassigned` ones were deleted or have another tenant."""
+        """Handle changed apps. The `reassigned` ones were deleted, or changed tenant or policy."""
         self._reassigned |= reassigned
         if self._reassigned or self._unserved:
             self._wake()
@@ -233,14 +255,30 @@ class Registrar:
         if self._has_excess_markers() or any(due <= now for _, due in self._failures.values()):
             self._wake()
 
-    def refusal(self, grant: HostGrant, app_id: str) -> Refusal | None:
+    def refusal(self, grant: HostGrant, app_id: str, required: RequiredPolicy) -> Refusal | None:
         """Return why a host cannot serve an app that its enrollment matches, or None."""
+        return self._app_refusal(grant, app_id) or self._policy_refusal(grant, app_id, required)
+
+    def _app_refusal(self, grant: HostGrant, app_id: str) -> Refusal | None:
         state = self._context.state
         if app_key(app_id) in state.records:
             tenant = app_tenant(state, app_id)
             return None if tenant is None or grant.covers(app_id, tenant) else _OTHER_TENANT
         enabled = self._enabled and self._context.store is not None
         return registration_refusal(state, app_id, self._reserved, enabled=enabled)
+
+    def _policy_refusal(
+        self, grant: HostGrant, app_id: str, required: RequiredPolicy
+    ) -> Refusal | None:
+        """Return why an app cannot have the policy that a host requires, or None."""
+        if not required.name:
+            return None
+        state = self._context.state
+        app = get_app(state, app_id) or App(app_id, tenant=grant.tenant_of_new_app(app_id))
+        error = required.error(state, app)
+        if not error and app.policy is None and not (self._enabled and self._context.store):
+            error = f"{{app}} has no policy; run: smartgw apps set {{app}} --policy {required.name}"
+        return Refusal(POLICY_REFUSED, f"not served, because {error}") if error else None
 
     def refusals(self, host_id: str) -> Mapping[str, Refusal]:
         """Return the apps that a host announces but does not serve, with the reasons."""
@@ -286,18 +324,32 @@ class Registrar:
 
     def _evaluate(self, host: HostRecord, apps: Sequence[str]) -> None:
         """Record which of these apps a host does not serve. It must serve all of its others."""
-        records, grant = self._context.state.records, host_grant(host.granted)
+        grant = host_grant(host.granted)
+        required = self._required_policy(host)
         unserved = {
             app_id: refusal
             for app_id in apps
             # Agents list backends before the controller has created them.
             if not app_id.startswith(BACKEND_PREFIX)
-            if (refusal := self.refusal(grant, app_id)) or app_key(app_id) not in records
+            if (refusal := self.refusal(grant, app_id, required)) or self._needs_write(host, app_id)
         }
         if unserved:
             self._unserved[host.host_id] = unserved
         else:
             self._unserved.pop(host.host_id, None)
+
+    def _needs_write(self, host: HostRecord, app_id: str) -> bool:
+        state = self._context.state
+        if host.policy and (app := get_app(state, app_id)) is not None:
+            return app.policy is None
+        return app_key(app_id) not in state.records
+
+    def _required_policy(self, host: HostRecord) -> RequiredPolicy:
+        agent_id, container = split_host_id(host.host_id)
+        agent = self._dialed.record(agent_id)
+        return RequiredPolicy(
+            host.policy, by_label=bool(container) and not (agent and agent.policy)
+        )
 
     async def _reevaluate(self) -> None:
         reassigned, self._reassigned = self._reassigned, set()
@@ -343,7 +395,13 @@ class Registrar:
             return
         queue, round_ends = iter(due.items()), time.monotonic() + _ROUND_SECONDS
         while time.monotonic() < round_ends and (batch := dict(islice(queue, _BATCH_SIZE))):
-            await self._store(store, await self._records(batch))
+            new = {}
+            for app_id, host in batch.items():
+                if app_key(app_id) not in store.state.records:
+                    new[app_id] = host
+                elif host.policy:
+                    await self._attach_policy(store, app_id, host)
+            await self._store(store, await self._records(new))
             await asyncio.sleep(len(batch) * _PAUSE_PER_APP)
             self._is_due = True
         with suppress(*_WRITE_ERRORS):  # retried with the next change
@@ -352,6 +410,25 @@ class Registrar:
                 self._is_due = True
             elif self._has_excess_markers():
                 await store.commit(partial(evict_markers, count=_BATCH_SIZE))
+
+    async def _attach_policy(self, store: StateStore, app_id: str, host: HostRecord) -> None:
+        required = self._required_policy(host)
+
+        def plan(state: ConfigState) -> StateChange:
+            app = get_app(state, app_id)
+            if app is None or app.policy is not None or required.error(state, app):
+                return {}
+            if is_tenant_suspended(state, app.effective_tenant):
+                raise ChangeRefused("not_allowed", f"tenant {app.tenant} is suspended")
+            is_covered = host_grant(host.granted).covers(app_id, app.effective_tenant)
+            return {app_key(app_id): required.attach(app)} if is_covered else {}
+
+        try:
+            if (await store.commit(plan)).change:
+                _log.info("host %s attached policy %s to app %a", host.host_id, host.policy, app_id)
+        except _WRITE_ERRORS as error:
+            refusal = Refusal(POLICY_REFUSED, f"{{app}} cannot get its policy yet: {error}")
+            self._failures[app_id] = refusal, time.monotonic() + _RETRY_SECONDS
 
     def _due_apps(self, now: float) -> dict[str, HostRecord]:
         """Return the apps to register, each with a host. Grantors take turns. Retries go last."""
@@ -394,7 +471,8 @@ class Registrar:
                 _log.warning("app %a was not pinned to this cluster: %s", app_id, outage)
             tenant = host_grant(host.granted).tenant_of_new_app(app_id)
             labels = ((REGISTERED_BY, self._grantor(host.host_id)),)
-            apps.append(App(app_id, tenant=tenant, owner=owner, labels=labels))
+            app = App(app_id, tenant=tenant, owner=owner, labels=labels)
+            apps.append(self._required_policy(host).attach(app) if host.policy else app)
         return apps
 
     async def _store(self, store: StateStore, apps: Sequence[App]) -> None:

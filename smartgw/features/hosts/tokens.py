@@ -54,6 +54,7 @@ class EnrollmentToken:
         machines: the ID and the key fingerprint of each machine that has joined.
         local_to: the machine that runs the token's host. Removing it revokes the token.
         last_used: when a host or a machine last joined, in Unix seconds.
+        policy: the named policy that must guard every app of its hosts, or empty.
     """
 
     token_id: str
@@ -73,6 +74,7 @@ class EnrollmentToken:
     local_to: str | None = None
     creator: Creator = OPERATOR
     last_used: float | None = None
+    policy: str = ""
 
     @property
     def app_id(self) -> str | None:
@@ -88,7 +90,7 @@ class EnrollmentToken:
     def enrollments(self) -> Iterator[Enrollment]:
         """The enrollments created with this token."""
         for host_id, key in self.hosts:
-            yield Enrollment(host_id, key, self.cluster, self.apps)
+            yield Enrollment(host_id, key, self.cluster, self.apps, policy=self.policy)
 
     def enroll(self, host_id: str, key: PublicKey) -> "EnrollmentToken":
         """Return a copy of the token with the host enrolled."""

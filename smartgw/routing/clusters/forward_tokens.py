@@ -59,7 +59,7 @@ _MAX_NAME = 1_024
 _MIN_TOKEN_BYTES: Final[int] = _IDENTITY_OFFSET + 1 + 4 + 1 + 1 + 2 + 1 + 1 + 1 + TAG_BYTES
 _OWNER_EPOCH_BYTES: Final = 4
 _MAX_CALLER_BYTES = 1 + 3 * (2 + _MAX_NAME)
-_MAX_IDENTITY_BYTES = 1 + 16 + 1 + 64 + 2 + MAX_APP_ID_BYTES
+_MAX_IDENTITY_BYTES = 1 + 16 + 1 + 64 + 2 + MAX_APP_ID_BYTES + 1 + 64
 _MAX_TOKEN_BYTES: Final[int] = (
     _IDENTITY_OFFSET
     + _MAX_IDENTITY_BYTES
@@ -101,6 +101,7 @@ class ForwardToken:
         consumer: the authenticated caller, or None if only the address is known.
         inside: the client is part of the platform and may call any app.
         owner_epoch: the sender's ownership epoch for a write to a pinned or moved app.
+        policy: the named policy of the app that the client called, as the sender applied it.
     """
 
     __slots__ = (
@@ -114,6 +115,7 @@ class ForwardToken:
         "inside",
         "kind",
         "owner_epoch",
+        "policy",
         "remaining_ms",
         "scheme",
         "sender",
@@ -136,6 +138,7 @@ class ForwardToken:
         consumer: Consumer | None = None,
         inside: bool = False,
         owner_epoch: int | None = None,
+        policy: str | None = None,
     ) -> None:
         self.sender = sender
         self.audience = audience
@@ -151,6 +154,7 @@ class ForwardToken:
         self.consumer = consumer
         self.inside = inside
         self.owner_epoch = owner_epoch
+        self.policy = policy
 
     @property
     def by_route(self) -> bool:
@@ -307,6 +311,7 @@ class TokenSigner:
         consumer: Consumer | None = None,
         inside: bool = False,
         owner_epoch: int | None = None,
+        policy: str | None = None,
     ) -> bytes:
         """Return the value of `x-smartgw-forward`. For the arguments, see `ForwardToken`.
 
@@ -315,7 +320,9 @@ class TokenSigner:
         if not 0 < counter <= MAX_COUNTER or not 0 <= remaining_ms <= MAX_REMAINING_MS:
             raise ValueError("forward token: the counter or remaining time is out of bounds")
         key = self._key
-        metadata, destination = _encoded(key.key_id, kind, scheme, epoch, key.receiver, app_id)
+        metadata, destination = _encoded(
+            key.key_id, kind, scheme, epoch, key.receiver, app_id, policy
+        )
         fields = b"%b%b%b%b%b%b" % (
             metadata,
             _pack_numbers(time_ms, remaining_ms, counter),
@@ -391,6 +398,7 @@ def verify(
         template.consumer,
         template.inside,
         template.owner_epoch,
+        template.policy,
     )
 
 
@@ -425,11 +433,13 @@ def _encoded(
     epoch: str,
     audience: str,
     app_id: str,
+    policy: str | None,
 ) -> tuple[bytes, bytes]:
     """Return the parts of a token before and after its numbers and client address."""
     metadata = _METADATA.pack(_KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(epoch))
     receiver = audience.encode()
-    app = app_id.encode()
+    # No app ID contains a control character.
+    app = (app_id if policy is None else f"{app_id}\0{policy}").encode()
     destination = b"%c%b%b%b" % (len(receiver), receiver, len(app).to_bytes(2, "big"), app)
     return _KEY.pack(_VERSION, key) + metadata, destination
 
@@ -541,7 +551,9 @@ def _template(raw: bytes) -> ForwardToken | None:
         owner_epoch, rest = _decode_owner_epoch(rest)
         consumer, inside, rest = _decode_caller(rest)
         hosts = _decode_hosts(rest) if rest else None
-        app_id = check_app_id(app.decode())
+        app_id, separator, name = app.decode().partition("\0")
+        check_app_id(app_id)
+        policy = check_id("policy", name) if separator else None
     except (ValueError, IndexError):
         return None
     return ForwardToken(
@@ -559,6 +571,7 @@ def _template(raw: bytes) -> ForwardToken | None:
         consumer=consumer,
         inside=inside,
         owner_epoch=owner_epoch,
+        policy=policy,
     )
 
 

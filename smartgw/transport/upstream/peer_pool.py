@@ -151,6 +151,7 @@ class PeerHandshake(ForwardSigner):
             # The flag matters only to apps with an access policy.
             target.policy.access is not None and exchange.private,
             None if target.placement_line is None else _owner_epoch(exchange, target),
+            None if exchange.vhost is None else exchange.vhost.policy.named_policy,
         )
         return headers.forward_head(
             request, token, exchange.forwarding, exchange.request_id, exchange.upgrade

@@ -145,6 +145,21 @@ async def test_a_tenant_gets_the_line_that_installs(
             await dashboard.wait_text("smartgw host http", ".join-command")
 
 
+async def test_a_join_command_gets_the_chosen_policy(gateway: Gateway, chromium: Chromium) -> None:
+    register(gateway, "handbook", {"tenant": "acme", "owner": "c1"})
+    office = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
+    assert gateway.internal("/api/v3/policies/office?tenant=acme", "PUT", office)[0] == 201
+    async with open_as("tenant", chromium, gateway, "apps/handbook/connect") as dashboard:
+        await dashboard.click("Create join command")
+        await dashboard.wait_text("--join")
+        await dashboard.fill("Policy", "office")
+        await dashboard.wait_no_text("--join")
+        await assert_accessible(dashboard)
+        await dashboard.click("Create join command")
+        await dashboard.wait_text("Policy office guards this app.")
+        await dashboard.wait_text("--join")
+
+
 @as_operator_and_tenant
 async def test_an_app_is_added_and_its_host_arrives(
     user: str, gateway: Gateway, chromium: Chromium, tmp_path: Path

@@ -54,7 +54,11 @@ class Controller:
         """Make these the cluster's objects, and return the problem of each refused one."""
         asyncio.run(self.applier.refresh())
         services = [service("web", namespace) for namespace in (*TENANTS, "hr")]
-        policy = replace(policy, site_certificates=self.applier.site_certificates())
+        policy = replace(
+            policy,
+            site_certificates=self.applier.site_certificates(),
+            named_policies=asyncio.run(AdminClient(self.client).named_policies()),
+        )
         translation = translate(Objects.from_items([*services, *items]), policy)
         while (outcome := asyncio.run(self.applier.apply(translation, policy))).pending:
             pass
@@ -272,3 +276,25 @@ def test_the_token_keeps_a_former_tenant_while_it_has_records(controller: Contro
     wait_until(lambda: tenants() == ["acme", "default", "new"], description=tenants)
     sharing.save(controller.machine.directory)
     wait_until(lambda: tenants() == ["acme", "default", "guest"], description=tenants)
+
+
+def test_an_ingress_is_closed_until_its_tenant_has_the_policy(controller: Controller) -> None:
+    api = controller.machine.api
+    guarded = site("wiki", "shop")
+    guarded["metadata"]["annotations"] = {"smartgw.policy": "office"}
+    office = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
+    api.put("/api/v3/policies/office?tenant=guest", office)
+    controller.sync(guarded)
+    (route, _) = api.get("/api/v3/apps/site.wiki.example/rules")["routes"]
+    assert route["plugins"] == [{"respond": {"status": 503}}]
+
+    api.put("/api/v3/policies/office?tenant=acme", office)
+    assert not controller.sync(guarded)
+    wait_until(lambda: controller.status("wiki.example") == 403)
+
+    api.put("/api/v3/secrets/key?tenant=acme", {"value": "hunter2hunter2"})
+    leak = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:key"}}}}]}
+    assert (
+        "would pass secrets"
+        in api.request("PUT", "/api/v3/policies/office?tenant=acme", leak).error
+    )

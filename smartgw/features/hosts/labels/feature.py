@@ -33,6 +33,7 @@ from smartgw.features.hosts.labels.plan import (
     release,
 )
 from smartgw.features.hosts.labels.records import KIND, LABELED_HOSTNAMES, LabeledHostname
+from smartgw.features.hosts.registration import POLICY_REFUSED
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import (
@@ -131,6 +132,7 @@ class LabelsFeature(Feature):
                     app_id: refusal.message(app_id)
                     for host_id in self._hosts.containers(agent_id)
                     for app_id, refusal in self._registrar.refusals(host_id).items()
+                    if refusal.reason != POLICY_REFUSED
                 },
             )
             for agent_id in sorted(self._hosts.agents)
@@ -157,7 +159,16 @@ class LabelsFeature(Feature):
                 ContainerProblem(request.source, f"smartgw.hostnames: {message}")
             )
         for agent_id, rejected in problems.items():
-            self._hosts.reject(agent_id, rejected)
+            self._hosts.reject(agent_id, [*self._policy_problems(agent_id), *rejected])
+
+    def _policy_problems(self, agent_id: str) -> Iterable[ContainerProblem]:
+        """Report each source once. Replicas of one app can differ in their policy."""
+        return dict.fromkeys(
+            ContainerProblem(entry.source, f"smartgw.policy: {refusal.message(app_id)}")
+            for host_id, entry in self._hosts.containers(agent_id).items()
+            for app_id, refusal in self._registrar.refusals(host_id).items()
+            if refusal.reason == POLICY_REFUSED
+        )
 
     async def _write(
         self, store: StateStore, writes: Mapping[Write, Request], policy: Policy

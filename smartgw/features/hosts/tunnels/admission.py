@@ -109,7 +109,9 @@ def authorize_handshake(
     token = None
     if enrollment is None:
         token = _valid_token(handshake, trust, wall)
-        enrollment = Enrollment(host_id, description.key, trust.cluster, token.apps)
+        enrollment = Enrollment(
+            host_id, description.key, trust.cluster, token.apps, policy=token.policy
+        )
     elif enrollment.expires is not None and enrollment.expires <= wall:
         raise HandshakeRefused(
             HandshakeReason.EXPIRED_ENROLLMENT, "the host's enrollment has expired"

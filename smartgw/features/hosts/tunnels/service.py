@@ -39,6 +39,7 @@ from smartgw.features.hosts.data.extension import (
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.notices import hosts_of, notice_for
+from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -768,8 +769,10 @@ class HostTunnels:
         """Return the first reason why one of a host's enrolled `apps` is not served, or ""."""
         enrollment = self._grant_of(host_id)
         grant = host_grant(enrollment.apps if isinstance(enrollment, Enrollment) else ())
+        required = RequiredPolicy(enrollment.policy if isinstance(enrollment, Enrollment) else "")
+        registrar = self._gateway.feature(HostsFeature).registrar
         for app_id in apps:
-            if refusal := self._gateway.feature(HostsFeature).registrar.refusal(grant, app_id):
+            if refusal := registrar.refusal(grant, app_id, required):
                 return refusal.message(app_id)
         return ""
 

@@ -34,6 +34,11 @@ const PROGRAMS = [
 
 let address = EXAMPLE_ADDRESS;
 let program = "python3";
+/**
+ * The policy for the next join token, by app.
+ * @type {Map<string, string>}
+ */
+const chosenPolicies = new Map();
 
 /** @param {string} text A URL, a host and port, or only a port. */
 function appUrl(text) {
@@ -49,7 +54,7 @@ function appUrl(text) {
  */
 function createButton(appId, label, kind) {
   const onClick = async () => {
-    await createJoinToken(appId);
+    await createJoinToken(appId, chosenPolicies.get(appId));
     refresh();
   };
   return button({ label, kind, right: "write", onClick });
@@ -57,10 +62,33 @@ function createButton(appId, label, kind) {
 
 /** @param {string} appId */
 function cliEquivalent(appId) {
+  const policy = chosenPolicies.get(appId);
   return html`<div>
     <div class="cli-label">CLI equivalent</div>
-    ${cli(command("invite", "host", "--app", appId))}
+    ${cli(command("invite", "host", "--app", appId, ...(policy ? ["--policy", policy] : [])))}
   </div>`;
+}
+
+/**
+ * @param {{app_id: string, tenant?: string | null, policy?: string | null} | null} app
+ * @param {{name: string, tenant: string}[]} policies
+ */
+function policyField(app, policies) {
+  if (!app) return nothing;
+  if (app.policy) return html`<p>Policy <code>${app.policy}</code> guards this app.</p>`;
+  const own = policies.filter(({ tenant }) => tenant === (app.tenant ?? "default"));
+  if (!own.length || !can("write")) return nothing;
+  return field({
+    name: "policy",
+    label: "Policy",
+    value: chosenPolicies.get(app.app_id) ?? "",
+    options: [{ value: "", label: "None" }, ...own.map(({ name }) => name)],
+    help: "Guards the whole app as soon as you create the command. The host cannot remove it.",
+    onInput(name) {
+      chosenPolicies.set(app.app_id, name);
+      redraw();
+    },
+  });
 }
 
 /** @param {{join: string, installer: string | null}} token */
@@ -90,7 +118,8 @@ function joinCommand({ join, installer }) {
  */
 function commandStep(appId, { token, error }) {
   if (!can("write")) return "This session is read-only, so it cannot create a join command.";
-  if (!token || Date.parse(token.expires) < now()) {
+  const policy = chosenPolicies.get(appId) || null;
+  if (!token || token.policy !== policy || Date.parse(token.expires) < now()) {
     return html`${error ? notice("critical", error) : nothing}
       <p class="text-muted">Each command connects one host, and is shown only once.</p>
       <div class="actions">${createButton(appId, "Create join command", "primary")}</div>
@@ -168,28 +197,32 @@ export default {
   interval: 2000,
 
   async load({ params }) {
-    const [app, listing, help] = await Promise.all([
+    const [app, listing, help, record, named] = await Promise.all([
       getOrNull(path`traffic/apps/${params.app}`),
       getOrNull("join-tokens", { app: params.app, limit: 1000 }),
       loadHelp(),
+      getOrNull(path`apps/${params.app}`),
+      // A token that is limited to some apps cannot list policies.
+      get("policies", { limit: 1000 }).catch(() => null),
     ]);
     /** @type {JoinToken[] | undefined} */
     const tokens = listing?.tokens;
     const tokenId = invitations.get(params.app)?.token?.token_id;
     const hostId = tokens?.find((token) => token.token_id === tokenId)?.hosts[0];
     const found = hostId ? await get("hosts", { app: params.app, match: hostId }) : null;
-    return { app, tokens, help, host: found?.hosts[0] };
+    return { app, tokens, help, record, policies: named?.policies ?? [], host: found?.hosts[0] };
   },
 
-  render({ app, tokens, help, host }, { params }) {
+  render({ app, tokens, help, record, policies, host }, { params }) {
     if (!app || !tokens) return unregisteredApp(params.app, "join tokens");
     const invitation = invitations.get(params.app) ?? {};
+    const form = html`${policyField(record, policies)}${commandStep(params.app, invitation)}`;
     const progress = steps([
       { title: "Name the app", state: "done" },
       {
         title: "Run the join command on its host",
         state: host ? "done" : "current",
-        body: host?.state === "healthy" ? nothing : commandStep(params.app, invitation),
+        body: host?.state === "healthy" ? nothing : form,
       },
       arrivalStep(app, host, help, Boolean(invitation.token)),
     ]);

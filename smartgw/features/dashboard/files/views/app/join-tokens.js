@@ -9,6 +9,7 @@ import { warningNotices } from "../../ui/warnings.js";
  * @property {string} token_id
  * @property {string[]} apps
  * @property {string} cluster
+ * @property {string | null} policy
  * @property {string} expires
  * @property {number} uses
  * @property {number} used
@@ -25,11 +26,16 @@ import { warningNotices } from "../../ui/warnings.js";
  */
 export const invitations = new Map();
 
-/** @param {string} appId */
-export async function createJoinToken(appId) {
+/**
+ * @param {string} appId
+ * @param {string} [policy] The policy that must guard the host.
+ */
+export async function createJoinToken(appId, policy) {
   try {
     invitations.set(appId, {
-      token: await send("POST", path`apps/${appId}/join-tokens`, { body: {} }),
+      token: await send("POST", path`apps/${appId}/join-tokens`, {
+        body: policy ? { policy } : {},
+      }),
     });
   } catch (error) {
     invitations.set(appId, { error: errorMessage(error) });
@@ -76,6 +82,7 @@ function usedBy({ hosts, uses }) {
 const COLUMNS = [
   { title: "Token", cell: (token) => html`<code>${token.token_id}</code>` },
   { title: "Hosts", cell: usedBy },
+  { title: "Policy", cell: (token) => token.policy ?? "None" },
   { title: "Created by", cell: (token) => token.created_by },
   {
     title: "Expires",

@@ -1,0 +1,90 @@
+"""Decides when the policy of a join token or a container label is attached to an app.
+
+A host can only add a policy to an app that has none. Safety does not depend on when that is stored,
+because the routing table keeps the host out of any app that lacks the policy.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import NamedTuple
+
+from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.features.apps.deleted import CONTROLLER_PREFIXES
+from smartgw.features.apps.policies import require_policy
+from smartgw.features.apps.queries import app_tenant, create_policy_command, get_app
+from smartgw.features.apps.records import (
+    LABELED_POLICY,
+    MAX_LABELS,
+    App,
+    Policy,
+    app_key,
+    injects_secrets,
+    policy_key,
+)
+from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.interface import ChangeRefused
+from smartgw_hosts.protocol.enrollment import split_pattern
+
+
+class RequiredPolicy(NamedTuple):
+    """The policy that must guard a host. With `by_label`, the host has chosen it itself."""
+
+    name: str
+    by_label: bool = False
+
+    def error(self, state: ConfigState, app: App) -> str:
+        """Return why the policy cannot guard an app, or "". `{app}` stands for the app's ID."""
+        name, tenant = self.name, app.effective_tenant
+        policy = state.get(policy_key(tenant, name), Policy)
+        attach = f"smartgw apps set {{app}} --policy {name}"
+        if policy is None:
+            return f"policy {name} does not exist; run: {create_policy_command(tenant, name)}"
+        if app.policy == name:
+            return ""
+        if app.policy is not None:
+            fix = "change the label" if self.by_label else "invite the host with that policy"
+            return f"{{app}} has policy {app.policy} instead of {name}; {fix}, or run: {attach}"
+        if app.app_id.startswith(CONTROLLER_PREFIXES):
+            return f"{{app}} belongs to the Kubernetes controller, and lacks policy {name}"
+        if self.by_label and injects_secrets(policy.plugins):
+            return f"policy {name} passes secrets to its apps; to allow that, run: {attach}"
+        if self.by_label and len(app.labels) >= MAX_LABELS:
+            return f"{{app}} has no room for the label {LABELED_POLICY}; run: {attach}"
+        return ""
+
+    def attach(self, app: App) -> App:
+        """Return the app with this policy."""
+        labels = dict(app.labels)
+        labels.pop(LABELED_POLICY, None)
+        if self.by_label:
+            labels[LABELED_POLICY] = self.name
+        return replace(app, policy=self.name, labels=tuple(sorted(labels.items())))
+
+
+def attach_invited(state: ConfigState, token: EnrollmentToken) -> StateChange:
+    """Return the existing apps that a new token names, with its policy. Raises ChangeRefused."""
+    if not token.policy:
+        return {}
+    for tenant in _tenants(state, token):
+        require_policy(state, tenant, token.policy)
+    required = RequiredPolicy(token.policy)
+    change = {}
+    for app_id in token.apps:
+        if (app := get_app(state, app_id)) is not None:
+            if error := required.error(state, app):
+                raise ChangeRefused("conflict", error.replace("{app}", app_id))
+            change[app_key(app_id)] = required.attach(app)
+    return change
+
+
+def token_policy_keys(state: ConfigState, token: EnrollmentToken) -> Iterator[str]:
+    """Yield the keys of the policies that a token uses."""
+    if token.policy:
+        yield from (policy_key(tenant, token.policy) for tenant in _tenants(state, token))
+
+
+def _tenants(state: ConfigState, token: EnrollmentToken) -> list[str]:
+    """Return the tenants of a token's apps. New apps under `*@*` go to the default tenant."""
+    named = (split_pattern(app)[1].strip("*") or app_tenant(state, app) for app in token.apps)
+    return sorted({tenant or DEFAULT_TENANT for tenant in named})

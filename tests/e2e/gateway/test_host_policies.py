@@ -1,0 +1,185 @@
+"""13.36: a host whose invitation or label names a policy never gets an unguarded request."""
+
+import json
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from smartgw.cli.main import main
+from smartgw_hosts.joining.token import JoinToken
+from tests.support.container_agent import ScriptedAgent, container, join_token, scripted_agent
+from tests.support.federation import Federation
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.upstreams import Upstream, serve
+
+
+@pytest.fixture(scope="module")
+def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    settings = {"upstream": {"restart_timeout": 300}}
+    with Federation(tmp_path_factory.mktemp("policies"), ("c1", "c2"), settings=settings) as both:
+        for name in ("staff", "weak"):
+            put(both.gateways["c1"], f"policies/{name}", stamp(name))
+        yield both
+
+
+@pytest.fixture
+def gateway(clusters: Federation) -> Gateway:
+    return clusters.gateways["c1"]
+
+
+@pytest.fixture
+def server() -> Iterator[Upstream]:
+    with closing(Upstream(serve)) as upstream:
+        yield upstream
+
+
+@pytest.fixture
+def agent(gateway: Gateway) -> Iterator[ScriptedAgent]:
+    with scripted_agent(gateway.cluster.new_host_id(), gateway) as running:
+        yield running
+
+
+def stamp(value: str) -> dict[str, Any]:
+    """Return a policy that marks the requests that have passed it."""
+    return {"plugins": [{"headers": {"request": {"set": {"X-Policy": value}}}}]}
+
+
+def stamps(server: Upstream) -> set[str | None]:
+    return {request.header("x-policy") for request in server.requests}
+
+
+def put(gateway: Gateway, path: str, body: dict[str, Any]) -> str:
+    status, response = gateway.internal(f"/api/v3/{path}?wait=30", "PUT", body)
+    assert status in (200, 201), response
+    return str(response)
+
+
+def policy_of(gateway: Gateway, app: str) -> object:
+    return json.loads(gateway.internal(f"/api/v3/apps/{app}")[1]).get("policy")
+
+
+def wait_served(gateway: Gateway, app: str, server: Upstream) -> None:
+    before = len(server.requests)
+    wait_until(
+        lambda: (
+            gateway.request(f"{app}.{BASE_DOMAIN}").status == 200 and len(server.requests) > before
+        )
+    )
+
+
+def wait_rejected(agent: ScriptedAgent, text: str) -> None:
+    wait_until(lambda: any(text in str(problem) for problem in agent.rejections))
+
+
+def test_an_invitation_guards_named_and_later_apps(
+    clusters: Federation, gateway: Gateway, server: Upstream, capsys: pytest.CaptureFixture[str]
+) -> None:
+    put(gateway, "apps/old", {})
+    endpoint = f"--endpoint=127.0.0.1:{gateway.internal_port}"
+    invite = ["invite", "host", endpoint, "--cluster=c1", "--app=old", "--app=new", "--app=pr-*"]
+    assert main([*invite, "--policy=typo"]) != 0
+    assert "policy typo does not exist" in capsys.readouterr().err
+    assert main([*invite, "--policy=staff", "--json"]) == 0
+    token = JoinToken.parse(json.loads(capsys.readouterr().out)["join"])
+    assert policy_of(gateway, "old") == policy_of(gateway, "new") == "staff"
+    assert main([*invite, "--policy=weak"]) != 0
+    assert "old has policy staff" in capsys.readouterr().err
+    with scripted_agent("invited", gateway, token=token.secret) as agent:
+        agent.publish(container("a", "pr-1", server), container("b", "pr-2", server, policy="weak"))
+        for entry in clusters.gateways.values():
+            wait_served(entry, "pr-1", server)
+        wait_rejected(agent, "container b: not served, because the agent's join token requires")
+        assert "attach it again" in put(gateway, "apps/pr-1", {"owner": "c1"})
+        wait_served(gateway, "pr-1", server)
+    assert stamps(server) == {"staff"}
+
+
+def test_an_invitation_keeps_its_policy_from_being_deleted(gateway: Gateway) -> None:
+    put(gateway, "policies/kept", stamp("kept"))
+    join_token(gateway, apps=["later-*"], policy="kept")
+    assert gateway.internal("/api/v3/policies/kept", "DELETE")[0] == 409
+
+
+def test_a_label_waits_for_its_policy_while_other_replicas_serve(
+    clusters: Federation, gateway: Gateway, agent: ScriptedAgent, server: Upstream
+) -> None:
+    app = clusters.app("c1")
+    with closing(Upstream(serve)) as public:
+        agent.publish(container("a", app, public), container("b", app, server, policy="late"))
+        wait_rejected(agent, "container b: smartgw.policy: not served, because policy late does")
+        for _ in range(10):
+            wait_served(gateway, app, public)
+        assert not server.requests
+        put(gateway, "policies/late", stamp("late"))
+        wait_served(gateway, app, server)
+    assert stamps(server) == {"late"}
+
+
+def test_a_label_neither_replaces_nor_removes_a_policy(
+    clusters: Federation, gateway: Gateway, agent: ScriptedAgent, server: Upstream
+) -> None:
+    app = clusters.app("c1")
+    agent.publish(container("a", app, server, policy="staff"))
+    wait_served(gateway, app, server)
+    agent.publish(container("a", app, server, policy="weak"))
+    wait_rejected(agent, "has policy staff instead of weak")
+    agent.publish(container("a", app, server))
+    wait_served(gateway, app, server)
+    assert stamps(server) == {"staff"}
+
+
+@pytest.mark.parametrize("entry", ["c1", "c2"])
+def test_a_request_from_before_the_label_does_not_reach_the_container(
+    clusters: Federation, gateway: Gateway, agent: ScriptedAgent, server: Upstream, entry: str
+) -> None:
+    app = clusters.app("c1")
+    clusters.remove_host(clusters.host("c1", app))
+    waits = clusters.metric("c1", "smartgw_restart_waits_total")
+    with ThreadPoolExecutor(1) as executor:
+        request = clusters.gateways[entry].request
+        response = executor.submit(request, clusters.hostname(app), "/", "POST", body=b"x")
+        wait_until(lambda: clusters.metric("c1", "smartgw_restart_waits_total") > waits)
+        agent.publish(container("a", app, server, policy="staff"))
+        assert response.result().status == 503
+    wait_served(clusters.gateways[entry], app, server)
+    assert stamps(server) == {"staff"}
+
+
+def test_another_apps_route_needs_the_same_policy(
+    clusters: Federation, gateway: Gateway, agent: ScriptedAgent, server: Upstream
+) -> None:
+    app = clusters.app("c1")
+    agent.publish(container("a", app, server, policy="staff"))
+    wait_served(gateway, app, server)
+    put(gateway, "apps/front", {})
+    rules = {"routes": [{"name": "all", "to": "back"}], "upstreams": {"back": {"app": app}}}
+    put(gateway, "apps/front/rules", rules)
+    for entry in clusters.gateways.values():
+        assert entry.request(f"front.{BASE_DOMAIN}").status != 200
+    put(gateway, "apps/front", {"policy": "staff"})
+    wait_served(clusters.gateways["c2"], "front", server)
+    assert stamps(server) == {"staff"}
+
+
+def test_a_label_cannot_obtain_secrets(
+    gateway: Gateway, agent: ScriptedAgent, server: Upstream
+) -> None:
+    put(gateway, "secrets/key", {"value": "hunter2hunter2"})
+    put(gateway, "policies/keyed", stamp("secret:key"))
+    put(gateway, "policies/plain", stamp("plain"))
+    agent.publish(
+        container("a", "thief", server, policy="keyed"),
+        container("b", "patient", server, policy="plain"),
+    )
+    wait_rejected(agent, "policy keyed passes secrets")
+    wait_served(gateway, "patient", server)
+    status, body = gateway.internal("/api/v3/policies/plain", "PUT", stamp("secret:key"))
+    assert status == 409
+    assert "would pass secrets" in str(body)
+
+    put(gateway, "apps/thief", {"policy": "keyed", "owner": "c1"})
+    wait_served(gateway, "thief", server)
+    assert stamps(server) == {"plain", "hunter2hunter2"}
