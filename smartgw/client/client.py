@@ -548,7 +548,9 @@ class ApiClient:
         if answer.status != 200:
             return answer
         shown = [
-            field for field in before if field not in ("etag", "updated_at", "served", "status")
+            field
+            for field in before
+            if field not in ("etag", "updated_at", "served", "status", "access")
         ]
         lines = [
             line

@@ -21,6 +21,7 @@ _EMPTY_LABEL: Final = "k8s/empty"
 _VALID_NAME: Final = re.compile(r"[A-Za-z0-9._-]{0,51}[A-Za-z0-9]")
 _NOT_WRITTEN: Final = frozenset(
     (
+        "access",
         "app_id",
         "etag",
         "updated_at",

@@ -191,6 +191,8 @@ class ChangeApplier:
         self.report: StateReport | None = None
         self.on_report: Callable[[], None] = lambda: None
         self.rejected_settings: Callable[[], Sequence[object]] = tuple
+        self.staged_states: Sequence[ConfigState] = ()
+        """The states that staged rollouts are serving to some callers."""
         self._audit = audit
         self._gateway = gateway
         self._on_change = on_change

@@ -25,6 +25,7 @@ from smartgw.features.apps.queries import (
     REASSIGNED,
     REGISTRATIONS,
     ROUTING,
+    SENDERS,
     app_of_claim,
     apps_under_wildcards,
     apps_with_policies,
@@ -70,6 +71,7 @@ from smartgw.state.config_state import (
     ConfigState,
     Draft,
     Entry,
+    Index,
     LinkedKind,
     Staging,
     StateChange,
@@ -79,6 +81,9 @@ from smartgw.state.interface import NameTaken
 from smartgw.state.kinds import HasFile, Record
 from smartgw.state.placements import PLACED, PLACEMENTS
 from smartgw_hosts.protocol.ids import check_app_id
+
+_TARGETS: Final = Index[frozenset[str]]()
+"""The reverse of `SENDERS`. Hooks need it because the parts of old rules may be gone."""
 
 
 def keep_internal(desired: ConfigState, change: StateChange) -> dict[str, App]:
@@ -136,6 +141,8 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
     elif isinstance(before, App) and disagreement_of(before.app_id, before.labels):
         draft.index(DISAGREEMENTS).drop(before.app_id)
     deployments = stored_deployments(key, new)
+    if deployments or stored_deployments(key, old):
+        _index_sender(draft, key, deployments)
     for deployed in stored_deployments(key, old) ^ deployments:
         counts = draft.index(DEPLOYED)
         old_count = counts.get(deployed) or 0
@@ -145,6 +152,31 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
             counts.drop(deployed)
         if not old_count or not new_count:
             draft.mark(ROUTING, deployed)
+
+
+def _index_sender(draft: Draft, key: str, targets: frozenset[str]) -> None:
+    """Record the apps that the rules or the catalog under `key` now send requests to."""
+    old_targets = draft.index(_TARGETS).get(key) or frozenset()
+    for target in old_targets ^ targets:
+        senders = draft.index(SENDERS)
+        if keys := (senders.get(target) or frozenset()) ^ {key}:
+            senders.put(target, keys)
+        else:
+            senders.drop(target)
+    if targets:
+        draft.index(_TARGETS).put(key, targets)
+    elif old_targets:
+        draft.index(_TARGETS).drop(key)
+
+
+def _index_upstreams(draft: Draft, key: str, head: Record | None) -> None:
+    document = b""
+    if isinstance(head, RulesHead):
+        parts = (record_of(draft.stored(rules_part_key(head.app_id, name))) for name in head.parts)
+        document = head.content + b"".join(
+            part.content for part in parts if isinstance(part, RulesPart)
+        )
+    _index_sender(draft, key, frozenset(upstream_apps(document).values()))
 
 
 def _tenant_of(app: Record | None) -> str | None:
@@ -202,8 +234,9 @@ def _check_reserved(app: App, reserved: Reserved) -> None:
         )
 
 
-def _index_rules(draft: Draft, key: str, _old: Entry | None, _new: Entry | None) -> None:
+def _index_rules(draft: Draft, key: str, _old: Entry | None, new: Entry | None) -> None:
     if (app_id := app_of_rules_key(key)) is not None:
+        _index_upstreams(draft, key, record_of(new))
         draft.mark(ROUTING, app_id)
 
 
@@ -212,6 +245,7 @@ def _index_part(draft: Draft, _key: str, old: Entry | None, new: Entry | None) -
     if isinstance(part := record_of(new) or record_of(old), RulesPart):
         head = record_of(draft.stored(rules_key(part.app_id)))
         if isinstance(head, RulesHead) and part.name in head.parts:
+            _index_upstreams(draft, rules_key(part.app_id), head)
             draft.mark(ROUTING, part.app_id)
 
 

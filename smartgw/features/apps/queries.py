@@ -63,6 +63,8 @@ REGISTRATIONS: Final = Index[int]()
 """The number of apps for each of the `App.registration_accounts`."""
 DEPLOYED: Final = Index[int]()
 """For each app that serves a deployment, the number of catalogs that reference it."""
+SENDERS: Final = Index[frozenset[str]]()
+"""For each app, the keys of the rules and catalogs that send requests to its hosts."""
 MOVING: Final = Index[int]()
 """The ownership epoch of each app that is moving."""
 DISAGREEMENTS: Final = Index[Disagreement]()

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any, Final
 
+from smartgw.features.apps.exposure import direct_access, is_guard
 from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.queries import (
     apps_with_policies,
@@ -17,11 +18,9 @@ from smartgw.features.apps.queries import (
     effective_rules,
     get_app,
     get_rules,
-    is_closed_app,
     policy_problem,
 )
 from smartgw.features.apps.records import PLATFORM, Policy, app_key, app_of_rules_key, upstream_apps
-from smartgw.routing.access_policy import ACCESS_PLUGINS
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.kinds import describe_key
@@ -72,7 +71,7 @@ def rule_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[
             continue
         if bypasses_policy(get_app(after, app_id), get_app(after, target)):
             yield bypass_effect(app_id, target)
-        elif is_closed_app(after, target) and not is_closed_app(after, app_id):
+        elif not direct_access(after, target).is_open and direct_access(after, app_id).is_open:
             message = f"the public {subject} sends requests to the protected app {target}"
             yield Effect(app_key(target), "exposed", message)
 
@@ -223,5 +222,5 @@ def _guards(owner: Mapping[str, Any]) -> frozenset[_Guard]:
         _guard(name, settings)
         for entry in owner.get("plugins") or ()
         for name, settings in entry.items()
-        if name in ACCESS_PLUGINS or (name == "respond" and (settings.get("status") or 0) >= 400)
+        if is_guard(name, settings)
     )

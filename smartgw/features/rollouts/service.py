@@ -101,10 +101,12 @@ class Participant:
     async def apply(self, desired: ConfigState) -> None:
         """Apply the rollouts in a state. Must not be called concurrently."""
         canaries, reports = [], {}
+        staged_states = []
         for rollout, pinned in active_rollouts(desired):
             progress, refusal = rollout.progress, ""
             if progress.wave and not progress.state.is_reverted:
                 after = await asyncio.to_thread(_state_after, desired, pinned)
+                staged_states.append(after)
                 if share := progress.share(self._name):
                     refusal = self._rejection_reason(rollout, pinned, after)
                 canaries.append(build_canary(rollout, pinned, after, 0 if refusal else share))
@@ -113,6 +115,7 @@ class Participant:
                 reports[rollout.id] = ReportedRollout(
                     id=rollout.id, step=progress.step, refusal=refusal[:256], before=before
                 )
+        self._acceptance.staged_states = staged_states
         keys = [(item.rollout_id, item.step, new) for item in canaries for new in (True, False)]
         self._counts = {key: self._counts.get(key, VariantCount()) for key in keys}
         if canaries != self._canaries:
@@ -388,7 +391,6 @@ class Rollouts:
         self.lease: LeaderLease | None = None
         self._participant = Participant(self._name, gateway.applier, plane, traffic)
         self._rollouts: dict[str, Rollout] = {}
-        self._apps: frozenset[str] = frozenset()
         self._authorized_at: dict[str, int] = {}
         self._changed = asyncio.Event()
         self._active = asyncio.Event()
@@ -421,19 +423,10 @@ class Rollouts:
             for rollout_id in before | self._rollouts:
                 self._record_stage_change(before.get(rollout_id), rollout_in(desired, rollout_id))
             (self._active.set if in_progress else self._active.clear)()
-        earlier_apps = self._apps
-        # An app can start or stop using a policy while that policy is being rolled out.
-        if difference.of(ROLLOUTS) or (self._rollouts and changed_apps(difference)):
-            self._apps = frozenset(
-                app
-                for _, pinned in active_rollouts(desired)
-                for app in pinned.affected_apps(desired)
-            )
         if (
             difference.of(ROLLOUTS)
             or (self._rollouts and (difference.of(SECRETS) or difference.of(DOMAINS)))
-            or self._apps != earlier_apps
-            or not self._apps.isdisjoint(changed_apps(difference))
+            or (self._rollouts and changed_apps(difference))
         ):
             self._changed.set()
 

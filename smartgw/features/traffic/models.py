@@ -6,6 +6,7 @@ from pydantic import Field
 
 from smartgw.control.api.models import DEFAULT_PAGE, Model, NextCursor, PageSize, Time
 from smartgw.control.live_status import StatusView
+from smartgw.features.apps.exposure import AccessView
 from smartgw.features.apps.records import AppStateName
 from smartgw.features.hosts.api.models import HostSummary
 
@@ -190,6 +191,7 @@ class AppTraffic(Model):
     url: str | None = Field(examples=["https://shop.smart-app.example/"])
     owner: str | None = Field(examples=["eu-1"])
     status: StatusView
+    access: AccessView | None = Field(description="Null if the app is not registered.")
     hosts: HostTotals
     stats: TrafficStats
 

@@ -106,9 +106,10 @@ def test_show_leads_with_url_health_and_protection(cli: Cli) -> None:
     cli("apps create shop --wait")
     wait_until(lambda: cli("apps show shop").startswith(f"url https://shop.{DOMAIN}"))
     assert "Start its host, or add one: smartgw invite host" in cli("apps show shop")
-    assert "protection none" in cli("apps show shop")
+    assert "access public" in cli("apps show shop")
     cli("apps set shop --callers keys")
-    assert "protection only keys" in cli("apps show shop")
+    assert "callers keys" in cli("apps show shop")
+    assert " private " in cli("apps")
     cli("api-keys create shopper --app shop")
     wait_until(lambda: "is allowed to call" in cli(f"explain shop.{DOMAIN} --key shopper"))
 
@@ -136,4 +137,4 @@ def test_explain_respects_ip_filter(cli: Cli) -> None:
     cli("apps rules set office -", stdin=json.dumps(rules))
     wait_until(lambda: "403 ip_denied" in cli(f"explain office.{DOMAIN} --client 203.0.113.7"))
     wait_until(lambda: "503 no_upstream" in cli(f"explain office.{DOMAIN} --client 192.0.2.7"))
-    assert "protection ip_filter" in cli("apps show office")
+    assert "access partly public: The networks that ip_filter" in cli("apps show office")

@@ -119,6 +119,26 @@ async def test_opening_an_app_needs_confirmation(platform: Platform, chromium: C
         await dashboard.wait_text("anyone", "main")
 
 
+async def test_picking_a_policy_makes_an_app_private(
+    platform: Platform, chromium: Chromium
+) -> None:
+    plugins = {"plugins": [{"require_caller": {"any": True}}]}
+    platform.call_ok("PUT", "policies/staff?tenant=acme", plugins)
+    platform.call_ok("PUT", "policies/foreign", plugins)
+    platform.call_ok("PUT", "apps/handbook?wait=30", {"tenant": "acme"})
+    async with open_dashboard(
+        chromium, platform.gateway, route="apps/handbook/settings"
+    ) as dashboard:
+        await dashboard.wait_text("Anyone can reach it", "main")
+        await dashboard.click("Edit settings")
+        await dashboard.fill("Policy", "staff")
+        assert "foreign" not in await dashboard.text("dialog")
+        await submit(dashboard)
+        await dashboard.wait_text("guarded by require_caller", "main")
+        await dashboard.go("apps")
+        await dashboard.wait_text("Private", "main")
+
+
 async def test_operator_manages_tenants(platform: Platform, chromium: Chromium) -> None:
     async with open_dashboard(chromium, platform.gateway, route="tenants") as dashboard:
         await dashboard.click("Add tenant")

@@ -185,7 +185,7 @@ def test_commands_show_a_held_move(
 
     assert cli(shop.id, "--to", "c2")[0] == 0
     assert "app_moving" not in output("explain", shop.hostname, "--method", "POST")
-    wait_until(lambda: f"{shop.id} live c2 " in output("apps", "list"))
+    wait_until(lambda: f"{shop.id} live public c2 " in output("apps", "list"))
 
 
 def test_queued_writes_are_rejected_and_sent_ones_finish(federation: Federation) -> None:

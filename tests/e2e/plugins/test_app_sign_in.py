@@ -259,6 +259,18 @@ def test_exempt_paths(app: App, browser: Browser) -> None:
     assert browser.open(app.url("/.smartgw/../admin")).status == 404
 
 
+def test_an_exempt_path_makes_an_app_partly_public(site: Site, browser: Browser) -> None:
+    app = site.app()
+
+    def observe() -> tuple[str, int]:
+        access = site.platform.call_ok("GET", f"apps/{app.id}")["access"]
+        return access["level"], browser.open(app.url("/hooks"), method="POST").status
+
+    wait_until(lambda: observe() == ("partly_public", 200))
+    site.put(f"apps/{app.id}/rules", {"plugins": [{"sign_in": {"domains": ["work.example"]}}]})
+    wait_until(lambda: observe() == ("private", 401))
+
+
 def test_other_origins_cannot_use_a_session(app: App, browser: Browser) -> None:
     browser.sign_in(app.url())
     for header in ("Origin: https://sibling.example", "Origin: null", "Sec-Fetch-Site: same-site"):

@@ -188,7 +188,8 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
     assert "sticky" not in (await run("apps", "show", "shop"))[1]
     code, out, _ = await run("apps", "list")
     assert out.splitlines()[1].split() == [
-        *("shop", "pending", "(no_hosts)", "store.smart-app.test,", "shop.example.com", "-", "-")
+        *("shop", "pending", "(no_hosts)", "public"),
+        *("store.smart-app.test,", "shop.example.com"),
     ]
     await run("apps", "set", "shop", "--callers", "keys")
     code, out, _ = await run("apps", "list")

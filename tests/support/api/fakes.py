@@ -228,7 +228,7 @@ class FakeGateway:
         self.listeners = SimpleNamespace(dns=(), pool_ports=[])
         self.nats = SimpleNamespace(buckets=[])
         self.acks = SimpleNamespace(wait=AsyncMock(return_value=AckResults(["east/g1"])))
-        self.applier = SimpleNamespace(active_state=ConfigState())
+        self.applier = SimpleNamespace(staged_states=(), active_state=ConfigState())
         self.started_at = 0.0
         self.resolver = SettingsResolver(self.settings)
         self.resolver.resolve(self.state)

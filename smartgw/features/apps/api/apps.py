@@ -30,6 +30,7 @@ from smartgw.features.apps.access_policy import (
     write_access_policy,
 )
 from smartgw.features.apps.effects import likely_typos
+from smartgw.features.apps.exposure import AccessView, access_view
 from smartgw.features.apps.placement import keep_placement
 from smartgw.features.apps.queries import app_names, is_internal_app
 from smartgw.features.apps.records import (
@@ -73,6 +74,7 @@ class AppResource(StoredObject, PolicyResource, AppWrite):
 
     app_id: str = Field(examples=["shop"])
     status: StatusView
+    access: AccessView
     label: str | None = Field(examples=["shop"], description=LABEL_DESCRIPTION)
     hostnames: list[str] = Field(examples=[["www.shop.example"]])
     listener: str | None = Field(examples=[None], description=LISTENER_DESCRIPTION)
@@ -238,6 +240,7 @@ class AppsApi(Endpoints, tag="apps"):
             **APP_CODEC.dump(app, include_defaults=True, by_alias=False),
             **write_access_policy(app.access),
             "status": self._context.statuses.app(app.app_id).view(),
+            "access": access_view(self._context, desired, app),
             "internal": is_internal_app(desired, app.app_id),
             "served": [*subdomains, *hostnames],
         }

@@ -1,7 +1,6 @@
 """`smartgw apps`: shows and changes registered apps."""
 
 import argparse
-from collections.abc import Iterator
 from typing import Any
 
 from smartgw.client import traffic
@@ -15,7 +14,6 @@ from smartgw.client.tables import status_cell
 from smartgw.client.wait import WAIT_OPTIONS, print_write_result
 from smartgw.features.apps.cli.move import MOVE
 from smartgw.features.apps.cli.options import OPTIONS, STATES
-from smartgw.routing.access_policy import ACCESS_PLUGINS
 
 EXAMPLES = """\
 After `create`, connect the app's server with `smartgw invite host`. `set` changes only the settings
@@ -49,6 +47,10 @@ def _owner_text(app: Item) -> str | None:
     return f"{owner or '-'} (moving to {app['moving_to']})" if app["moving_to"] else owner
 
 
+def _access_level(app: Item) -> str:
+    return str(app["access"]["level"]).replace("_", " ")
+
+
 def _callers(app: Item) -> list[str]:
     """Return the allowed callers in the syntax of `--callers`, or none if anyone may call."""
     callers = []
@@ -68,6 +70,7 @@ APPS = Resource(
         "APP": "app_id",
         "TENANT": "tenant",
         "STATUS": lambda app: status_cell(app["status"]),
+        "ACCESS": _access_level,
         "PINNED TO": _owner_text,
         "SERVED AS": "served",
         "LISTENER": "listener",
@@ -75,7 +78,7 @@ APPS = Resource(
         "ORIGINS": lambda app: "its own CORS" if app["cors_passthrough"] else app["origins"],
         "CALLERS": _callers,
     },
-    optional=("TENANT", "PINNED TO", "LISTENER", "CALLERS"),
+    optional=("TENANT", "PINNED TO", "LISTENER", "LIMIT", "ORIGINS", "CALLERS"),
     create_hint="smartgw apps create APP",
 )
 
@@ -102,7 +105,8 @@ def _show(args: argparse.Namespace) -> int:
         "since": status["since"],
         "next": status["next_step"],
         "hosts": hosts["total"] and f"{hosts['healthy']} of {hosts['total']} healthy",
-        "protection": "; ".join(_protection(app, rules)) or "none: anyone can call it",
+        "access": f"{_access_level(app)}: {app['access']['message']}",
+        "callers": _callers(app),
         "hostnames": app["served"],
         "owner": live["owner"] or app["owner"],
         "models": app["catalog"] and list(app["catalog"]["models"]),
@@ -114,23 +118,6 @@ def _show(args: argparse.Namespace) -> int:
         *traffic.traffic_lines(live, _NAME_WIDTH),
     )
     return print_result(args, {**app, "url": facts["url"], "traffic": live}, lines)
-
-
-def _protection(app: Item, rules: Item) -> Iterator[str]:
-    """Yield the app's own restrictions on who can call it."""
-    if app["internal"]:
-        yield "internal: not reachable from outside"
-    if callers := _callers(app):
-        yield f"only {', '.join(callers)}"
-    everywhere = {name for plugin in rules.get("plugins") or () for name in plugin}
-    by_route = [
-        plugin for route in rules.get("routes") or () for plugin in route.get("plugins") or ()
-    ]
-    for name in ACCESS_PLUGINS:
-        if name in everywhere:
-            yield name
-        elif any(name in plugin for plugin in by_route):
-            yield f"{name} on some routes"
 
 
 def _changed_settings(app: Item) -> dict[str, Any]:
@@ -186,7 +173,7 @@ COMMAND = Command(
         "list": action(
             "list apps", argument("--state", choices=STATES, help="filter by state"), run=_list
         ),
-        "show": action("show an app's URL, status, protection and errors", APPS.name, run=_show),
+        "show": action("show an app's URL, status, access and errors", APPS.name, run=_show),
         "create": action("add an app", *option_arguments(OPTIONS, edits=False), *_WRITE),
         "set": action(
             "change an app's settings, or create it", *option_arguments(OPTIONS), *_WRITE

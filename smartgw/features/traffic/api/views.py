@@ -12,6 +12,7 @@ from smartgw.base.permissions import DEFAULT_TENANT, Permissions
 from smartgw.control.api.responses import bad_parameter, unknown
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState
+from smartgw.features.apps.exposure import access_view
 from smartgw.features.apps.queries import get_app, serving_app
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.hosts.tunnels.joining import app_url
@@ -224,6 +225,7 @@ class View:
             "url": app_url(app_id, self._state, self._context.settings) or None,
             "owner": self._context.apps.owner(app_id),
             "status": self._context.statuses.app(app_id).view(),
+            "access": record and access_view(self._context, self._state, record),
             "hosts": asdict(self._hosts.by_app.get(app_id, _NO_HOSTS)),
             "stats": self._stats(traffic),
         }

@@ -99,6 +99,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
     created = await call("PUT", "/api/v3/apps/shop", FULL_APP)
     assert created.status == 201
     assert created.body.pop("updated_at").startswith("20")
+    assert created.body.pop("access")["level"] == "public"
     assert created.body.pop("status")["reason"] == "app_suspended"
     etag = created.body.pop("etag")
     assert created.headers["ETag"] == f'"{etag}"'

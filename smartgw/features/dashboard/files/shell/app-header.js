@@ -1,7 +1,7 @@
 // The heading and tabs above each of an app's views.
 import { getOrNull, path } from "../core/api.js";
 import { href, readLocation } from "../core/router.js";
-import { html, icon, nothing, statusBadge } from "../ui/index.js";
+import { accessBadge, html, icon, nothing, statusBadge } from "../ui/index.js";
 
 const TABS = [
   { label: "Overview", segments: [] },
@@ -43,6 +43,7 @@ export function appHeader(appId, app) {
     <div class="app-title">
       <h1>${appId}</h1>
       ${app ? statusBadge(app.status) : nothing}
+      ${app?.access ? accessBadge(app.access) : nothing}
       ${app?.url ? appLink(app.url) : nothing}
     </div>
     <nav class="tabs" aria-label="App">${tabs}</nav>

@@ -8,7 +8,7 @@ export { field, formValues, showFieldError } from "./field.js";
 export { icon } from "./icon.js";
 export { card, details, emptyState, inlineCode, page, stat, stats, time } from "./page.js";
 export { rangePicker, segmented } from "./segmented.js";
-export { badge, coverageNote, notice, statusBadge, steps } from "./status.js";
+export { accessBadge, badge, coverageNote, notice, statusBadge, steps } from "./status.js";
 export { listQuery, paginate, table } from "./table.js";
 export { toast } from "./toast.js";
 export { warningNotices } from "./warnings.js";

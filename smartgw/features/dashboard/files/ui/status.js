@@ -36,6 +36,20 @@ export function statusBadge({ state }) {
   return badge(STATUS_TONES[state], humanize(state));
 }
 
+/** @type {Record<string, import("./icon.js").IconName>} */
+const ACCESS_ICONS = {
+  public: "globe2",
+  partly_public: "circle-half",
+  private: "lock",
+  internal: "hdd-stack",
+};
+
+/** @param {{level: string, message: string}} access The `access` of an app. */
+export function accessBadge({ level, message }) {
+  const tone = level.endsWith("public") ? "info" : "neutral";
+  return html`<span class="status tone-${tone}" title=${message}>${icon(ACCESS_ICONS[level])}${humanize(level)}</span>`;
+}
+
 /**
  * A highlighted message. Screen readers announce a critical message when it appears.
  * @param {string} tone As for `badge`.

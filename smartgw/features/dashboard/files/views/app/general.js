@@ -1,5 +1,5 @@
 // The general settings of an app, and the dialog that edits them.
-import { get, path, send } from "../../core/api.js";
+import { get, getAll, path, send } from "../../core/api.js";
 import { isOperator } from "../../core/session.js";
 import { callerArgument, DEFAULT_TENANT } from "../keys/dialogs.js";
 import { optional } from "../shared/common.js";
@@ -11,6 +11,13 @@ const LIST = { type: "textarea", placeholder: "None" };
 /** @type {import("../shared/settings-form.js").Setting[]} */
 export const APP_SETTINGS = [
   { name: "label", label: "Subdomain", placeholder: "The app's ID", unset: "" },
+  {
+    name: "policy",
+    label: "Policy",
+    placeholder: "None",
+    unset: "",
+    help: "Applies to every request. Create policies with smartgw policies set.",
+  },
   {
     name: "exposure",
     label: "Exposure",
@@ -91,16 +98,35 @@ async function lockedSettings(app) {
   return tenant?.hostnames ? ["tenant"] : ["tenant", "hostnames"];
 }
 
+/**
+ * Returns the policies of the app's tenant, as options of a select.
+ * @param {any} app
+ */
+async function policyOptions(app) {
+  const tenant = app.tenant ?? DEFAULT_TENANT;
+  /** @type {{tenant: string, name: string}[]} */
+  const policies = (await optional(getAll("policies"))) ?? [];
+  const names = policies.filter((policy) => policy.tenant === tenant).map(({ name }) => name);
+  // Without an option for the current policy, saving another setting would detach it.
+  if (app.policy && !names.includes(app.policy)) names.push(app.policy);
+  return [{ value: "", label: "None" }, ...names];
+}
+
 /** @param {any} app */
 export async function editApp(app) {
   const resource = path`apps/${app.app_id}`;
-  const locked = await lockedSettings(app);
+  const [locked, options] = await Promise.all([lockedSettings(app), policyOptions(app)]);
+  const editable = APP_SETTINGS.filter(({ name }) => !locked.includes(name));
   editSettings({
     title: `Settings of ${app.app_id}`,
-    settings: APP_SETTINGS.filter(({ name }) => !locked.includes(name)),
+    settings: editable.map((item) => (item.name === "policy" ? { ...item, options } : item)),
     record: app,
     words: ["apps", "set", app.app_id],
-    reload: () => get(resource),
+    async reload() {
+      const latest = await get(resource);
+      if (latest.policy && !options.includes(latest.policy)) options.push(latest.policy);
+      return latest;
+    },
     dryRun: ({ etag }, body) => send("PATCH", resource, { body, etag, query: { dry_run: true } }),
     // The user has accepted the warnings of the dry run.
     save: ({ etag }, body) => send("PATCH", resource, { body, etag, quiet: true }),

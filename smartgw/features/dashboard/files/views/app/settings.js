@@ -4,6 +4,7 @@ import { humanize } from "../../core/format.js";
 import { href, navigate } from "../../core/router.js";
 import { can, isOperator } from "../../core/session.js";
 import {
+  accessBadge,
   badge,
   button,
   card,
@@ -72,6 +73,7 @@ function generalCard(app) {
     { title: "General", actions },
     details([
       ["State", state],
+      ["Access", html`${accessBadge(app.access)} ${app.access.message}`],
       ["Served at", app.served.join(", ") || "None"],
       ...APP_SETTINGS.map((setting) => [setting.label, settingText(setting, app)]),
       ["Updated", time(app.updated_at)],

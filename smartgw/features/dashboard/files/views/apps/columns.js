@@ -1,7 +1,7 @@
 // The columns of app tables.
 import { humanize } from "../../core/format.js";
 import { isOperator } from "../../core/session.js";
-import { html, statusBadge } from "../../ui/index.js";
+import { accessBadge, html, statusBadge } from "../../ui/index.js";
 import { appLink, healthyOfTotal, TRAFFIC_COLUMNS, unsorted } from "../shared/common.js";
 
 /** @import { Column } from "../../ui/table.js" */
@@ -24,6 +24,7 @@ export function appColumns() {
   return [
     { title: "App", sort: "app_id", cell: nameCell },
     { title: "Status", cell: statusCell },
+    { title: "Access", cell: ({ access }) => (access ? accessBadge(access) : "–") },
     ...(isOperator() ? [tenant] : []),
     { title: "Owner cluster", cell: (app) => app.owner ?? "–" },
     {

@@ -68,6 +68,7 @@
  * @property {string | null} url
  * @property {string | null} owner
  * @property {Status} status
+ * @property {{level: string, message: string} | null} access
  * @property {HostCounts} hosts
  * @property {Stats} stats
  */
