@@ -32,6 +32,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "require_caller": {"any": True},
     "respond": {"except": ["192.0.2.1"]},
     "rewrite": {"to": "/new"},
+    "sign_in": {"groups": ["staff"]},
     "timeout": {"seconds": 30},
 }
 CHAINS = [*PLUGINS, "headers-basic_auth", "basic_auth-redirect", "basic_auth-ip_filter"]
@@ -42,7 +43,8 @@ WRONG = "Authorization: Basic " + b64encode(b"ann:wrong").decode()
 @pytest.fixture(scope="module")
 def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]:
     folder = tmp_path_factory.mktemp("explain")
-    with PluginGateway(folder, issuer.settings(folder)) as running:
+    sign_in = {"hostnames": ["api.test"], "oidc": {"issuer": "https://id.test", "client_id": "a"}}
+    with PluginGateway(folder, issuer.settings(folder) | sign_in) as running:
         (running.plugin_dir / "fail.py").write_text(FAILING_PLUGINS["framing"])
         yield running
 
@@ -87,7 +89,7 @@ def test_explain_agrees_with_real_requests(
         case = (chain, query, found["steps"], real.body)
         outcomes.add(found["outcome"])
         if found["outcome"] == "depends":
-            needs_io = chain in ("forward_auth", "python", "rate_limit")
+            needs_io = chain in ("forward_auth", "python", "rate_limit", "sign_in")
             has_secret = "Authorization" in query.get("header", "")
             assert needs_io or has_secret or (chain == "body_limit" and not query), case
         elif found["depends_on"]:
