@@ -53,6 +53,7 @@ _LIST_ENDPOINTS = {
     "unknown_host": ("/api/v3/hosts", "hosts", "host_id"),
     "unknown_enrollment": ("/api/v3/enrollments", "enrollments", "host_id"),
     "unknown_key": ("/api/v3/keys", "keys", "id"),
+    "unknown_policy": ("/api/v3/policies", "policies", "name"),
     "unknown_zone": ("/api/v3/dns/zones", "zones", "zone"),
 }
 """For each 404 reason, the endpoint that lists the valid names: path, list field and ID field."""

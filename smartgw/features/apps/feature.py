@@ -1,6 +1,7 @@
 """Connects the apps feature to the gateway."""
 
 import shlex
+import time
 from collections.abc import Iterable, Sequence
 from functools import partial
 
@@ -65,7 +66,9 @@ class AppsFeature(Feature):
             context.store.checks.append(
                 lambda state, change: check_placement(context.view, state, change)
             )
-            context.store.checks.append(check_policies)
+            context.store.checks.append(
+                lambda state, change: check_policies(state, change, time.time())
+            )
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context

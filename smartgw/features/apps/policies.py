@@ -4,12 +4,11 @@ A record may name a policy that does not exist. Rejecting it would leave an app 
 or annotation has a typing mistake, so the app is closed instead.
 """
 
-import time
 from collections.abc import Iterator
 
 from smartgw.features.apps.expansion import LeakingPolicy, MissingPolicy
 from smartgw.features.apps.queries import (
-    apps_with_changed_rules,
+    apps_to_validate,
     apps_with_policies,
     create_policy_command,
     policy_problem,
@@ -38,16 +37,16 @@ def policy_users(state: ConfigState, key: str, now: float) -> Iterator[str]:
             yield str(credential)
 
 
-def check_policies(state: ConfigState, change: StateChange) -> None:
+def check_policies(state: ConfigState, change: StateChange, now: float) -> None:
     """Raise ChangeRefused if a change deletes a policy in use, or makes rules too large."""
     policies = [key for key in change if kind_of(key) == POLICIES]
     if not policies and not state.listed(POLICIES):
         return
     after, _ = state.with_change(change)
     for key in policies:
-        if change[key] is None and (users := name_some(policy_users(after, key, time.time()))):
+        if change[key] is None and (users := name_some(policy_users(after, key, now))):
             raise ChangeRefused("in_use", f"{describe_key(key)} is needed by {users}")
-    for app_id in sorted(apps_with_changed_rules(state, change)):
+    for app_id in sorted(apps_to_validate(state, change)):
         problem = policy_problem(after, app_id)
         if isinstance(problem, LeakingPolicy):
             raise ChangeRefused("unusable_policy", f"app {app_id}: {problem}")

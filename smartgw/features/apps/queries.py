@@ -319,9 +319,21 @@ def apps_with_policies(desired: ConfigState, keys: Iterable[str]) -> set[str]:
     return apps
 
 
-def apps_with_changed_rules(desired: ConfigState, change: StateChange) -> set[str]:
-    """Return the apps, or `PLATFORM`, whose `effective_rules` a change may add to or reassign."""
-    apps = apps_with_policies(desired, change)
+def apps_to_validate(desired: ConfigState, change: StateChange) -> set[str]:
+    """Return the apps, or `PLATFORM`, whose `effective_rules` a change may add to or reassign.
+
+    Unchanged apps without rules are alike if they got the same policy in the same way, so one
+    stands for the rest.
+    """
+    apps: set[str] = set()
+    representatives: dict[tuple[str | None, bool], str] = {}
+    for app_id in apps_with_policies(desired, change):
+        if rules_key(app_id) in desired.records or app_key(app_id) in change:
+            apps.add(app_id)
+        elif (app := get_app(desired, app_id)) is not None:
+            is_labeled = (LABELED_POLICY, app.policy) in app.labels
+            representatives[app.policy_key, is_labeled] = app_id
+    apps.update(representatives.values())
     for key, record in change.items():
         if isinstance(record, RulesHead):
             apps.add(record.app_id)

@@ -701,6 +701,9 @@ def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None
         public=old_access.public and new_access.public,
     )
     state = old.state if new.state is AppState.ACTIVE else new.state
+    if old.policy is None and new.policy is not None:
+        # If the policy itself is held back, the app is closed instead of staying public.
+        old = replace(old, policy=new.policy)
     return with_facts(old, App(new.app_id, state=state, access=access).with_placement_of(new))
 
 

@@ -18,6 +18,7 @@ from smartgw.features.apps.queries import (
     effective_rules,
     get_app,
     get_rules,
+    policy_keys_of,
     policy_problem,
 )
 from smartgw.features.apps.records import PLATFORM, Policy, app_key, app_of_rules_key, upstream_apps
@@ -90,7 +91,9 @@ def guard_effects(
     if problem := policy_problem(after, app_id):
         yield Effect(key, "ineffective", f"{subject} is not served, because {problem}")
     elif problem := policy_problem(before, app_id):
-        yield Effect(key, "exposed", f"{subject} is served again; it was closed because {problem}")
+        is_dropped = len(policy_keys_of(after, app_id)) < len(policy_keys_of(before, app_id))
+        message = f"{subject} is served again; it was closed because {problem}"
+        yield Effect(key, "exposed" if is_dropped else "notice", message)
     elif (old := effective_rules(before, app_id)) is not None:
         yield from _exposures(key, subject, old, effective_rules(after, app_id))
 

@@ -21,8 +21,8 @@ from smartgw.features.apps.expansion import UnusablePolicy
 from smartgw.features.apps.queries import (
     app_secrets,
     app_tenant,
+    apps_to_validate,
     apps_using,
-    apps_with_changed_rules,
     apps_with_policies,
     effective_rules,
     expand_policies,
@@ -404,7 +404,7 @@ class Entitlements:
             elif record is None and isinstance(before, Secret | Tenant):
                 deleted.append(before)
         policies = {key for key, record in change.items() if isinstance(record, Policy)}
-        expanded = apps_with_changed_rules(desired, change)
+        expanded = apps_to_validate(desired, change)
         after = (
             desired.with_change(change)[0]
             if expanded or policies or grown_secrets or deleted

@@ -10,9 +10,12 @@ import pytest
 from smartgw.cli.main import main
 from tests.support.api import issuer as issuing
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.raw_http import Downstream
 from tests.support.rollout_gateways import RolloutDriver, marked_rules, served_markers
+from tests.support.servers import free_port
 from tests.support.tenant_gateways import Platform, run_platform
 
+PRIVATE_PORT = free_port()
 OFFICE = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
 LOCAL = {"plugins": [{"ip_filter": {"allow": ["127.0.0.0/8"]}}]}
 WITH_SECRET = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:key"}}}}]}
@@ -20,8 +23,9 @@ WITH_SECRET = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:key
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
-    with run_platform() as instance:
-        instance.cluster.host(app=["wiki", "blog", "back", "shop", "moved", "keyed"])
+    oidc = {"issuer": "https://id.example", "client_id": "gateway"}
+    with run_platform(listen={"private": [f"127.0.0.1:{PRIVATE_PORT}"]}, oidc=oidc) as instance:
+        instance.cluster.host(app=["wiki", "blog", "back", "shop", "moved", "keyed", "held"])
         yield instance
 
 
@@ -52,6 +56,9 @@ def test_an_app_follows_its_policy(platform: Platform) -> None:
     expect_reason(platform, "wiki", "policy_missing", present=False)
     put(platform, "apps/wiki/rules?wait=30", {"routes": [{"name": "all"}]})
     expect(gateway, "wiki", 403)
+    with Downstream(("127.0.0.1", PRIVATE_PORT)) as client:
+        client.send(f"GET / HTTP/1.1\r\nHost: wiki.{BASE_DOMAIN}\r\n\r\n".encode())
+        assert client.read_response("GET").status == 403
 
     change = platform.call_ok("POST", "changes", {"policies": {"staff": LOCAL}})
     assert "policy staff (used by wiki) may admit more" in str(change["warnings"])
@@ -87,6 +94,16 @@ def test_a_route_uses_a_policy_from_a_file(
     assert "policy admins is needed by app blog" in output.err
     put(platform, "policies/admins", LOCAL)
     expect(platform.gateway, "blog", 200, "/admin")
+
+
+def test_options_replace_only_the_sign_in_plugin(platform: Platform) -> None:
+    put(platform, "policies/people", OFFICE)
+    command = ["policies", "set", "people", "--endpoint", platform.url, "--token", issuing.token()]
+    assert main([*command, "--allow-domain", "example.com"]) == 0
+    assert main([*command, "--allow-email", "ana@example.com", "--exempt", "/hooks", "--wait"]) == 0
+    assert main([*command, "--exempt", "/other"]) == 1
+    sign_in = {"sign_in": {"emails": ["ana@example.com"], "exempt": ["/hooks"]}}
+    assert platform.call_ok("GET", "policies/people")["plugins"] == [*OFFICE["plugins"], sign_in]
 
 
 def test_invalid_policies_are_rejected(platform: Platform) -> None:
@@ -204,3 +221,15 @@ def test_a_policy_is_rolled_out_to_a_remote_gateway(platform: Platform) -> None:
     assert platform.call("POST", "changes", overlapping).outcome == (409, "in_rollout")
     rollout.wait_for_state("complete", "promote")
     wait_until(lambda: served_markers(gateways, "shop") == [{"new"}, {"new"}])
+
+
+def test_a_policy_that_the_gateway_rejects_closes_the_app(platform: Platform) -> None:
+    """15.17: holding back the change does not leave the app public."""
+    expect(platform.gateway, "held", 200)
+    put(platform, "policies/script", {"plugins": [{"python": {"file": "absent.py"}}]})
+    put(platform, "apps/held", {"policy": "script"})
+    expect(platform.gateway, "held", 503)
+    expect_reason(platform, "held", "policy_rejected")
+    put(platform, "policies/script", OFFICE)
+    expect(platform.gateway, "held", 403)
+    expect_reason(platform, "held", "policy_rejected", present=False)

@@ -96,6 +96,7 @@ class ApiOperation:
             "move_app": {"to": "any"},
             "create_webhook": {"url": "https://a.invalid", "tenant": tenant},
             "put_policy": {"plugins": [{"compress": {}}]},
+            "put_domain_target": {"enabled": False},
             "put_secret": {"value": "other"},
             "put_remote_gateway": {"tenants": [tenant]},
             "apply_change": {"rules": {resources["app_id"]: {"literal_paths": True}}},

@@ -55,6 +55,10 @@ _TEXTS: Final = {
         'App "{app}" is not served, because its policy "{policy}" does not exist.',
         "Correct the name, or create the policy: {command}",
     ),
+    "policy_rejected": (
+        'App "{app}" is not served, because this gateway rejected its policy "{policy}".',
+        "For the reason: smartgw gateways",
+    ),
     "policy_unusable": (
         'App "{app}" is not served, because {problem}.',
         "Replace the policy or the app's rules.",

@@ -195,6 +195,9 @@ class AppStatuses:
         if not self._load_routing(app):
             loading = decide.fault("rules_loading", app.app_id, LiveState.PENDING)
             return self._serving.get(app.app_id, loading)
+        key = app.policy_key
+        if key and key in context.state.records and key not in context.applier.active_state.records:
+            return decide.fault("policy_rejected", app.app_id, policy=app.policy)
         facts = decide.Facts(
             state=context.state,
             view=context.view,

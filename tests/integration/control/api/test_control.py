@@ -121,6 +121,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
         "moving_to": None,
         "listener": None,
         "acme": True,
+        "policy": None,
         **write_access_policy(None),
         "internal": False,
         "served": ["shop.smart-app.test", "www.shop.example", "xn--fa-hia.example"],

@@ -15,7 +15,7 @@ from smartgw.base.os import descriptors
 from smartgw.base.permissions import UNRESTRICTED, Permissions
 from smartgw.base.secrets import Secret
 from smartgw.control.api.responses import ApiError
-from smartgw.features.apps.records import RulesHead, register
+from smartgw.features.apps.records import Policy, RulesHead, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.tenants import entitlements as usage
@@ -215,7 +215,11 @@ def test_the_incremental_account_equals_a_fresh_one() -> None:
         size = rng.randrange(1, 9)
         record = rng.choice(
             [
-                app(app_id, rng.choice(tenants)),
+                replace(app(app_id, rng.choice(tenants)), policy=rng.choice((None, "p"))),
+                Policy(
+                    rng.choice(tenants), "p", b'{"plugins":[{"rate_limit":{"window":%d}}]}' % size
+                ),
+                RulesHead(app_id, b'{"plugins":[{"policy":"p"}]}'),
                 health_checked_app(size, app_id),
                 rules_with_secrets(size, app_id),
                 rate_limited_rules((1, size), app_id=app_id),
