@@ -215,7 +215,7 @@ def test_the_incremental_account_equals_a_fresh_one() -> None:
         size = rng.randrange(1, 9)
         record = rng.choice(
             [
-                replace(app(app_id, rng.choice(tenants)), policy=rng.choice((None, "p"))),
+                register(app_id=app_id, tenant=rng.choice(tenants), policy=rng.choice((None, "p"))),
                 Policy(
                     rng.choice(tenants), "p", b'{"plugins":[{"rate_limit":{"window":%d}}]}' % size
                 ),
