@@ -205,12 +205,13 @@ class Dashboard:
 
 @contextlib.asynccontextmanager
 async def open_url(
-    chromium: Chromium, url: str, token: str = "", *, settle: bool = True
+    chromium: Chromium, url: str, token: str = "", *, settle: bool = True, check_errors: bool = True
 ) -> AsyncIterator[Dashboard]:
     """Open the dashboard at a URL, signed out unless there is a token.
 
     A script error or a violation of the content security policy fails the test on exit.
-    Pass `settle=False` for a page other than the dashboard.
+    Pass `settle=False` for a page other than the dashboard, and `check_errors=False` for
+    third-party pages that log errors.
     """
     async with chromium.page("about:blank") as page:
         dashboard = Dashboard(page)
@@ -230,7 +231,7 @@ async def open_url(
         # Otherwise a reload would undo signing out.
         await page.command("Page.removeScriptToEvaluateOnNewDocument", **sign_in)
         yield dashboard
-        errors = await dashboard.errors()
+        errors = await dashboard.errors() if check_errors else []
         # Tests stop gateways on purpose.
         errors = [text for text in errors if "net::ERR_" not in text]
         assert errors == [], "\n".join(errors)

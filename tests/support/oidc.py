@@ -66,18 +66,14 @@ class NodeProvider(Server):
             subprocess.run(install, check=True, capture_output=True)
         except subprocess.CalledProcessError as error:
             raise MissingProgram("oidc-provider", None) from error
-        self._settings: dict[str, Any] = {"port": self.port, "clients": [], "accounts": accounts}
-        self.add_client(CLIENT_ID, redirect_uri)
-        shutil.copy(Path(__file__).with_name("oidc_provider.mjs"), self.folder)
-
-    def add_client(self, client_id: str, redirect_uri: str) -> None:
-        """Register a client. Call this before starting the provider."""
         client = {
-            "client_id": client_id,
+            "client_id": CLIENT_ID,
             "client_secret": CLIENT_SECRET,
             "redirect_uris": [redirect_uri],
         }
-        self._settings["clients"].append(client)
+        self._settings = {"port": self.port, "clients": [client], "accounts": accounts}
+        self._starts = 0
+        shutil.copy(Path(__file__).with_name("oidc_provider.mjs"), self.folder)
 
     def use_https(self, hostname: str, certificate: str, key: str) -> None:
         """Listen on port 443 of a simulated machine, with a PEM certificate and key."""
@@ -85,13 +81,14 @@ class NodeProvider(Server):
         self._settings["tls"] = {"cert": certificate, "key": key}
 
     def command(self) -> list[str]:
+        self._starts += 1
         settings = {"issuer": self.issuer, **self._settings}
         (self.folder / "settings.json").write_text(json.dumps(settings))
         files = (self.folder / "oidc_provider.mjs", self.folder / "settings.json")
         return [find_binary("node"), *map(str, files)]
 
     def ready(self) -> bool:
-        return "listening" in self.log()
+        return self.log().count("listening") == self._starts
 
 
 class ScriptedProvider(ThreadingHTTPServer):

@@ -1,101 +1,116 @@
-"""Follows the single sign-on guide with oauth2-proxy, a certified OIDC provider and Chromium."""
+"""Follows the single sign-on guide and the oauth2-proxy example, with a provider and Chromium."""
 
-import asyncio
 import json
-from collections.abc import Iterator
+import secrets
+from collections.abc import Awaitable, Callable
 
 import pytest
 
 from tests.support import echo_backend
-from tests.support.browser import Chromium
-from tests.support.dashboard import open_url, sign_in_at_provider
+from tests.support.dashboard import Dashboard, sign_in_at_provider
 from tests.support.guides import MARKS, Command, Guide, Operator, follow
-from tests.support.oidc import CLIENT_SECRET, NodeProvider
+from tests.support.internet import Job
+from tests.support.oidc import CLIENT_SECRET
+from tests.support.visitors import PROVIDER, browse, forget_cookies, run_provider, visit
 
-pytestmark = [*MARKS, pytest.mark.needs("oauth2-proxy", "chromium", "node", "openssl")]
+pytestmark = [*MARKS, pytest.mark.needs("chromium", "node", "npm")]
 
-PROVIDER = "id.example.com"
 WIKI = "https://wiki.apps.example.com"
 DASHBOARD = "https://api.apps.example.com/"
-ACCOUNTS = {
-    "ann": {"email": "ann@example.com", "email_verified": True, "groups": ["platform-team"]},
-    "eve": {"email": "eve@example.org", "email_verified": True, "groups": []},
-}
 
 
-@pytest.fixture(autouse=True)
-def provider(operator: Operator) -> Iterator[None]:
-    server = NodeProvider(DASHBOARD, ACCOUNTS)
-    server.add_client("wiki", f"{WIKI}/oauth2/callback")
-    server.use_https(PROVIDER, *operator.internet.issue_certificate(PROVIDER))
-    operator.internet.add_record(PROVIDER, "A", operator["id"].address)
-    with operator["id"].network.inside(), server:
-        yield
+def on_laptop(operator: Operator, steps: Callable[[Dashboard], Awaitable[None]]) -> None:
+    hostnames = {PROVIDER: operator["id"], "*.apps.example.com": operator["gw-1"]}
+    browse(operator["laptop"], hostnames, steps)
 
 
-def sign_in(operator: Operator, url: str, login: str, expected: str) -> str:
-    """Sign in with a new browser on the laptop, wait for a text, and return the page's text."""
+def start_wiki(operator: Operator) -> Job:
+    app = operator["wiki-1"].start(f"python -P {echo_backend.__file__} 127.0.0.1 3000")
+    app.wait_for("listening")
+    return app
 
-    async def browse(browser: Chromium) -> str:
-        async with open_url(browser, url, settle=url == DASHBOARD) as tab:
-            if url == DASHBOARD:
-                await tab.click("Continue with single sign-on")
-            await sign_in_at_provider(tab, login)
-            await tab.wait_text(expected)
-            return await tab.text()
 
-    rules = (
-        f"MAP {PROVIDER} {operator['id'].address}, "
-        f"MAP *.apps.example.com {operator['gw-1'].address}, MAP * ~NOTFOUND"
-    )
-    flags = ("--ignore-certificate-errors", f"--host-resolver-rules={rules}")
-    with operator["laptop"].network.inside(), Chromium(*flags) as browser:
-        return asyncio.run(browse(browser))
+async def sign_in_to_the_wiki(tab: Dashboard, login: str) -> dict[str, str]:
+    """Sign in as a new visitor, and return the headers that the app received."""
+    await forget_cookies(tab)
+    await visit(tab, f"{WIKI}/page?a=1&b=2", "body_bytes", login=login)
+    request = json.loads(await tab.text())
+    assert request["target"] == "/page?a=1&b=2"
+    return dict(request["headers"])
 
 
 def protect_the_app(operator: Operator, guide: Guide) -> None:
-    for machine, name in (("auth-1", "oauth2-proxy.cfg"), ("gw-1", "wiki.toml")):
-        text = guide.file(name).replace("10.0.0.7", operator["auth-1"].address)
-        operator.save(machine, name, text.replace("CLIENT_SECRET", CLIENT_SECRET))
-    operator.run(guide.next("chmod"))
-    operator.run(guide.next("cookie_secret"))
-    operator.start(guide.next("oauth2-proxy --config")).wait_for("Cookie settings")
-    operator.run(guide.next("smartgw apply"))
+    app = start_wiki(operator)
+    operator.save("gw-1", "oidc.secret", f"{CLIENT_SECRET}\n")
+    for fragment in ("secrets set", "config set", "policies set", "invite host", "smartgw host"):
+        operator.run(guide.next(fragment))
+    operator.repeat(guide.next("curl"), "HTTP/2 401")
 
-    app = operator["wiki-1"].start(f"python -P {echo_backend.__file__} 127.0.0.1 3000")
-    app.wait_for("listening")
-    operator.run(guide.next("smartgw invite host"))
-    operator.run(guide.next("smartgw host"))
+    async def steps(tab: Dashboard) -> None:
+        await visit(tab, f"{WIKI}/private", "Access denied", login="eve")
+        headers = await sign_in_to_the_wiki(tab, "bob")
+        assert headers["remote-email"] == "bob@example.com"
+        assert "cookie" not in headers
 
-    redirect = operator.repeat(guide.next("curl"), "HTTP/2 302")
-    (location,) = (line for line in redirect.splitlines() if line.startswith("location:"))
-    assert f"{location}\n" in guide.text
-    request = json.loads(sign_in(operator, f"{WIKI}/page?a=1&b=2", "ann", "body_bytes"))
-    assert request["target"] == "/page?a=1&b=2"
-    assert request["headers"]["x-auth-request-email"] == "ann@example.com"
-    sign_in(operator, f"{WIKI}/private", "eve", "Forbidden")
+        operator.run(guide.next("policies set"))
+        await tab.page.wait_for("fetch('/').then(({status}) => [401, 403].includes(status))")
+        await sign_in_to_the_wiki(tab, "ann")
+        await visit(tab, f"{WIKI}/.smartgw/sign-out", "You are signed out")
 
-    operator["auth-1"].power_off()
-    operator.repeat(Command(f"curl -s {WIKI}/private", "laptop"), "auth_unavailable")
+    on_laptop(operator, steps)
     assert "/private" not in app.output
 
 
 def sign_in_to_the_dashboard(operator: Operator, guide: Guide) -> None:
-    operator.save("gw-1", "oidc.secret", f"{CLIENT_SECRET}\n")
     operator.save("gw-1", "sign-in.toml", guide.file("sign-in.toml"))
-    for fragment in ("secrets set", "rm oidc.secret", "config set"):
-        operator.run(guide.next(fragment))
+    operator.run(guide.next("config set"))
 
-    sign_in(operator, DASHBOARD, "eve", "has no access")
-    sign_in(operator, DASHBOARD, "ann", "user:ann@example.com")
-    list_sessions = guide.next("tokens list")
-    assert "ann@example.com" in operator.run(list_sessions)
-    operator.run(guide.next("tokens revoke"))
-    assert "ann@example.com" not in operator.run(list_sessions)
+    async def steps(tab: Dashboard) -> None:
+        for login, expected in (("bob", "has no access"), ("ann", "user:ann@example.com")):
+            await forget_cookies(tab)
+            await visit(tab, DASHBOARD, "Continue with single sign-on")
+            await tab.click("Continue with single sign-on")
+            await sign_in_at_provider(tab, login)
+            await tab.wait_text(expected)
+        # Apps still work, now that the dashboard is served at their callback URL.
+        await sign_in_to_the_wiki(tab, "ann")
+
+    on_laptop(operator, steps)
 
 
 def test_single_sign_on_for_an_app_and_the_dashboard(operator: Operator) -> None:
-    operator.install()
-    with follow("guides/single-sign-on.md") as guide:
+    with run_provider(operator.internet, DASHBOARD), follow("guides/single-sign-on.md") as guide:
+        operator.install()
         protect_the_app(operator, guide)
         sign_in_to_the_dashboard(operator, guide)
+
+
+@pytest.mark.needs("oauth2-proxy")
+def test_forward_authentication_with_oauth2_proxy(operator: Operator) -> None:
+    async def steps(tab: Dashboard) -> None:
+        await visit(tab, f"{WIKI}/private", "Forbidden", login="eve")
+        headers = await sign_in_to_the_wiki(tab, "ann")
+        assert headers["x-auth-request-email"] == "ann@example.com"
+
+    with run_provider(operator.internet, f"{WIKI}/oauth2/callback") as provider:
+        operator.install()
+        address = operator["auth-1"].address
+        operator["auth-1"].start(
+            f"oauth2-proxy --reverse-proxy --set-xauthrequest --http-address {address}:4180"
+            f" --provider oidc --oidc-issuer-url {provider.issuer} --code-challenge-method S256"
+            f" --client-id smartgw --client-secret '{CLIENT_SECRET}' --email-domain example.com"
+            f" --cookie-secret {secrets.token_hex(16)}"
+        ).wait_for("Cookie settings")
+        rules = Guide("features/examples.md").file("wiki.toml")
+        operator.save("gw-1", "wiki.toml", rules.replace("10.0.0.7", address))
+        operator.type("gw-1", "smartgw apply wiki.toml --wait")
+        app = start_wiki(operator)
+        operator.type("gw-1", "smartgw invite host --app wiki")
+        operator.type("wiki-1", "smartgw host http://127.0.0.1:3000 --join TOKEN")
+        forged = f"curl -si {WIKI}/private -H 'X-Auth-Request-Email: ceo@example.com'"
+        operator.repeat(Command(forged, "laptop"), "location: /oauth2/start?rd=/private")
+        on_laptop(operator, steps)
+
+    operator["auth-1"].power_off()
+    operator.repeat(Command(forged, "laptop"), "auth_unavailable")
+    assert "/private" not in app.output
