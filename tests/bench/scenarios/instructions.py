@@ -17,9 +17,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from smartgw.base.build import native
-from tests.bench import proc
+from tests.bench import proc, sign_in
 from tests.bench.cases import CASES, PAGE_LOAD, VARIED, VARIED_TLS, Case
-from tests.bench.load import Load
+from tests.bench.load import Load, LoadFailed
 from tests.bench.proxies import PROXIES, Proxy
 from tests.bench.rig import Cores, Rig, RunningProxy
 from tests.bench.site import Launch, Site
@@ -31,11 +31,11 @@ _MEASURED_SECONDS = 12
 _MAX_LOAD_SECONDS = 120
 
 
-def count(case: Case, proxy: Proxy, output: Path) -> float:
+def count(case: Case, proxy: Proxy, output: Path, *, signed_in: bool = False) -> float:
     """Return the instructions per request, and write each process's profile to `output`."""
 
     def launch(site: Site) -> Launch:
-        original = proxy.launch(site)
+        original = sign_in.with_encryption_key(site) if signed_in else proxy.launch(site)
         command = [
             "valgrind",
             "--quiet",
@@ -55,16 +55,24 @@ def count(case: Case, proxy: Proxy, output: Path) -> float:
         rig.start([(replace(proxy, launch=launch), None)])
         (gateway,) = rig.running
         port = gateway.site.tls_port if case.tls else gateway.port
+        script = None
+        if signed_in:
+            sign_in.require_sign_in(gateway)
+            script = sign_in.write_session_script(gateway.site, case)
         # One continuous load keeps the handshakes of its connections out of the profile.
-        with Load(case, port, _MAX_LOAD_SECONDS, script=None):
+        with Load(case, port, _MAX_LOAD_SECONDS, script):
             time.sleep(_CONNECT_SECONDS)
             _control_callgrind(gateway, "instrumentation", "on")
             time.sleep(_WARMUP_SECONDS)
             _control_callgrind(gateway, "zero")
             gateway.empty_log()
             time.sleep(_MEASURED_SECONDS)
-            requests = gateway.site.access_log.read_bytes().count(b"\n")
+            log = gateway.site.access_log.read_bytes()
             _control_callgrind(gateway, "dump")
+    requests = log.count(b"\n")
+    statuses = set(re.findall(rb'"status": ?(\d{3})', log))
+    if statuses != {b"200"}:
+        raise LoadFailed(f"expected only successful requests, but the statuses were {statuses}")
     profiles = "".join(path.read_text() for path in output.glob("callgrind.*.1"))
     return sum(map(int, re.findall(r"^summary: (\d+)", profiles, re.MULTILINE))) / requests
 
@@ -78,7 +86,10 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="./run bench instructions", description=__doc__)
     parser.add_argument("case", choices=(VARIED, PAGE_LOAD, VARIED_TLS))
     parser.add_argument("proxy", choices=("smartgw", "smartgw_workers", "smartgw_forward-tls"))
+    parser.add_argument("--signed-in", action="store_true", help="use a private app and sessions")
     options = parser.parse_args(argv)
+    if options.signed_in and (options.case == PAGE_LOAD or options.proxy != "smartgw"):
+        parser.error(f"--signed-in requires {VARIED} or {VARIED_TLS}, and smartgw")
     case = next(case for case in CASES if case.name == options.case)
     proxy = next(proxy for proxy in PROXIES if proxy.name == options.proxy)
     if not proxy.supports(case.name):
@@ -90,7 +101,8 @@ def main(argv: Sequence[str]) -> int:
     output = Path(sys.prefix, "instructions", f"{case.name}-{proxy.name}")
     shutil.rmtree(output, ignore_errors=True)
     output.mkdir(parents=True)
-    print(f"{count(case, proxy, output):,.0f} instructions per request")
+    instructions = count(case, proxy, output, signed_in=options.signed_in)
+    print(f"{instructions:,.0f} instructions per request")
     for profile in sorted(output.glob("callgrind.*.1")):
         print(f"profile: callgrind_annotate --inclusive=yes {profile}")
     return 0
