@@ -91,7 +91,7 @@ SYSTEM_PROGRAMS = {
 SYSTEM_PROGRAMS |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head", "cd", "."}
 SYSTEM_PROGRAMS |= {"apt-get", "ln"}
 SYSTEM_PROGRAMS |= {"grep", "logrotate", "printf", "prometheus", "promtool", "tail"}
-SYSTEM_PROGRAMS |= {"chmod", "chown", "diff", "jq", "mv", "oauth2-proxy", "rm"}
+SYSTEM_PROGRAMS |= {"chmod", "chown", "diff", "jq", "mv", "rm"}
 SYSTEM_PROGRAMS |= {"env", "jupyter", "vite", "openssl", "for", "done", "echo"}
 SYSTEM_PROGRAMS |= {"export", "llama-server", "npm", "seq", "client/bin/pip", "client/bin/python"}
 INSTALLERS = ("./install", "/opt/smartgw/install")
@@ -234,6 +234,8 @@ INITIAL_SETTINGS = {
     "base_domains": ["apps.example.com"],
     "hostnames": ["api.apps.example.com"],
     "acme.directories": ["letsencrypt"],
+    "oidc.issuer": "https://id.example.com",
+    "oidc.client_id": "smartgw",
 }
 
 
