@@ -189,7 +189,7 @@ def test_a_custom_domain_causes_no_noise(gateway: Gateway) -> None:
     host = new_app(gateway)
     generation = write(gateway, f"apps/{host.app}/domains/shop.example.com", {})
     # The prober record is written before the first result of a check.
-    wait_until(lambda: call(gateway, "GET", f"apps/{host.app}/domains/shop.example.com")["reason"])
+    wait_until(lambda: call(gateway, "GET", f"apps/{host.app}/domains/shop.example.com")["checks"])
     changes = call(gateway, "GET", "changes")["changes"]
     assert generation in [change["generation"] for change in changes]
     assert not [change for change in changes if "probers" in change["subject"]]

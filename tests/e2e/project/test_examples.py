@@ -219,7 +219,7 @@ def test_mastodon(site: Site) -> None:
     assert site.upload("/api/v2/media", 99 * MIB) == 100
     assert site.upload("/api/v2/media", 99 * MIB + 1) == 413
     site.host.upstream.kill()
-    answer = site.request("/packs/app.js")
+    answer = site.request("/packs/app.js", "Accept: text/html")
     assert answer.body == b"<h1>Mastodon is unavailable</h1>"
     assert answer.header("cache-control") == "no-store"
 

@@ -145,7 +145,7 @@ class Installation:
                 (app["app_id"], app["hostnames"]) for app in self.call("/api/v3/apps")["apps"]
             ],
             "keys": [key["id"] for key in self.call("/api/v3/keys")["keys"]],
-            "domain": field(DOMAIN, "expected"),
+            "domain": field(DOMAIN, "records"),
             "zone": field(RECORD, "rdata"),
             "usage": field("/api/v3/usage", "usage"),
         }
@@ -285,7 +285,7 @@ def test_the_gateways_user_may_list_every_bucket(
     site: Installation, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert site.run("debug", "buckets", "set", "--replicas", "1") == 0
-    assert capsys.readouterr().out.count("\n") == 4
+    assert capsys.readouterr().out.count("\n") == 5
     assert site.run("debug", "buckets", "set", "--replicas", "3") == 1
     assert "lower --replicas" in " ".join(capsys.readouterr().err.split())
 
