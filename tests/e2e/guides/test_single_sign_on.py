@@ -45,6 +45,8 @@ def protect_the_app(operator: Operator, guide: Guide) -> None:
     for fragment in ("secrets set", "config set", "policies set", "invite host", "smartgw host"):
         operator.run(guide.next(fragment))
     operator.repeat(guide.next("curl"), "HTTP/2 401")
+    # Signing in also needs the API hostname's certificate, which may be issued later.
+    operator.repeat(Command(f"curl -si {DASHBOARD}", "laptop"), "HTTP/2")
 
     async def steps(tab: Dashboard) -> None:
         await visit(tab, f"{WIKI}/private", "Access denied", login="eve")
@@ -99,7 +101,8 @@ def test_forward_authentication_with_oauth2_proxy(operator: Operator) -> None:
             f"oauth2-proxy --reverse-proxy --set-xauthrequest --http-address {address}:4180"
             f" --provider oidc --oidc-issuer-url {provider.issuer} --code-challenge-method S256"
             f" --client-id smartgw --client-secret '{CLIENT_SECRET}' --email-domain example.com"
-            f" --cookie-secret {secrets.token_hex(16)}"
+            # The request for a favicon starts a second sign-in, which needs its own cookie.
+            f" --cookie-secret {secrets.token_hex(16)} --cookie-csrf-per-request"
         ).wait_for("Cookie settings")
         rules = Guide("features/examples.md").file("wiki.toml")
         operator.save("gw-1", "wiki.toml", rules.replace("10.0.0.7", address))

@@ -93,7 +93,10 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             f" oidc.client_secret=secret:oidc oidc.tls_ca=@{platform.internet.trust} --wait"
         )
         platform.gateway.run("smartgw policies set staff --allow-domain example.com")
-        yield Site(platform, provider)
+        site = Site(platform, provider)
+        # Signing in needs the API hostname's certificate.
+        wait_until(lambda: 0 not in site.statuses(f"https://api.{BASE_DOMAIN}/"), COMMAND_TIMEOUT)
+        yield site
 
 
 def start_jupyter(platform: Platform, folder: Path, token: str) -> Job:
