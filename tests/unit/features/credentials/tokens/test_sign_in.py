@@ -202,9 +202,8 @@ def test_a_tenant_cannot_push_out_other_sessions() -> None:
 
 
 def test_attempts_are_limited_by_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions_api, "ATTEMPTS_PER_MINUTE", 1)
     monkeypatch.setattr(sessions_api, "MAX_CONCURRENT_ATTEMPTS", 2)
-    limiter = sessions_api.AttemptLimiter()
+    limiter = sessions_api.AttemptLimiter(per_minute=1)
     with limiter.attempt("192.0.2.1"):
         with pytest.raises(ApiError, match="too many"), limiter.attempt("192.0.2.1"):
             pass
