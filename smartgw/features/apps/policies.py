@@ -1,16 +1,16 @@
-"""Keeps policies consistent with the records that name them.
-
-A record may name a policy that does not exist. Rejecting it would leave an app public when a label
-or annotation has a typing mistake, so the app is closed instead.
-"""
+"""Keeps policies consistent with the records that name them."""
 
 from collections.abc import Iterator
 
-from smartgw.features.apps.expansion import LeakingPolicy, MissingPolicy
+from smartgw.features.apps.expansion import LeakingPolicy, MissingPolicy, policy_names
+from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.queries import (
     apps_to_validate,
     apps_with_policies,
     create_policy_command,
+    get_app,
+    get_rules,
+    policy_keys_of,
     policy_problem,
 )
 from smartgw.features.apps.records import POLICIES, Policy, policy_key
@@ -21,11 +21,11 @@ from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import describe_key, kind_of
 
 
-def require_policy(state: ConfigState, tenant: str, name: str) -> None:
-    """Raise ChangeRefused unless a tenant has a policy."""
+def require_policy(state: ConfigState, tenant: str, name: str, *, prefix: str = "") -> None:
+    """Raise ChangeRefused unless a tenant has a policy. The message starts with `prefix`."""
     if state.get(policy_key(tenant, name), Policy) is None:
-        message = f"policy {name} does not exist; run: {create_policy_command(tenant, name)}"
-        raise ChangeRefused("unknown_policy", message)
+        fix = f"correct the name, or run: {create_policy_command(tenant, name)}"
+        raise ChangeRefused("unknown_policy", f"{prefix}policy {name} does not exist; {fix}")
 
 
 def policy_users(state: ConfigState, key: str, now: float) -> Iterator[str]:
@@ -38,18 +38,36 @@ def policy_users(state: ConfigState, key: str, now: float) -> Iterator[str]:
 
 
 def check_policies(state: ConfigState, change: StateChange, now: float) -> None:
-    """Raise ChangeRefused if a change deletes a policy in use, or makes rules too large."""
+    """Raise ChangeRefused if a change deletes a policy in use, or attaches an unusable one."""
     policies = [key for key in change if kind_of(key) == POLICIES]
-    if not policies and not state.listed(POLICIES):
+    apps = apps_to_validate(state, change)
+    if not policies and not apps:
         return
     after, _ = state.with_change(change)
     for key in policies:
         if change[key] is None and (users := name_some(policy_users(after, key, now))):
             raise ChangeRefused("in_use", f"{describe_key(key)} is needed by {users}")
-    for app_id in sorted(apps_to_validate(state, change)):
+    for app_id in sorted(apps):
         problem = policy_problem(after, app_id)
         if isinstance(problem, LeakingPolicy):
             raise ChangeRefused("unusable_policy", f"app {app_id}: {problem}")
-        if problem is not None and not isinstance(problem, MissingPolicy):
+        if isinstance(problem, MissingPolicy):
+            _require_added_policies(state, after, app_id)
+        elif problem is not None:
             message = f"app {app_id}: {problem}; shorten the rules or the policy"
             raise ChangeRefused("unusable_policy", message)
+
+
+def _require_added_policies(before: ConfigState, after: ConfigState, app_id: str) -> None:
+    """Raise ChangeRefused if an app names a missing policy that it did not name before."""
+    app = get_app(after, app_id)
+    assert app is not None
+    names = {app.policy} if app.policy else set()
+    # The Kubernetes controller may not yet know that a policy was deleted. Rejecting its rules
+    # would keep the old, unguarded ones in service, so the site is closed instead.
+    if not app_id.startswith(SITE_PREFIX):
+        names |= policy_names(get_rules(after, app_id))
+    known = policy_keys_of(before, app_id)
+    for name in sorted(names):
+        if policy_key(app.effective_tenant, name) not in known:
+            require_policy(after, app.effective_tenant, name, prefix=f"app {app_id}: ")

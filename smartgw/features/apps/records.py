@@ -311,8 +311,8 @@ class App:
         Writable(
             examples=[None],
             description=(
-                "The policy whose plugins run for every request, before the app's own. If the "
-                "app's tenant has no such policy, requests receive 503."
+                "The policy whose plugins run for every request, before the app's own. It must "
+                "exist in the app's tenant."
             ),
         ),
     ] = None

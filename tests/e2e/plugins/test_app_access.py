@@ -94,9 +94,8 @@ def test_a_login_service_may_admit_anyone(plugged: PluginGateway) -> None:
 
 def test_policies(plugged: PluginGateway) -> None:
     host = plugged.app({})
-    plugged.put(host.app, "", {"policy": "staff"})
-    expect(plugged, host, "private", [])
     call(plugged, "PUT", "policies/staff", {"plugins": [{"compress": {}}]})
+    plugged.put(host.app, "", {"policy": "staff"})
     expect(plugged, host, "public", BOTH)
     call(plugged, "PUT", "policies/staff", {"plugins": [KEY]})
     expect(plugged, host, "private", [])

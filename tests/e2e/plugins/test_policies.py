@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from smartgw.cli.main import main
+from smartgw.features.apps.holders import SITE_PREFIX
 from tests.support.api import issuer as issuing
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.raw_http import Downstream
@@ -45,15 +46,41 @@ def expect_reason(platform: Platform, app: str, reason: str, *, present: bool = 
     wait_until(lambda: (status()["reason"] == reason) == present)
 
 
+def test_a_write_cannot_name_a_missing_policy(platform: Platform) -> None:
+    """15.17: a typing mistake does not take a working app down."""
+    expect(platform.gateway, "blog", 200)
+    rules = {"routes": [{"name": "all", "plugins": [{"policy": "typo"}]}]}
+    for method, path, body in (
+        ("PUT", "apps/blog", {"policy": "typo"}),
+        ("PUT", "apps/blog/rules", rules),
+        ("POST", "changes", {"rules": {"blog": rules}}),
+        ("POST", "changes", {"rules": {"blog": rules}, "rollout": "canary"}),
+    ):
+        response = platform.call(method, path, body)
+        assert response.outcome == (409, "unknown_policy")
+        assert "app blog: policy typo does not exist" in str(response.body)
+    expect(platform.gateway, "blog", 200)
+
+
+def test_a_missing_policy_closes_a_kubernetes_site(platform: Platform) -> None:
+    """15.17: rejecting the controller's rules would leave the old ones unguarded."""
+    site = f"{SITE_PREFIX}late"
+    put(platform, f"apps/{site}", {"label": "late", "plain_http": True})
+    rules = {"plugins": [{"policy": "late"}, {"respond": {"status": 200}}]}
+    assert "policy late does not exist" in put(platform, f"apps/{site}/rules?wait=30", rules)
+    expect(platform.gateway, "late", 503)
+    expect_reason(platform, site, "policy_missing")
+    put(platform, "policies/late", LOCAL)
+    expect(platform.gateway, "late", 200)
+    expect_reason(platform, site, "policy_missing", present=False)
+
+
 def test_an_app_follows_its_policy(platform: Platform) -> None:
-    """15.17: a missing policy closes the app, and changes and rollbacks reach it."""
+    """15.17: changes and rollbacks of a policy reach the app."""
     gateway = platform.gateway
-    assert "policy staff does not exist" in put(platform, "apps/wiki", {"policy": "staff"})
-    expect(gateway, "wiki", 503)
-    expect_reason(platform, "wiki", "policy_missing")
     put(platform, "policies/staff", OFFICE)
+    put(platform, "apps/wiki", {"policy": "staff"})
     expect(gateway, "wiki", 403)
-    expect_reason(platform, "wiki", "policy_missing", present=False)
     put(platform, "apps/wiki/rules?wait=30", {"routes": [{"name": "all"}]})
     expect(gateway, "wiki", 403)
     with Downstream(("127.0.0.1", PRIVATE_PORT)) as client:
@@ -151,8 +178,12 @@ def test_policies_belong_to_one_tenant(platform: Platform) -> None:
     put(platform, "apps/moved", {"tenant": "one", "policy": "own"})
     expect(platform.gateway, "moved", 403)
     platform.call_ok("POST", "rollbacks", undo, owner)
-    assert "is not served" in put(platform, "apps/moved", {"tenant": "two", "policy": "own"})
-    expect_reason(platform, "moved", "policy_missing")
+    moved = {"tenant": "two", "policy": "own"}
+    assert platform.call("PUT", "apps/moved", moved).outcome == (409, "unknown_policy")
+    put(platform, "policies/own", OFFICE, rival)
+    expect(platform.gateway, "moved", 200)
+    put(platform, "apps/moved", moved)
+    expect(platform.gateway, "moved", 403)
     platform.call_ok("DELETE", "tenants/one?force=true")
     assert platform.call("GET", "policies/own?tenant=one").status == 404
 
@@ -213,7 +244,12 @@ def test_a_policy_is_rolled_out_to_a_remote_gateway(platform: Platform) -> None:
     wait_until(lambda: served_markers(gateways, "shop") == [{"old"}, {"old"}])
     assert b"policies.beta" not in platform.call_ok("GET", "bundle?gateway=edge-1")
     waves = {"waves": [{"gateways": ["c1/edge-1"]}]}
-    rollout = RolloutDriver(platform.gateway, waves, policies={"acme/mark": marked_rules("new")})
+    rollout = RolloutDriver(
+        platform.gateway,
+        waves,
+        policies={"acme/mark": marked_rules("new"), "acme/fresh": OFFICE},
+        apps={"fresh": {"tenant": "acme", "policy": "fresh"}},
+    )
     rollout.wait_for_state("paused", "start")
     wait_until(lambda: served_markers(gateways, "shop") == [{"new"}, {"old"}])
     assert platform.call("PUT", "policies/mark?tenant=acme", LOCAL).outcome == (409, "in_rollout")
@@ -221,6 +257,7 @@ def test_a_policy_is_rolled_out_to_a_remote_gateway(platform: Platform) -> None:
     assert platform.call("POST", "changes", overlapping).outcome == (409, "in_rollout")
     rollout.wait_for_state("complete", "promote")
     wait_until(lambda: served_markers(gateways, "shop") == [{"new"}, {"new"}])
+    expect(edge, "fresh", 403)
 
 
 def test_a_policy_that_the_gateway_rejects_closes_the_app(platform: Platform) -> None:
