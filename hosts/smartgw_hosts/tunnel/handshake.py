@@ -64,6 +64,7 @@ class HandshakeReason(StrEnum):
     STATE_UNAVAILABLE = "state_unavailable"
     EXPIRED_ENROLLMENT = "expired_enrollment"
     APP_REFUSED = "app_refused"
+    OTHER_POLICY = "other_policy"
     SUPERSEDED_BOOT = "superseded_boot"
     NO_CREDENTIALS = "no_credentials"
     TOO_MANY = "too_many"
@@ -88,6 +89,7 @@ HANDSHAKE_STATUS: Final = {
     HandshakeReason.STATE_UNAVAILABLE: 503,
     HandshakeReason.EXPIRED_ENROLLMENT: 403,
     HandshakeReason.APP_REFUSED: 403,
+    HandshakeReason.OTHER_POLICY: 403,
     HandshakeReason.SUPERSEDED_BOOT: 409,
     HandshakeReason.NO_CREDENTIALS: 501,
     HandshakeReason.TOO_MANY: 429,

@@ -104,7 +104,7 @@ _TOKEN_FIELDS: Final = {
     "last_used": Annotated[UnixSeconds | None, OPTIONAL],
 }
 _TOKEN: Final = Codec(EnrollmentToken, types=_TOKEN_FIELDS)
-_ENROLLMENT: Final = Codec(Enrollment, types=ENROLLMENT_FIELDS, exclude=("policy",))
+_ENROLLMENT: Final = Codec(Enrollment, types=ENROLLMENT_FIELDS)
 TOKEN_KIND: Final = LinkedKind(
     prefix=TOKENS,
     model=EnrollmentToken,

@@ -114,4 +114,5 @@ ENROLLMENT_FIELDS: Final = {
     "expires": OptionalExpiry,
     "created_by": Annotated[str, OPTIONAL],
     "creator_tokens": Annotated[tuple[str, ...], OPTIONAL],
+    "policy": Annotated[str, OPTIONAL],
 }

@@ -97,6 +97,26 @@ def test_an_invitation_guards_named_and_later_apps(
     assert stamps(server) == {"staff"}
 
 
+def test_an_enrolled_host_cannot_ignore_the_policy_of_a_new_invitation(
+    gateway: Gateway, server: Upstream, caplog: pytest.LogCaptureFixture
+) -> None:
+    old = join_token(gateway, apps=["again-*"])
+    with scripted_agent("again", gateway, token=old) as agent:
+        agent.publish(container("a", "again-1", server))
+        wait_served(gateway, "again-1", server)
+    new = join_token(gateway, apps=["again-*"], policy="staff")
+    with scripted_agent("again", gateway, token=new) as agent:
+        agent.publish(container("a", "again-1", server))
+        wait_until(lambda: "smartgw hosts revoke again" in caplog.text or agent.urls)
+        assert not agent.urls
+    assert main(["hosts", "revoke", "again", f"--endpoint=127.0.0.1:{gateway.internal_port}"]) == 0
+    server.requests.clear()
+    with scripted_agent("again", gateway, token=new) as agent:
+        agent.publish(container("a", "again-1", server))
+        wait_served(gateway, "again-1", server)
+    assert stamps(server) == {"staff"}
+
+
 def test_an_invitation_keeps_its_policy_from_being_deleted(gateway: Gateway) -> None:
     put(gateway, "policies/kept", stamp("kept"))
     join_token(gateway, apps=["later-*"], policy="kept")

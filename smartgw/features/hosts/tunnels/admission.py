@@ -116,6 +116,7 @@ def authorize_handshake(
         raise HandshakeRefused(
             HandshakeReason.EXPIRED_ENROLLMENT, "the host's enrollment has expired"
         )
+    _check_policy(handshake, trust, enrollment)
     apps = allowed_apps(enrollment, description)
     if not unconfirmed:
         check_boot(handshake, trust.boots)
@@ -146,11 +147,31 @@ def allowed_apps(enrollment: Enrollment, description: Description) -> tuple[str,
     return found
 
 
-def _valid_token(handshake: TunnelHandshake, trust: TunnelTrust, wall: float) -> EnrollmentToken:
-    """Validate and return the token of a handshake. Raises HandshakeRefused."""
+def _check_policy(handshake: TunnelHandshake, trust: TunnelTrust, enrollment: Enrollment) -> None:
+    """Raise HandshakeRefused if an earlier enrollment would hide the policy of a host's token."""
+    token = _presented_token(handshake, trust)
+    if token is None or token.policy in ("", enrollment.policy):
+        return
+    # The apps that a token names exactly got its policy when it was created.
+    if any("*" in app or app not in token.apps for app in enrollment.apps):
+        detail = (
+            f"the join token requires policy {token.policy}, but this host is already enrolled "
+            f"without it; to let it join again, run: smartgw hosts revoke {enrollment.host_id}"
+        )
+        raise HandshakeRefused(HandshakeReason.OTHER_POLICY, detail)
+
+
+def _presented_token(handshake: TunnelHandshake, trust: TunnelTrust) -> EnrollmentToken | None:
+    """Return the token whose secret a handshake contains, or None."""
     token_id, _, secret = (handshake.token or "").partition(".")
     token = trust.tokens.get(token_id)
-    if token is None or not token.matches(secret):
+    return token if token is not None and token.matches(secret) else None
+
+
+def _valid_token(handshake: TunnelHandshake, trust: TunnelTrust, wall: float) -> EnrollmentToken:
+    """Validate and return the token of a handshake. Raises HandshakeRefused."""
+    token = _presented_token(handshake, trust)
+    if token is None:
         raise not_enrolled()
     if not handshake.claims.host_id.startswith(token.prefix):
         raise not_enrolled()

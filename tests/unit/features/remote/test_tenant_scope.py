@@ -71,6 +71,14 @@ def test_other_tenants_are_excluded() -> None:
     assert {decode(key, value) for key, value in values.items()} == {*TENANT_RECORDS, *hosts}
 
 
+def test_a_host_keeps_the_policy_of_its_join_token() -> None:
+    """13.36: a remote gateway gets enrollments instead of tokens."""
+    token = EnrollmentToken("t", "0" * 64, ("*",), 1, 1.0, "", "c1", (("h", KEY),), policy="staff")
+    values = scope_of(with_records(ConfigState(), *TENANT_RECORDS, token)).values
+    expected = Enrollment("h", KEY, "c1", ("*",), policy="staff")
+    assert decode(key_of(expected), values[key_of(expected)]) == expected
+
+
 MOVES = [App("shop", tenant="beta"), App("bank", tenant="acme"), App("sale", tenant="acme")]
 
 
