@@ -9,7 +9,8 @@ import logging
 import re
 import secrets
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Final
 from urllib.parse import quote, urlencode
@@ -20,7 +21,7 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.quotas import CLIENT
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
-from smartgw.features.credentials.tokens.oidc import Provider, code_challenge
+from smartgw.features.credentials.tokens.oidc import Provider, ProviderError, code_challenge
 from smartgw.features.credentials.tokens.sessions import Claims, claim_value
 from smartgw.features.credentials.tokens.sessions_api import AttemptLimiter, reporting_failures
 from smartgw.features.sign_in.data import browser
@@ -43,6 +44,8 @@ _ATTEMPTS_PER_MINUTE: Final = 300
 """Per client address, which a whole office may share."""
 _MAX_GROUP_BYTES: Final = 2_000
 """Keeps a session within the 4,096 bytes that browsers allow for a cookie."""
+_FAILURE_SECONDS: Final = 900
+"""How long a failure is reported, because the next sign-in may reach another gateway."""
 _INVALID: Final = "this sign-in has expired or began in another browser; open the app again"
 
 
@@ -63,13 +66,28 @@ class SignInPages:
         self._tickets = tickets
         self._limiter = AttemptLimiter(_ATTEMPTS_PER_MINUTE)
         self._log = RateLimitedLogger(60.0, logging.getLogger(__name__))
+        self._failure = ""
+        self._failed_at = 0.0
+
+    def recent_failure(self, now: float) -> str:
+        """Return why the provider failed the last sign-in, or "". `now` is monotonic."""
+        return self._failure if now - self._failed_at < _FAILURE_SECONDS else ""
+
+    @contextmanager
+    def _remembering_failures(self) -> Iterator[None]:
+        try:
+            yield
+        except ProviderError as error:
+            self._failure = str(error)
+            self._failed_at = time.monotonic()
+            raise
 
     async def serve(self, request: web.Request) -> web.Response:
         """Respond to a request for which `is_sign_in` is true."""
         try:
             if request.headers.get("X-Forwarded-Proto") != "https":
                 raise _rejected("you can sign in only over HTTPS")
-            with reporting_failures(self._log):
+            with reporting_failures(self._log), self._remembering_failures():
                 if request.path != START_PATH:
                     return await self._callback(request)
                 if request.method == "POST":
@@ -116,6 +134,7 @@ class SignInPages:
                 skew=self._context.settings.auth.max_clock_skew,
                 needed=("email", groups_claim) if ticket.wanted else ("email",),
             )
+        self._failure = ""
         ticket = _with_identity(ticket, claims, groups_claim)
         return self._consent_page(ticket) if ticket.consent else self._hand_back(request, ticket)
 

@@ -1,5 +1,6 @@
 """Connects the sign-in feature to the gateway."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from aiohttp import web
@@ -14,7 +15,15 @@ from smartgw.features.sign_in.checks import check_provider
 from smartgw.features.sign_in.data.extension import CLAIM_CODE
 from smartgw.features.sign_in.data.tickets import Tickets
 from smartgw.settings.keys import load_encryptor
+from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
 
+SIGN_IN_FAILING: Final = ProblemType(
+    id="sign_in_failing",
+    severity=Severity.WARNING,
+    message="The last sign-in to an app failed: {error}.",
+    effect="People cannot sign in. Existing sessions and API keys still work.",
+    next="Check the provider and the oidc settings, and then sign in again.",
+)
 _MAX_USED_CODES: Final = 20_000
 """More sign-ins than a gateway can complete during the lifetime of a code."""
 
@@ -23,6 +32,7 @@ class SignInFeature(Feature):
     """Single sign-on for the visitors of apps."""
 
     data = "smartgw.features.sign_in.data.extension"
+    problems = (SIGN_IN_FAILING,)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -52,6 +62,12 @@ class SignInFeature(Feature):
         self._pages = None
         if provider is not None and (encryptor := load_encryptor(context.settings)) is not None:
             self._pages = SignInPages(context, provider, Tickets(encryptor, provider.config))
+
+    async def check(self, now: float) -> Sequence[Finding]:
+        if self._pages is not None and (error := self._pages.recent_failure(now)):
+            # With the gateway as its subject, the unauthenticated /readyz would show the problem.
+            return [Finding(SIGN_IN_FAILING, {"error": error}, Subject("provider", "oidc"))]
+        return ()
 
     async def _claim_code(self, code_id: str) -> bool:
         if code_id in self._used_codes:

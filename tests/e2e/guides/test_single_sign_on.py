@@ -1,6 +1,7 @@
 """Follows the single sign-on guide and the oauth2-proxy example, with a provider and Chromium."""
 
 import json
+import re
 import secrets
 from collections.abc import Awaitable, Callable
 
@@ -63,6 +64,13 @@ def protect_the_app(operator: Operator, guide: Guide) -> None:
     assert "/private" not in app.output
 
 
+def let_scripts_in(operator: Operator, guide: Guide) -> None:
+    key = re.findall(r"sgw_\w{20,}", operator.run(guide.next("api-keys create")))[0]
+    operator.run(guide.next("--exempt"))
+    for arguments in (f"{WIKI}/ -H 'Authorization: Bearer {key}'", f"{WIKI}/webhooks/git -d push"):
+        operator.repeat(Command(f"curl -si {arguments}", "laptop"), "HTTP/2 200")
+
+
 def sign_in_to_the_dashboard(operator: Operator, guide: Guide) -> None:
     operator.save("gw-1", "sign-in.toml", guide.file("sign-in.toml"))
     operator.run(guide.next("config set"))
@@ -84,6 +92,7 @@ def test_single_sign_on_for_an_app_and_the_dashboard(operator: Operator) -> None
     with run_provider(operator.internet, DASHBOARD), follow("guides/single-sign-on.md") as guide:
         operator.install()
         protect_the_app(operator, guide)
+        let_scripts_in(operator, guide)
         sign_in_to_the_dashboard(operator, guide)
 
 

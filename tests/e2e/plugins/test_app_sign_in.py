@@ -376,6 +376,16 @@ def test_sessions_outlast_the_provider(site: Site, app: App, browser: Browser) -
     assert seen(browser.open(app.url())) == ANN
 
 
+def test_status_reports_a_wrong_client_secret(site: Site, app: App, browser: Browser) -> None:
+    url = browser.approve(browser.begin(app.url()))
+    site.provider.answers["/token"] = 401, {"error": "invalid_client"}
+    assert browser.open(url).status == 502
+    problems = browser.gateway.problems
+    wait_until(lambda: "oidc.client_secret" in str(problems().get("sign_in_failing")))
+    browser.sign_in(app.url())
+    wait_until(lambda: "sign_in_failing" not in problems())
+
+
 def test_the_audit_log_has_the_visitor_but_no_secret(site: Site, browser: Browser) -> None:
     app = site.app()
     url = browser.code_url(app.url(), email="audited@work.example")

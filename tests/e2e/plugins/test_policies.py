@@ -123,13 +123,22 @@ def test_a_route_uses_a_policy_from_a_file(
     expect(platform.gateway, "blog", 200, "/admin")
 
 
-def test_options_replace_only_the_sign_in_plugin(platform: Platform) -> None:
+def test_options_change_only_what_they_name(
+    platform: Platform, capsys: pytest.CaptureFixture[str]
+) -> None:
     put(platform, "policies/people", OFFICE)
     command = ["policies", "set", "people", "--endpoint", platform.url, "--token", issuing.token()]
-    assert main([*command, "--allow-domain", "example.com"]) == 0
-    assert main([*command, "--allow-email", "ana@example.com", "--exempt", "/hooks", "--wait"]) == 0
-    assert main([*command, "--exempt", "/other"]) == 1
-    sign_in = {"sign_in": {"emails": ["ana@example.com"], "exempt": ["/hooks"]}}
+    assert main([*command, "--allow-domain", "example.com", "--exempt", "/hooks"]) == 0
+    assert main([*command, "--allow-email", "ana@example.com", "--wait"]) == 0
+    assert main([*command, "--allow-email", "Bo@example.com", "ana@example.com"]) == 0
+    assert main([*command, "--exempt", "/other"]) == 0
+    capsys.readouterr()
+    assert main([*command, "--remove-email", "BO@example.com"]) == 0
+    assert "sign in: everyone at example.com, ana@example.com\n" in capsys.readouterr().out
+    assert main([*command, "--remove-email", "typo@example.com"]) == 1
+    assert main([*command, "--remove-domain", "example.com"]) == 0
+    assert main([*command, "--remove-email", "ana@example.com"]) == 1
+    sign_in = {"sign_in": {"emails": ["ana@example.com"], "exempt": ["/hooks", "/other"]}}
     assert platform.call_ok("GET", "policies/people")["plugins"] == [*OFFICE["plugins"], sign_in]
 
 
