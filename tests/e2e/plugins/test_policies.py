@@ -142,6 +142,15 @@ def test_options_change_only_what_they_name(
     assert platform.call_ok("GET", "policies/people")["plugins"] == [*OFFICE["plugins"], sign_in]
 
 
+@pytest.mark.parametrize("exempt", [{}, {"exempt": ["/hooks"]}])
+def test_a_new_key_does_not_call_a_private_app_public(
+    platform: Platform, exempt: dict[str, list[str]]
+) -> None:
+    put(platform, "policies/team", {"plugins": [{"sign_in": {"groups": ["team"], **exempt}}]})
+    put(platform, "apps/scripted", {"policy": "team"})
+    assert not platform.call_ok("POST", "keys", {"apps": ["scripted"]}).get("warnings")
+
+
 def test_invalid_policies_are_rejected(platform: Platform) -> None:
     """15.17: policies do not nest, are never empty, and cannot outgrow the limits of rules."""
     nested = {"plugins": [{"policy": "other"}]}

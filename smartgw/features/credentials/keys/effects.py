@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.queries import get_app
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.access_policy import OPEN_ACCESS
@@ -43,6 +44,9 @@ def _mismatch(state: ConfigState, key: ApiKey, app_id: str) -> str:
         return f"the key's tenant {key.tenant} has no app {app_id}; check the ID and the tenant"
     access = app.access or OPEN_ACCESS
     if access.anyone:
+        level = direct_access(state, app_id).level
+        if level is AccessLevel.PRIVATE or (app.policy and level is AccessLevel.PARTLY_PUBLIC):
+            return ""  # Requiring keys would lock out the people whom the app's guards admit.
         return (
             f"anyone can call app {app_id} without a key; to require one, set its callers to keys: "
             f"smartgw apps set {app_id} --callers keys"

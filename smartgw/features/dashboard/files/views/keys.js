@@ -128,6 +128,9 @@ function callersNotice(app) {
   if (!app) return nothing;
   const isOpen = app.callers.includes("anyone");
   if (!isOpen && app.callers.includes("keys")) return nothing;
+  // Requiring keys would lock out the people whom the app's guards admit.
+  const level = app.access?.level;
+  if (isOpen && (level === "private" || (app.policy && level === "partly_public"))) return nothing;
   const text = isOpen
     ? "Anyone can call this app, even without a key."
     : "This app does not accept API keys.";
