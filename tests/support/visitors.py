@@ -50,11 +50,16 @@ def browse(
         asyncio.run(run(browser))
 
 
-async def visit(tab: Dashboard, url: str, expected: str, *, login: str = "") -> None:
+async def visit(
+    tab: Dashboard, url: str, expected: str, *, login: str = "", consent: bool = False
+) -> None:
     """Open a URL, sign in at the provider if there is a login name, and wait for a text."""
     await tab.page.command("Page.navigate", url=url)
     if login:
         await sign_in_at_provider(tab, login)
+    if consent:
+        await tab.wait_text("will learn that you are", timeout=120)
+        await tab.click("Continue")
     await tab.wait_text(expected, timeout=120)
 
 

@@ -153,10 +153,10 @@ def test_one_option_on_an_invitation_makes_jupyter_private(site: Site, tmp_path:
 
     async def steps(tab: Dashboard) -> None:
         for outsider in ("eve", "mallory"):
-            await visit(tab, f"{LAB}/api?refused", "Access denied", login=outsider)
+            await visit(tab, f"{LAB}/api?refused", "Access denied", login=outsider, consent=True)
             await forget_cookies(tab)
 
-        await visit(tab, NOTEBOOK_URL, "globals()", login="ann")
+        await visit(tab, NOTEBOOK_URL, "globals()", login="ann", consent=True)
         await run_cell(tab, "run number 1")
         session = await session_option(tab)
         assert site.statuses(f"{LAB}/api?admitted", session) == {200}
@@ -173,7 +173,7 @@ def test_one_option_on_an_invitation_makes_jupyter_private(site: Site, tmp_path:
         finally:
             with site.platform.internet.machines["id"].network.inside():
                 site.provider.start()
-        await visit(tab, f"{LAB}/api/kernels", "python3", login="bob")
+        await visit(tab, f"{LAB}/api/kernels", "python3", login="bob", consent=True)
 
     site.browse(steps)
     jupyter.wait_for("?admitted")

@@ -106,12 +106,23 @@ class Browser:
         self.provider.approve(**(claims | changes))
         return f"{query['redirect_uri']}?code=abc&state={query['state']}"
 
-    def code_url(self, url: str, **claims: Any) -> str:
-        return self.follow(self.approve(self.begin(url), **claims))
+    def consent(self, page: RawResponse, origin: str = API) -> RawResponse:
+        body = f"consent={consent_ticket(page)}".encode()
+        return self.open(f"{API}/sign-in", f"Origin: {origin}", method="POST", body=body)
+
+    def code_url(self, url: str, *, consent: bool = False, **claims: Any) -> str:
+        url = self.approve(self.begin(url), **claims)
+        return self.consent(self.open(url)).header("location") if consent else self.follow(url)
 
     def sign_in(self, url: str, **claims: Any) -> RawResponse:
         assert self.follow(self.code_url(url, **claims)) == url
         return self.open(url)
+
+
+def consent_ticket(page: RawResponse) -> str:
+    found = re.search(r'name="consent" value="([^"]+)"', page.body.decode())
+    assert found, "the visitor was not asked for consent"
+    return found[1]
 
 
 def seen(response: RawResponse) -> list[str]:
@@ -201,6 +212,25 @@ def test_an_origin_that_the_client_chose_needs_consent(app: App, browser: Browse
     assert browser.open(f"{API}/sign-in?request=https://evil.example").status == 403
 
 
+def test_the_owner_of_a_domain_gets_no_code_without_consent(site: Site, browser: Browser) -> None:
+    site.app(hostnames=["customer.example"])
+    link = Browser(site).follow("https://customer.example/")
+    query = dict(parse_qsl(urlsplit(browser.follow(link)).query))
+    page = browser.open(browser.approve(query))
+    assert b"https://customer.example will learn" in page.body
+
+
+def test_a_victims_code_is_useless_to_whoever_began(site: Site, app: App, browser: Browser) -> None:
+    attacker = Browser(site)
+    link = attacker.follow(app.url())
+    query = dict(parse_qsl(urlsplit(browser.follow(link)).query))
+    url = browser.follow(browser.approve(query))
+    page = browser.open(url)
+    assert page.status == 403
+    assert attacker.open(url).status == 403
+    assert page.header("referrer-policy") == "strict-origin"
+
+
 def test_no_login_csrf(site: Site, app: App, browser: Browser) -> None:
     attacker = Browser(site)
     browser.begin(app.url())
@@ -231,7 +261,7 @@ def test_a_sibling_cannot_plant_a_session(site: Site, app: App, browser: Browser
 
 def test_a_session_is_useless_elsewhere(site: Site, browser: Browser) -> None:
     first = site.app(hostnames=["moved.example"])
-    assert seen(browser.sign_in("https://moved.example/")) == ANN
+    assert seen(browser.sign_in("https://moved.example/", consent=True)) == ANN
     value = browser.cookies["moved.example"][SESSION]
     assert browser.open(first.url(), f"Cookie: {SESSION}={value}").status == 302
     assert browser.open(f"{API}/api/v3/whoami", f"Authorization: Bearer {value}").status == 401
@@ -313,16 +343,10 @@ def test_a_tenant_learns_nothing_before_consent(site: Site, browser: Browser) ->
     assert browser.open(browser.approve(query, email="eve@evil.example")).status == 200
     page = browser.open(browser.approve(query))
     assert "frame-ancestors 'none'" in page.header("content-security-policy")
-    (ticket,) = re.findall(r'value="([^"]+)"', page.body.decode())
-
-    def consent(sender: Browser, origin: str) -> RawResponse:
-        body = f"consent={ticket}".encode()
-        return sender.open(f"{API}/sign-in", f"Origin: {origin}", method="POST", body=body)
-
-    assert consent(browser, app.url("")).status == 403
-    assert consent(Browser(site), API).status == 403
-    assert browser.open(app.url(f"/.smartgw/callback?code={ticket}")).status == 403
-    assert seen(browser.open(browser.follow(consent(browser, API).header("location")))) == ANN
+    assert browser.consent(page, app.url("")).status == 403
+    assert Browser(site).consent(page).status == 403
+    assert browser.open(app.url(f"/.smartgw/callback?code={consent_ticket(page)}")).status == 403
+    assert seen(browser.open(browser.follow(browser.consent(page).header("location")))) == ANN
 
 
 def test_the_plugin_on_one_route(site: Site, browser: Browser) -> None:

@@ -22,7 +22,8 @@ PAGE_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; "
     "frame-ancestors 'none'",
     "Cross-Origin-Opener-Policy": "same-origin",
-    "Referrer-Policy": "same-origin",
+    # A page's URL may contain a code. "no-referrer" would also hide the consent form's Origin.
+    "Referrer-Policy": "strict-origin",
 }
 _PAGE: Final = """<!doctype html>
 <html lang="en">

@@ -130,7 +130,8 @@ class Sessions(Extension):
         if code is None or tickets is None:
             return None
         state = browser.find_state(cookies, code.app_cookie)
-        if state is None or not await self._claim_code(code.app_cookie):
+        # The wrong browser uses up the code too, because an attacker may have the state cookie.
+        if not await self._claim_code(code.app_cookie) or state is None:
             return None
         session = Ticket(
             expires=int(now) + SESSION_SECONDS,
@@ -153,8 +154,12 @@ class Sessions(Extension):
         return ticket if ticket is not None and ticket.audience == _audience(exchange) else None
 
     def _is_operators_hostname(self, exchange: Exchange) -> bool:
+        """Return whether the operator controls both the app and the DNS of its hostname."""
+        snapshot = self._plane.routes.snapshot
+        if exchange.hostname.partition(b".")[2] not in snapshot.bases:
+            return False
         tenant, app_id, _ = _audience(exchange)
-        named = self._plane.routes.snapshot.lookup_exact(exchange.hostname)
+        named = snapshot.lookup_exact(exchange.hostname)
         return tenant == DEFAULT_TENANT and named is not None and named.app_id == app_id
 
     def _named_groups(self, exchange: Exchange) -> set[str]:
