@@ -289,6 +289,12 @@ def test_exempt_paths(app: App, browser: Browser) -> None:
     assert browser.open(app.url("/.smartgw/../admin")).status == 404
 
 
+def test_a_header_cannot_replace_an_exempt_path(app: App, browser: Browser) -> None:
+    names = ("X-Original-URL", "x_rewrite_url", "PATH_INFO", "SCRIPT_NAME")
+    response = browser.open(app.url("/hooks"), *(f"{name}: /admin" for name in names))
+    assert (response.status, b"/admin" in response.body) == (200, False)
+
+
 def test_an_exempt_path_makes_an_app_partly_public(site: Site, browser: Browser) -> None:
     app = site.app()
 
@@ -389,6 +395,24 @@ def test_changed_rules_affect_sessions_and_websockets(site: Site, browser: Brows
     # The session does not say whether the visitor is in a group that was not named before.
     site.put(f"apps/{app.id}/rules", {"plugins": [{"sign_in": {"groups": ["new"]}}]})
     assert browser.open(app.url()).status == 302
+
+
+def test_an_event_stream_ends_whatever_the_client_accepts(site: Site, browser: Browser) -> None:
+    def stream(connection: Connection) -> None:
+        connection.head()
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n")
+        connection.head()
+
+    app = site.app(stream)
+    browser.follow(browser.code_url(app.url()))
+    cookie = f"Cookie: {SESSION}={browser.cookies[app.hostname][SESSION]}"
+    with browser.gateway.downstream() as client:
+        client.send(f"GET / HTTP/1.1\r\nHost: {app.hostname}\r\n{cookie}\r\n\r\n".encode())
+        assert client.head().status == 200
+        assert client.chunk() == b"data: 1\n\n"
+        assert not client.readable(0.7)
+        site.put(f"apps/{app.id}/rules", {"plugins": [ONLY_BOB]})
+        assert b"data: 1" not in client.read_to_end()
 
 
 def test_sessions_outlast_the_provider(site: Site, app: App, browser: Browser) -> None:

@@ -25,7 +25,9 @@ from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import ORIGIN, first_value
 
 _IDENTITY: Final = frozenset((b"remote-user", b"remote-email", b"remote-groups", b"remote-name"))
-_REPLACED: Final = _IDENTITY | {b"cookie"}
+_PATH_OVERRIDES: Final = {b"x-original-url", b"x-rewrite-url", b"path-info", b"script-name"}
+"""Some apps would serve this path instead of an exempt one, and a trusted CDN passes them on."""
+_REPLACED: Final = _IDENTITY | _PATH_OVERRIDES | {b"cookie"}
 _COOKIE_PREFIX: Final = browser.COOKIE_PREFIX.lower().encode()
 _PAGE_LINES: Final = tuple(": ".join(header).encode() for header in browser.PAGE_HEADERS.items())
 _SIGN_IN_LINK: Final = '<a href="/">Sign in again</a>'
@@ -46,33 +48,34 @@ class Gate(Plugin):
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         cookies: dict[str, str] = {}
         kept = []
-        is_stream = exchange.upgrade is not None
         for line in exchange.request.lines:
-            name = LINE_NAMES[line]
-            if name == b"cookie":
+            if LINE_NAMES[line] == b"cookie":
                 own, others = browser.split_cookies(line[len(b"cookie:") :].decode("latin-1"))
                 cookies |= own
                 if others:
                     # The line's type may mark it as never indexed (see http2_fields.py).
                     kept.append(type(line)(b"Cookie: " + "; ".join(others).encode("latin-1")))
-            elif name == b"accept" and line.find(b"text/event-stream") > 0:
-                is_stream = True
         change_request(exchange, routed, HeaderChanges(_REPLACED, [], kept))
-        visit = routed.visit = Visit(self._proxy, self._sessions, cookies, is_stream)
+        visit = routed.visit = Visit(self._proxy, self._sessions, cookies)
         if exchange.request.target.startswith(SIGN_IN_PATHS):
             return Decide(partial(visit.serve_endpoint, exchange))
         return None
 
     def response(self, exchange: Exchange, routed: Routed, response: PluginResponse) -> None:
-        lines = [
-            line
-            for line in response.lines
-            if LINE_NAMES[line] != b"set-cookie" or _COOKIE_PREFIX not in line.lower()
-        ]
+        lines = []
+        is_stream = False
+        for line in response.lines:
+            name = LINE_NAMES[line]
+            if name == b"content-type":
+                is_stream = line.lower().find(b"text/event-stream") > 0
+            if name != b"set-cookie" or _COOKIE_PREFIX not in line.lower():
+                lines.append(line)
         visit = cast("Visit | None", routed.visit)
         if visit is not None:
             if visit.is_admitted:
                 lines = made_private(lines)
+            if is_stream and visit.has_session:
+                visit.watch(exchange)
             for cookie in visit.new_cookies:
                 lines.append(b"Set-Cookie: " + cookie.encode())
         response.lines = lines
@@ -83,18 +86,17 @@ class Visit:
 
     Attributes:
         is_admitted: whether a `sign_in` plugin has let the request pass with a credential.
+        has_session: whether that credential was a session, and not an API key.
         new_cookies: the Set-Cookie values for the response.
     """
 
-    def __init__(
-        self, proxy: Proxy, sessions: Sessions, cookies: Mapping[str, str], is_stream: bool
-    ) -> None:
+    def __init__(self, proxy: Proxy, sessions: Sessions, cookies: Mapping[str, str]) -> None:
         self._proxy = proxy
         self._sessions = sessions
         self._cookies = cookies
-        self._is_stream = is_stream
         self._checked_rules: object = None
         self.is_admitted = False
+        self.has_session = False
         self.new_cookies: list[str] = []
 
     def authorize(self, rule: SignInPlugin, exchange: Exchange, routed: Routed) -> Outcome:
@@ -116,7 +118,8 @@ class Visit:
         change_request(exchange, routed, HeaderChanges(_IDENTITY, [], session.lines))
         routed.user = session.user
         self.is_admitted = True
-        return Decide(partial(self._watch, exchange)) if self._is_stream else None
+        self.has_session = True
+        return None if exchange.upgrade is None else Decide(partial(self._watch_upgrade, exchange))
 
     async def serve_endpoint(self, exchange: Exchange) -> Outcome:
         """Respond to a request for one of the gateway's paths on the app's hostname."""
@@ -157,7 +160,10 @@ class Visit:
         self.new_cookies = cookies
         return PluginAnswer(302, (b"Location: " + location.encode(), b"Cache-Control: no-store"))
 
-    async def _watch(self, exchange: Exchange) -> None:
+    async def _watch_upgrade(self, exchange: Exchange) -> None:
+        self.watch(exchange)
+
+    def watch(self, exchange: Exchange) -> None:
         """End a WebSocket or an event stream once its visitor is no longer allowed."""
         if exchange.variant is not None:
             # The rules of a rollout may admit somebody whom the stable rules do not admit yet.
