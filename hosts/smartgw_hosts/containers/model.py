@@ -6,6 +6,24 @@ from typing import Protocol
 
 
 @dataclass(frozen=True, slots=True)
+class BackendTls:
+    """How the agent connects to a container with TLS. By default, it accepts any certificate.
+
+    Attributes:
+        server_name: the name to request with SNI, or empty for none.
+        verify: whether the certificate must be trusted and valid for `server_name`.
+        ca: the trusted CAs in PEM, or empty for the system's.
+        alt_names: pairs of `DNS` or `URI` and a name. If there are any, the certificate must have
+            one of these names instead of `server_name`.
+    """
+
+    server_name: str = ""
+    verify: bool = False
+    ca: str = ""
+    alt_names: tuple[tuple[str, str], ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class Container:
     """A container or pod that is ready to serve an app.
 
@@ -13,7 +31,8 @@ class Container:
         name: any text that is stable and unique within one agent. The host id is derived from it.
         address: the host and port at which the agent connects to the container.
         source: what carries the labels, for messages: "container shop-1" or "Service prod/api".
-        http2: whether the container speaks HTTP/2 without TLS, which gRPC requires.
+        http2: whether the container speaks HTTP/2, which gRPC requires.
+        tls: how to connect with TLS, or None for plaintext.
         health_path: a path that the agent checks. Without it, the agent only tries to connect.
         host_header: replaces the Host header of requests to the container.
         hostnames: additional hostnames for the app.
@@ -29,6 +48,7 @@ class Container:
     weight: int = 100
     region: str = ""
     http2: bool = False
+    tls: BackendTls | None = None
     health_path: str | None = None
     host_header: str | None = None
     hostnames: tuple[str, ...] = ()
