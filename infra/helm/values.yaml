@@ -34,6 +34,9 @@ agent:
   tokenSecret: ""
   # A pod is served only if an agent runs on its node.
   tolerations: [{ operator: Exists }]
+  # The default is a class of the chart's own, which outranks your apps on a full node.
+  priorityClassName: ""
+  podSecurityContext: { runAsUser: 10001, runAsGroup: 10001 }
   resources:
     requests: { cpu: 100m, memory: 96Mi }
     limits: { memory: 512Mi }
@@ -65,6 +68,7 @@ controller:
   endpoint: ""
   # A ConfigMap whose key `ca.crt` verifies that URL, if its certificate is from a private CA.
   caConfigMap: ""
+  podSecurityContext: { runAsUser: 10001, runAsGroup: 10001 }
   resources:
     requests: { cpu: 50m, memory: 128Mi }
     limits: { memory: 1Gi }
@@ -85,8 +89,23 @@ keys: ""
 files: ""
 
 # The Service that clients connect to. It always exposes port 80.
-serviceType: LoadBalancer
-annotations: {}
+service:
+  type: LoadBalancer
+  annotations: {}
+  labels: {}
+  # Local preserves client addresses, which rate limits and IP filters depend on.
+  externalTrafficPolicy: Local
+  externalIPs: []
+  loadBalancerIP: ""
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
+  ipFamilyPolicy: ""
+  ipFamilies: []
+  # Fixed node ports for http, https, peers and dns, such as { http: 30080, https: 30443 }.
+  nodePorts: {}
+# Also opens the Service's ports on each gateway's node, for clusters without a load balancer.
+hostPort:
+  enabled: false
 # Port 443, for clients and for hosts outside Kubernetes.
 https: true
 # Port 8443, for other clusters. Hosts also use it with your own NATS, or if port 443 is off or
@@ -106,6 +125,20 @@ networkPolicy:
 # To change these later, first run: kubectl delete statefulset NAME --cascade=orphan
 disk: 5Gi
 storageClass: ""
+
+# The remaining values apply to the gateways' pods. `agent` and `controller` accept them too.
+nodeSelector: {}
+tolerations: []
+affinity: {}
+# Not for agents. The default prefers separate nodes. You can omit each labelSelector.
+topologySpreadConstraints: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+# Set the IDs to null if your platform assigns them, as OpenShift does.
+podSecurityContext: { runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001 }
+# Environment variables, such as [{ name: TZ, value: UTC }].
+extraEnvs: []
 resources:
   requests: { cpu: 500m, memory: 512Mi }
   limits: { memory: 2Gi }

@@ -49,14 +49,40 @@ def schema() -> str:
     resources = _closed(
         {kind: _closed({"cpu": _QUANTITY, "memory": _QUANTITY}) for kind in ("requests", "limits")}
     )
+    objects = {"type": "array", "items": {"type": "object"}}
+    string_map = {"type": "object", "additionalProperties": {"type": "string"}}
+    pod = {
+        "nodeSelector": string_map,
+        "tolerations": objects,
+        "affinity": {"type": "object"},
+        "priorityClassName": {"type": "string"},
+        "podAnnotations": string_map,
+        "podLabels": string_map,
+        "podSecurityContext": {"type": "object"},
+        "extraEnvs": objects,
+        "resources": resources,
+    }
+    node_port = {"type": "integer", "minimum": 1, "maximum": 65535}
+    service = {
+        "type": {"enum": ["LoadBalancer", "NodePort", "ClusterIP"]},
+        "annotations": string_map,
+        "labels": string_map,
+        "externalTrafficPolicy": {"enum": ["Local", "Cluster"]},
+        "externalIPs": strings,
+        "loadBalancerIP": {"type": "string"},
+        "loadBalancerClass": {"type": "string"},
+        "loadBalancerSourceRanges": strings,
+        "ipFamilyPolicy": {"enum": ["", "SingleStack", "PreferDualStack", "RequireDualStack"]},
+        "ipFamilies": {"type": "array", "items": {"enum": ["IPv4", "IPv6"]}},
+        "nodePorts": _closed(dict.fromkeys(("http", "https", "peers", "dns"), node_port)),
+    }
     agent = {
         "enabled": {"type": "boolean"},
         "apps": {**strings, "minItems": 1},
         "hostnames": strings,
         "namespaces": {"type": "object", "additionalProperties": {**strings, "minItems": 1}},
         "tokenSecret": {"type": "string"},
-        "tolerations": {"type": "array", "items": {"type": "object"}},
-        "resources": resources,
+        **pod,
     }
     controller = {
         "enabled": {"type": "boolean"},
@@ -71,7 +97,8 @@ def schema() -> str:
         "addresses": strings,
         "endpoint": {"type": "string"},
         "caConfigMap": {"type": "string"},
-        "resources": resources,
+        "topologySpreadConstraints": objects,
+        **pod,
     }
     values = {
         "domain": {"type": "string", "pattern": "^[a-z0-9.-]*$"},
@@ -81,10 +108,11 @@ def schema() -> str:
         "networkPolicy": _closed(
             {
                 "enabled": {"type": "boolean"},
-                "trusted": {"type": "array", "items": {"type": "object"}},
+                "trusted": objects,
             }
         ),
-        "serviceType": {"enum": ["LoadBalancer", "NodePort", "ClusterIP"]},
+        "service": _closed(service),
+        "hostPort": _closed({"enabled": {"type": "boolean"}}),
         "storageClass": {"type": "string"},
         "image": {"type": "string", "minLength": 1},
         "imagePullSecrets": {"type": "array", "items": _closed({"name": {"type": "string"}})},
@@ -93,10 +121,10 @@ def schema() -> str:
         "keys": {"type": "string"},
         "files": {"type": "string"},
         **{port: {"type": "boolean"} for port in ("https", "peers", "dns")},
-        "annotations": {"type": "object", "additionalProperties": {"type": "string"}},
         "global": {"type": "object"},  # Helm adds this key when the chart is used as a subchart
         "disk": _QUANTITY,
-        "resources": resources,
+        "topologySpreadConstraints": objects,
+        **pod,
     }
     document = {
         "$schema": "https://json-schema.org/draft/2020-12/schema",

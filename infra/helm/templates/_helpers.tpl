@@ -50,3 +50,78 @@ allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true
 capabilities: { drop: [ALL] }
 {{- end }}
+
+{{/*
+A pod template's metadata and the start of its spec. Takes `root`, the component's `name` and
+`values`, and optionally the `defaults` of its spec.
+*/}}
+{{- define "smartgw.pod" -}}
+{{- $labels := dict "app.kubernetes.io/name" .name "app.kubernetes.io/instance" .root.Release.Name }}
+{{- range keys $labels }}
+  {{- if hasKey ($.values.podLabels | default dict) . }}
+    {{- fail (printf "Remove %s from podLabels, because the chart selects its pods by that label." .) }}
+  {{- end }}
+{{- end }}
+{{- $security := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- $spec := dict "securityContext" $security "nodeSelector" (dict "kubernetes.io/os" "linux") }}
+{{- if hasKey .values "replicas" }}
+  {{- $spread := dict "maxSkew" 1 "topologyKey" "kubernetes.io/hostname" "whenUnsatisfiable" "ScheduleAnyway" }}
+  {{- $constraints := deepCopy (.values.topologySpreadConstraints | default (list $spread)) }}
+  {{- range $constraints }}
+    {{- $_ := set . "labelSelector" (.labelSelector | default (dict "matchLabels" $labels)) }}
+  {{- end }}
+  {{- $_ := set $spec "topologySpreadConstraints" $constraints }}
+{{- end }}
+{{- $spec = mergeOverwrite $spec (.defaults | default dict) }}
+{{- $given := pick .values "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+{{- $_ := set $given "securityContext" .values.podSecurityContext }}
+{{- $_ := set $given "imagePullSecrets" .root.Values.imagePullSecrets }}
+{{- range $key, $value := $given }}
+  {{- if $value }}
+    {{- $spec = mergeOverwrite $spec (dict $key $value) }}
+  {{- end }}
+{{- end -}}
+metadata:
+  labels: {{- merge (dict) $labels (.values.podLabels | default dict) | toYaml | nindent 4 }}
+  {{- with .values.podAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  {{- toYaml $spec | nindent 2 }}
+  # A Service named smartgw would add SMARTGW_PORT, and unknown variables are rejected.
+  enableServiceLinks: false
+{{- end }}
+
+{{/* The spec of a Service for clients, without its selector and ports. Takes `service` values. */}}
+{{- define "smartgw.serviceSpec" -}}
+{{- $spec := omit . "annotations" "labels" "nodePorts" }}
+{{- if and (eq .type "ClusterIP") (not .externalIPs) }}
+  {{- $spec = omit $spec "externalTrafficPolicy" }}
+{{- end }}
+{{- if and .nodePorts (eq .type "ClusterIP") }}
+  {{- fail "service.nodePorts needs service.type=NodePort or LoadBalancer." }}
+{{- end }}
+{{- range $key, $value := $spec }}
+  {{- if not $value }}
+    {{- $_ := unset $spec $key }}
+  {{- else if and (hasPrefix "loadBalancer" $key) (ne $.type "LoadBalancer") }}
+    {{- fail (printf "service.%s needs service.type=LoadBalancer." $key) }}
+  {{- end }}
+{{- end }}
+{{- toYaml $spec }}
+{{- end }}
+
+{{/* The gateways' ports for clients, as a YAML list. `key` is a port's name in the values. */}}
+{{- define "smartgw.ports" -}}
+- { key: http, name: http, port: 80, protocol: TCP }
+{{- if .Values.https }}
+- { key: https, name: https, port: 443, protocol: TCP }
+{{- end }}
+{{- if .Values.peers }}
+- { key: peers, name: peers, port: 8443, protocol: TCP }
+{{- end }}
+{{- if .Values.dns }}
+- { key: dns, name: dns-udp, port: 53, protocol: UDP }
+- { key: dns, name: dns-tcp, port: 53, protocol: TCP }
+{{- end }}
+{{- end }}

@@ -2,6 +2,17 @@
 {{- if $secret }}
 {{- $name := printf "%s-agent" .Release.Name }}
 {{- $role := printf "%s:%s" .Release.Namespace $name }}
+{{- $priority := printf "%s.%s" $name .Release.Namespace }}
+{{- if not .Values.agent.priorityClassName }}
+# Not system-node-critical, because some providers restrict that class to their own namespaces.
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: {{ $priority }}
+value: 1000000000
+description: The pods of a node receive requests only while its Smart Gateway agent runs.
+---
+{{- end }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -17,23 +28,11 @@ spec:
     rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
   minReadySeconds: 5
   template:
-    metadata:
-      labels: *labels
-    spec:
+    {{- $defaults := dict "priorityClassName" $priority }}
+    {{- include "smartgw.pod" (dict "root" . "name" "smartgw-agent" "values" .Values.agent "defaults" $defaults) | nindent 4 }}
       serviceAccountName: {{ $name }}
-      enableServiceLinks: false
       # An agent drains its requests for up to 300 seconds.
       terminationGracePeriodSeconds: 315
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        seccompProfile: { type: RuntimeDefault }
-      nodeSelector: { kubernetes.io/os: linux }
-      tolerations: {{- toYaml .Values.agent.tolerations | nindent 8 }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
       containers:
         - name: agent
           image: {{ .Values.image }}
@@ -64,6 +63,9 @@ spec:
             - name: NODE_NAME
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - { name: XDG_STATE_HOME, value: /state }
+            {{- with .Values.agent.extraEnvs }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           # Stops a rollout whose agents cannot connect, while the old agents are still serving.
           startupProbe:
             exec: { command: [python, -IS, -c, "open('/state/ready')"] }

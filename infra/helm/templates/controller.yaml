@@ -17,26 +17,8 @@ spec:
   selector:
     matchLabels: *labels
   template:
-    metadata:
-      labels: *labels
-    spec:
+    {{- include "smartgw.pod" (dict "root" . "name" "smartgw-controller" "values" $values) | nindent 4 }}
       serviceAccountName: {{ $name }}
-      enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        seccompProfile: { type: RuntimeDefault }
-      nodeSelector: { kubernetes.io/os: linux }
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: *labels
       containers:
         - name: controller
           image: {{ .Values.image }}
@@ -69,9 +51,14 @@ spec:
             {{- end }}
             - --ready-file=/state/ready
             - --json
-          {{- if $values.caConfigMap }}
+          {{- if or $values.caConfigMap $values.extraEnvs }}
           env:
+            {{- if $values.caConfigMap }}
             - { name: SSL_CERT_FILE, value: /ca/ca.crt }
+            {{- end }}
+            {{- with $values.extraEnvs }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           {{- end }}
           # Stops a rollout whose controllers cannot list their objects.
           startupProbe:

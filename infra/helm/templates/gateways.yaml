@@ -56,38 +56,15 @@ spec:
   selector:
     matchLabels: *labels
   template:
-    metadata:
-      labels: *labels
-    spec:
+    {{- $defaults := include "smartgw.gatewayPod" . | fromYaml }}
+    {{- include "smartgw.pod" (dict "root" . "name" "smartgw" "values" .Values "defaults" $defaults) | nindent 4 }}
       {{- if $embedded }}
       serviceAccountName: {{ .Release.Name }}
       {{- else }}
       automountServiceAccountToken: false
       {{- end }}
-      # A Service named smartgw would add SMARTGW_PORT, and the gateway refuses unknown variables.
-      enableServiceLinks: false
       # Allows for the shutdown delay plus the longer of the two drain timeouts.
       terminationGracePeriodSeconds: {{ add $unready (max $drain $streams) 15 }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        # Otherwise, every start would make the keys group-readable, which the gateway rejects.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
-        # The gateway uses its own port numbers in redirects, probes and tunnel URLs, so it must
-        # listen on the same ports as the Service.
-        sysctls: [{ name: net.ipv4.ip_unprivileged_port_start, value: "53" }]
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: *labels
       {{- if .Values.keys }}
       initContainers:
         # Copies the keys, because mounted Secrets are group-readable, which the gateway rejects.
@@ -171,17 +148,17 @@ spec:
             - name: SMARTGW_{{ upper $key | replace "." "__" }}
               value: {{ quote $text }}
             {{- end }}
+            {{- with .Values.extraEnvs }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
-            - { name: http, containerPort: 80 }
-            {{- if .Values.https }}
-            - { name: https, containerPort: 443 }
-            {{- end }}
-            {{- if .Values.peers }}
-            - { name: peers, containerPort: 8443 }
-            {{- end }}
-            {{- if .Values.dns }}
-            - { name: dns-udp, containerPort: 53, protocol: UDP }
-            - { name: dns-tcp, containerPort: 53 }
+            {{- range include "smartgw.ports" . | fromYamlArray }}
+            - name: {{ .name }}
+              containerPort: {{ .port }}
+              protocol: {{ .protocol }}
+              {{- if $.Values.hostPort.enabled }}
+              hostPort: {{ .port }}
+              {{- end }}
             {{- end }}
             - { name: internal, containerPort: 9080 }
           readinessProbe:
@@ -236,4 +213,13 @@ spec:
         {{- end }}
         resources: { requests: { storage: {{ .Values.disk }} } }
   {{- end }}
+{{- end }}
+
+{{- define "smartgw.gatewayPod" }}
+securityContext:
+  # Otherwise, every start would make the keys group-readable, which the gateway rejects.
+  fsGroupChangePolicy: OnRootMismatch
+  # The gateway uses its own port numbers in redirects, probes and tunnel URLs, so it must
+  # listen on the same ports as the Service.
+  sysctls: [{ name: net.ipv4.ip_unprivileged_port_start, value: "53" }]
 {{- end }}

@@ -4,30 +4,24 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}
-  labels: &labels
-    app.kubernetes.io/name: smartgw
-    app.kubernetes.io/instance: {{ .Release.Name }}
-  {{- with .Values.annotations }}
+  {{- $service := .Values.service }}
+  {{- $labels := dict "app.kubernetes.io/name" "smartgw" "app.kubernetes.io/instance" .Release.Name }}
+  labels: {{- merge (dict) $labels $service.labels | toYaml | nindent 4 }}
+  {{- with $service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  type: {{ .Values.serviceType }}
-  {{- if ne .Values.serviceType "ClusterIP" }}
-  # Preserves client addresses, which rate limits and IP filters depend on.
-  externalTrafficPolicy: Local
-  {{- end }}
-  selector: *labels
+  {{- include "smartgw.serviceSpec" $service | nindent 2 }}
+  selector: {{- toYaml $labels | nindent 4 }}
   ports:
-    - { name: http, port: 80, targetPort: http }
-    {{- if .Values.https }}
-    - { name: https, port: 443, targetPort: https }
-    {{- end }}
-    {{- if .Values.peers }}
-    - { name: peers, port: 8443, targetPort: peers }
-    {{- end }}
-    {{- if .Values.dns }}
-    - { name: dns-udp, port: 53, targetPort: dns-udp, protocol: UDP }
-    - { name: dns-tcp, port: 53, targetPort: dns-tcp }
+    {{- range include "smartgw.ports" . | fromYamlArray }}
+    - name: {{ .name }}
+      port: {{ .port }}
+      targetPort: {{ .name }}
+      protocol: {{ .protocol }}
+      {{- with get $service.nodePorts .key }}
+      nodePort: {{ . }}
+      {{- end }}
     {{- end }}
 ---
 # Resolves to the individual gateways. Used by gateways, agents, Prometheus and `smartgw --endpoint`.

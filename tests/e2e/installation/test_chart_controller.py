@@ -74,7 +74,7 @@ def release() -> Iterator[Release]:
         node.apply(namespace("prod"))
         for name in ("red", "blue"):
             node.apply(deployment("prod", name), service("prod", name, {}))
-        release.deploy("controller.enabled=true", "serviceType=ClusterIP", "agent.apps={shop}")
+        release.deploy("controller.enabled=true", "service.type=ClusterIP", "agent.apps={shop}")
         node.kubectl(f"rollout status deployment/gw-controller --timeout {TIMEOUT}s")
         yield release
 
