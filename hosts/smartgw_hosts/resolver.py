@@ -158,7 +158,12 @@ class CachingResolver:
         return entry.addresses(proven=proven)
 
     async def connect(
-        self, factory: Callable[[], P], name: str, port: int, tls: ssl.SSLContext | None = None
+        self,
+        factory: Callable[[], P],
+        name: str,
+        port: int,
+        tls: ssl.SSLContext | None = None,
+        server_name: str = "",
     ) -> tuple[asyncio.Transport, P]:
         """Try each of a name's addresses until a connection succeeds. Raises OSError."""
         loop = asyncio.get_running_loop()
@@ -169,7 +174,7 @@ class CachingResolver:
                     connection = await loop.create_connection(factory, ip, port)
                 else:
                     protocol = factory()
-                    client = TlsClient(loop, FlushQueue(loop), tls, name, protocol)
+                    client = TlsClient(loop, FlushQueue(loop), tls, server_name or name, protocol)
                     connection = await client.connect(ip, port), protocol
             except BaseException as error:  # includes cancellation by the caller's timeout
                 self.reject(name, ip)

@@ -90,6 +90,7 @@ class Applier:
         self._unchecked: deque[str] = deque()
         self._published: set[str] | None = None
         """The backends in the previous outcome, or None before the first one."""
+        self._prepared: set[tuple[str, str]] = set()
         self._logged: set[str] = set()
 
     async def refresh(self) -> None:
@@ -131,7 +132,7 @@ class Applier:
         """Write what differs from the translation, and remove what is no longer wanted.
 
         Args:
-            prepare: Called with the backends of the live sites that are about to change.
+            prepare: Called with the backends of the sites that are about to appear or change.
         """
         failures = _Failures()
         translation, excess = within_limits(translation)
@@ -261,12 +262,18 @@ class Applier:
         return compile_site(replace(site, rules=tuple(rules)), policy)
 
     def _upcoming_backends(self, sites: Iterable[DesiredApp], policy: Policy) -> set[Backend]:
+        changing = {
+            (site.app_id, site.digest): site
+            for site in sites
+            if (stored := self._stored.get(site.app_id)) is None
+            or (stored.served != site.digest and holds(site, stored, self._holder))
+        }
+        # A site that the gateways keep refusing must not delay every pass.
+        due = [site for key, site in changing.items() if key not in self._prepared]
+        self._prepared = set(changing)
         return {
             backend
-            for site in sites
-            if (stored := self._stored.get(site.app_id)) is not None
-            and stored.served != site.digest
-            and holds(site, stored, self._holder)
+            for site in due
             for backend in site.backends
             if self._can_publish(backend, policy)
         }

@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final, Unpack
 
 from smartgw_hosts.containers.model import Container, Inventory, LabelProblem, Source
@@ -42,8 +43,6 @@ def conflict(container: Container) -> str | None:
     """Return why the agent cannot honor a container's combination of labels, or None."""
     if container.http2 and container.health_path is not None:
         return "smartgw.health-path cannot be used with HTTP/2; remove the label"
-    if container.http2 and container.host_header is not None:
-        return "smartgw.host-header cannot be used with HTTP/2; remove the label"
     return None
 
 
@@ -58,6 +57,8 @@ class _Backend:
         self.pool: AppPool | Http2AppPool = self.connections
         if container.http2:
             self.pool = Http2AppPool(self.connections, flush_queue, windows)
+            if container.host_header is not None:
+                self.pool.pseudo_headers[b":authority"] = container.host_header.encode()
         self.watch = asyncio.create_task(self.connections.watch(), name="smartgw-container")
 
     def relabel(self, container: Container) -> None:
@@ -70,6 +71,7 @@ class _Backend:
         return (
             old.address == container.address
             and old.http2 == container.http2
+            and old.tls == container.tls
             and old.health_path == container.health_path
             and old.host_header == container.host_header
         )
@@ -130,6 +132,7 @@ class ContainerAgent(TunnelClient):
         self._changed = asyncio.Event()
         self._backends: dict[bytes, _Backend] = {}
         self._retired: list[_Backend] = []
+        self._draining: set[bytes] = set()
         self._inventory = InventoryMessage(version=0)
         self._encoded_inventory = b""
         self._source_problems: tuple[LabelProblem, ...] = ()
@@ -190,14 +193,16 @@ class ContainerAgent(TunnelClient):
                 wanted[name] = container
             else:
                 conflicts.append(LabelProblem(container.source, message))
-        for name, backend in list(self._backends.items()):
+        previous = dict(self._backends)
+        self._draining = (self._draining | previous.keys()) - wanted.keys()
+        for name, backend in previous.items():
             if name not in wanted or not backend.can_serve(wanted[name]):
                 self._retire(self._backends.pop(name))
         for name, container in wanted.items():
             if name in self._backends:
                 self._backends[name].relabel(container)
             else:
-                self._backends[name] = self._new_backend(container)
+                self._backends[name] = self._new_backend(container, previous.get(name))
         # An inventory that is too large loses its end, so it must have the source's order.
         self._backends = {name: self._backends[name] for name in wanted}
         self._apps = {container.app for container in wanted.values()}
@@ -209,7 +214,7 @@ class ContainerAgent(TunnelClient):
         self._listed.set()
         self._changed.set()
 
-    def _new_backend(self, container: Container) -> _Backend:
+    def _new_backend(self, container: Container, previous: _Backend | None) -> _Backend:
         _log.info("added %s to app %s", _describe(container), container.app)
         backend = _Backend(container, self._flush_queue, self.windows)
 
@@ -218,6 +223,10 @@ class ContainerAgent(TunnelClient):
             self._changed.set()
 
         backend.connections.on_change = on_change
+        if previous is not None and replace(previous.container, tls=container.tls) == container:
+            # Rotating a CA must not take all pods of a Service out of service at once.
+            backend.connections.up = previous.connections.up
+            backend.connections.track_downtime()
         return backend
 
     def _retire(self, backend: _Backend) -> None:
@@ -235,6 +244,7 @@ class ContainerAgent(TunnelClient):
             if (now := time.monotonic()) >= due:
                 due = now + MAINTENANCE_INTERVAL
                 self._close_idle_connections()
+                self._forget_drained()
                 self._find_down_containers(now)
                 self._collect_rejections()
             if self._changed.is_set():
@@ -251,6 +261,14 @@ class ContainerAgent(TunnelClient):
                 backend.pool.close_idle()
         self._retired = [backend for backend in self._retired if backend.pool.in_use]
 
+    def _forget_drained(self) -> None:
+        """Stop reporting the removed containers whose last request or WebSocket has ended."""
+        if self._draining:
+            busy = (tunnel.busy_containers() for tunnel in self._open)
+            if drained := self._draining.difference(*busy):
+                self._draining -= drained
+                self._changed.set()
+
     def _find_down_containers(self, now: float) -> None:
         down = tuple(
             LabelProblem(backend.container.source, message)
@@ -263,6 +281,7 @@ class ContainerAgent(TunnelClient):
 
     def _publish(self) -> None:
         """Build the next inventory and answer the waiting polls, unless nothing has changed."""
+        self._forget_drained()
         self._changed.clear()
         self._report_problems()
         entries = tuple(
@@ -273,10 +292,11 @@ class ContainerAgent(TunnelClient):
             ContainerProblem(problem.source, problem.message)
             for problem in _unique(self._source_problems, self._conflicts, self._down)
         )
-        before = self._inventory
-        if before.version and entries == before.containers and problems == before.problems:
+        draining = frozenset(name.decode() for name in self._draining)
+        inventory = InventoryMessage(self._inventory.version, entries, problems, draining)
+        if inventory.version and inventory == self._inventory:
             return
-        self._inventory = InventoryMessage(before.version + 1, entries, problems)
+        self._inventory = replace(inventory, version=inventory.version + 1)
         self._encoded_inventory = encode_inventory(self._inventory)
         for tunnel in self._open:
             tunnel.answer_poll(self._encoded_inventory)

@@ -3,14 +3,16 @@
 import asyncio
 import contextlib
 import logging
+import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from functools import lru_cache
 from typing import Final, TypeVar
 
 from smartgw_hosts.containers.model import Container
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY
-from smartgw_hosts.sidecar.provider import Provider
+from smartgw_hosts.sidecar.provider import Provider, unverified_tls
 from smartgw_hosts.sidecar.upstream import DOWN_PROBE_INTERVAL, AppFailure, AppPool
 
 MAX_PROBE_INTERVAL: Final = 5.0
@@ -23,6 +25,33 @@ DOWN_GRACE_SECONDS: Final = 30.0
 
 _log = logging.getLogger(__name__)
 _P = TypeVar("_P", bound=asyncio.Protocol)
+
+
+# Loading the system's CAs takes tens of milliseconds, so containers share their contexts.
+@lru_cache(maxsize=256)
+def _tls_context(*, verify: bool, ca: str, check_hostname: bool, http2: bool) -> ssl.SSLContext:
+    context = unverified_tls()
+    context.set_alpn_protocols(["h2" if http2 else "http/1.1"])
+    if verify:
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.check_hostname = check_hostname
+        if ca:
+            # An unreadable CA is not trusted, which each handshake then reports.
+            with contextlib.suppress(ssl.SSLError):
+                context.load_verify_locations(cadata=ca)
+        else:
+            context.load_default_certs()
+    return context
+
+
+def _has_alt_name(transport: asyncio.Transport, wanted: Collection[tuple[str, str]]) -> bool:
+    """Return whether the peer's certificate is valid for one of the subject alternative names."""
+    tls = None if transport.is_closing() else transport.get_extra_info("ssl_object")
+    names = () if tls is None else tls.getpeercert().get("subjectAltName", ())
+    present = {(kind, name.lower() if kind == "DNS" else name) for kind, name in names}
+    wildcards = [(kind, "*." + name.partition(".")[2]) for kind, name in wanted if kind == "DNS"]
+    return not present.isdisjoint([*wanted, *wildcards])
 
 
 class ContainerPool(AppPool):
@@ -42,6 +71,17 @@ class ContainerPool(AppPool):
         self._down_since = time.monotonic()
         self._was_up = False
         self._connect_timeouts: set[asyncio.Timeout] = set()
+        self._alt_names: Collection[tuple[str, str]] = ()
+        self._tls_error = ""
+        if (tls := container.tls) is not None:
+            self.tls = _tls_context(
+                verify=tls.verify,
+                ca=tls.ca,
+                check_hostname=not tls.alt_names,
+                http2=container.http2,
+            )
+            self._server_name = tls.server_name or host
+            self._alt_names = tls.alt_names
 
     async def watch(self) -> None:
         """Run the health check, or else probe the container only while it is down.
@@ -79,6 +119,11 @@ class ContainerPool(AppPool):
         """Return the likely mistake if the container has been down for a long time."""
         if self.up or now - self._down_since < DOWN_GRACE_SECONDS:
             return None
+        if self._tls_error:
+            return (
+                f"fails the TLS handshake on port {self.port} ({self._tls_error}); check that the "
+                "port speaks TLS, and the CA and names of its certificate"
+            )
         if self.reason == APP_UNHEALTHY:
             return "fails its health check; check the app's log and the label smartgw.health-path"
         failure = "does not respond to HTTP/2" if self._http2 else "does not respond"
@@ -92,13 +137,26 @@ class ContainerPool(AppPool):
             async with asyncio.timeout(None) as timeout:
                 self._connect_timeouts.add(timeout)
                 try:
-                    transport, protocol = await super()._open_transport(factory)
+                    transport, protocol = await self._open_verified(factory)
                 finally:
                     self._connect_timeouts.discard(timeout)
             if not self._closed:
                 return transport, protocol
             transport.abort()
         raise ConnectionRefusedError("the container is gone")
+
+    async def _open_verified(self, factory: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
+        try:
+            transport, protocol = await super()._open_transport(factory)
+        except OSError as error:
+            self._tls_error = getattr(error, "verify_message", "") or getattr(error, "reason", "")
+            raise
+        if self._alt_names and not _has_alt_name(transport, self._alt_names):
+            transport.abort()
+            self._tls_error = "none of the subjectAltNames match"
+            raise ConnectionAbortedError(self._tls_error)
+        self._tls_error = ""
+        return transport, protocol
 
     def _log_state(self, failure: AppFailure | None) -> None:
         # A container that is starting or stopping is expected to refuse connections.

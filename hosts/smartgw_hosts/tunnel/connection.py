@@ -225,6 +225,10 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         if self.is_stream_open(stream):
             self._reset(stream.number, ENHANCE_YOUR_CALM)
 
+    def busy_containers(self) -> set[bytes]:
+        """Return the names of the containers that have a request or WebSocket on this tunnel."""
+        return {stream.container for stream in self._streams.values()}
+
     def reset_upgraded(self) -> None:
         """Abort the WebSockets and other upgraded connections on this tunnel."""
         for stream in list(self._streams.values()):
@@ -302,6 +306,7 @@ class TunneledRequest:
         "_trailers",
         "_tunnel",
         "_window",
+        "container",
         "held",
         "number",
         "paused",
@@ -315,6 +320,7 @@ class TunneledRequest:
         owner: TunnelOwner,
     ) -> None:
         self.number = number
+        self.container = b""
         self.held = 0
         self.paused = False
         self._tunnel = tunnel
@@ -348,14 +354,13 @@ class TunneledRequest:
         self._done = done
         self._key = os.urandom(16) if headers[0][1] == b"CONNECT" else b""
         containers = self._owner.containers
-        container_name = b""
         container_app = b""
         if (
             containers is not None
             and headers[-1][0] == CONTAINER_HEADER
             and headers[-2][0] == APP_HEADER
         ):
-            container_name = headers[-1][1]
+            self.container = headers[-1][1]
             container_app = headers[-2][1]
             headers = headers[:-2]
         try:
@@ -368,8 +373,8 @@ class TunneledRequest:
         self._request = request
         pool = self._owner.pool
         app_id: str | None = None
-        if containers is not None and container_name:
-            container = containers.find(container_name)
+        if containers is not None and self.container:
+            container = containers.find(self.container)
             if container is None or app_header_value(container.app) != container_app:
                 self.on_error("app_unreachable", "the container is gone", sent=False)
                 return

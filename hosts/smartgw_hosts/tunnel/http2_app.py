@@ -34,10 +34,15 @@ class Http2Requester(Client, BufferingStream, Protocol):
 
 
 class Http2AppPool:
-    """The HTTP/2 connections to an app. `pool` opens them and tracks whether the app is up."""
+    """The HTTP/2 connections to an app. `pool` opens them and tracks whether the app is up.
+
+    Attributes:
+        pseudo_headers: values that replace those of each request, such as its `:authority`.
+    """
 
     def __init__(self, pool: AppPool, flush_queue: FlushQueue, windows: WindowBudget) -> None:
         self.windows = windows
+        self.pseudo_headers = {} if pool.tls is None else {b":scheme": b"https"}
         self._pool = pool
         self._flush_queue = flush_queue
         self._open: list[AppSession] = []
@@ -122,6 +127,8 @@ class AppSession(Http2ClientSession["AppStream"]):
 
     def open(self, stream: "AppStream", headers: Pairs) -> None:
         """Send the head of a request."""
+        if replaced := self._apps.pseudo_headers:
+            headers = tuple((name, replaced.get(name, value)) for name, value in headers)
         stream.number = self._h2.send_request(headers)
         self.streams[stream.number] = stream
         self._add_window_update_credit(1)

@@ -51,7 +51,7 @@ MAX_POLL_BYTES: Final = 256 << 10
 _MAX_SOURCE_LENGTH: Final = 200
 _MAX_MESSAGE_LENGTH: Final = 400
 _MAX_HOSTNAME_LENGTH: Final = 253
-_MAX_JSON_VALUES: Final = 42 * MAX_CONTAINERS
+_MAX_JSON_VALUES: Final = 43 * MAX_CONTAINERS
 """An entry has up to 35 strings, including the field names. Problems need room too."""
 _MAX_CONTAINER_BYTES: Final = MAX_INVENTORY_BYTES - MAX_POLL_BYTES
 _SEPARATOR: Final = "."
@@ -93,11 +93,16 @@ class ContainerProblem:
 
 @dataclass(frozen=True, slots=True)
 class InventoryMessage:
-    """All containers of an agent. `version` starts at 1 in each process and rises with changes."""
+    """All containers of an agent. `version` starts at 1 in each process and rises with changes.
+
+    Attributes:
+        draining: the names of removed containers that still have requests in progress.
+    """
 
     version: int
     containers: tuple[ContainerEntry, ...] = ()
     problems: tuple[ContainerProblem, ...] = ()
+    draining: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +150,8 @@ def encode_inventory(inventory: InventoryMessage) -> bytes:
     """Return an inventory as JSON. Containers beyond the limits are replaced by a problem."""
     entries: list[bytes] = []
     problems = inventory.problems
-    size = 0
+    draining = _dump(sorted(inventory.draining)[:MAX_CONTAINERS])
+    size = len(draining)
     for container in inventory.containers:
         entry = _dump(_entry_to_json(container))
         size += len(entry) + 1
@@ -158,10 +164,11 @@ def encode_inventory(inventory: InventoryMessage) -> bytes:
             problems = (ContainerProblem(container.source, message), *problems)
             break
         entries.append(entry)
-    return b'{"version":%d,"containers":[%b],"problems":%b}' % (
+    return b'{"version":%d,"containers":[%b],"problems":%b,"draining":%b}' % (
         inventory.version,
         b",".join(entries),
         _dump(_problems_to_json(problems)),
+        draining,
     )
 
 
@@ -187,7 +194,11 @@ def read_inventory(data: bytes) -> tuple[InventoryMessage, tuple[ContainerProble
         except ValueError as error:
             invalid.append(ContainerProblem(source, str(error)))
     problems = _read_problems(document, "problems")
-    return InventoryMessage(version, tuple(containers.values()), problems), tuple(invalid)
+    names = document.get("draining", [])
+    if not isinstance(names, list) or len(names) > MAX_CONTAINERS:
+        raise ValueError(f"draining: must be a list of at most {MAX_CONTAINERS} names")
+    draining = frozenset(check_id("draining", name) for name in names)
+    return InventoryMessage(version, tuple(containers.values()), problems, draining), tuple(invalid)
 
 
 def encode_poll(poll: Poll) -> bytes:

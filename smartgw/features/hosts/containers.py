@@ -22,6 +22,7 @@ from smartgw_hosts.tunnel.inventory import (
     ContainerProblem,
     InventoryMessage,
     container_host_id,
+    split_host_id,
 )
 
 _UNREADY_DETAILS: Final = {
@@ -40,7 +41,8 @@ class AgentContainers:
     removing a host would abort its requests.
 
     Args:
-        retention: seconds for which a container that has left remains in `records`.
+        retention: seconds for which a container that has left remains in `records`, unless the
+            agent still reports it as draining.
         table: the counts that all agents share. Call `release` before discarding this object.
 
     Attributes:
@@ -111,7 +113,9 @@ class AgentContainers:
         Returns:
             The IDs of the changed and removed hosts, with listed containers first.
         """
-        expired = [*takewhile(lambda host_id: self._has_expired(host_id, now), self._left_at)]
+        overdue = takewhile(lambda host_id: self._has_expired(host_id, now), self._left_at)
+        draining = self.inventory.draining
+        expired = [host_id for host_id in overdue if split_host_id(host_id)[1] not in draining]
         for host_id in expired:
             self._remove(host_id)
         state = agent.boot, agent.key, agent.state, agent.reason, agent.granted, agent.policy

@@ -37,7 +37,8 @@ def cluster() -> Iterator[Cluster]:
     nats = Nats(jetstream=True).start()
     cluster = Cluster(nats=nats)
     try:
-        cluster.gateway({"processes": {"workers": 2, "shutdown_delay": 0}})
+        processes = {"workers": 2, "shutdown_delay": 0}
+        cluster.gateway({"processes": processes, "discovery": {"unhealthy_ttl": 1.0}})
         yield cluster
     finally:
         cluster.stop()
@@ -159,7 +160,7 @@ def test_a_removed_container_finishes_its_requests_and_websockets(
             connection.reply()
 
     server = upstream(per_request(respond))
-    agent.serve(container("old", app, server))
+    agent.serve(container("old", app, server), container("idle", f"{app}-idle", server))
     wait_served(gateway, app, agent)
     hostname = f"{app}.{BASE_DOMAIN}"
     with gateway.downstream() as websocket, ThreadPoolExecutor(1) as executor:
@@ -169,12 +170,14 @@ def test_a_removed_container_finishes_its_requests_and_websockets(
         wait_until(lambda: server.requests[-1].raw_target == b"/slow")
         agent.publish()
         assert write(gateway, app) != 200
-        wait_until(lambda: gateway.state(agent.host_id("old")) != "healthy")
+        wait_until(lambda: not gateway.host_record(agent.host_id("idle")))
+        assert gateway.reason(agent.host_id("old")) == "left"
         release.set()
         assert slow.result().status == 200
         wait_until(lambda: websocket.buffer or websocket.receive())
         assert websocket.buffer == b"\x81\x02ok"
     assert server.requests[-1].raw_target == b"/slow"
+    wait_until(lambda: not gateway.host_record(agent.host_id("old")))
 
 
 def test_a_write_that_waits_for_a_vanished_container_goes_elsewhere(
