@@ -40,6 +40,7 @@ from smartgw.routing.rules.reader import (
     MAX_ROUTES,
     MAX_WEIGHT,
 )
+from smartgw.routing.rules.regex import MAX_REGEXES
 from smartgw_hosts.protocol.ids import MAX_APP_ID_BYTES
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
@@ -55,8 +56,9 @@ _COMPARED_SEGMENTS: Final = 16
 """Paths that share this many segments count as overlapping, because comparing is quadratic."""
 _MAX_IDLE_SECONDS: Final = 3_600
 _TOO_LARGE: Final = (
-    f"a hostname can have at most {MAX_ROUTES - 1} matches and {MAX_BYTES // 1024} KiB of rules, "
-    "and older objects take precedence; move some routes to another hostname"
+    f"a hostname can have at most {MAX_ROUTES - 1} matches, {MAX_REGEXES} regular expressions and "
+    f"{MAX_BYTES // 1024} KiB of rules, and older objects take precedence; move some routes to "
+    "another hostname"
 )
 
 
@@ -238,7 +240,7 @@ def _priorities(rules: Iterable[Rule]) -> Iterator[int]:
     for rule in rules:
         match = rule.match
         is_exact = match.exact and not (match.any_first_segment or match.longer_segment)
-        path = () if match.any_first_segment else tuple(_segments(match))
+        path = () if match.any_first_segment or match.regex else tuple(_segments(match))
         if match.longer_segment:
             path = path[:-1]
         if len(path) > _COMPARED_SEGMENTS:
@@ -300,6 +302,8 @@ def _match(match: Match) -> Json:
     first = ["{service}"] if match.any_first_segment else []
     pattern = "/" + "/".join(first + _segments(match)) + ("{more}" if match.longer_segment else "")
     result: Json = {"path" if match.exact else "prefix": pattern}
+    if match.regex is not None:
+        result = {"regex": match.regex}
     if match.method is not None:
         result["methods"] = [match.method]
     if match.method == "GET":
@@ -315,6 +319,8 @@ def _match(match: Match) -> Json:
     for kind, pairs in criteria.items():
         if pairs:
             result[kind] = {name: {"exact": value} for name, value in pairs}
+    for kind, name, regex in match.value_regexes:
+        result.setdefault(kind, {})[name] = {"regex": regex}
     return result
 
 
@@ -369,7 +375,8 @@ def _close_invalid(rules: Iterable[Rule], failures: Mapping[Source, Verdict]) ->
         matches = [rule.match]
         if has_guard(rule):
             path = normpath("/" + "/".join(_segments(rule.match)).lstrip("/"))
-            matches.append(Match(path, any_first_segment=rule.match.any_first_segment))
+            any_first = rule.match.any_first_segment
+            matches.append(Match(path, any_first_segment=any_first, regex=rule.match.regex))
             matches.append(Match())
         for match in matches:
             closed = replace(rule.closed(), match=match)
@@ -382,7 +389,18 @@ def _fits(document: Json) -> bool:
     routes = document["routes"]
     if len(routes) > MAX_ROUTES or any(route["priority"] <= -MAX_PRIORITY for route in routes[:-1]):
         return False
-    return len(_encode(document)) <= MAX_BYTES
+    regexes = {
+        condition["regex"]
+        for route in routes
+        for match in route.get("match", ())
+        for condition in (
+            match,
+            *match.get("headers", {}).values(),
+            *match.get("query", {}).values(),
+        )
+        if "regex" in condition
+    }
+    return len(regexes) <= MAX_REGEXES and len(_encode(document)) <= MAX_BYTES
 
 
 def _within_limits(rules: Sequence[Rule]) -> tuple[tuple[Json, dict[str, Source]], list[Source]]:

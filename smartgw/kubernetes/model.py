@@ -54,7 +54,7 @@ class Backend:
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """The conditions that a request must meet. All values are literal and compared exactly.
+    """The conditions that a request must meet. Values are compared exactly by default.
 
     Attributes:
         path: as written in the object, so it may contain percent-encoding.
@@ -63,6 +63,8 @@ class Match:
             names a method but no service.
         longer_segment: whether the last segment of `path` must be followed by more characters,
             so that `/admin` matches `/admin.php` but not `/admin`.
+        regex: an expression for the whole path. `path` is then used only in messages.
+        value_regexes: the kind (`headers` or `query`), name and expression of further conditions.
     """
 
     path: str = "/"
@@ -73,6 +75,8 @@ class Match:
     cookies: tuple[tuple[str, str], ...] = ()
     any_first_segment: bool = False
     longer_segment: bool = False
+    regex: str | None = None
+    value_regexes: tuple[tuple[str, str, str], ...] = ()
 
 
 Target = tuple[Backend | int, int]

@@ -264,7 +264,8 @@ def missing_guards(wanted: DesiredApp, rules: Json) -> dict[Source, list[str]]:
         if key in seen:
             continue  # shadowed by an earlier route
         seen.add(key)
-        path = route["match"][0].get("path") or route["match"][0]["prefix"]
+        match = route["match"][0]
+        path = match.get("path") or match.get("regex") or match["prefix"]
         for entry in route.get("plugins", ()):
             if is_guard(entry) and entry not in served_plugins.get(key, ()):
                 (name,) = entry

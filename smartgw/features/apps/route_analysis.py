@@ -7,7 +7,13 @@ from typing import Any, Final
 
 from smartgw.base.errors import Reason
 from smartgw.routing.rules.document import Criterion, RouteMatch, glob_matches
-from smartgw.routing.rules.index import Row, hostname_keys
+from smartgw.routing.rules.index import (
+    MatchBudgetExceededError,
+    ReferencedNames,
+    RequestValues,
+    Row,
+    hostname_keys,
+)
 from smartgw.routing.rules.paths import PathPattern, segments_of
 from smartgw.routing.rules.table import RouteMiss, RouteTable
 
@@ -46,9 +52,16 @@ def outcomes(table: RouteTable, line: Mapping[str, Any]) -> list[str]:
     ):
         return [result.reason.value]
     path, separator, _ = target.partition(b"?")
+    segments = segments_of(path)
+    try:
+        by_regex = table.index.find_regex_rows(
+            segments, RequestValues(b"", [], ReferencedNames([]))
+        )
+    except MatchBudgetExceededError:
+        return [Reason.HEADERS_TOO_LARGE.value]
     rows = [
         row
-        for ends in table.index.find_rows(segments_of(path))[0]
+        for ends in table.index.find_rows(segments)[0] + by_regex
         for host in dict.fromkeys(hostname_keys(hostname))
         for row in ends.get(host, ())
     ]
@@ -73,7 +86,7 @@ def outcomes(table: RouteTable, line: Mapping[str, Any]) -> list[str]:
 def _needs_unlogged_data(row: Row, *, has_query: bool) -> bool:
     """Return whether a match condition depends on data that the access log omits."""
     match = row.match
-    unknown = [criterion for criterion in match.headers if criterion.name != _AGENT]
+    unknown = [header for header in match.headers if header.name != _AGENT or header.regex]
     return bool(unknown or match.cookies or match.clients or row.sni or (match.query and has_query))
 
 
@@ -208,6 +221,8 @@ def _implies_all(criteria: Sequence[Criterion], premises: Sequence[Criterion]) -
 
 
 def _implies(criterion: Criterion, required: Criterion) -> bool:
+    if required.regex is not None:
+        return criterion == required
     if criterion.name != required.name or criterion.value == required.value:
         return criterion.name == required.name
     if criterion.value is None or required.value is None:

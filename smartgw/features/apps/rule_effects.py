@@ -53,7 +53,8 @@ class _Route:
     name: str
     matches: frozenset[str]
     paths: tuple[tuple[str, ...], ...]
-    priority: int
+    priority: tuple[int, bool]
+    """The priority, and whether there is a regular expression, which outranks other paths."""
     guards: frozenset[str]
     settings: frozenset[_Guard]
 
@@ -172,7 +173,7 @@ def _overlaps(old: list[_Route], new: list[_Route]) -> list[tuple[_Route, _Route
     pairs = {}
     for other in new:
         for route in _routes_above(other, guarded):
-            if other.priority >= route.priority:
+            if other.priority[0] >= route.priority[0]:
                 pairs[route.name, other.name] = route, other
     for route in old:
         for other in _routes_above(route, highest):
@@ -199,7 +200,7 @@ def _routes(rules: Mapping[str, Any]) -> list[_Route]:
                 name=route.get("name", _DEFAULT_ROUTE),
                 matches=frozenset(json.dumps(match, sort_keys=True) for match in matches),
                 paths=tuple(tuple(filter(None, path.split("/")))[:_MAX_DEPTH] for path in paths),
-                priority=route.get("priority") or 0,
+                priority=(route.get("priority") or 0, any("regex" in match for match in matches)),
                 guards=frozenset(guard.name for guard in guards),
                 settings=guards,
             )

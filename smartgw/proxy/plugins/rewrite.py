@@ -8,8 +8,9 @@ from urllib.parse import quote, quote_from_bytes
 from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginRefusal, PluginSettings
 from smartgw.routing.rules.form import RESERVED_VARIABLES
-from smartgw.routing.rules.paths import has_dots, may_have_dots, path_after, segments_of
+from smartgw.routing.rules.paths import decoded, has_dots, may_have_dots, path_after, segments_of
 from smartgw.routing.rules.routed import PluginAnswer, Routed
+from smartgw.routing.rules.table import FoundRoute
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
@@ -37,10 +38,10 @@ _AUTHORITY: Final = (
 )
 # The text after the authority must not be able to extend the hostname or port.
 _URL: Final = re.compile(
-    rf"((?:https?|\{{scheme\}})://{_AUTHORITY})((?:[/?#]|\{{(?:path|prefix|rest|query)\}}).*)?",
+    rf"((?:https?|\{{scheme\}})://{_AUTHORITY})((?:[/?#]|\{{(?:path|prefix|rest|query|[0-9]+)\}}).*)?",
     re.DOTALL,
 )
-_PATH: Final = re.compile(r"(?:/|\{path\}|\{prefix\}|\{rest\}).*", re.DOTALL)
+_PATH: Final = re.compile(r"(?:/|\{(?:path|prefix|rest|[0-9]+)\}).*", re.DOTALL)
 _SEGMENT: Final = "!$&'()*+,;=:@"
 """Characters allowed in a path segment besides letters, digits and `-._~` (RFC 3986 3.3)."""
 _ANY: Final = _SEGMENT + "/?#[]%"
@@ -74,7 +75,9 @@ class Template:
         elif text.count("{") > _MAX_PIECES:
             settings.refuse(field, f"has too many placeholders; use at most {_MAX_PIECES}")
         elif settings.strict and (foreign := _FOREIGN.search(text)):
-            fix = "use {path}, {rest}, {query} or a path variable, or %24 for a literal $"
+            fix = (
+                "use {path}, {rest}, {query}, a path variable or a group such as {1}, or %24 for $"
+            )
             settings.refuse(field, f"{foreign[0]} is not supported; {fix}")
         self._variables = settings.variables
         self.copies_path = "{path}" in path or "{rest}" in path
@@ -144,12 +147,19 @@ def _expand(
             continue
         if piece in variables:
             assert routed.found is not None
-            part = routed.found.variables[piece]
-            part = part if in_query else quote_from_bytes(part, safe=_SEGMENT).encode()
+            part = routed.found.variables[piece] if in_query else _in_path(routed.found, piece)
         else:
             part = placeholder_value(piece, exchange, routed)
         expanded.append(quote_from_bytes(part, safe="/").encode() if in_query else part)
     return b"".join(expanded)
+
+
+def _in_path(found: FoundRoute, name: str) -> bytes:
+    """Encode a variable for a path. Only a capture group can span several segments."""
+    if found.captures is None:
+        return quote_from_bytes(found.variables[name], safe=_SEGMENT).encode()
+    segments = found.captures[name].split(b"/")
+    return "/".join([quote_from_bytes(decoded(part), safe=_SEGMENT) for part in segments]).encode()
 
 
 def placeholder_value(name: str, exchange: "Exchange", routed: Routed) -> bytes:
@@ -203,12 +213,17 @@ class RewritePlugin(Plugin):
     def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._to = Template(settings, url=False)
+        self._append_query = settings.flag("append_query") and self._to.has_query
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         if exchange.request.target == b"*":
             return None
         routed.target = self._to.target(exchange, routed)
-        return None if routed.target is not None else PluginRefusal(Reason.AMBIGUOUS_PATH)
+        if routed.target is None:
+            return PluginRefusal(Reason.AMBIGUOUS_PATH)
+        if self._append_query and (query := query_of(exchange.request.target)[1:]):
+            routed.target += b"&" + query
+        return None
 
 
 class RedirectPlugin(Plugin):

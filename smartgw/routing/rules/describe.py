@@ -36,7 +36,12 @@ def _criteria(row: Row) -> Iterator[str]:
     ):
         for criterion in criteria:
             label = f"{kind}:{criterion.name.decode()}"
-            yield f"no {label}" if criterion.value is None else f"{label}={_text(criterion.value)}"
+            if criterion.regex is not None:
+                yield f"{label}=regex({criterion.regex.text})"
+            elif criterion.value is not None:
+                yield f"{label}={_text(criterion.value)}"
+            else:
+                yield f"no {label}"
 
 
 def target_text(route: Route) -> str:

@@ -9,6 +9,7 @@ from typing import Final
 
 from smartgw.routing.rules.paths import PathPattern
 from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.regex import Regex
 
 MAX_EXCLUDED_UPSTREAMS: Final = 4
 """Maximum number of upstreams that one upstream can exclude. Exclusions are limited because they
@@ -55,10 +56,12 @@ class Criterion:
     Attributes:
         name: header names are normalized, so that `X_User` equals `X-User`.
         value: the pattern that one of the values must match; None requires it to be absent.
+        regex: an expression that one of the values must match. `value` is then `*`.
     """
 
     name: bytes
     value: Glob | None
+    regex: Regex | None = None
 
 
 @dataclass(frozen=True)

@@ -197,11 +197,7 @@ def _pattern_error(text: str) -> str:
     if character == "*":
         return f"has a wildcard (*); use a prefix, {{name}} for part of a segment, or {escape_hint}"
     if character in "([^$|":
-        expected = "use {name} to match any characters in a segment, as in /v{n}/x"
-        return (
-            f"has {character}, but regular expressions are not supported; {expected}, or "
-            f"{escape_hint}"
-        )
+        return f"has {character}; use the field regex for a regular expression, or {escape_hint}"
     return f"has {character!r}; use {escape_hint}"
 
 
@@ -215,6 +211,8 @@ def _variable_error(name: str, others: list[str]) -> str:
 
 def pattern_text(pattern: PathPattern) -> str:
     """Format a pattern for display, ending a prefix with `*`."""
+    if pattern.regex is not None:
+        return f"regex({pattern.regex.text})"
     names = iter(pattern.names)
     parts = []
     for segment in pattern.segments:

@@ -11,7 +11,8 @@ from typing import Final
 from smartgw.base.header_names import LINE_NAMES
 from smartgw.routing.rules.document import Glob, Route, RouteMatch, glob_matches
 from smartgw.routing.rules.networks import Networks
-from smartgw.routing.rules.paths import VARIABLE, Segments, decoded, folded
+from smartgw.routing.rules.paths import VARIABLE, Segments, decoded, folded, regex_input
+from smartgw.routing.rules.regex import Regex
 from smartgw_hosts.http.syntax import normalize_header_name
 
 MATCH_BUDGET: Final = 20_000
@@ -20,10 +21,11 @@ _NORMALIZED_BYTES: Final = normalize_header_name(bytes(range(256)))
 _HEADER: Final = 0
 _COOKIE: Final = 1
 _QUERY: Final = 2
-# Work units for a name-value pair, an escape, and one part of a glob.
+# Work units for a name-value pair, an escape, one part of a glob, and `Regex.may_match`.
 _PAIR_COST: Final = 12
 _ESCAPE_COST: Final = 5
 _GLOB_PART_COST: Final = 4
+_RANGE_COST: Final = 4
 _BYTES_PER_WORK_UNIT: Final = 8
 """The number of bytes that can be searched per work unit in the worst case."""
 
@@ -41,12 +43,13 @@ class Check:
         passes: how often a comparison may read each byte of a value.
     """
 
-    __slots__ = ("glob", "name", "passes", "piece", "source")
+    __slots__ = ("glob", "name", "passes", "piece", "regex", "source")
 
-    def __init__(self, source: int, name: bytes, glob: Glob | None) -> None:
+    def __init__(self, source: int, name: bytes, glob: Glob | None, regex: Regex | None) -> None:
         self.source = source
         self.name = name
         self.glob = glob
+        self.regex = regex
         self.piece = 0
         # A search restarts repeatedly when the pattern is repetitive.
         inner = () if glob is None else glob[1:-1]
@@ -57,7 +60,7 @@ def checks_of(match: RouteMatch) -> list[Check]:
     """Return all criteria of a match."""
     sources = {_HEADER: match.headers, _COOKIE: match.cookies, _QUERY: match.query}
     return [
-        Check(source, criterion.name, criterion.value)
+        Check(source, criterion.name, criterion.value, criterion.regex)
         for source, criteria in sources.items()
         for criterion in criteria
     ]
@@ -134,6 +137,7 @@ class RequestValues:
         "_cookies",
         "_headers",
         "_lines",
+        "_matched",
         "_names",
         "_query",
         "_text",
@@ -150,6 +154,7 @@ class RequestValues:
         self._headers: _Values | None = None
         self._cookies: _Values | None = None
         self._query: _Values | None = None
+        self._matched: dict[tuple[str, bytes], bool] | None = None
 
     def spend(self, work_units: int) -> None:
         """Charge work units to this request's budget."""
@@ -172,6 +177,19 @@ class RequestValues:
                 return False
         return True
 
+    def matches(self, regex: Regex, value: bytes) -> bool:
+        """Return whether a value matches. Results are cached, because guard checks repeat them."""
+        self.spend(_RANGE_COST)
+        if not regex.may_match(value):
+            return False
+        if self._matched is None:
+            self._matched = {}
+        key = regex.text, value
+        if key not in self._matched:
+            self.spend(regex.cost(value))
+            self._matched[key] = regex.matches(value)
+        return self._matched[key]
+
     def narrow_repeats(self) -> Iterator[None]:
         """Leave each repeated name with one of its values, and yield for every combination."""
         repeated = [
@@ -190,6 +208,9 @@ class RequestValues:
 
     def _search(self, check: Check, glob: Glob, value_set: _ValueSet) -> bool:
         """Return whether any value matches a glob, using trigrams to rule out most globs."""
+        regex = check.regex
+        if regex is not None:
+            return any(self.matches(regex, value) for value in value_set.values)
         if value_set.pieces is None and value_set.size < min(2 * value_set.spent, self.work_units):
             self.spend(value_set.size)
             value_set.pieces = _trigrams(value_set.values)
@@ -357,12 +378,23 @@ class RouteIndex:
 
     def __init__(self, rows: Iterable[Row], *, fold: bool) -> None:
         self._root = _Branch()
+        self.by_regex: dict[Regex, dict[bytes, list[Row]]] = {}
         for row in rows:
             path, branch = row.match.path, self._root
             for segment in folded(path.segments) if fold else path.segments:
                 branch = branch.child(segment)
             ends = branch.exact if path.exact else branch.prefixes
+            if path.regex is not None:
+                ends = self.by_regex.setdefault(path.regex.caseless if fold else path.regex, {})
             ends.setdefault(row.host, []).append(row)
+
+    def find_regex_rows(
+        self, path: Segments, values: RequestValues
+    ) -> list[dict[bytes, list[Row]]]:
+        """Return the rows whose regular expression matches a path, which `find_rows` omits."""
+        values.spend(_ESCAPE_COST * len(path))
+        text = regex_input(path)
+        return [ends for regex, ends in self.by_regex.items() if values.matches(regex, text)]
 
     def find_rows(
         self, path: Segments, max_steps: int = _UNLIMITED
@@ -463,7 +495,7 @@ def _rank(row: Row) -> _Rank:
     named = len(match.headers) + len(match.cookies)
     return (
         -row.route.priority,
-        path,
+        path if match.path.regex is None else [],
         _name_rank(row.host),
         _name_rank(row.sni),
         not match.clients,

@@ -5,6 +5,8 @@ from dataclasses import dataclass
 from string import hexdigits
 from typing import Final
 
+from smartgw.routing.rules.regex import Regex
+
 Segments = tuple[bytes, ...]
 """The decoded segments of a path. The path `/` has one empty segment."""
 
@@ -39,11 +41,13 @@ class PathPattern:
         segments: decoded, with at most one `VARIABLE` in each.
         names: the variable names in order.
         exact: whether the pattern matches the entire path instead of a prefix.
+        regex: an expression for the `regex_input` of a path, instead of `segments`.
     """
 
     segments: Segments = ()
     names: tuple[str, ...] = ()
     exact: bool = False
+    regex: Regex | None = None
 
 
 def decoded(text: bytes) -> bytes:
@@ -80,6 +84,11 @@ def segments_of(path: bytes) -> Segments:
     if _PERCENT in path:
         return tuple([decoded(part) for part in parts])
     return tuple(parts)
+
+
+def regex_input(path: Segments) -> bytes:
+    """Join decoded segments. `%2F` and `%25` stay encoded, so that only separators are slashes."""
+    return b"/" + b"/".join([part.replace(b"%", b"%25").replace(b"/", b"%2F") for part in path])
 
 
 def path_after(path: bytes, count: int) -> bytes:

@@ -25,10 +25,17 @@ from smartgw.routing.rules.document import (
     UrlUpstream,
     parse_glob,
 )
-from smartgw.routing.rules.form import FieldReader, format_value, is_text, read_pattern
+from smartgw.routing.rules.form import (
+    RESERVED_VARIABLES,
+    FieldReader,
+    format_value,
+    is_text,
+    read_pattern,
+)
 from smartgw.routing.rules.networks import MAX_NETWORKS
 from smartgw.routing.rules.paths import PathPattern, has_dots, segments_of
 from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.regex import MAX_REGEXES, Regex
 from smartgw_hosts.http.syntax import is_token, normalize_header_name
 from smartgw_hosts.protocol.ids import MAX_APP_ID_BYTES, check_app_id
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header, read_pinned_key
@@ -167,6 +174,7 @@ _DEFAULT_TARGET = ((HOSTS, 1),)
 _MATCH_FIELDS = (
     "path",
     "prefix",
+    "regex",
     "methods",
     "implicit_head",
     "hostnames",
@@ -247,6 +255,7 @@ class _RouteReader:
     def __init__(self, readers: Readers, upstreams: Collection[str]) -> None:
         self._readers = readers
         self._upstreams = upstreams
+        self._regexes: dict[str, Regex | None] = {}
 
     def route(self, form: FieldReader) -> Route:
         name = form.value("name")
@@ -274,6 +283,8 @@ class _RouteReader:
             plugins=read_plugins(form, self._readers.plugin, frozenset.intersection(*variables), 1),
             splits_requests=_split(form) == "requests",
         )
+        if route.strip_path and any(match.path.regex for match in matches):
+            form.refuse("strip_path", "cannot be used with regex; rewrite to a group, such as /{1}")
         form.end()
         return route
 
@@ -299,25 +310,77 @@ class _RouteReader:
         return tuple(weights)
 
     def _match(self, form: FieldReader) -> RouteMatch:
-        path = PathPattern()
-        if "path" in form and "prefix" in form:
-            form.refuse("", "has both a path and a prefix; use only one")
-        for kind in ("path", "prefix"):
-            text = form.text(kind, MAX_BYTES, "")
-            if text or form.value(kind) == "":
-                path = read_pattern(form, kind, text)
         match = RouteMatch(
-            path,
+            self._path(form),
             methods=_methods(form),
             hosts=self._hostnames(form, "hostnames"),
             sni=self._hostnames(form, "sni"),
             headers=self._headers(form),
-            cookies=_criteria(form, "cookies", self._readers.strict),
-            query=_criteria(form, "query", self._readers.strict),
+            cookies=self._criteria(form, "cookies"),
+            query=self._criteria(form, "query"),
             clients=_clients(form),
         )
         form.end()
         return match
+
+    def _regex(self, form: FieldReader) -> Regex | None:
+        """Parse the `regex` field. Equal expressions are compiled and counted once."""
+        text = form.text("regex", MAX_BYTES)
+        if text not in self._regexes:
+            if len(self._regexes) < MAX_REGEXES:
+                self._regexes[text] = _option(form, "regex", Regex, MAX_BYTES)
+            else:
+                form.refuse("regex", f"exceeds {MAX_REGEXES} expressions per app; combine some")
+        return self._regexes.get(text)
+
+    def _path(self, form: FieldReader) -> PathPattern:
+        path = PathPattern()
+        kinds = [kind for kind in ("path", "prefix", "regex") if kind in form]
+        if len(kinds) > 1:
+            form.refuse("", f"has both a {kinds[0]} and a {kinds[1]}; use only one")
+        for kind in ("path", "prefix"):
+            text = form.text(kind, MAX_BYTES, "")
+            if text or form.value(kind) == "":
+                path = read_pattern(form, kind, text)
+        form.text("regex", MAX_BYTES, "")
+        if not isinstance(form.value("regex"), str) or (regex := self._regex(form)) is None:
+            return path
+        for name in sorted(RESERVED_VARIABLES & regex.groups.keys()):
+            form.refuse("regex", f"{{{name}}} is a reserved variable; choose another name")
+        if not regex.may_be_path():
+            form.refuse("regex", "must match the whole path; begin it with / or .*")
+        return PathPattern(names=tuple(regex.groups), exact=True, regex=regex)
+
+    def _criteria(self, form: FieldReader, field_name: str) -> tuple[Criterion, ...]:
+        """Return the names and values of `headers`, `cookies` or `query`."""
+        criteria = form.form(field_name)
+        if form.value(field_name) == {}:
+            form.refuse(field_name, 'is empty; add an entry such as {"beta": "1"}, or remove it')
+        found: list[Criterion] = []
+        for name in criteria:
+            value = criteria.value(name)
+            if not is_text(name, MAX_BYTES) or (
+                field_name != "query" and not is_token(name.encode())
+            ):
+                criteria.refuse(name, "is not a valid name; use letters, digits and hyphens")
+            elif self._readers.strict and (mistake := _criterion_error(field_name, name, value)):
+                criteria.refuse(name, mistake)
+            elif value is None or value is False:  # TOML has no null
+                found.append(Criterion(name.encode(), None))
+            elif isinstance(value, str) and is_text(value, MAX_BYTES):
+                found.append(Criterion(name.encode(), parse_glob(value)))
+            elif isinstance(value, dict) and value.keys() == {"regex"}:
+                found.append(
+                    Criterion(name.encode(), parse_glob("*"), self._regex(criteria.form(name)))
+                )
+            elif isinstance(value, dict):
+                literal = criteria.form(name)
+                found.append(Criterion(name.encode(), (literal.text("exact", MAX_BYTES).encode(),)))
+                literal.end()
+            else:
+                hint = "use a string, or null to require its absence"
+                criteria.refuse(name, f"{format_value(value)} is not a string; {hint}")
+        return tuple(found)
 
     def _hostnames(self, form: FieldReader, field_name: str) -> tuple[bytes, ...]:
         found: dict[bytes, None] = {}
@@ -334,7 +397,7 @@ class _RouteReader:
         return tuple(found)
 
     def _headers(self, form: FieldReader) -> tuple[Criterion, ...]:
-        found = _criteria(form, "headers", self._readers.strict)
+        found = self._criteria(form, "headers")
         for criterion in found:
             pointer = f"{form.pointer_of('headers')}/{criterion.name.decode()}"
             if criterion.name.lower() == b"host":
@@ -362,37 +425,6 @@ def _split(form: FieldReader) -> object:
     return value
 
 
-def _criteria(form: FieldReader, field_name: str, strict: bool) -> tuple[Criterion, ...]:
-    """Return the names and values of `headers`, `cookies` or `query`."""
-    criteria = form.form(field_name)
-    if form.value(field_name) == {}:
-        form.refuse(field_name, 'is empty; add an entry such as {"beta": "1"}, or remove it')
-    found: list[Criterion] = []
-    for name in criteria:
-        value = criteria.value(name)
-        if not is_text(name, MAX_BYTES) or (field_name != "query" and not is_token(name.encode())):
-            criteria.refuse(name, "is not a valid name; use letters, digits and hyphens")
-        elif strict and (mistake := _criterion_error(field_name, name, value)):
-            criteria.refuse(name, mistake)
-        elif value is None or value is False:  # TOML has no null
-            found.append(Criterion(name.encode(), None))
-        elif isinstance(value, str) and is_text(value, MAX_BYTES):
-            found.append(Criterion(name.encode(), parse_glob(value)))
-        elif isinstance(value, dict):
-            literal = criteria.form(name)
-            found.append(Criterion(name.encode(), (literal.text("exact", MAX_BYTES).encode(),)))
-            literal.end()
-        else:
-            criteria.refuse(
-                name,
-                (
-                    f"{format_value(value)} is not a string; use a string, or null to require its "
-                    "absence"
-                ),
-            )
-    return tuple(found)
-
-
 def _criterion_error(field_name: str, name: str, value: object) -> str:
     """Return an error message if a criterion is probably a mistake, or an empty string."""
     if "*" in name or name.startswith("^"):
@@ -414,8 +446,8 @@ def _criterion_error(field_name: str, name: str, value: object) -> str:
         )
     if is_pattern and _UNSUPPORTED_SYNTAX.match(value):
         return (
-            "regular expressions and placeholders are not supported here; use * for any text, or "
-            '{"exact": ...} for a literal value'
+            "looks like a regular expression or a placeholder; use * for any text, "
+            '{"regex": ...} for an expression, or {"exact": ...} for a literal value'
         )
     return ""
 
@@ -490,4 +522,4 @@ def _reject_duplicates(form: FieldReader, routes: Sequence[Route]) -> None:
 def _match_key(match: RouteMatch) -> object:
     """Return a key that is equal for matches that select the same requests."""
     lists = (match.hosts, match.sni, match.headers, match.cookies, match.query, match.clients)
-    return (match.path.segments, match.path.exact, match.methods, *map(frozenset, lists))
+    return (replace(match.path, names=()), match.methods, *map(frozenset, lists))

@@ -19,6 +19,7 @@ from smartgw.routing.rules.document import (
     StatusUpstream,
 )
 from smartgw.routing.rules.index import (
+    MATCH_BUDGET,
     MatchBudgetExceededError,
     ReferencedNames,
     RequestValues,
@@ -32,11 +33,13 @@ from smartgw.routing.rules.index import (
 from smartgw.routing.rules.paths import (
     VARIABLE,
     Segments,
+    decoded,
     folded,
     has_dots,
     interpretations,
     is_plain,
     parsing_cost,
+    regex_input,
     segments_of,
 )
 
@@ -55,12 +58,14 @@ class FoundRoute:
         match: the match that selected the route.
         variables: the decoded values of the path variables.
         matched_segments: the number of path segments that were matched.
+        captures: a regular expression's variables, as they appear in the `regex_input`.
     """
 
     route: Route
     match: RouteMatch
     variables: dict[str, bytes]
     matched_segments: int
+    captures: dict[str, bytes] | None = None
 
 
 @dataclass(frozen=True)
@@ -103,6 +108,8 @@ class _RouteLookup:
     def candidates(self, index: RouteIndex, path: Segments) -> list[_RowsByHost]:
         """Return the rows that match a path; with variables, there may be thousands."""
         found, steps = index.find_rows(path, self.values.work_units // _STEP_COST)
+        if len(index.by_regex):
+            found += index.find_regex_rows(path, self.values)
         self.values.spend(_STEP_COST * steps + len(found) * (_STEP_COST + len(self.hosts)))
         return found
 
@@ -191,6 +198,11 @@ class RouteTable:
         self._depth = max([len(path.segments) for path in paths], default=0)
         cased = any(folded(path.segments) != path.segments for path in paths)
         self._slashed = any(path.exact and path.segments[-1:] == (b"",) for path in paths)
+        if self.index.by_regex:
+            # An expression can depend on every segment, on case and on a trailing slash.
+            self._depth = MATCH_BUDGET
+            cased = True
+            self._slashed = True
         self._guards_differ = len({row.guards for row in self.rows}) > 1
         # Whether a host could interpret a path as belonging to a route with different guards.
         self._guarded = self._guards_differ and not rules.literal_paths
@@ -280,6 +292,13 @@ class RouteTable:
         pattern = row.match.path
         if not pattern.names:
             return self._found[row.position]
+        if pattern.regex is not None:
+            text = regex_input(segments)
+            lookup.values.spend(pattern.regex.cost(text))
+            captures = pattern.regex.captures(text)
+            lookup.values.spend(sum([parsing_cost(value) for value in captures.values()]))
+            variables = {name: decoded(value) for name, value in captures.items()}
+            return FoundRoute(row.route, row.match, variables, 0, captures)
         lookup.values.spend(2 * _STEP_COST * len(pattern.segments))
         variables = _values(pattern.segments, pattern.names, segments)
         return FoundRoute(row.route, row.match, variables, len(pattern.segments))
@@ -307,11 +326,24 @@ class RouteTable:
                 candidate_ids = tuple(map(id, candidates))
                 if candidate_ids in seen:
                     continue
-                seen.add(candidate_ids)
                 other = lookup.first(candidates)
-                if other is not None and not other.guards <= row.guards:
+                if other is None or other.guards <= row.guards:
+                    seen.add(candidate_ids)
+                elif not (index.by_regex and _is_exempt(row, other, lookup, index, path)):
                     return True
         return False
+
+
+def _is_exempt(
+    row: Row, guard: Row, lookup: _RouteLookup, index: RouteIndex, path: Segments
+) -> bool:
+    """Return whether `row` overrides `guard` for this path with or without a trailing slash.
+
+    If `/docs/.*` is an exception to a guard on `/`, it must be able to serve `/docs/`.
+    """
+    candidates = lookup.candidates(index, (*path, b"") if path[-1] else path[:-1])
+    is_covered = any(guard in ends.get(guard.host, ()) for ends in candidates)
+    return is_covered and lookup.first(candidates) is row
 
 
 def _rewrites(route: Route) -> bool:

@@ -27,6 +27,7 @@ LAZY_IMPORTS = {
     "smartgw_hosts.middleware": {"aiohttp"},
     "smartgw.transport.peer_tls": {"cryptography"},
     "smartgw.routing.rules.reader": {"cryptography"},
+    "smartgw.routing.rules.regex": {"re2"},
     "smartgw.proxy.limits.redis_discovery": {"redis"},
     "smartgw.cli.completion": {"shtab"},
     "smartgw.features.domains.public_suffixes": {"publicsuffixlist"},

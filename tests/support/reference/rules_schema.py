@@ -27,7 +27,7 @@ def _object(**properties: Schema) -> Schema:
 _STRING = {"type": "string"}
 _UPSTREAMS = {f"{kind.title()}Upstream": kind for kind in ("hosts", "app", "urls", "status")}
 _ABSENT = [{"type": "boolean", "enum": [False]}, {"type": "null"}]
-_CRITERIA = _map({"anyOf": [_STRING, _ref("ExactValue"), *_ABSENT]})
+_CRITERIA = _map({"anyOf": [_STRING, _ref("ExactValue"), _ref("RegexValue"), *_ABSENT]})
 _REPLACEMENT = _object(**{"from": _STRING, "to": _STRING}) | {"required": ["from", "to"]}
 _BY_HAND: Mapping[str, Schema] = {
     "AppRules.routes": {"items": _ref("Route")},
@@ -79,6 +79,7 @@ def schemas() -> dict[str, Schema]:
     return found | {
         "Plugin": entry | {"minProperties": 1, "maxProperties": 1},
         "ExactValue": _object(exact=_STRING) | {"required": ["exact"]},
+        "RegexValue": _object(regex=_STRING) | {"required": ["regex"]},
         "GlobalPlugins": _object(
             plugins=found["AppRules"]["properties"]["plugins"]
             | {"description": "Plugins for all apps."}
