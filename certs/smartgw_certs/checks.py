@@ -70,7 +70,7 @@ def load_certificate(
     chain: bytes,
     key: bytes,
     now: float,
-    names: Collection[str] = (),
+    names: Collection[str] | None = (),
     *,
     uploaded: bool = False,
     ignore_validity: bool = False,
@@ -79,7 +79,7 @@ def load_certificate(
 
     Args:
         now: The current time in Unix seconds.
-        names: The hostnames that the certificate must cover.
+        names: The hostnames that the certificate must cover. With None, it need not have any.
         ignore_validity: Accept a certificate that has expired or is not yet valid.
 
     Raises:
@@ -126,7 +126,7 @@ def _load(
     chain: bytes,
     key: bytes,
     now: float,
-    names: Collection[str],
+    names: Collection[str] | None,
     *,
     uploaded: bool,
     ignore_validity: bool,
@@ -155,8 +155,8 @@ def _load(
         key=key,
         uploaded=uploaded,
     )
-    missing = sorted(name for name in names if not certificate.covers(name))
-    if missing or not certificate.names:
+    missing = sorted(name for name in names or () if not certificate.covers(name))
+    if missing or (names is not None and not certificate.names):
         _reject(
             RejectionReason.NAMES_MISSING,
             f"the certificate does not cover {missing[0] if missing else 'any hostname'}",

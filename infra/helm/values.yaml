@@ -46,16 +46,22 @@ controller:
   enabled: false
   # One replica is the leader, and the others take over if it stops.
   replicas: 2
-  # Also serve Ingresses that do not specify a class.
-  defaultClass: false
-  # An existing IngressClass to serve at the same address, such as [nginx].
-  otherClasses: []
-  # Allow more classes than that. They all share one address, so internal ones can become public.
-  mergeClasses: false
+  # Settings for the IngressClass smartgw, and other classes to serve. For example:
+  #   nginx: { address: shared, default: true }
+  #   internal:
+  #     defaultCertificate: network/wildcard-tls
+  #     annotations: { force-ssl-redirect: "true" }
+  #     service: { type: LoadBalancer, loadBalancerIP: 10.0.0.8 }
+  classes: {}
+  # The keys that Gateways may set on their Services, such as ["metallb.io/*"].
+  gatewayAnnotations: []
+  gatewayLabels: []
+  # The networks in which Gateways may request an address, such as [10.0.0.0/24].
+  gatewayAddresses: []
   # The tenant of each namespace that is not in the tenant `default`, such as { shop: acme }.
   # These namespaces cannot expose Services with labels.
   tenants: {}
-  # The total number of ports available to Gateway objects.
+  # The total number of ports for Gateways, and for classes with their own address.
   poolSize: 32
   # A Secret whose key `token` replaces the controller's automatic API token.
   tokenSecret: ""

@@ -118,9 +118,9 @@ class Applier:
                         tenants[name] = stored.tenant
         return tenants
 
-    def site_certificates(self) -> dict[str, str]:
-        """Return the fingerprint of this controller's certificate for each Ingress hostname."""
-        return self._listeners.shared_fingerprints()
+    def site_certificates(self) -> dict[tuple[str | None, str], str]:
+        """Return the fingerprint of this controller's certificate by listener and hostname."""
+        return self._listeners.fingerprints()
 
     async def apply(
         self,
@@ -128,11 +128,13 @@ class Applier:
         policy: Policy,
         *,
         prepare: Callable[[Collection[Backend]], Awaitable[None]] | None = None,
+        targeted_ports: Collection[int] = (),
     ) -> Outcome:
         """Write what differs from the translation, and remove what is no longer wanted.
 
         Args:
             prepare: Called with the backends of the sites that are about to appear or change.
+            targeted_ports: The pool ports that Services currently forward to.
         """
         failures = _Failures()
         translation, excess = within_limits(translation)
@@ -156,7 +158,9 @@ class Applier:
         published = frozenset(backend for backend in in_use if self._can_publish(backend, policy))
         certificates = self._own_certificates(translation)
         failures.add(*await self._listeners.write_certificates(certificates, policy))
-        ports, has_unused_ports = await self._listeners.assign_ports(translation.ports, policy)
+        ports, has_unused_ports = await self._listeners.assign_ports(
+            translation.ports, policy, targeted_ports
+        )
 
         # A site whose compilation failed keeps its stored content.
         await self._remove(SITE_PREFIX, keep={site_id(site) for site in translation.sites})
@@ -286,23 +290,24 @@ class Applier:
         return stored.tenant == policy.tenant(backend.namespace)
 
     def _own_certificates(self, translation: Translation) -> Iterator[Certificate]:
-        """Yield the certificates without the shared hostnames that other apps serve.
+        """Yield the certificates without the Ingress hostnames that other apps serve.
 
         A supplied certificate takes precedence, so it would replace that app's certificate.
         """
         own = {
-            site.hostname
+            (site.listener, site.hostname)
             for site in translation.sites
-            if site.listener is None
-            and (stored := self._stored.get(site_id(site))) is not None
+            if (stored := self._stored.get(site_id(site))) is not None
             and stored.owns_hostname
             and stored.tenant == site.tenant
             and self._holder in stored.holders
         }
         for certificate in translation.certificates:
-            if certificate.listener is not None:
+            if certificate.source.kind != "Ingress":
                 yield certificate
-            elif hostnames := tuple(name for name in certificate.hostnames if name in own):
+            elif hostnames := tuple(
+                name for name in certificate.hostnames if (certificate.listener, name) in own
+            ):
                 yield replace(certificate, hostnames=hostnames)
 
     # ---- what is served ----

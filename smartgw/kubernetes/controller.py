@@ -141,12 +141,13 @@ class Leader:
         """Apply the current objects. With `resync`, first reread what is not watched."""
         if resync or self._applier is None:
             self._applier = await self._refresh()
+        objects = self._watch.objects()
         policy = replace(
             self._policy,
+            local_gateways=(self._options.namespace, self._options.release) in objects.services,
             site_tenants=self._applier.site_tenants(),
             site_certificates=self._applier.site_certificates(),
         )
-        objects = self._watch.objects()
         named = missing_secrets(objects, policy)
         named_secrets = await self._watch.secrets(named, reread=resync)
         objects = replace(objects, secrets={**objects.secrets, **named_secrets})
@@ -158,21 +159,25 @@ class Leader:
         translation = self._translation
         outcome = self._outcome
         if resync or outcome is None or outcome.pending or translation != previous:
-            outcome = await self._applier.apply(translation, policy, prepare=self._await_pods)
+            outcome = await self._applier.apply(
+                translation,
+                policy,
+                prepare=self._await_pods,
+                targeted_ports=self._release.targeted_ports(),
+            )
             self._outcome = outcome
 
         service_errors = await self._release.write_services(
-            translation.ports, outcome.ports, retry=resync
+            outcome.ports, translation.services, retry=resync
         )
         await self._release.write_backends(outcome.backends, reread=resync)
-        gateways = {port.gateway for port in translation.ports}
+        owners = {port.owner for port in translation.ports}
         report = Report(
             objects=objects,
             translation=translation,
-            outcome=outcome,
-            addresses={gateway: self._release.addresses(gateway) for gateway in gateways},
+            outcome=replace(outcome, service_errors=service_errors),
+            addresses={owner: self._release.addresses(owner) for owner in owners},
             shared_addresses=self._options.addresses or self._release.addresses(),
-            service_errors=service_errors,
         )
         self._reporter.publish(report)
 

@@ -99,6 +99,7 @@ class _Translator:
             ports=tuple(port for _, port in ports),
             certificates=tuple(entry for gateway in gateways for entry in gateway.certificates),
             verdicts=tuple(self._verdicts),
+            services={each.source: each.service for each in self._gateways.values()},
             listeners={gateway.source: self._summaries(gateway) for gateway in gateways},
         )
 
@@ -119,7 +120,7 @@ class _Translator:
             if gateway_class is None:
                 continue
             try:
-                gateway = read_gateway(manifest, gateway_class, self._references)
+                gateway = read_gateway(manifest, gateway_class, self._references, self._policy)
             except (AttributeError, LookupError, TypeError, ValueError) as problem:
                 error = Invalid("Invalid", f"The Gateway cannot be read ({problem!r}).")
                 gateway = Gateway(manifest.source, rejection=error)
@@ -235,7 +236,7 @@ class _Translator:
         if hostname != ANY_HOSTNAME and self._hostname_tenants.get(hostname, tenant) != tenant:
             return f"The hostname {hostname} belongs to another tenant."
         # Otherwise, one tenant could take every unused name on a shared Gateway.
-        is_guest = tenant != policy.tenant(listener.port.gateway.namespace)
+        is_guest = tenant != policy.tenant(listener.port.owner.namespace)
         if is_guest and hostname.startswith("*") and not policy.is_reserved(hostname):
             return (
                 f"Only the Gateway's tenant can use the wildcard {hostname}; list exact "

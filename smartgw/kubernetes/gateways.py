@@ -3,15 +3,32 @@
 import hashlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from ipaddress import ip_address, ip_network
 from typing import Final
 
-from smartgw.kubernetes.model import ANY_HOSTNAME, Certificate, Port, Source, Verdict, covers
+from smartgw.kubernetes.load_balancers import is_reserved_key
+from smartgw.kubernetes.model import (
+    ANY_HOSTNAME,
+    Certificate,
+    Policy,
+    Port,
+    ServiceOptions,
+    Source,
+    Verdict,
+    covers,
+)
 from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Manifest
 from smartgw.kubernetes.references import Invalid, References
 from smartgw_hosts.containers.labels import POLICY_LABEL
 
 ROUTE_KINDS: Final = ("HTTPRoute", "GRPCRoute")
 _PROTOCOLS: Final = ("HTTP", "HTTPS")
+# Another vendor's parameters may be what keeps a load balancer internal, so they are not ignored.
+_HAS_PARAMETERS: Final = (
+    "has a parametersRef, which is not supported; move its load balancer settings to the "
+    "Gateway's spec.infrastructure.annotations, and remove it."
+)
 
 
 @dataclass(slots=True, eq=False)
@@ -42,7 +59,7 @@ class Listener:
             case "All":
                 return True
             case "Same":
-                return namespace == self.port.gateway.namespace
+                return namespace == self.port.owner.namespace
             case "Selector" if allowed.get("selector") is not None:
                 return _selects(allowed["selector"], labels)
         return False
@@ -55,6 +72,7 @@ class Gateway:
     source: Source
     listeners: list[Listener] = field(default_factory=list)
     certificates: list[Certificate] = field(default_factory=list)
+    service: ServiceOptions = field(default_factory=ServiceOptions)
     rejection: Invalid | None = None
 
     @property
@@ -73,7 +91,7 @@ class Gateway:
         return {entry.hostname: entry for entry in sorted(on_port, key=lambda entry: entry.served)}
 
 
-def listener_name(gateway: Source, port: int) -> str:
+def listener_name(gateway: Source, port: int | str) -> str:
     """Return the name of our listener for a Gateway's port, which is equal in all clusters."""
     digest = hashlib.sha256(f"{gateway.namespace}/{gateway.name}".encode()).hexdigest()
     # Whoever found a collision would share another Gateway's listener and certificates.
@@ -97,15 +115,20 @@ def listener_for(hostname: str, listeners: Mapping[str, Listener]) -> Listener |
 
 def class_rejection(gateway_class: Manifest) -> Invalid | None:
     if gateway_class.spec.get("parametersRef"):
-        message = f"{gateway_class.source} has a parametersRef, which is not supported; remove it."
-        return Invalid("InvalidParameters", message)
+        return Invalid("InvalidParameters", f"{gateway_class.source} {_HAS_PARAMETERS}")
     return None
 
 
-def read_gateway(manifest: Manifest, gateway_class: Manifest, references: References) -> Gateway:
+def read_gateway(
+    manifest: Manifest, gateway_class: Manifest, references: References, policy: Policy
+) -> Gateway:
     """Validate a Gateway of one of our classes."""
     source = manifest.source
     gateway = Gateway(source, rejection=class_rejection(gateway_class) or _rejection(manifest))
+    try:
+        gateway.service = _service_options(manifest.spec, policy)
+    except Invalid as error:
+        gateway.rejection = gateway.rejection or error
     gateway.listeners = [_read_listener(source, entry) for entry in manifest.spec["listeners"]]
     supported = [entry for entry in gateway.listeners if entry.rejection is None]
     for listener in supported:
@@ -127,21 +150,55 @@ def _rejection(manifest: Manifest) -> Invalid | None:
     if POLICY_LABEL in manifest.annotations or POLICY_LABEL in manifest.labels:
         return Invalid("Invalid", f"{POLICY_LABEL} is not supported here; set it on the routes.")
     spec = manifest.spec
-    # The Service is in the operator's namespace, so a Gateway's author must not label or annotate
-    # it. Ignoring an annotation could make an internal load balancer public.
-    for name, value in (spec.get("infrastructure") or {}).items():
-        if value:
-            reason = "InvalidParameters" if name == "parametersRef" else "Invalid"
-            return Invalid(reason, f"spec.infrastructure.{name} is not supported; remove it.")
-    for address in spec.get("addresses") or ():
-        if address.get("value") or address.get("type", "IPAddress") != "IPAddress":
-            message = "A Gateway gets the address of its Service; remove spec.addresses."
-            return Invalid("UnsupportedAddress", message)
+    if (spec.get("infrastructure") or {}).get("parametersRef"):
+        return Invalid("InvalidParameters", f"spec.infrastructure {_HAS_PARAMETERS}")
     if (spec.get("tls") or {}).get("backend"):
         return Invalid("Invalid", "TLS to backends is not supported; remove spec.tls.backend.")
     if spec.get("defaultScope", "None") != "None":
         return Invalid("Invalid", "Default Gateways are not supported; remove spec.defaultScope.")
     return None
+
+
+def _service_options(spec: Fields, policy: Policy) -> ServiceOptions:
+    """Return what a Gateway sets on its Service, which is in the operator's namespace.
+
+    Raises:
+        Invalid: Something is not allowed. Omitting it could make an internal load balancer public.
+    """
+    values = {"loadBalancerIP": _requested_address(spec, policy)}
+    allowed = {"annotations": policy.gateway_annotations, "labels": policy.gateway_labels}
+    for kind, patterns in allowed.items():
+        entries = (spec.get("infrastructure") or {}).get(kind)
+        if not entries:
+            continue
+        where = f"spec.infrastructure.{kind}"
+        if reserved := ", ".join(filter(is_reserved_key, entries)):
+            raise Invalid("Invalid", f"{where} has reserved keys; remove {reserved}.")
+        refused = [key for key in entries if not any(fnmatchcase(key, each) for each in patterns)]
+        if refused:
+            fix = f"add {', '.join(refused)} to the chart's controller.gateway{kind.title()}"
+            raise Invalid("Invalid", f"{where} has keys that are not allowed; {fix}.")
+        values[kind] = entries
+    return ServiceOptions.model_validate(values)
+
+
+def _requested_address(spec: Fields, policy: Policy) -> str:
+    """Return the IP address that a Gateway requests, or "". Raises Invalid."""
+    entries = spec.get("addresses") or ()
+    values = [entry["value"] for entry in entries if entry.get("value")]
+    if len(values) > 1 or any(entry.get("type", "IPAddress") != "IPAddress" for entry in entries):
+        raise Invalid(
+            "UnsupportedAddress",
+            "spec.addresses can have only one IP address; request other addresses with your load "
+            "balancer's annotation in spec.infrastructure.annotations.",
+        )
+    if not values:
+        return ""
+    address = ip_address(values[0])
+    if not any(address in ip_network(network) for network in policy.gateway_addresses):
+        fix = f"add {ip_network(address)} to the chart's controller.gatewayAddresses"
+        raise Invalid("UnsupportedAddress", f"The address {address} is not allowed; {fix}.")
+    return str(address)
 
 
 def _read_listener(gateway: Source, spec: Fields) -> Listener:

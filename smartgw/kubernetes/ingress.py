@@ -1,4 +1,4 @@
-"""Translates Ingress objects into sites on the shared listeners."""
+"""Translates Ingress objects into sites."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -22,18 +22,21 @@ from smartgw.kubernetes.annotations import (
     is_canary,
     read_annotations,
 )
-from smartgw.kubernetes.ingress_classes import NOT_MERGED, class_of, our_classes
+from smartgw.kubernetes.compiler import rejection
+from smartgw.kubernetes.ingress_classes import Classes, class_listener, class_ports
 from smartgw.kubernetes.ingress_paths import ROOT_ONLY_IN_NGINX, Path, read_path
 from smartgw.kubernetes.limits import MAX_NAMED_SECRETS
 from smartgw.kubernetes.model import (
     ANY_HOSTNAME,
     DEFAULT_TENANT,
+    NO_ADDRESS,
     Backend,
     Certificate,
     Match,
     Policy,
     Rule,
     Site,
+    Source,
     Target,
     Translation,
     Verdict,
@@ -68,12 +71,14 @@ class _Ingress:
 
     Attributes:
         rejections, unresolved: pairs of a reason and a message.
-        secrets: for each hostname with TLS, the name of its Secret, or None for our own ACME.
+        secrets: for each hostname with TLS, the name of its Secret, if it names one.
+        default_secret: the default certificate of its class.
         logins: the `forward_auth` plugin for each hostname.
     """
 
     manifest: Manifest
     tenant: str
+    default_secret: Key | None = None
     named_policy: str | None = None
     options: Options = field(default_factory=Options)
     entries: list["_Entry"] = field(default_factory=list)
@@ -149,17 +154,20 @@ class _Entry:
         return -length, self.match.path, not self.match.exact, gives_way, seniority, self.index
 
 
-def served_ingresses(objects: Objects, policy: Policy) -> list[Manifest]:
-    """Return the Ingresses of the classes that are served, oldest first."""
-    names = {name for name, error in our_classes(objects, policy).items() if not error}
-    ingresses = [ingress for ingress in objects.ingresses.values() if class_of(ingress) in names]
+def _served_ingresses(objects: Objects, classes: Classes, *, offline: bool) -> list[Manifest]:
+    """Return the Ingresses to translate, oldest first, with the defaults of their classes."""
+    ingresses = [
+        classes.with_defaults(ingress)
+        for ingress in objects.ingresses.values()
+        if offline or classes.name_of(ingress) in classes.served
+    ]
     return sorted(ingresses, key=lambda ingress: ingress.source.seniority)
 
 
 def missing_secrets(objects: Objects, policy: Policy) -> set[Key]:
     """Return the Secrets that `translate_ingresses` needs and `objects.secrets` lacks."""
     by_namespace = defaultdict[str, set[Key]](set)
-    for ingress in served_ingresses(objects, policy):
+    for ingress in _served_ingresses(objects, Classes(objects, policy), offline=False):
         keys = by_namespace[ingress.source.namespace]
         if len(keys) >= MAX_NAMED_SECRETS:
             continue
@@ -169,7 +177,8 @@ def missing_secrets(objects: Objects, policy: Policy) -> set[Key]:
         keys.update(missing[:_MAX_NAMED_CERTIFICATES])
         if (passwords := auth_secret(ingress)) and passwords not in objects.secrets:
             keys.add(passwords)
-    return {key for keys in by_namespace.values() for key in keys}
+    defaults = {each.default_secret for each in policy.classes.values() if each.default_secret}
+    return defaults.difference(objects.secrets).union(*by_namespace.values())
 
 
 def translate_ingresses(objects: Objects, policy: Policy, *, offline: bool = False) -> Translation:
@@ -182,21 +191,50 @@ def translate_ingresses(objects: Objects, policy: Policy, *, offline: bool = Fal
         offline: translate the Ingresses of every class, and assume that missing Services and
             Secrets exist.
     """
-    if offline:
-        manifests = sorted(objects.ingresses.values(), key=lambda each: each.source.seniority)
-        return _Translator(objects, policy, offline=True).translate(manifests)
-    errors = our_classes(objects, policy)
-    unserved = tuple(
-        Verdict(ingress.source, None, "Accepted", ok=False, reason=NOT_MERGED, message=error)
-        for _, ingress in sorted(objects.ingresses.items())
-        if (error := errors.get(class_of(ingress)))
-    )
-    translator = _Translator(objects, policy, offline=False)
-    return translator.translate(served_ingresses(objects, policy)) + Translation(verdicts=unserved)
+    classes = Classes(objects, policy)
+    # A class keeps its address while it has no Ingresses.
+    groups: dict[Source | None, list[Manifest]] = {
+        classes.owner(name): [] for name in sorted(classes.served)
+    }
+    for ingress in _served_ingresses(objects, classes, offline=offline):
+        groups.setdefault(classes.owner(classes.name_of(ingress)), []).append(ingress)
+    translation = Translation()
+    for owner, manifests in groups.items():
+        sources = [manifest.source for manifest in manifests]
+        if owner is not None and not policy.local_gateways:
+            message = (
+                f"{owner} has its own address, which needs gateways in this Kubernetes cluster; "
+                f"if it is public, set controller.classes.{owner.name}.address to shared"
+            )
+            verdicts = tuple(rejection(source, NO_ADDRESS, message) for source in sources)
+            translation += Translation(verdicts=verdicts)
+            continue
+        translator = _Translator(objects, policy, classes, owner, offline=offline)
+        translation += translator.translate(manifests)
+        if owner is not None:
+            translation += Translation(
+                ports=class_ports(owner),
+                services={owner: classes.settings(owner.name).service},
+                address_owners=dict.fromkeys(sources, owner),
+            )
+    return translation
 
 
 class _Translator:
-    def __init__(self, objects: Objects, policy: Policy, *, offline: bool) -> None:
+    """Translates the Ingresses at one address. `owner` is None for the shared address."""
+
+    def __init__(
+        self,
+        objects: Objects,
+        policy: Policy,
+        classes: Classes,
+        owner: Source | None,
+        *,
+        offline: bool,
+    ) -> None:
+        self._classes = classes
+        self._owner = owner
+        self._listener = None if owner is None else class_listener(owner)
         self._objects = objects
         self._policy = policy
         self._offline = offline
@@ -222,17 +260,21 @@ class _Translator:
         for ingress in primaries:
             self._keep_certificates(ingress)
             self._resolve_login(ingress)
+        for ingress in primaries:
+            self._add_default_certificates(ingress)
         for ingress in canaries:
             self._attach_canary(ingress)
         sites = tuple(map(self._site, sorted(self._entries)))
         return Translation(
             sites=sites,
-            certificates=_merged(self._certificates),
+            certificates=_merged(self._certificates, self._listener),
             verdicts=tuple(verdict for ingress in ingresses for verdict in ingress.verdicts()),
         )
 
     def _read(self, manifest: Manifest) -> _Ingress:
         ingress = _Ingress(manifest, tenant=self._policy.tenant(manifest.source.namespace))
+        settings = self._classes.settings(self._classes.name_of(manifest))
+        ingress.default_secret = settings.default_secret
         try:
             ingress.options = read_annotations(
                 manifest, self._objects.secrets, offline=self._offline
@@ -355,24 +397,17 @@ class _Translator:
                 used.update(patterns)
         for pattern in sorted(secrets.keys() - used):
             ingress.warnings.append(f"tls: no rule has the host {safe_repr(pattern)}")
-        if ingress.options.force_ssl_redirect and not is_canary(ingress.manifest):
-            for hostname in hostnames:
-                if hostname not in ingress.secrets:
-                    message = f"{PREFIX}force-ssl-redirect: add a tls entry for {hostname}"
-                    ingress.rejections.append((INVALID, message))
 
     def _add_certificates(self, ingress: _Ingress) -> None:
         source = ingress.manifest.source
         for hostname, name in ingress.secrets.items():
             if name is None:
-                if "*" in hostname:
-                    ingress.warnings.append(f"tls: the host {hostname} needs a secretName")
                 continue
             secret = self._objects.secrets.get((source.namespace, name))
             if secret is None and self._offline:
                 continue
             try:
-                certificate = _certificate(ingress, secret, hostname)
+                certificate = _certificate(source, secret, hostname)
             except ValueError as error:
                 ingress.unresolved.append(("InvalidCertificateRef", f"Secret {name}: {error}"))
             else:
@@ -380,14 +415,46 @@ class _Translator:
 
     def _keep_certificates(self, ingress: _Ingress) -> None:
         """Keep serving the previous Secret, for as long as it exists, until a new one is usable."""
-        namespace = ingress.manifest.source.namespace
+        source = ingress.manifest.source
         for hostname, name in ingress.secrets.items():
-            fingerprint = self._policy.site_certificates.get(hostname)
+            fingerprint = self._policy.site_certificates.get((self._listener, hostname))
             if name and fingerprint and hostname not in self._certificates:
-                for secret in self._secrets_by_fingerprint.get((namespace, fingerprint), ()):
+                for secret in self._secrets_by_fingerprint.get((source.namespace, fingerprint), ()):
                     with suppress(ValueError):
-                        self._certificates[hostname] = _certificate(ingress, secret, hostname)
+                        self._certificates[hostname] = _certificate(source, secret, hostname)
                         break
+
+    def _add_default_certificates(self, ingress: _Ingress) -> None:
+        """Use the class's certificate for the hostnames that have no other."""
+        for hostname in ingress.hostnames:
+            if hostname in self._certificates:
+                continue
+            if ingress.default_secret is None:
+                self._report_missing_certificate(ingress, hostname)
+                continue
+            secret = self._objects.secrets.get(ingress.default_secret)
+            if secret is None and self._offline:
+                continue
+            # The shared address also serves other classes and apps, so it has no catch-all.
+            name = hostname if self._owner is None else ANY_HOSTNAME
+            source = self._owner or ingress.manifest.source
+            try:
+                self._certificates[name] = _certificate(source, secret, name, self._listener)
+            except ValueError as error:
+                message = f"the default certificate {'/'.join(ingress.default_secret)}: {error}"
+                ingress.unresolved.append(("InvalidCertificateRef", message))
+
+    def _report_missing_certificate(self, ingress: _Ingress, hostname: str) -> None:
+        fix = "needs a secretName, or a defaultCertificate in controller.classes"
+        if hostname in ingress.secrets:
+            can_order = self._owner is None and "*" not in hostname
+            if ingress.secrets[hostname] is None and not can_order:
+                ingress.warnings.append(f"tls: the host {hostname} {fix}")
+        elif ingress.options.force_ssl_redirect:
+            ingress.warnings.append(
+                f"{PREFIX}force-ssl-redirect: unless a load balancer in proxy.trusted_proxies "
+                f"terminates TLS, {hostname} {fix}"
+            )
 
     @cached_property
     def _secrets_by_fingerprint(self) -> dict[tuple[str, str], list[Manifest]]:
@@ -512,17 +579,19 @@ class _Translator:
         ingresses = list(dict.fromkeys(entry.ingress for entry in entries))
         secrets = [each.secrets[hostname] for each in ingresses if hostname in each.secrets]
         redirects = any(each.options.ssl_redirect and not _is_solver(each) for each in ingresses)
+        is_forced = any(each.options.force_ssl_redirect for each in ingresses)
+        can_order = self._owner is None and not any(each.default_secret for each in ingresses)
         timeouts = [each.options.idle for each in ingresses if each.options.idle]
         rules: dict[Match, Rule] = {}
         for rule, ingress in self._rules(hostname, entries, ingresses):
             rules.setdefault(rule.match, rule.closed() if ingress.rejections else rule)
         return Site(
-            listener=None,
+            listener=self._listener,
             hostname=hostname,
             tenant=tenant,
             rules=tuple(rules.values()),
-            plain_http=not (secrets and redirects),
-            acme=bool(secrets) and not any(secrets),
+            plain_http=not (is_forced or (secrets and redirects)),
+            acme=can_order and bool(secrets) and not any(secrets),
             origins=_common_origins(hostname, ingresses),
             idle=max(timeouts, default=None),
         )
@@ -711,30 +780,36 @@ def _common_origins(hostname: str, ingresses: list[_Ingress]) -> tuple[str, ...]
     return tuple(sorted(common))
 
 
-def _certificate(ingress: _Ingress, secret: Manifest | None, hostname: str) -> Certificate:
+def _certificate(
+    source: Source, secret: Manifest | None, hostname: str, listener: str | None = None
+) -> Certificate:
     """Return the certificate in a Secret. Raises ValueError if it cannot serve the hostname."""
     if secret is None or not {"tls.crt", "tls.key"} <= secret.data.keys():
         raise ValueError("it does not exist, or lacks tls.crt or tls.key")
     chain = secret.data.get("tls.crt", b"").decode(errors="replace")
     key = secret.data.get("tls.key", b"").decode(errors="replace")
     check_size(chain, key)  # before the cache, which keeps its arguments
-    if error := _certificate_error(chain, key, hostname):
+    if error := _certificate_error(chain, key, hostname, listener):
         raise ValueError(error)
-    return Certificate(ingress.manifest.source, None, (hostname,), chain=chain, key=key)
+    return Certificate(source, listener, (hostname,), chain=chain, key=key)
 
 
 @lru_cache(_CHECKED_CERTIFICATES)
-def _certificate_error(chain: str, key: str, hostname: str) -> str:
+def _certificate_error(chain: str, key: str, hostname: str, listener: str | None) -> str:
     try:
-        check_certificate(chain, key, (hostname,), None)
+        check_certificate(chain, key, (hostname,), listener)
     except ValueError as error:
         return str(error)
     return ""
 
 
-def _merged(certificates: Mapping[str, Certificate]) -> tuple[Certificate, ...]:
+def _merged(
+    certificates: Mapping[str, Certificate], listener: str | None
+) -> tuple[Certificate, ...]:
     """Combine the hostnames for which one Ingress uses one certificate."""
     groups: dict[Certificate, list[str]] = {}
     for hostname, certificate in sorted(certificates.items()):
-        groups.setdefault(replace(certificate, hostnames=()), []).append(hostname)
+        groups.setdefault(replace(certificate, listener=listener, hostnames=()), []).append(
+            hostname
+        )
     return tuple(replace(each, hostnames=tuple(names)) for each, names in groups.items())

@@ -1,19 +1,106 @@
-"""Decides which Ingress classes are served.
+"""Decides which Ingress classes are served, at which address, and with which defaults."""
 
-All Ingresses share one address, whereas classes usually separate internal from public traffic.
-"""
-
+import re
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Final
 
-from smartgw.kubernetes.model import Policy
+from pydantic import ValidationError
+
+from smartgw.kubernetes.annotations import PREFIX, is_canary
+from smartgw.kubernetes.gateways import listener_name
+from smartgw.kubernetes.load_balancers import is_reserved_key
+from smartgw.kubernetes.model import IngressClass, Policy, Port, ServiceOptions, Source
 from smartgw.kubernetes.objects import Manifest, Objects
 
 CHART_CLASS: Final = "smartgw"
-NOT_MERGED: Final = "ClassNotMerged"
 
+_CLASS_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 _CLASS_ANNOTATION: Final = "kubernetes.io/ingress.class"
 _DEFAULT_CLASS_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
+_SOLVER_LABEL: Final = "acme.cert-manager.io/http01-solver"
+_ALLOWLISTS: Final = ("allowlist-source-range", "whitelist-source-range")
+_BASIC_AUTH: Final = ("auth-type", "auth-secret", "auth-secret-type", "auth-realm")
+
+
+class Classes:
+    """The classes that the operator lists, and those that name our controller.
+
+    They never depend on Ingresses, because their authors must not decide what is public.
+    """
+
+    def __init__(self, objects: Objects, policy: Policy) -> None:
+        self.served = dict(policy.classes)
+        marked = []
+        for (_, name), manifest in sorted(objects.ingress_classes.items()):
+            if manifest.spec.get("controller") == policy.controller_name:
+                self.served.setdefault(name, IngressClass())
+            is_marked = manifest.annotations.get(_DEFAULT_CLASS_ANNOTATION) == "true"
+            if is_marked and name in self.served:
+                marked.append(name)
+        defaults = [name for name, settings in self.served.items() if settings.default] or marked
+        # Among several defaults, the shared address is the most likely to be public.
+        self._default = min(defaults, key=lambda name: self.owner(name) is None, default=None)
+
+    def name_of(self, ingress: Manifest) -> str | None:
+        """Return the class that an Ingress names, or else the default class."""
+        return class_of(ingress) or self._default
+
+    def settings(self, name: str | None) -> IngressClass:
+        return self.served.get(name or CHART_CLASS) or IngressClass()
+
+    def owner(self, name: str | None) -> Source | None:
+        """Return a class as the owner of its address, or None if it uses the shared address."""
+        if name is None or not has_own_address(name, self.settings(name)):
+            return None
+        return Source("IngressClass", namespace="", name=name)
+
+    def with_defaults(self, ingress: Manifest) -> Manifest:
+        """Return an Ingress with those annotations of its class that it does not override."""
+        own = dict(ingress.annotations)
+        global_auth = own.pop(PREFIX + "enable-global-auth", "").strip().lower()
+        defaults = self.settings(self.name_of(ingress)).annotations
+        # A canary uses its primary's annotations, and a CA cannot pass any guard.
+        if is_canary(ingress) or ingress.labels.get(_SOLVER_LABEL) == "true":
+            defaults = {}
+        overridden = {name for name in defaults if own.get(PREFIX + name, "").strip()}
+        if any(own.get(PREFIX + name, "").strip() for name in _ALLOWLISTS):
+            overridden.update(_ALLOWLISTS)
+        if own.get(PREFIX + "auth-url", "").strip() or global_auth in ("false", "f", "0"):
+            overridden.update(filter(_is_external_auth, defaults))
+        inherited = {PREFIX + name: defaults[name] for name in defaults if name not in overridden}
+        return replace(ingress, annotations=own | inherited)
+
+
+def read_classes(arguments: Iterable[str]) -> dict[str, IngressClass]:
+    """Parse arguments of the form NAME or NAME=JSON. Raises ValueError."""
+    classes = {}
+    for argument in arguments:
+        name, _, text = argument.partition("=")
+        if name in classes or not _CLASS_NAME.fullmatch(name):
+            raise ValueError(f"{name!r} must be the name of an IngressClass, and appear only once")
+        try:
+            classes[name] = IngressClass.model_validate_json(text or "{}")
+        except ValidationError as error:
+            first = error.errors()[0]
+            location = ".".join(map(str, (name, *first["loc"])))
+            raise ValueError(f"{location}: {first['msg']}") from None
+        _check_settings(name, classes[name])
+    if sum(settings.default for settings in classes.values()) > 1:
+        raise ValueError("only one class can be the default")
+    return classes
+
+
+def _check_settings(name: str, settings: IngressClass) -> None:
+    service = settings.service
+    if service != ServiceOptions() and not has_own_address(name, settings):
+        raise ValueError(f"{name}.service: remove it, or set the address to own")
+    if service != ServiceOptions() and service.type is None:
+        raise ValueError(f"{name}.service: set its type, such as LoadBalancer")
+    if reserved := ", ".join(filter(is_reserved_key, service.labels | service.annotations)):
+        raise ValueError(f"{name}.service: remove the reserved keys {reserved}")
+    if any("/" in key for key in settings.annotations):
+        raise ValueError(f"{name}.annotations: use the names without the prefix {PREFIX}")
 
 
 def class_of(ingress: Manifest) -> str | None:
@@ -22,43 +109,20 @@ def class_of(ingress: Manifest) -> str | None:
     return name or ingress.annotations.get(_CLASS_ANNOTATION) or None
 
 
-def merge_error(classes: Iterable[str]) -> str:
-    """Return why serving these classes besides the chart's needs consent, or ""."""
-    others = set(classes) - {CHART_CLASS}
-    return _shared_address(others) if len(others) > 1 else ""
+def has_own_address(name: str, settings: IngressClass) -> bool:
+    return name != CHART_CLASS if settings.address is None else settings.address == "own"
 
 
-def our_classes(objects: Objects, policy: Policy) -> dict[str | None, str]:
-    """Return the controller's classes, each with the reason why it is not served, or "".
-
-    The key None stands for Ingresses without a class. The result never depends on Ingresses,
-    because their authors must not decide what is public.
-    """
-
-    def preference(manifest: Manifest) -> tuple[object, ...]:
-        source = manifest.source
-        return source.name != CHART_CLASS, source.name not in policy.classes, source.seniority
-
-    manifests = sorted(objects.ingress_classes.values(), key=preference)
-    own = [
-        manifest.source.name
-        for manifest in manifests
-        if manifest.spec.get("controller") == policy.controller_name
-    ]
-    served = policy.classes.union(own if policy.merge_classes else own[:1])
-    errors: dict[str | None, str] = {
-        name: "" if name in served else _shared_address({*served, name}) for name in (*served, *own)
-    }
-    for manifest in manifests:
-        name = manifest.source.name
-        if name in errors and manifest.annotations.get(_DEFAULT_CLASS_ANNOTATION) == "true":
-            errors[None] = errors.get(None) or errors[name]
-    return errors
+def class_listener(owner: Source) -> str:
+    """Return the named listener of a class, which serves both of its ports."""
+    return listener_name(owner, "class")
 
 
-def _shared_address(classes: Iterable[str]) -> str:
-    return (
-        f"the classes {', '.join(sorted(classes))} would share one address, which can make "
-        "internal Ingresses public; choose one with --ingress-class, or accept this with "
-        "--merge-classes (in the chart, controller.otherClasses and controller.mergeClasses)"
-    )
+def class_ports(owner: Source) -> tuple[Port, Port]:
+    listener = class_listener(owner)
+    return Port(owner, 80, listener, tls=False), Port(owner, 443, listener, tls=True)
+
+
+def _is_external_auth(name: str) -> bool:
+    is_other = name in _BASIC_AUTH or name.startswith("auth-tls-")
+    return name.startswith("auth-") and not is_other

@@ -6,23 +6,20 @@ from dataclasses import replace
 from typing import Any
 
 from smartgw.kubernetes.annotations import PREFIX
-from smartgw.kubernetes.compiler import compile_site, rejection
+from smartgw.kubernetes.compiler import compile_site
 from smartgw.kubernetes.ingress import SEPARATOR, translate_ingresses
-from smartgw.kubernetes.ingress_classes import CHART_CLASS, NOT_MERGED, class_of, merge_error
+from smartgw.kubernetes.ingress_classes import CHART_CLASS, class_of
 from smartgw.kubernetes.model import Policy, Source, Verdict
 from smartgw.kubernetes.objects import Manifest, Objects
 
 
-def report(
-    objects: Objects, *, classes: Collection[str] = (), merge_classes: bool = False
-) -> list[dict[str, Any]]:
+def report(objects: Objects, *, classes: Collection[str] = ()) -> list[dict[str, Any]]:
     """Return the result for each Ingress.
 
     Services and Secrets that are not in `objects` are assumed to exist.
 
     Args:
         classes: the classes to serve besides the chart's, or empty for all.
-        merge_classes: whether several of them may share an address.
     """
     if classes:
         names = {None, CHART_CLASS, *classes}
@@ -38,11 +35,6 @@ def report(
         for source, verdict in compile_site(site, policy).failures.items():
             problems[source].append(verdict)
     ingresses = [objects.ingresses[key] for key in sorted(objects.ingresses)]
-    named = {each.source: str(class_of(each) or CHART_CLASS) for each in ingresses}
-    if not merge_classes and (error := merge_error(named.values())):
-        for source, name in named.items():
-            if name != CHART_CLASS:
-                problems[source].append(rejection(source, NOT_MERGED, error))
     return [_result(ingress, problems[ingress.source]) for ingress in ingresses]
 
 

@@ -1,10 +1,19 @@
 """Computes the status of Ingresses."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Any, Final
 
-from smartgw.kubernetes.model import CONFLICTED, GUARD_NOT_ENFORCED, Outcome, Translation, Verdict
+from smartgw.kubernetes.compiler import rejection
+from smartgw.kubernetes.model import (
+    CONFLICTED,
+    GUARD_NOT_ENFORCED,
+    NO_ADDRESS,
+    Outcome,
+    Source,
+    Translation,
+    Verdict,
+)
 from smartgw.kubernetes.objects import Observed
 
 ERROR_PREFIX: Final = "smartgw.io/"
@@ -13,16 +22,25 @@ ERROR_PREFIX: Final = "smartgw.io/"
 class IngressStatuses:
     """The statuses that follow from one reconciliation.
 
-    An Ingress has no conditions. A served one gets the gateways' addresses, which external-dns
+    An Ingress has no conditions. A served one gets its class's addresses, which external-dns
     publishes, and a rejected one gets no address and a port with an error. While clusters
     disagree it gets both, because its hostname is still served and must stay in DNS.
     """
 
     def __init__(
-        self, translation: Translation, outcome: Outcome, addresses: Sequence[str]
+        self,
+        translation: Translation,
+        outcome: Outcome,
+        shared_addresses: Sequence[str],
+        own_addresses: Mapping[Source, Sequence[str]],
     ) -> None:
-        self._failures = outcome.failures
-        self._entries = [_address_entry(address) for address in addresses]
+        self._failures = {each.source: each for each in address_failures(translation, outcome)}
+        self._failures.update(outcome.failures)
+        self._shared_addresses = shared_addresses
+        self._own_addresses = {
+            ingress: own_addresses.get(owner, ())
+            for ingress, owner in translation.address_owners.items()
+        }
         self._accepted = {
             verdict.source: verdict
             for verdict in translation.verdicts
@@ -38,14 +56,27 @@ class IngressStatuses:
         failure = self._failures.get(source)
         if failure is not None and (verdict.ok or failure.reason == GUARD_NOT_ENFORCED):
             verdict = failure
+        addresses = self._own_addresses.get(source, self._shared_addresses)
+        served = [_address_entry(address) for address in addresses]
         if verdict.ok or verdict.type != "Accepted":
-            entries = self._entries
-        elif verdict is failure and verdict.reason in (CONFLICTED, GUARD_NOT_ENFORCED):
-            entries = [entry | _error_entry(verdict) for entry in self._entries or [{}]]
+            entries = served
+        elif verdict is failure and verdict.reason in (CONFLICTED, GUARD_NOT_ENFORCED, NO_ADDRESS):
+            entries = [entry | _error_entry(verdict) for entry in served or [{}]]
         else:
             entries = [_error_entry(verdict)]
         current = (ingress.status.get("loadBalancer") or {}).get("ingress") or []
         return None if current == entries else {"loadBalancer": {"ingress": entries}}
+
+
+def address_failures(translation: Translation, outcome: Outcome) -> Iterator[Verdict]:
+    """Yield a verdict for each Ingress whose class lacks a pool port or an up-to-date Service."""
+    errors = dict(outcome.service_errors)
+    for port in translation.ports:
+        if port not in outcome.ports:
+            errors[port.owner] = "no port is left; enlarge listen.pool (controller.poolSize)"
+    for ingress, owner in translation.address_owners.items():
+        if owner in errors:
+            yield rejection(ingress, NO_ADDRESS, f"{owner}: {errors[owner]}")
 
 
 def _address_entry(address: str) -> dict[str, Any]:

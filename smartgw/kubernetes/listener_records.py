@@ -60,12 +60,11 @@ class ListenerRecords:
         bindings = await self._api.list_all(_LISTENERS, "listeners", {"cluster": self._cluster})
         self._bindings = {binding["port"]: binding for binding in bindings}
 
-    def shared_fingerprints(self) -> dict[str, str]:
-        """Return the stored certificate's fingerprint for each hostname of the shared listeners."""
+    def fingerprints(self) -> dict[tuple[str | None, str], str]:
+        """Return the stored certificates' fingerprints by listener and hostname."""
         return {
-            hostname: record["fingerprint"]
+            (record["listener"], hostname): record["fingerprint"]
             for record in self._certificates.values()
-            if record["listener"] is None
             for hostname in record["hostnames"]
         }
 
@@ -88,46 +87,50 @@ class ListenerRecords:
         return failures
 
     async def assign_ports(
-        self, ports: Sequence[Port], policy: Policy
-    ) -> tuple[dict[str, int], bool]:
-        """Give each named listener a pool port, and release the other ports.
+        self, ports: Sequence[Port], policy: Policy, targeted: Collection[int]
+    ) -> tuple[dict[Port, int], bool]:
+        """Give each port a pool port, and release the other pool ports.
 
-        A port is released only in the call after the one that stopped returning it. The caller
-        removes the port's Service in between, which would otherwise lead to the port's next user.
+        A pool port is released only in the call after the one that stopped returning it, so that
+        the caller can update its Service in between.
         A namespace gets another port only while it holds fewer than remain free.
 
+        Args:
+            targeted: The pool ports that Services forward to. They get no new user, because a
+                public Service that is not yet updated or deleted would lead to that user.
+
         Returns:
-            The port of each listener that has one, and whether ports await their release.
+            The pool port of each port that has one, and whether ports await their release.
         """
         own = {port: record for port, record in self._bindings.items() if self._is_ours(record)}
-        tenants = {port.listener: policy.tenant(port.gateway.namespace) for port in ports}
-        current = {
-            record["listener"]: port
-            for port, record in own.items()
-            if port in self._pool and record.get("tenant") == tenants.get(record["listener"])
+        stored = {
+            (record["listener"], record["tls"], record.get("tenant")): number
+            for number, record in own.items()
+            if number in self._pool
         }
-        unused = own.keys() - {current.get(port.listener) for port in ports}
+        assigned = {
+            port: stored[key]
+            for port in ports
+            if (key := (port.listener, port.tls, policy.tenant(port.owner.namespace))) in stored
+        }
+        unused = own.keys() - assigned.values()
         deferred = unused if self._assigned is None else unused.intersection(self._assigned)
         for number in unused - deferred:
             await self._delete(f"{_LISTENERS}/{self._cluster}/{number}", self._bindings.pop(number))
             if number in self._pool:
                 self._pool.remove(number)
                 self._pool.append(number)
-        assigned = {}
-        held = Counter(port.gateway.namespace for port in ports if port.listener in current)
+        held = Counter(port.owner.namespace for port in assigned)
         refused: set[str] = set()
-        for port in sorted(ports, key=lambda port: port.gateway.seniority):
-            namespace = port.gateway.namespace
-            tenant = tenants[port.listener]
-            if (existing := current.get(port.listener)) is not None:
-                if await self._bind(existing, port, tenant) in _SUCCESS:
-                    assigned[port.listener] = existing
-            elif namespace not in refused:
-                free = await self._bind_free_port(port, tenant, held=held[namespace])
+        for port in sorted(ports, key=lambda port: port.owner.seniority):
+            namespace = port.owner.namespace
+            if port not in assigned and namespace not in refused:
+                tenant = policy.tenant(namespace)
+                free = await self._bind_free_port(port, tenant, targeted, held=held[namespace])
                 if free is None:
                     refused.add(namespace)
                 else:
-                    assigned[port.listener] = free
+                    assigned[port] = free
                     held[namespace] += 1
         self._assigned = set(assigned.values())
         return assigned, bool(deferred)
@@ -188,12 +191,16 @@ class ListenerRecords:
         self._certificates[certificate_id] = response.body
         return ""
 
-    async def _bind_free_port(self, port: Port, tenant: str, *, held: int) -> int | None:
+    async def _bind_free_port(
+        self, port: Port, tenant: str, targeted: Collection[int], *, held: int
+    ) -> int | None:
         """Return a newly assigned pool port, or None. The namespace already has `held` ports."""
         free = [number for number in self._pool if number not in self._bindings]
         if not can_acquire_share(len(self._pool), len(self._pool) - len(free), held):
             return None
         for number in free:
+            if number in targeted:
+                continue
             status = await self._bind(number, port, tenant)
             if status not in _TAKEN:
                 return number if status in _SUCCESS else None
@@ -201,9 +208,6 @@ class ListenerRecords:
 
     async def _bind(self, number: int, port: Port, tenant: str) -> int:
         """Try to make a pool port serve a listener, and return the HTTP status."""
-        stored = self._bindings.get(number)
-        if stored is not None and stored["tls"] == port.tls:
-            return HTTPStatus.OK
         path = f"{_LISTENERS}/{self._cluster}/{number}"
         body = {
             "listener": port.listener,
@@ -211,14 +215,11 @@ class ListenerRecords:
             "tenant": tenant,
             "labels": self._labels,
         }
-        condition = (
-            {"If-None-Match": "*"} if stored is None else {"If-Match": f'"{stored["etag"]}"'}
-        )
-        response = await self._api.request("PUT", path, body, condition, tenant=tenant)
+        response = await self._api.request("PUT", path, body, {"If-None-Match": "*"}, tenant=tenant)
         if response.status in _SUCCESS:
             self._bindings[number] = response.body
         elif response.status not in _TAKEN:
-            _log.warning("cannot assign port %d to %s: %s", number, port.gateway, response.error)
+            _log.warning("cannot assign port %d to %s: %s", number, port.owner, response.error)
         return response.status
 
     async def _delete(self, path: str, record: Json) -> None:

@@ -1,16 +1,24 @@
-"""Describes the Service that gives a Gateway its own address."""
+"""Describes the Service that gives a Gateway or an Ingress class its own address."""
 
 import hashlib
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
-from smartgw.kubernetes.model import Port, Source
+from smartgw.kubernetes.model import Port, ServiceOptions, Source
 from smartgw.kubernetes.objects import Fields, Manifest, Observed
 
 _MAX_NAME: Final = 63
-_GATEWAY_ANNOTATION: Final = "gateway.networking.k8s.io/gateway-name"
-_COPIED_ANNOTATION: Final = "controller.smartgw.io/copied-annotations"
+_OWNER_ANNOTATIONS: Final = {
+    "Gateway": "gateway.networking.k8s.io/gateway-name",
+    "IngressClass": "controller.smartgw.io/ingress-class",
+}
+_COPIED_KEYS: Final = {
+    "annotations": "controller.smartgw.io/copied-annotations",
+    "labels": "controller.smartgw.io/copied-labels",
+}
+"""The annotations that list the keys we have set, so that we can remove those keys later."""
+_REQUESTED_ADDRESS: Final = "controller.smartgw.io/requested-address"
 _COPIED_FIELDS: Final = (
     "type",
     "selector",
@@ -36,58 +44,80 @@ def owner_labels(release: str) -> dict[str, str]:
     }
 
 
+def is_reserved_key(key: str) -> bool:
+    """Return whether a Service's label or annotation would instruct the controller or an agent."""
+    return "smartgw" in key.lower() or key in owner_labels("")
+
+
 def is_owned(service: Manifest, release: str) -> bool:
     return owner_labels(release).items() <= service.labels.items()
 
 
-def service_name(release: str, namespace: str, gateway: str) -> str:
-    """Return the name of a Gateway's Service, which is in the release's namespace."""
-    digest = hashlib.sha256(f"{release}/{namespace}/{gateway}".encode()).hexdigest()[:12]
-    readable = f"{release}-{gateway}".replace(".", "-")
+def service_name(release: str, namespace: str, owner: str) -> str:
+    """Return the name of an owner's Service, which is in the release's namespace."""
+    digest = hashlib.sha256(f"{release}/{namespace}/{owner}".encode()).hexdigest()[:12]
+    readable = f"{release}-{owner}".replace(".", "-")
     return f"{readable[: _MAX_NAME - len(digest) - 1]}-{digest}"
 
 
 def desired_services(
-    template: Manifest, ports: Iterable[Port], pool_ports: Mapping[str, int]
+    template: Manifest, ports: Mapping[Port, int], options: Mapping[Source, ServiceOptions]
 ) -> dict[Source, dict[str, Any]]:
-    """Return the Service of each Gateway that has a pool port, as a JSON merge patch.
+    """Return the Service of each owner of a port, as a JSON merge patch.
 
     Args:
         template: The chart's Service. It owns the others, so uninstalling the chart deletes them.
-        pool_ports: The pool port of each named listener.
+        ports: The pool port behind each port.
     """
     entries: dict[Source, list[Fields]] = {}
     for port in sorted(ports, key=lambda port: port.port):
-        if port.listener in pool_ports:
-            entry = {
-                "name": f"{'https' if port.tls else 'http'}-{port.port}",
-                "protocol": "TCP",
-                "port": port.port,
-                "targetPort": pool_ports[port.listener],
-            }
-            entries.setdefault(port.gateway, []).append(entry)
-    return {gateway: _service(template, gateway, own) for gateway, own in entries.items()}
+        entry = {
+            "name": f"{'https' if port.tls else 'http'}-{port.port}",
+            "protocol": "TCP",
+            "port": port.port,
+            "targetPort": ports[port],
+        }
+        entries.setdefault(port.owner, []).append(entry)
+    return {owner: _service(template, owner, own, options[owner]) for owner, own in entries.items()}
 
 
-def _service(template: Manifest, gateway: Source, ports: list[Fields]) -> dict[str, Any]:
+def _service(
+    template: Manifest, owner: Source, ports: list[Fields], options: ServiceOptions
+) -> dict[str, Any]:
     release = template.source.name
-    annotations = {
-        name: value for name, value in template.annotations.items() if not _NOT_COPIED.search(name)
-    }
-    owner = {"apiVersion": "v1", "kind": "Service", "name": release, "uid": template.uid}
+    spec = {name: template.spec.get(name) for name in _COPIED_FIELDS}
+    annotations = dict(options.annotations)
+    if owner.kind == "Gateway":
+        for name, value in template.annotations.items():
+            if not _NOT_COPIED.search(name):
+                annotations.setdefault(name, value)
+    else:
+        # A class may be internal, so it inherits nothing from the chart's load balancer.
+        spec["type"] = options.type or "ClusterIP"
+        traffic_policy = options.external_traffic_policy or "Local"
+        spec["externalTrafficPolicy"] = None if spec["type"] == "ClusterIP" else traffic_policy
+        spec["loadBalancerClass"] = options.load_balancer_class or None
+        spec["loadBalancerSourceRanges"] = options.load_balancer_source_ranges or None
+    reference = {"apiVersion": "v1", "kind": "Service", "name": release, "uid": template.uid}
     return {
         "metadata": {
-            "name": service_name(release, gateway.namespace, gateway.name),
-            "labels": owner_labels(release),
+            "name": service_name(release, owner.namespace, owner.name),
+            "labels": options.labels | owner_labels(release),
             "annotations": {
                 **annotations,
-                _GATEWAY_ANNOTATION: gateway.name,
-                _COPIED_ANNOTATION: ",".join(sorted(annotations)),
+                _OWNER_ANNOTATIONS[owner.kind]: owner.name,
+                _REQUESTED_ADDRESS: options.load_balancer_ip,
+                _COPIED_KEYS["annotations"]: ",".join(sorted(annotations)),
+                _COPIED_KEYS["labels"]: ",".join(sorted(options.labels)),
             },
-            "ownerReferences": [owner],
+            "ownerReferences": [reference],
         },
-        "spec": {**{name: template.spec.get(name) for name in _COPIED_FIELDS}, "ports": ports},
+        "spec": {**spec, "loadBalancerIP": options.load_balancer_ip or None, "ports": ports},
     }
+
+
+def target_ports(spec: Fields) -> set[int]:
+    return {port["targetPort"] for port in spec.get("ports") or ()}
 
 
 def changes(current: Manifest, desired: Fields) -> dict[str, Any] | None:
@@ -95,25 +125,26 @@ def changes(current: Manifest, desired: Fields) -> dict[str, Any] | None:
 
     Whatever Kubernetes or a load balancer controller has added, such as node ports, is kept.
     """
-    spec = desired["spec"]
-    annotations = desired["metadata"]["annotations"]
+    spec = dict(desired["spec"])
+    metadata = dict(desired["metadata"])
+    # Some load balancer controllers fill in these fields. The class is then immutable.
+    if spec["type"] == "LoadBalancer" and spec["loadBalancerClass"] is None:
+        del spec["loadBalancerClass"]
+    if spec["loadBalancerIP"] is None and not current.annotations.get(_REQUESTED_ADDRESS):
+        del spec["loadBalancerIP"]
     keys = spec["ports"][0].keys()
     ports = [{key: port.get(key) for key in keys} for port in current.spec.get("ports") or ()]
     if (
-        ports == spec["ports"]
-        and all(current.spec.get(name) == spec[name] for name in _COPIED_FIELDS)
-        and annotations.items() <= current.annotations.items()
+        spec == {name: current.spec.get(name) for name in spec} | {"ports": ports}
+        and metadata["annotations"].items() <= current.annotations.items()
+        and metadata["labels"].items() <= current.labels.items()
     ):
         return None
-    copied_before = filter(None, current.annotations.get(_COPIED_ANNOTATION, "").split(","))
+    for kind, annotation in _COPIED_KEYS.items():
+        copied_before = filter(None, current.annotations.get(annotation, "").split(","))
+        metadata[kind] = dict.fromkeys(copied_before) | metadata[kind]
     selector = dict.fromkeys(current.spec.get("selector") or ()) | (spec["selector"] or {})
-    return {
-        "metadata": {
-            **desired["metadata"],
-            "annotations": dict.fromkeys(copied_before) | annotations,
-        },
-        "spec": {**spec, "selector": selector},
-    }
+    return {"metadata": metadata, "spec": {**spec, "selector": selector}}
 
 
 def addresses_of(service: Observed | None) -> tuple[str, ...]:

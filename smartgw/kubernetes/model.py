@@ -3,13 +3,18 @@
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self
+
+from pydantic import BaseModel, ConfigDict, Field
+from pydantic.alias_generators import to_camel
 
 from smartgw.base.permissions import DEFAULT_TENANT as DEFAULT_TENANT
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 
 CONTROLLER_NAME: Final = "smartgw.io/controller"
 ANY_HOSTNAME: Final = "*"
+NO_ADDRESS: Final = "NoAddress"
+"""The reason for an Ingress whose class cannot get its own address."""
 CONFLICTED: Final = "Conflicted"
 """The reason for an object whose hostname keeps serving a different configuration."""
 GUARD_NOT_ENFORCED: Final = "GuardNotEnforced"
@@ -117,7 +122,7 @@ class Site:
     """A hostname on a listener, which becomes one app.
 
     Attributes:
-        listener: the name of a Gateway's listener, or None for the shared listeners.
+        listener: a named listener, or None for the shared listeners.
         hostname: a name, a wildcard such as `*.example.com`, or `ANY_HOSTNAME`.
         rules: in order of precedence; the first matching rule applies.
         origins: the origins that CORS allows.
@@ -136,11 +141,49 @@ class Site:
     gateway: Source | None = None
 
 
+class _ChartValues(BaseModel):
+    model_config = ConfigDict(alias_generator=to_camel, extra="forbid", frozen=True)
+
+
+class ServiceOptions(_ChartValues):
+    """What a Gateway or an Ingress class sets on its Service."""
+
+    type: Literal["LoadBalancer", "NodePort", "ClusterIP"] | None = None
+    annotations: dict[str, str] = {}
+    labels: dict[str, str] = {}
+    load_balancer_ip: str = Field(default="", alias="loadBalancerIP")
+    load_balancer_class: str = ""
+    load_balancer_source_ranges: list[str] = []
+    external_traffic_policy: Literal["Local", "Cluster"] | None = None
+
+
+class IngressClass(_ChartValues):
+    """An entry of the chart's `controller.classes`.
+
+    Attributes:
+        address: None means shared for the chart's class, and own for all others.
+        default: whether the class serves the Ingresses that name no class.
+        default_certificate: a Secret, as NAMESPACE/NAME.
+        annotations: defaults for the ingress-nginx annotations, without their prefix.
+    """
+
+    address: Literal["shared", "own"] | None = None
+    default: bool = False
+    default_certificate: str = Field(default="", pattern=r"^([a-z0-9-]+/[a-z0-9.-]+)?$")
+    annotations: dict[str, str] = {}
+    service: ServiceOptions = ServiceOptions()
+
+    @property
+    def default_secret(self) -> tuple[str, str] | None:
+        namespace, _, name = self.default_certificate.partition("/")
+        return (namespace, name) if name else None
+
+
 @dataclass(frozen=True, slots=True)
 class Port:
-    """A port of a Gateway, which needs a named listener."""
+    """A port of a Gateway or an Ingress class, which needs a pool port for its named listener."""
 
-    gateway: Source
+    owner: Source
     port: int
     listener: str
     tls: bool
@@ -148,7 +191,7 @@ class Port:
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """A certificate from a Secret, in PEM. `source` is the Gateway or Ingress that uses it."""
+    """A certificate from a Secret, in PEM. `source` is the object that uses it."""
 
     source: Source
     listener: str | None
@@ -188,13 +231,20 @@ class ListenerSummary:
 
 @dataclass(frozen=True, slots=True)
 class Translation:
-    """The result of a translator. Add two translations to combine them."""
+    """The result of a translator. Add two translations to combine them.
+
+    Attributes:
+        services: the options for the Service of each owner of ports.
+        address_owners: the class of each Ingress that is not served at the shared address.
+    """
 
     sites: tuple[Site, ...] = ()
     ports: tuple[Port, ...] = ()
     certificates: tuple[Certificate, ...] = ()
     verdicts: tuple[Verdict, ...] = ()
     listeners: Mapping[Source, tuple[ListenerSummary, ...]] = field(default_factory=dict)
+    services: Mapping[Source, ServiceOptions] = field(default_factory=dict)
+    address_owners: Mapping[Source, Source] = field(default_factory=dict)
 
     def __add__(self, other: Self) -> "Translation":
         return Translation(
@@ -203,6 +253,8 @@ class Translation:
             certificates=self.certificates + other.certificates,
             verdicts=self.verdicts + other.verdicts,
             listeners={**self.listeners, **other.listeners},
+            services={**self.services, **other.services},
+            address_owners={**self.address_owners, **other.address_owners},
         )
 
 
@@ -212,16 +264,18 @@ class Outcome:
 
     Attributes:
         failures: why an object is not served as translated.
-        ports: the pool port of each named listener. A listener is missing if the pool is exhausted.
+        ports: the pool port behind each port. A port is missing if the pool is exhausted.
         backends: the registered backends, whose pods the agents should publish.
         pending: whether unused ports or backends remain. They are removed by the next `apply`,
             which should follow as soon as the Services and the list of backends are written.
+        service_errors: why the Service of a Gateway or class could not be written.
     """
 
     failures: Mapping[Source, Verdict] = field(default_factory=dict)
-    ports: Mapping[str, int] = field(default_factory=dict)
+    ports: Mapping[Port, int] = field(default_factory=dict)
     backends: frozenset[Backend] = frozenset()
     pending: bool = False
+    service_errors: Mapping[Source, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,22 +283,28 @@ class Policy:
     """What the operator has decided.
 
     Attributes:
-        classes: Ingress class names to serve in addition to the class that names our controller.
-        merge_classes: whether to serve every class that names our controller, instead of one.
+        classes: the Ingress classes to serve, besides those that name our controller.
+        gateway_annotations, gateway_labels: patterns for the keys that Gateways may set on their
+            Services.
+        gateway_addresses: the networks in which Gateways may request an address.
+        local_gateways: whether the gateways run in this Kubernetes cluster.
         tenants: the tenant of each listed namespace.
         namespaces: the hostnames that are reserved for namespaces.
         site_tenants: the tenant of each hostname that already has a stored site.
-        site_certificates: the fingerprint of the stored certificate of each Ingress hostname.
+        site_certificates: the fingerprint of the stored certificate by listener and hostname.
         named_policies: whether each existing policy injects secrets, by tenant and name.
     """
 
-    classes: frozenset[str] = frozenset()
-    merge_classes: bool = False
+    classes: Mapping[str, IngressClass] = field(default_factory=dict)
+    gateway_annotations: tuple[str, ...] = ()
+    gateway_labels: tuple[str, ...] = ()
+    gateway_addresses: tuple[str, ...] = ()
+    local_gateways: bool = True
     tenants: Mapping[str, str] = field(default_factory=dict)
     namespaces: Namespaces = field(default_factory=Namespaces)
     base_domains: tuple[str, ...] = ()
     site_tenants: Mapping[str, str] = field(default_factory=dict)
-    site_certificates: Mapping[str, str] = field(default_factory=dict)
+    site_certificates: Mapping[tuple[str | None, str], str] = field(default_factory=dict)
     named_policies: Mapping[tuple[str, str], bool] = field(default_factory=dict)
     controller_name: str = CONTROLLER_NAME
 

@@ -5,8 +5,9 @@ from collections.abc import Iterable, Mapping
 from http import HTTPStatus
 
 from smartgw.kubernetes import load_balancers
-from smartgw.kubernetes.model import Backend, Port, Source
-from smartgw.kubernetes.objects import Fields, Observed
+from smartgw.kubernetes.load_balancers import target_ports
+from smartgw.kubernetes.model import Backend, Port, ServiceOptions, Source
+from smartgw.kubernetes.objects import Fields, Manifest, Observed
 from smartgw.kubernetes.watch import Watch
 from smartgw_hosts.containers.kubernetes.client import CONFIG_MAPS, SERVICES, ApiError, Client
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -15,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 
 class Release:
-    """The Services of Gateways, and the ConfigMap that tells the agents which backends to serve.
+    """The Services of Gateways and Ingress classes, and the ConfigMap of the agents' backends.
 
     Args:
         namespace: The namespace of the chart's Service.
@@ -32,11 +33,11 @@ class Release:
         self._errors: dict[str, str] = {}
         self._log = RateLimitedLogger(60, logger)
 
-    def addresses(self, gateway: Source | None = None) -> tuple[str, ...]:
-        """Return the addresses of a Gateway, or those of the shared listeners."""
-        if gateway is None:
+    def addresses(self, owner: Source | None = None) -> tuple[str, ...]:
+        """Return the addresses of a Gateway or class, or those of the shared listeners."""
+        if owner is None:
             return load_balancers.addresses_of(self._service(self._name))
-        service = self._service(self._service_name(gateway))
+        service = self._service(self._service_name(owner))
         if service is None or not load_balancers.is_owned(service.manifest, self._name):
             return ()
         return load_balancers.addresses_of(service)
@@ -83,31 +84,26 @@ class Release:
         self._lines = lines
 
     async def write_services(
-        self, ports: Iterable[Port], pool_ports: Mapping[str, int], *, retry: bool
+        self, ports: Mapping[Port, int], options: Mapping[Source, ServiceOptions], *, retry: bool
     ) -> dict[Source, str]:
-        """Give each Gateway a Service, and delete the Services of former Gateways.
+        """Give each owner of a port a Service, and delete the Services of former owners.
 
         Args:
             retry: Whether to repeat writes that the API server has refused before.
 
         Returns:
-            The reason for each Gateway whose Service could not be written.
+            The reason for each owner whose Service could not be written.
 
         Raises:
             ApiError: The API server is unavailable.
         """
-        ports = [port for port in ports if port.listener in pool_ports]
-        names = {port.gateway: self._service_name(port.gateway) for port in ports}
+        names = {port.owner: self._service_name(port.owner) for port in ports}
         wanted = set(names.values())
         if retry:
             self._errors.clear()
-        for (namespace, name), service in list(self._watch.observed("Service").items()):
-            if (
-                namespace == self._namespace
-                and name not in wanted
-                and load_balancers.is_owned(service.manifest, self._name)
-            ):
-                await self._write("DELETE", name, {"preconditions": {"uid": service.manifest.uid}})
+        for name, service in self._owned_services().items():
+            if name not in wanted:
+                await self._write("DELETE", name, {"preconditions": {"uid": service.uid}})
         template = self._service(self._name)
         if template is None:
             reason = (
@@ -115,9 +111,9 @@ class Release:
                 "gateways that run in this Kubernetes cluster"
             )
             return dict.fromkeys(names, reason)
-        services = load_balancers.desired_services(template.manifest, ports, pool_ports)
-        for gateway, desired in services.items():
-            name = names[gateway]
+        services = load_balancers.desired_services(template.manifest, ports, options)
+        for owner, desired in services.items():
+            name = names[owner]
             current = self._service(name)
             if current is None:
                 await self._write("POST", name, desired)
@@ -125,9 +121,12 @@ class Release:
                 self._errors[name] = f"the Service {self._namespace}/{name} is not ours; delete it"
             elif patch := load_balancers.changes(current.manifest, desired):
                 await self._write("PATCH", name, patch)
-        return {
-            gateway: self._errors[name] for gateway, name in names.items() if name in self._errors
-        }
+                stale = target_ports(current.manifest.spec) - target_ports(desired["spec"])
+                if stale and (error := self._errors.pop(name, None)):
+                    # An invalid label must not let a Gateway hold on to its former pool ports.
+                    await self._write("PATCH", name, {"spec": {"ports": desired["spec"]["ports"]}})
+                    self._errors[name] = error
+        return {owner: self._errors[name] for owner, name in names.items() if name in self._errors}
 
     async def _write(self, method: str, name: str, body: Fields) -> None:
         if name in self._errors:
@@ -143,11 +142,24 @@ class Release:
                 self._errors[name] = f"cannot write the Service {self._namespace}/{name}: {error}"
                 self._log(logging.WARNING, str(error.status), self._errors[name])
 
+    def targeted_ports(self) -> set[int]:
+        """Return the pool ports of our Services, including Services that are being deleted."""
+        services = self._owned_services().values()
+        return {port for service in services for port in target_ports(service.spec)}
+
+    def _owned_services(self) -> dict[str, Manifest]:
+        return {
+            name: service.manifest
+            for (namespace, name), service in self._watch.observed("Service").items()
+            if namespace == self._namespace
+            and load_balancers.is_owned(service.manifest, self._name)
+        }
+
     def _service(self, name: str) -> Observed | None:
         return self._watch.observed("Service").get((self._namespace, name))
 
-    def _service_name(self, gateway: Source) -> str:
-        return load_balancers.service_name(self._name, gateway.namespace, gateway.name)
+    def _service_name(self, owner: Source) -> str:
+        return load_balancers.service_name(self._name, owner.namespace, owner.name)
 
 
 def _line(backend: Backend) -> str:

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import Final
 
-from smartgw.kubernetes.ingress_status import IngressStatuses
+from smartgw.kubernetes.ingress_status import IngressStatuses, address_failures
 from smartgw.kubernetes.model import CONTROLLER_NAME, Outcome, Source, Translation
 from smartgw.kubernetes.objects import KINDS, Fields, Manifest, Objects, Observed
 from smartgw.kubernetes.status import Statuses
@@ -34,9 +34,8 @@ class Report:
 
     Attributes:
         objects: the input of the translation.
-        addresses: the addresses of each Gateway.
-        shared_addresses: the addresses at which Ingresses are served.
-        service_errors: why a Gateway has no Service.
+        addresses: the addresses of each Gateway, and of each class that has its own.
+        shared_addresses: the addresses of the other classes.
     """
 
     objects: Objects
@@ -44,7 +43,6 @@ class Report:
     outcome: Outcome
     addresses: Mapping[Source, tuple[str, ...]]
     shared_addresses: tuple[str, ...]
-    service_errors: Mapping[Source, str]
 
     def manifest(self, source: Source) -> Manifest | None:
         """Return the version of an object that was translated."""
@@ -60,8 +58,10 @@ class Report:
                 yield verdict.source, verdict.reason, verdict.message
         for source, verdict in self.outcome.failures.items():
             yield source, verdict.reason, verdict.message
-        for source, message in self.service_errors.items():
+        for source, message in self.outcome.service_errors.items():
             yield source, "NoService", message
+        for verdict in address_failures(self.translation, self.outcome):
+            yield verdict.source, verdict.reason, verdict.message
 
 
 class Reporter:
@@ -107,7 +107,9 @@ class Reporter:
             now=datetime.now(UTC),
             controller_name=CONTROLLER_NAME,
         )
-        ingresses = IngressStatuses(report.translation, report.outcome, report.shared_addresses)
+        ingresses = IngressStatuses(
+            report.translation, report.outcome, report.shared_addresses, report.addresses
+        )
         candidates = [
             item for kind in _KINDS_WITH_STATUS for item in self._watch.observed(kind).values()
         ]

@@ -51,14 +51,16 @@ class Statuses:
         controller_name: str = CONTROLLER_NAME,
     ) -> None:
         self._listeners = translation.listeners
+        self._services = translation.services
+        self._service_errors = outcome.service_errors
         self._failures = outcome.failures
         self._addresses = addresses
         self._now = now.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         self._controller_name = controller_name
         self._unbound_ports: dict[Source, list[int]] = defaultdict(list)
         for port in translation.ports:
-            if port.listener not in outcome.ports:
-                self._unbound_ports[port.gateway].append(port.port)
+            if port not in outcome.ports:
+                self._unbound_ports[port.owner].append(port.port)
         self._verdicts: dict[Source, dict[str | int | None, list[Verdict]]] = {}
         for verdict in translation.verdicts:
             scopes = self._verdicts.setdefault(verdict.source, {})
@@ -99,14 +101,20 @@ class Statuses:
             "No port is left for this namespace; enlarge listen.pool (controller.poolSize), or "
             "raise its tenant's listener_ports quota."
         )
+        requested = self._services[source].load_balancer_ip
         verdicts = scopes[None]
         if failure is not None:
             verdicts = _failed(verdicts, "Programmed", failure.reason, failure.message)
         elif unbound:
             verdicts = _failed(verdicts, "Programmed", "NoResources", exhausted)
+        elif source in self._service_errors:
+            verdicts = _failed(verdicts, "Programmed", "NoService", self._service_errors[source])
         elif not addresses:
             message = "The Gateway's Service, in the controller's namespace, has no address yet."
             verdicts = _failed(verdicts, "Programmed", "AddressNotAssigned", message)
+        elif requested and requested not in addresses:
+            message = f"No load balancer has assigned {requested}; check the Gateway's Service."
+            verdicts = _failed(verdicts, "Programmed", "AddressNotUsable", message)
         previous = {entry["name"]: entry for entry in status.get("listeners") or ()}
         listeners = []
         for listener in self._listeners[source]:

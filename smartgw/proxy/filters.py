@@ -335,7 +335,7 @@ class Filters:
         return self.https.answer_challenge(exchange)
 
     def redirect_to_https(self, exchange: Exchange) -> Reason | None:
-        """Redirect HTTP to HTTPS on the shared listeners, except for the gateway's API."""
+        """Redirect HTTP to HTTPS, except for the gateway's API."""
         assert self.https is not None
         client = exchange.downstream.client_address
         # The root of the gateway's own hostnames is the dashboard, whose address people type.
@@ -343,7 +343,7 @@ class Filters:
             exchange.vhost is self._targets.own_vhost and exchange.request.target != b"/"
         )
         exempt = is_gateway_api or client.private or client.edge is not None
-        return None if exempt or client.listener else self.https.check_redirect(exchange)
+        return None if exempt else self.https.check_redirect(exchange)
 
     def preflight(self, exchange: Exchange) -> None:
         """Prepare the response to a CORS preflight, unless the app handles CORS itself.

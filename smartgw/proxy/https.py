@@ -88,19 +88,26 @@ class HttpsRules:
     def check_redirect(self, exchange: Exchange) -> Reason | None:
         """Return the reason to redirect to HTTPS, or None. The new location is in `detail`."""
         request, vhost = exchange.request, exchange.vhost
+        client = exchange.downstream.client_address
+        https_only = vhost is not None and vhost.policy.https_only
+        redirects = self._redirect
+        port = self._port
+        if client.listener:
+            # Only an Ingress class has such apps on a plain port, and its Service has port 443.
+            redirects = https_only and client.certificate is None
+            port = b""
         if (
-            not self._redirect
+            not redirects
             or exchange.forward_token is not None
             or (vhost is not None and vhost.policy.plain_http)
-            or exchange.downstream.client_address.caller_scheme(request) == b"https"
+            or client.caller_scheme(request) == b"https"
             or exchange.preflight is not None
             or request.target.startswith(_ACME_PATH)
             or request.target == b"*"
         ):
             return None
-        https_only = vhost is not None and vhost.policy.https_only
         if not https_only and not self._has_certificate(exchange.hostname.decode()):
             return None
-        location = b"https://%b%b%b" % (exchange.hostname, self._port, request.target)
+        location = b"https://%b%b%b" % (exchange.hostname, port, request.target)
         exchange.detail = location.decode("latin-1")
         return Reason.HTTPS_REQUIRED

@@ -3,6 +3,7 @@
 import json
 from typing import Any, Final
 
+from smartgw.kubernetes.model import IngressClass
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import setting_scopes
 from smartgw.settings.values import MAX_POOL_PORTS
@@ -84,12 +85,15 @@ def schema() -> str:
         "tokenSecret": {"type": "string"},
         **pod,
     }
+    ingress_class = _strip_annotations(IngressClass.model_json_schema())
+    ingress_class["properties"]["service"] = ingress_class.pop("$defs")["ServiceOptions"]
     controller = {
         "enabled": {"type": "boolean"},
         "replicas": {"type": "integer", "minimum": 0},
-        "defaultClass": {"type": "boolean"},
-        "otherClasses": strings,
-        "mergeClasses": {"type": "boolean"},
+        "classes": {"type": "object", "additionalProperties": ingress_class},
+        "gatewayAnnotations": strings,
+        "gatewayLabels": strings,
+        "gatewayAddresses": strings,
         "tenants": {"type": "object", "additionalProperties": {"type": "string", "minLength": 1}},
         "poolSize": {"type": "integer", "minimum": 1, "maximum": MAX_POOL_PORTS},
         "tokenSecret": {"type": "string"},

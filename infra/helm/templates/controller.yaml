@@ -2,8 +2,11 @@
 {{- $values := .Values.controller }}
 {{- $name := printf "%s-controller" .Release.Name }}
 {{- $role := printf "%s:%s" .Release.Namespace $name }}
-{{- if and (gt (len (without (uniq $values.otherClasses) "smartgw")) 1) (not $values.mergeClasses) }}
-  {{- fail "The classes in controller.otherClasses would share one address, which can make internal Ingresses public. List only one, or set controller.mergeClasses=true." }}
+{{- range $class, $settings := $values.classes }}
+  {{- $address := $settings.address | default (ternary "shared" "own" (eq $class "smartgw")) }}
+  {{- if and (eq $address "own") (not $.Values.gateways.enabled) }}
+    {{- fail (printf "The class %s has its own address, which needs gateways.enabled=true. If the class is public, set controller.classes.%s.address=shared." $class $class) }}
+  {{- end }}
 {{- end }}
 apiVersion: apps/v1
 kind: Deployment
@@ -37,11 +40,17 @@ spec:
             {{- range $values.addresses }}
             - {{ printf "--address=%s" . | quote }}
             {{- end }}
-            {{- range $values.otherClasses }}
-            - {{ printf "--ingress-class=%s" . | quote }}
+            {{- range $class, $settings := $values.classes }}
+            - {{ printf "--ingress-class=%s=%s" $class (toJson $settings) | quote }}
             {{- end }}
-            {{- if $values.mergeClasses }}
-            - --merge-classes
+            {{- range $values.gatewayAnnotations }}
+            - {{ printf "--gateway-annotation=%s" . | quote }}
+            {{- end }}
+            {{- range $values.gatewayLabels }}
+            - {{ printf "--gateway-label=%s" . | quote }}
+            {{- end }}
+            {{- range $values.gatewayAddresses }}
+            - {{ printf "--gateway-address=%s" . | quote }}
             {{- end }}
             {{- range $namespace, $tenant := $values.tenants }}
             - {{ printf "--tenant=%s=%s" $namespace $tenant | quote }}
@@ -125,7 +134,7 @@ apiVersion: networking.k8s.io/v1
 kind: IngressClass
 metadata:
   name: smartgw
-  {{- if $values.defaultClass }}
+  {{- if dig "smartgw" "default" false $values.classes }}
   annotations: { ingressclass.kubernetes.io/is-default-class: "true" }
   {{- end }}
 spec:

@@ -6,7 +6,7 @@ import re
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
@@ -85,7 +85,7 @@ def run(args: argparse.Namespace) -> int:
 
 def _options(args: argparse.Namespace) -> "Options":
     from smartgw.kubernetes.controller import Options
-    from smartgw.kubernetes.ingress_classes import merge_error
+    from smartgw.kubernetes.ingress_classes import read_classes
     from smartgw.kubernetes.model import Policy
     from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 
@@ -97,14 +97,18 @@ def _options(args: argparse.Namespace) -> "Options":
         namespaces = Namespaces(args.namespace)
     except ValueError as error:
         args.usage_error(f"--namespace: {error}")
-    if not args.merge_classes and (refusal := merge_error(args.ingress_class)):
-        raise CommandError(refusal)
+    try:
+        classes = read_classes(args.ingress_class)
+    except ValueError as error:
+        args.usage_error(f"--ingress-class: {error}")
     return Options(
         namespace=args.service[0],
         release=args.service[1],
         policy=Policy(
-            classes=frozenset(args.ingress_class),
-            merge_classes=args.merge_classes,
+            classes=classes,
+            gateway_annotations=tuple(args.gateway_annotation),
+            gateway_labels=tuple(args.gateway_label),
+            gateway_addresses=tuple(map(str, args.gateway_address)),
             tenants=tenants,
             namespaces=namespaces,
         ),
@@ -157,7 +161,7 @@ See docs/features/ingress.md.
 
 examples:
   smartgw controller --service smartgw/smartgw --token-file token
-  smartgw controller --service smartgw/smartgw --ingress-class nginx
+  smartgw controller --service smartgw/smartgw --ingress-class 'nginx={"address": "shared"}'
   smartgw controller --release west
 """
 
@@ -196,16 +200,33 @@ COMMAND = Command(
         ),
         argument(
             "--ingress-class",
-            metavar="NAME",
+            metavar="NAME[=JSON]",
             action="append",
             default=[],
-            help="also serve this existing IngressClass at the same address (repeatable with "
-            "--merge-classes)",
+            help="serve this IngressClass, with the settings of an entry in the chart's "
+            "controller.classes (repeatable)",
         ),
         argument(
-            "--merge-classes",
-            action="store_true",
-            help="accept that several Ingress classes, even internal ones, share one address",
+            "--gateway-annotation",
+            metavar="PATTERN",
+            action="append",
+            default=[],
+            help="annotation keys that Gateways may set on their Services (repeatable)",
+        ),
+        argument(
+            "--gateway-label",
+            metavar="PATTERN",
+            action="append",
+            default=[],
+            help="label keys that Gateways may set on their Services (repeatable)",
+        ),
+        argument(
+            "--gateway-address",
+            metavar="CIDR",
+            action="append",
+            default=[],
+            type=argument_type(ip_network),
+            help="network in which Gateways may request an address (repeatable)",
         ),
         argument(
             "--tenant",

@@ -39,9 +39,7 @@ def run(args: argparse.Namespace) -> int:
                     version = KINDS[kind].api_version
                     message = f"{name}: has an object that is not a valid {version} {kind}"
                     raise CommandError(message) from None
-    results = report(
-        Objects.of(manifests), classes=args.ingress_class, merge_classes=args.merge_classes
-    )
+    results = report(Objects.of(manifests), classes=args.ingress_class)
     if not results:
         raise CommandError("found no Ingress; export them with: kubectl get ingress -A -o yaml")
     rejected = any(result["result"] == "rejected" for result in results)
@@ -128,11 +126,6 @@ COMMAND = Command(
             action="append",
             default=[],
             help="existing IngressClass to serve (repeatable; default: all in the files)",
-        ),
-        argument(
-            "--merge-classes",
-            action="store_true",
-            help="accept that several Ingress classes, even internal ones, share one address",
         ),
         JSON,
     ),

@@ -16,6 +16,7 @@ from smartgw.kubernetes.applier import Applier
 from smartgw.kubernetes.model import (
     CONTROLLER_NAME,
     Certificate,
+    IngressClass,
     Outcome,
     Policy,
     Port,
@@ -68,7 +69,9 @@ class Side:
 
     def __init__(self, gateway: Gateway) -> None:
         self.gateway = gateway
-        self.policy = Policy(classes=frozenset(["ours"]), base_domains=(BASE_DOMAIN,))
+        self.policy = Policy(
+            classes={"ours": IngressClass(address="shared")}, base_domains=(BASE_DOMAIN,)
+        )
         self.restart()
 
     def restart(self) -> None:
@@ -162,8 +165,8 @@ def test_the_same_route_in_two_clusters_is_one_app_that_fails_over(
     for side in sides:
         outcome = side.sync(*objects)
         assert (outcome.failures, len(outcome.backends)) == ({}, 1)
-        ((listener, ports[side]),) = outcome.ports.items()
-    site = f"site.shop.example@{listener}"
+        ((port, ports[side]),) = outcome.ports.items()
+    site = f"site.shop.example@{port.listener}"
     assert {name for name in east.etags() if "shop" in name} == {site, BACKEND}
 
     def served_by(side: Side, method: str = "GET") -> str:
@@ -368,7 +371,7 @@ def test_ports_and_certificates_follow_the_translation(
     asyncio.run(east.applier.refresh())
     (port,) = east.apply(translation("one")).ports.values()
     (first,) = certificates()
-    assert east.apply(translation("one")).ports == {"one": port}
+    assert [*east.apply(translation("one")).ports.values()] == [port]
     (renewed,) = certificates()
     assert renewed["name"] == first["name"]
     assert renewed["fingerprint"] != first["fingerprint"]
@@ -376,7 +379,9 @@ def test_ports_and_certificates_follow_the_translation(
     # The pool has a single port, which the old Gateway's Service leads to until it is deleted.
     waiting = east.apply(translation("two"))
     assert (waiting.ports, waiting.pending) == ({}, True)
-    assert east.apply(translation("two")).ports == {"two": port}
+    lingering = east.applier.apply(translation("two"), east.policy, targeted_ports={port})
+    assert not asyncio.run(lingering).ports
+    assert [*east.apply(translation("two")).ports.values()] == [port]
     assert [record["listener"] for record in certificates()] == ["two"]
 
     east.restart()

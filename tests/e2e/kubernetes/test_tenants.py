@@ -17,7 +17,14 @@ from smartgw.client.client import ApiClient, ApiEndpoint
 from smartgw.kubernetes.admin_client import AdminClient
 from smartgw.kubernetes.applier import Applier
 from smartgw.kubernetes.connection import connect_pinned
-from smartgw.kubernetes.model import CONTROLLER_NAME, Policy, Port, Source, Translation
+from smartgw.kubernetes.ingress_classes import read_classes
+from smartgw.kubernetes.model import (
+    IngressClass,
+    Policy,
+    Port,
+    Source,
+    Translation,
+)
 from smartgw.kubernetes.objects import Objects
 from smartgw.kubernetes.translation import translate
 from smartgw.machine.supervisor.token_store import TokenSharing
@@ -32,7 +39,9 @@ from tests.support.upstreams import Upstream
 
 API = f"https://api.{DOMAIN}"
 TENANTS = {"shop": "acme", "rival": "guest"}
-POLICY = Policy(classes=frozenset([CLASS_NAME]), tenants=TENANTS, base_domains=(DOMAIN,))
+POLICY = Policy(
+    classes={CLASS_NAME: IngressClass(address="shared")}, tenants=TENANTS, base_domains=(DOMAIN,)
+)
 ALLOWLIST = {"whitelist-source-range": "192.0.2.0/24"}
 
 
@@ -64,15 +73,15 @@ class Controller:
             pass
         return {source.name: verdict.message for source, verdict in outcome.failures.items()}
 
-    def status(self, hostname: str, path: str = "/") -> int:
+    def status(self, hostname: str, path: str = "/", port: int = 0) -> int:
         """Return the status of a plain HTTP request. No pods run, so an open route returns 503."""
-        with Downstream(("127.0.0.1", self.machine.ports.http)) as client:
+        with Downstream(("127.0.0.1", port or self.machine.ports.http)) as client:
             client.send(f"GET {path} HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
             return client.read_response().status
 
-    def certificate(self, hostname: str) -> bytes | None:
+    def certificate(self, hostname: str, port: int = 0) -> bytes | None:
         """Return the certificate that is served for a hostname, if any."""
-        address = "127.0.0.1", self.machine.ports.https
+        address = "127.0.0.1", port or self.machine.ports.https
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -179,7 +188,8 @@ def test_ports_are_limited_by_tenant_and_by_namespace(controller: Controller) ->
         for number in range(1, 9)
     )
     outcome = asyncio.run(controller.applier.apply(Translation(ports=ports), POLICY))
-    assert [*outcome.ports] == ["hr-1", "hr-2", "hr-3", "hr-4", "rival-1", "shop-1", "shop-2"]
+    listeners = [port.listener for port in outcome.ports]
+    assert listeners == ["hr-1", "hr-2", "hr-3", "hr-4", "rival-1", "shop-1", "shop-2"]
 
 
 def test_a_private_login_server_needs_a_grant(controller: Controller) -> None:
@@ -195,17 +205,34 @@ def test_a_private_login_server_needs_a_grant(controller: Controller) -> None:
         wait_until(lambda: status() and connections)
 
 
-def test_a_second_class_is_served_only_with_consent(controller: Controller) -> None:
-    items: list[Object] = []
-    for name in (CLASS_NAME, "internal"):
-        spec = {"controller": CONTROLLER_NAME}
-        items.append({"kind": "IngressClass", "metadata": {"name": name}, "spec": spec})
-        items.append(site(name, "shop", ingressClassName=name))
-    assert not controller.sync(*items, policy=replace(POLICY, merge_classes=True))
-    wait_until(lambda: controller.status("internal.example") == 503)
-    assert not controller.sync(*items)
-    wait_until(lambda: controller.status("internal.example") == 404)
-    wait_until(lambda: controller.status(f"{CLASS_NAME}.example") == 503)
+def test_a_class_is_served_only_at_its_own_address(controller: Controller) -> None:
+    classes = read_classes(['lan={"defaultCertificate": "shop/default"}'])
+    policy = replace(POLICY, classes={**POLICY.classes, **classes})
+    internal = partial(site, ingressClassName="lan")
+    assert not controller.sync(
+        tls_secret("default", "default.example"),
+        tls_secret("own", "wiki.example"),
+        internal("wiki", "shop", tls=[{"secretName": "own"}]),
+        internal("admin", "rival", tls=[{"hosts": ["admin.example"]}]),
+        internal("both", "hr", annotations=ALLOWLIST),
+        ingress("public", {"/": "web"}, host="both.example", namespace="hr"),
+        policy=policy,
+    )
+    bindings = controller.machine.api.get("/api/v3/listeners")["listeners"]
+    http, https = (each["port"] for each in sorted(bindings, key=lambda each: each["tls"]))
+    wait_until(lambda: controller.status("both.example", port=http) == 403)
+    wait_until(lambda: controller.status("both.example") == 503)
+    assert controller.status("wiki.example", port=http) == 308
+    assert controller.status("wiki.example", "/.well-known/acme-challenge/x", http) == 503
+    assert b"wiki.example" in (controller.certificate("wiki.example", https) or b"")
+    assert b"default.example" in (controller.certificate("admin.example", https) or b"")
+
+    key = f"wiki.example@{bindings[0]['listener']}"
+    tricks = ("wiki.example", f"wiki.example:{http}", key, key.replace("@", "%40"))
+    for name in (*tricks, f"site.{key}.{DOMAIN}", f"svc.shop.web.80.{DOMAIN}"):
+        assert controller.status(name) in (400, 404), name
+        assert controller.status(name, f"http://{name}/") in (400, 404), name
+        assert b"wiki.example" not in (controller.certificate(name) or b"")
 
 
 def test_a_hostname_without_its_secret_still_redirects(controller: Controller) -> None:

@@ -218,9 +218,7 @@ def test_shared_settings_are_rejected_with_an_external_nats() -> None:
     assert "smartgw config set 'rollouts.approvals=1'" in template(FOLDER, values).stderr
 
 
-def test_several_ingress_classes_need_consent() -> None:
-    controller = {"enabled": True, "otherClasses": ["internal", "external"]}
+def test_the_controller_gets_the_settings_of_each_class() -> None:
+    controller = {"enabled": True, "classes": {"lan": {"default": True}, "nginx": {}}}
     values = {"domain": "apps.example.com", "controller": controller}
-    assert "controller.mergeClasses=true" in template(FOLDER, values).stderr
-    controller["mergeClasses"] = True
-    assert "- --merge-classes" in template(FOLDER, values).stdout
+    assert r"--ingress-class=lan={\"default\":true}" in template(FOLDER, values).stdout

@@ -123,7 +123,7 @@ class LocalTarget(Target):
             applying = self._applier.apply(translation, policy)
             outcome = asyncio.run_coroutine_threadsafe(applying, self._loop).result()
         self._ports = {
-            (port.gateway.namespace, port.gateway.name, port.port): outcome.ports.get(port.listener)
+            (port.owner.namespace, port.owner.name, port.port): outcome.ports.get(port)
             for port in translation.ports
         }
         # Unused backends keep their containers, so that the next scenario need not wait for them.
@@ -136,11 +136,11 @@ class LocalTarget(Target):
         statuses = Statuses(
             translation,
             outcome,
-            addresses={port.gateway: (_ADDRESS,) for port in translation.ports},
+            addresses={port.owner: (_ADDRESS,) for port in translation.ports},
             now=_EPOCH,
             controller_name=CONTROLLER_NAME,
         )
-        ingresses = IngressStatuses(translation, outcome, (_ADDRESS,))
+        ingresses = IngressStatuses(translation, outcome, (_ADDRESS,), {})
         for reference, item in self._items.items():
             if reference.kind in ("Ingress", "GatewayClass", "Gateway", "HTTPRoute", "GRPCRoute"):
                 source = ingresses if reference.kind == "Ingress" else statuses

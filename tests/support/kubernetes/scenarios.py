@@ -72,7 +72,7 @@ Object = dict[str, Any]
 FOLDER = REPO / "tests/data/kubernetes"
 GROUP = "gateway.networking.k8s.io"
 HOME = "home"
-CLASS_NAME = "scenarios"
+CLASS_NAME = "smartgw"
 """The name of the GatewayClass and of the IngressClass."""
 ECHO_PORT = 3000
 BACKENDS = ("home/a", "home/b", "home/c", "site/front", "jobs/first", "jobs/second")

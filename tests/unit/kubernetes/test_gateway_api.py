@@ -84,7 +84,7 @@ class Cluster:
         addresses: Sequence[str] = ("192.0.2.1",),
         now: datetime = NOW,
     ) -> Any:
-        ports = {port.listener: 10_000 for port in self.translation.ports}
+        ports = dict.fromkeys(self.translation.ports, 10_000)
         statuses = Statuses(
             self.translation,
             outcome or Outcome(ports=ports),

@@ -15,7 +15,7 @@ from smartgw.kubernetes.compiler import compile_site, rejection
 from smartgw.kubernetes.ingress import missing_secrets, translate_ingresses
 from smartgw.kubernetes.ingress_paths import read_path
 from smartgw.kubernetes.ingress_status import IngressStatuses
-from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, Outcome, Policy, Site
+from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, IngressClass, Outcome, Policy, Site
 from smartgw.kubernetes.objects import Objects, parse
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.table import FoundRoute, RouteTable
@@ -32,7 +32,7 @@ from tests.support.kubernetes.ingresses import (
     tls_secret,
 )
 
-POLICY = Policy(classes=frozenset([CLASS_NAME]), tenants={"rival": "rival"})
+POLICY = Policy(classes={CLASS_NAME: IngressClass(address="shared")}, tenants={"rival": "rival"})
 GUARD = {"allowlist-source-range": "192.0.2.0/24"}
 BASIC = {"auth-type": "basic", "auth-secret": "users"}
 TLS = [{"hosts": [HOST], "secretName": "tls"}]
@@ -224,7 +224,6 @@ def test_hostname_of_another_tenant_or_namespace() -> None:
         ({"limit-rps": "-1"}, "whole number"),
         ({"proxy-body-size": "8 MB"}, "must be a size"),
         ({"backend-protocol": "HTTPS"}, "HTTP or GRPC"),
-        ({"force-ssl-redirect": "true"}, "add a tls entry"),
         ({"enable-cors": "true", "cors-allow-origin": "https://*.example"}, "wildcard"),
         ({"permanent-redirect": "https://a.example", "permanent-redirect-code": "200"}, "status"),
         ({"rewrite-target": "/$1"}, "rewrite-target"),
@@ -360,44 +359,6 @@ def test_a_bounded_number_of_tls_secrets_is_read_by_name() -> None:
     assert missing_secrets(objects, POLICY) == expected
 
 
-@pytest.mark.parametrize("merge", [False, True])
-def test_a_second_class_of_the_controller_needs_consent(merge: bool) -> None:
-    default = {"ingressclass.kubernetes.io/is-default-class": "true"}
-    classes = [
-        {"kind": "IngressClass", "metadata": metadata, "spec": {"controller": CONTROLLER_NAME}}
-        for metadata in ({"name": "internal", "annotations": default}, {"name": "smartgw"})
-    ]
-    result = Result(
-        *classes,
-        ingress("named", {"/": "a"}, host="named.example", ingressClassName="internal"),
-        ingress("classless", {"/": "a"}, host="classless.example", ingressClassName=None),
-        ingress("public", {"/": "a"}, ingressClassName="smartgw"),
-        policy=Policy(merge_classes=merge),
-    )
-    assert HOST in result.sites
-    for name in ("named", "classless"):
-        assert (f"{name}.example" in result.sites) is merge
-        assert result.problem(name).startswith("ClassNotMerged") is not merge
-
-
-def test_commands_refuse_to_merge_classes_without_consent(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    names = ("internal", "external")
-    file = tmp_path / "all.yaml"
-    items = [ingress(name, {f"/{name}": "a"}, ingressClassName=name) for name in names]
-    file.write_text(yaml.safe_dump_all(items))
-    command = ["debug", "import", "ingress", str(file)]
-    assert main.main(command) == 1
-    assert "shop/internal: rejected (ClassNotMerged)" in capsys.readouterr().out
-    assert main.main([*command, "--ingress-class=external"]) == 0
-    assert "internal" not in capsys.readouterr().out
-    assert main.main([*command, "--merge-classes"]) == 0
-    flags = [f"--ingress-class={name}" for name in names]
-    assert main.main(["controller", "--service=smartgw/smartgw", *flags]) == 1
-    assert "external, internal would share one address" in capsys.readouterr().err
-
-
 def test_regular_expressions_never_take_requests_from_a_guard() -> None:
     result = Result(
         ingress("guarded", {"/": "a"}, GUARD),
@@ -421,7 +382,7 @@ def test_status() -> None:
     source = parse("Ingress", refused).manifest.source
     outcome = Outcome(failures={source: rejection(source, "Refused", "")})
     translation = Result(served, refused, rejected).translation
-    statuses = IngressStatuses(translation, outcome, ["192.0.2.1", "lb.example"])
+    statuses = IngressStatuses(translation, outcome, ["192.0.2.1", "lb.example"], {})
     status = statuses.of(parse("Ingress", served))
     assert status == {
         "loadBalancer": {"ingress": [{"ip": "192.0.2.1"}, {"hostname": "lb.example"}]}

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from smartgw.kubernetes import limits
 from smartgw.kubernetes.compiler import compile_site
 from smartgw.kubernetes.ingress import missing_secrets
-from smartgw.kubernetes.model import CONTROLLER_NAME, Policy
+from smartgw.kubernetes.model import CONTROLLER_NAME, IngressClass, Policy
 from smartgw.kubernetes.objects import Objects
 from smartgw.kubernetes.translation import translate
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
@@ -27,7 +27,9 @@ OWN = ("pay.corp.test", "pay.apps.test")
 """The hostnames of the namespace `hr`."""
 LOGINS = ("http://login.hr.svc/a", "https://sso.test/a", "https://$host/a")
 HOSTILE = ("login.hr.svc", "sso.test", *OWN, "pay.alias.test", "*.corp.test", "*.test", None)
-POLICY = Policy(classes=frozenset([CLASS_NAME]), base_domains=("apps.test", "alias.test"))
+POLICY = Policy(
+    classes={CLASS_NAME: IngressClass(address="shared")}, base_domains=("apps.test", "alias.test")
+)
 RESERVED = replace(POLICY, namespaces=Namespaces(["hr=pay.corp.test,pay.apps.test"]))
 POLICIES = (
     RESERVED,
@@ -122,7 +124,7 @@ def served(namespace: str, items: list[Object], policy: Policy) -> dict[str, obj
         "verdicts": {
             each for each in (*result.verdicts, *excess) if each.source.namespace == namespace
         },
-        "ports": [port for port in result.ports if port.gateway.namespace == namespace],
+        "ports": [port for port in result.ports if port.owner.namespace == namespace],
         "listeners": [each for key, each in result.listeners.items() if key.namespace == namespace],
     }
 

@@ -12,21 +12,27 @@ from smartgw.kubernetes.load_balancers import (
     is_owned,
     service_name,
 )
-from smartgw.kubernetes.model import Port, Source
+from smartgw.kubernetes.model import Port, ServiceOptions, Source
 from smartgw.kubernetes.objects import parse
 
 GATEWAY = Source("Gateway", "shop", "main")
-PORTS = (Port(GATEWAY, 443, "secure", tls=True), Port(GATEWAY, 80, "plain", tls=False))
 INTERNAL = "networking.gke.io/load-balancer-type"
 
 
-def desired(annotations: dict[str, str], **spec: Any) -> dict[str, Any]:
+def desired(
+    annotations: dict[str, str], owner: Source = GATEWAY, options: object = None, **spec: Any
+) -> dict[str, Any]:
     template = {
         "metadata": {"name": "edge", "uid": "u1", "annotations": annotations},
         "spec": {"type": "LoadBalancer", "selector": {"app": "edge"}, **spec},
     }
     manifest = parse("Service", template).manifest
-    return desired_services(manifest, PORTS, {"plain": 10000, "secure": 10007})[GATEWAY]
+    ports = {
+        Port(owner, 443, "secure", tls=True): 10007,
+        Port(owner, 80, "plain", tls=False): 10000,
+    }
+    services = {owner: ServiceOptions.model_validate(options or {})}
+    return desired_services(manifest, ports, services)[owner]
 
 
 def test_a_service_is_as_private_as_the_template_but_does_not_take_its_address() -> None:
@@ -46,7 +52,7 @@ def test_a_service_is_as_private_as_the_template_but_does_not_take_its_address()
     assert service["metadata"]["annotations"][INTERNAL] == "Internal"
     assert not service["metadata"]["annotations"].keys() & identities
     assert service["spec"]["loadBalancerSourceRanges"] == ["10.0.0.0/8"]
-    assert "loadBalancerIP" not in service["spec"]
+    assert service["spec"]["loadBalancerIP"] is None
     ports = [(port["port"], port["targetPort"]) for port in service["spec"]["ports"]]
     assert ports == [(80, 10000), (443, 10007)]
     assert is_owned(parse("Service", service).manifest, "edge")
@@ -65,6 +71,36 @@ def test_an_update_removes_only_what_was_copied() -> None:
     assert patch["metadata"]["annotations"][INTERNAL] is None
     assert "cloud.example/state" not in patch["metadata"]["annotations"]
     assert patch["spec"]["selector"] == {"app": "edge", "old": None}
+
+
+def test_a_class_does_not_inherit_the_load_balancer() -> None:
+    owner = Source("IngressClass", "", "internal")
+    public: dict[str, Any] = {"loadBalancerClass": "public", "externalTrafficPolicy": "Local"}
+    spec = desired({}, owner, **public)["spec"]
+    assert (spec["type"], spec["externalTrafficPolicy"]) == ("ClusterIP", None)
+    service = desired({INTERNAL: "External"}, owner, {"type": "LoadBalancer"}, **public)
+    assert INTERNAL not in service["metadata"]["annotations"]
+    assert service["spec"]["loadBalancerClass"] is None
+
+
+def test_a_gateways_options_override_the_template_until_they_are_removed() -> None:
+    options = {
+        "annotations": {INTERNAL: "Internal"},
+        "labels": {"pool": "lan"},
+        "loadBalancerIP": "10.0.0.8",
+    }
+    current = parse("Service", desired({INTERNAL: "External"}, options=options)).manifest
+    assert (current.annotations[INTERNAL], current.labels["pool"]) == ("Internal", "lan")
+    assert current.spec["loadBalancerIP"] == "10.0.0.8"
+    patch = changes(current, desired({}))
+    assert patch is not None
+    assert patch["metadata"]["labels"]["pool"] is patch["spec"]["loadBalancerIP"] is None
+
+
+def test_fields_that_a_load_balancer_controller_fills_in_are_kept() -> None:
+    stored = desired({})
+    stored["spec"] |= {"loadBalancerClass": "cloud.example/nlb", "loadBalancerIP": "192.0.2.1"}
+    assert changes(parse("Service", stored).manifest, desired({})) is None
 
 
 def test_names_are_valid_and_distinct() -> None:

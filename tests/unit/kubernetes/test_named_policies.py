@@ -3,13 +3,13 @@
 import pytest
 
 from smartgw.kubernetes.compiler import compile_site
-from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, Policy, plugin
+from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, IngressClass, Policy, plugin
 from smartgw.kubernetes.objects import Objects
 from smartgw.kubernetes.translation import translate
 from tests.support.kubernetes.ingresses import CLASS_NAME, Object, ingress, service
 
 POLICY = Policy(
-    classes=frozenset([CLASS_NAME]),
+    classes={CLASS_NAME: IngressClass(address="shared")},
     named_policies={
         ("default", "staff"): False,
         ("default", "admins"): False,

@@ -40,7 +40,7 @@ def check_certificate(
             chain.encode(),
             key.encode(),
             now=0,
-            names=hostnames if listener is None else (),
+            names=hostnames if listener is None else None,
             ignore_validity=True,
         )
         # OpenSSL has rules of its own, for example about weak signatures.

@@ -2,6 +2,8 @@
 
 from collections.abc import Collection
 
+from smartgw.base.hostnames import hostname_key
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.queries import app_tenant, name_holder
 from smartgw.features.certificates.supplied.records import SuppliedCertificate
 from smartgw.features.gateways.listeners.records import BINDINGS, ListenerBinding
@@ -23,7 +25,16 @@ def check_owners(state: ConfigState, change: StateChange, base_domains: Collecti
                     message = f"no app of tenant {record.tenant} serves {hostname}; add one first"
                     raise ChangeRefused("name_taken", message)
         elif isinstance(record, SuppliedCertificate | ListenerBinding):
+            owners = {record.tenant}
+            if isinstance(record, SuppliedCertificate) and _serves_hostnames(state, record):
+                owners.add(DEFAULT_TENANT)  # All tenants use the listener of an Ingress class.
             for binding in state.listed_records(BINDINGS.prefix, ListenerBinding):
-                if binding.listener == record.listener and binding.tenant != record.tenant:
+                if binding.listener == record.listener and binding.tenant not in owners:
                     message = f"listener {record.listener} has another owner; choose another name"
                     raise ChangeRefused("name_taken", message)
+
+
+def _serves_hostnames(state: ConfigState, record: SuppliedCertificate) -> bool:
+    """Return whether a certificate's tenant has an app for each hostname on its listener."""
+    holders = (name_holder(state, hostname_key(name, record.listener)) for name in record.hostnames)
+    return all(app is not None and app_tenant(state, app) == record.tenant for app in holders)
