@@ -319,7 +319,7 @@ SUBCOMMANDS: dict[str, Subcommand] = {
     ),
     "debug import": Subcommand(
         "smartgw.kubernetes.cli.import_ingress",
-        "Report which Kubernetes Ingresses would be served",
+        "Check Kubernetes Ingresses and routes, and print chart values",
     ),
 }
 """Commands that are declared apart from their parent, by full name. Parents come first."""

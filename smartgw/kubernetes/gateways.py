@@ -18,7 +18,7 @@ from smartgw.kubernetes.model import (
     Verdict,
     covers,
 )
-from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Manifest
+from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Manifest, selects
 from smartgw.kubernetes.references import Invalid, References
 from smartgw_hosts.containers.labels import POLICY_LABEL
 
@@ -61,7 +61,7 @@ class Listener:
             case "Same":
                 return namespace == self.port.owner.namespace
             case "Selector" if allowed.get("selector") is not None:
-                return _selects(allowed["selector"], labels)
+                return selects(allowed["selector"], labels)
         return False
 
 
@@ -282,24 +282,6 @@ def _certificates(
                 Certificate(gateway.source, listener.port.listener, hostnames, chain, key)
             )
     return certificates
-
-
-def _selects(selector: Fields, labels: Mapping[str, str]) -> bool:
-    """Evaluate a Kubernetes label selector."""
-    if any(labels.get(key) != value for key, value in (selector.get("matchLabels") or {}).items()):
-        return False
-    for requirement in selector.get("matchExpressions") or ():
-        value = labels.get(requirement["key"])
-        values = requirement.get("values") or ()
-        results = {
-            "In": value in values,
-            "NotIn": value not in values,
-            "Exists": value is not None,
-            "DoesNotExist": value is None,
-        }
-        if not results.get(requirement["operator"], False):
-            return False
-    return True
 
 
 def condition(

@@ -41,6 +41,13 @@ KINDS: Final = {
             namespaced=False,
         ),
         Kind("Ingress", "networking.k8s.io/v1", "ingresses", "ingresses"),
+        # Routes that Envoy Gateway guards with this kind must not be served without a guard.
+        Kind(
+            "SecurityPolicy",
+            "gateway.envoyproxy.io/v1alpha1",
+            "securitypolicies",
+            "security_policies",
+        ),
         Kind("GatewayClass", _GATEWAY_V1, "gatewayclasses", "gateway_classes", namespaced=False),
         Kind("Gateway", _GATEWAY_V1, "gateways", "gateways"),
         Kind("HTTPRoute", _GATEWAY_V1, "httproutes", "http_routes"),
@@ -129,6 +136,7 @@ class Objects:
     secrets: Mapping[Key, Manifest] = field(default_factory=dict)
     ingress_classes: Mapping[Key, Manifest] = field(default_factory=dict)
     ingresses: Mapping[Key, Manifest] = field(default_factory=dict)
+    security_policies: Mapping[Key, Manifest] = field(default_factory=dict)
     gateway_classes: Mapping[Key, Manifest] = field(default_factory=dict)
     gateways: Mapping[Key, Manifest] = field(default_factory=dict)
     http_routes: Mapping[Key, Manifest] = field(default_factory=dict)
@@ -147,6 +155,24 @@ class Objects:
     def from_items(cls, items: Iterable[Fields]) -> Self:
         """Parse complete API objects, skipping the kinds that the controller does not read."""
         return cls.of(parse(item["kind"], item).manifest for item in items if item["kind"] in KINDS)
+
+
+def selects(selector: Fields, labels: Mapping[str, str]) -> bool:
+    """Evaluate a Kubernetes label selector."""
+    if any(labels.get(key) != value for key, value in (selector.get("matchLabels") or {}).items()):
+        return False
+    for requirement in selector.get("matchExpressions") or ():
+        value = labels.get(requirement["key"])
+        values = requirement.get("values") or ()
+        results = {
+            "In": value in values,
+            "NotIn": value not in values,
+            "Exists": value is not None,
+            "DoesNotExist": value is None,
+        }
+        if not results.get(requirement["operator"], False):
+            return False
+    return True
 
 
 def service_port(service: Manifest, port: int | str) -> Fields | None:

@@ -6,6 +6,7 @@ from difflib import get_close_matches
 from functools import lru_cache
 
 from smartgw.features.certificates.supplied.checks import check_certificate
+from smartgw.kubernetes.foreign_policies import applies_to, gateway_parents, restricts_access
 from smartgw.kubernetes.model import Backend, Policy, Source
 from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Key, Manifest, Objects, service_port
 from smartgw_hosts.containers.kubernetes.services import expects_tls
@@ -73,6 +74,9 @@ class References:
     def __init__(self, objects: Objects, policy: Policy) -> None:
         self._objects = objects
         self._policy = policy
+        self._security_policies: dict[str, list[Manifest]] = defaultdict(list)
+        for guard in filter(restricts_access, objects.security_policies.values()):
+            self._security_policies[guard.source.namespace].append(guard)
         self._grants: dict[str, list[Manifest]] = defaultdict(list)
         for grant in objects.reference_grants.values():
             self._grants[grant.source.namespace].append(grant)
@@ -89,7 +93,19 @@ class References:
                 names.append(reference["name"])
         for name in names:
             check_policy(self._policy, route.source.namespace, name)
+        if not names:
+            self._check_security_policies(route, rule)
         return list(dict.fromkeys(names))
+
+    def _check_security_policies(self, route: Manifest, rule: Fields) -> None:
+        """Raise Invalid if Envoy Gateway would guard a rule."""
+        # A policy from any other namespace must not be able to take the route down.
+        namespaces = {route.source.namespace, *(key[0] for key, _ in gateway_parents(route))}
+        for namespace in sorted(namespaces):
+            for guard in self._security_policies.get(namespace, ()):
+                if applies_to(guard, route, rule, self._objects.gateways):
+                    fix = f"set {POLICY_LABEL} to a policy that replaces it"
+                    raise Invalid("UnsupportedPolicy", f"{guard.source} is not enforced; {fix}")
 
     def backend(self, route: Source, reference: Fields, policies: Collection[str]) -> Backend:
         """Resolve a backendRef of a rule with these named policies. Raises Invalid."""

@@ -7,7 +7,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from smartgw.kubernetes.objects import GATEWAY_GROUP, KINDS, Key, Manifest, Objects, Observed, parse
+from smartgw.kubernetes.objects import KINDS, Key, Manifest, Objects, Observed, parse
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client, Resource
 from smartgw_hosts.containers.kubernetes.mirror import Mirror
 
@@ -31,7 +31,7 @@ class Watch:
                 parse=partial(parse, kind),
                 on_change=on_change,
                 query=_QUERIES.get(kind),
-                optional=resource.api_version.startswith(GATEWAY_GROUP),
+                optional=resource.api_version.startswith("gateway."),
             )
             for kind, resource in RESOURCES.items()
         }

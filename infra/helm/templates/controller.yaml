@@ -164,6 +164,7 @@ rules:
   - { apiGroups: [""], resources: [secrets], verbs: [get, list, watch] }
   - { apiGroups: [""], resources: [events], verbs: [create] }
   - { apiGroups: [networking.k8s.io], resources: [ingresses, ingressclasses], verbs: [list, watch] }
+  - { apiGroups: [gateway.envoyproxy.io], resources: [securitypolicies], verbs: [list, watch] }
   - { apiGroups: [networking.k8s.io], resources: [ingresses/status], verbs: [patch] }
   - apiGroups: [gateway.networking.k8s.io]
     resources: [gatewayclasses, gateways, httproutes, grpcroutes, referencegrants]

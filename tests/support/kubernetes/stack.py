@@ -39,6 +39,7 @@ _CONTROLLER_RULES = (
     ("", "events", "create"),
     ("networking.k8s.io", "ingresses ingressclasses", "list watch"),
     ("networking.k8s.io", "ingresses/status", "patch"),
+    ("gateway.envoyproxy.io", "securitypolicies", "list watch"),
     (_GATEWAY_API, "gatewayclasses gateways httproutes grpcroutes referencegrants", "list watch"),
     (_GATEWAY_API, "gatewayclasses/status gateways/status", "patch"),
     (_GATEWAY_API, "httproutes/status grpcroutes/status", "patch"),

@@ -1,16 +1,11 @@
 """Translating Ingresses: classes, conflicts, tenants, TLS and what is rejected."""
 
-import json
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
-from smartgw.cli import main
 from smartgw.kubernetes import limits
-from smartgw.kubernetes.annotations import PREFIX
 from smartgw.kubernetes.compiler import compile_site, rejection
 from smartgw.kubernetes.ingress import missing_secrets, translate_ingresses
 from smartgw.kubernetes.ingress_paths import read_path
@@ -409,31 +404,6 @@ def test_only_a_misspelled_annotation_gets_a_suggestion(name: str, fix: str) -> 
     result = Result(ingress("typo", {"/": "a"}, {name: "x"}))
     assert fix in result.problem("typo")
     assert result.serves("/") == 503
-
-
-def test_import_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    unquoted: Any = {"ssl-redirect": False, "proxy-body-size": 0}
-    plain = ingress("plain", {"/": "a"}, unquoted, tls=TLS)
-    unchecked = ingress("unchecked", {"/staff": "a"}, BASIC)
-    snippet = ingress("snippet", {"/admin": "a"}, {"server-snippet": "x", **GUARD})
-    ancient = ingress("v1beta1", {}, backend={"serviceName": "a", "servicePort": 80})
-    good, bad = tmp_path / "good.yaml", tmp_path / "bad.json"
-    good.write_text(yaml.safe_dump_all([plain, None, {"kind": "Deployment"}, unchecked]))
-    bad.write_text(json.dumps({"kind": "List", "items": [snippet, ancient]}))
-    assert main.main(["debug", "import", "ingress", str(good)]) == 0
-    assert "1 served, 1 served with warnings, 0 rejected" in capsys.readouterr().out
-    assert main.main(["debug", "import", "ingress", str(good), str(bad), "--json"]) == 1
-    results = {each["name"]: each for each in json.loads(capsys.readouterr().out)["ingresses"]}
-    assert results["v1beta1"]["reason"] == "Invalid"
-    assert results["snippet"]["annotations"] == {
-        f"{PREFIX}allowlist-source-range": "served",
-        f"{PREFIX}server-snippet": "rejected",
-    }
-    bad.write_text("data:\n  key: hidden: {{ x }}")
-    assert main.main(["debug", "import", "ingress", str(bad)]) == 1
-    error = capsys.readouterr().err
-    assert "bad.json:2" in error
-    assert "hidden" not in error
 
 
 @pytest.mark.parametrize(

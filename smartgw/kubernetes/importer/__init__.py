@@ -1,0 +1,1 @@
+"""Checks offline how an existing Kubernetes installation would be served."""

@@ -1,0 +1,113 @@
+"""Supplies what Gateway API objects refer to but the files lack, and makes every Gateway ours."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cache
+from time import time
+
+from smartgw.kubernetes.foreign_policies import gateway_parents
+from smartgw.kubernetes.importer.findings import Findings
+from smartgw.kubernetes.model import CONTROLLER_NAME, Source
+from smartgw.kubernetes.objects import Key, Manifest, Objects
+from smartgw_certs.local import new_local_ca
+from smartgw_hosts.containers.labels import POLICY_LABEL
+
+
+def with_stand_ins(objects: Objects, findings: Findings) -> Objects:
+    """Return the objects that the Gateway API translator would see after the migration."""
+    routes = [*objects.http_routes.values(), *objects.grpc_routes.values()]
+    gateways = {**objects.gateways, **_missing_gateways(routes, objects, findings)}
+    services: dict[Key, Manifest] = {}
+    namespaces = {}
+    for route in routes:
+        for key, port in backend_ports(route):
+            service = services.setdefault(key, Manifest(Source("Service", *key), {"ports": []}))
+            service.spec["ports"].append({"port": port})
+        key = "", route.source.namespace
+        namespace = objects.namespaces.get(key) or Manifest(Source("Namespace", *key), {})
+        labels = {**namespace.labels, "kubernetes.io/metadata.name": route.source.namespace}
+        namespaces[key] = replace(namespace, labels=labels)
+    classes = {}
+    for gateway in gateways.values():
+        key = "", gateway.spec["gatewayClassName"]
+        classes[key] = Manifest(Source("GatewayClass", *key), {"controllerName": CONTROLLER_NAME})
+        original = objects.gateway_classes.get(key)
+        if original and original.spec.get("parametersRef"):
+            findings.add(
+                gateway.source,
+                f"would lose the parametersRef of {original.source}; if that keeps the load "
+                "balancer internal, set its annotations in spec.infrastructure",
+            )
+    secrets = {each.key: each for gateway in gateways.values() for each in _secrets(gateway)}
+    return replace(
+        objects,
+        namespaces=namespaces,
+        gateway_classes=classes,
+        gateways=gateways,
+        services={**services, **objects.services},
+        secrets={**secrets, **objects.secrets},
+    )
+
+
+def backend_ports(route: Manifest) -> Iterator[tuple[Key, int | None]]:
+    """Yield the Services of a route with their ports, or those of an Ingress without."""
+    namespace = route.source.namespace
+    backends = [route.spec.get("defaultBackend", {})]
+    for rule in route.spec.get("rules", ()):
+        for entry in rule.get("backendRefs", ()):
+            yield (entry.get("namespace") or namespace, entry["name"]), entry.get("port")
+        backends += [path.get("backend", {}) for path in rule.get("http", {}).get("paths", ())]
+    for backend in backends:
+        if "service" in backend:
+            yield (namespace, backend["service"]["name"]), None
+
+
+def named_policies(route: Manifest) -> set[str]:
+    """Return the names of our policies that a route or an Ingress uses."""
+    names = {route.annotations.get(POLICY_LABEL, ""), route.labels.get(POLICY_LABEL, "")}
+    for rule in route.spec.get("rules", ()):
+        for entry in rule.get("filters", ()):
+            if entry.get("extensionRef", {}).get("group") == "smartgw.io":
+                names.add(entry["extensionRef"]["name"])
+    return names - {""}
+
+
+def _missing_gateways(
+    routes: list[Manifest], objects: Objects, findings: Findings
+) -> dict[Key, Manifest]:
+    """Return Gateways that have a listener for each parentRef that the files cannot resolve."""
+    gateways: dict[Key, Manifest] = {}
+    for route in routes:
+        for key, parent in gateway_parents(route):
+            if key in objects.gateways:
+                continue
+            source = Source("Gateway", *key)
+            findings.add(route.source, f"{source} is not in the input, so it was not checked")
+            empty = Manifest(source, {"gatewayClassName": "", "listeners": []})
+            listeners = gateways.setdefault(key, empty).spec["listeners"]
+            wanted = {"name": parent.get("sectionName", "http")}
+            if "port" in parent:
+                wanted["port"] = parent["port"]
+            if not any(wanted.items() <= listener.items() for listener in listeners):
+                defaults = {
+                    "protocol": "HTTP",
+                    "port": len(listeners) + 1,
+                    "allowedRoutes": {"namespaces": {"from": "All"}},
+                }
+                listeners.append(defaults | wanted)
+    return gateways
+
+
+def _secrets(gateway: Manifest) -> Iterator[Manifest]:
+    for listener in gateway.spec["listeners"]:
+        for entry in listener.get("tls", {}).get("certificateRefs", ()):
+            namespace = entry.get("namespace") or gateway.source.namespace
+            source = Source("Secret", namespace, entry["name"])
+            yield Manifest(source, {"type": "kubernetes.io/tls"}, data=_certificate())
+
+
+@cache
+def _certificate() -> dict[str, bytes]:
+    hostname = "stand-in.example"
+    chain, key = new_local_ca(hostname, hostname, time()).sign([hostname], time())
+    return {"tls.crt": chain, "tls.key": key}
