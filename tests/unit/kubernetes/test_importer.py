@@ -168,7 +168,12 @@ def test_gateways_of_any_class_get_their_allowlists() -> None:
         ("SecurityPolicy", ENVOY, {"targetRefs": [TO_ROUTE], "oidc": {}}, "GuardLost"),
         ("SecurityPolicy", ENVOY, {"targetRefs": [TO_ROUTE], "cors": {}}, "warning"),
         ("BackendTrafficPolicy", ENVOY, {"targetRef": TO_ROUTE, "timeout": {}}, "warning"),
-        ("AuthPolicy", "a.example/v1", {"targetRef": {"kind": "Service", "name": "app"}}, "GuardLost"),
+        (
+            "AuthPolicy",
+            "a.example/v1",
+            {"targetRef": {"kind": "Service", "name": "app"}},
+            "GuardLost",
+        ),
         ("AuthorizationPolicy", "security.istio.io/v1", {}, "GuardLost"),
     ],
 )
@@ -199,8 +204,16 @@ def test_other_vendors_routes_and_plugins_fail() -> None:
     [
         ({"targetRef": TO_ROUTE}, "web", True),
         ({"targetRefs": [{"kind": "Gateway", "name": "edge"}]}, "web", True),
-        ({"targetSelectors": [{"kind": "HTTPRoute", "matchLabels": {"login": "yes"}}]}, "web", True),
-        ({"targetSelectors": [{"kind": "HTTPRoute", "matchLabels": {"login": "no"}}]}, "web", False),
+        (
+            {"targetSelectors": [{"kind": "HTTPRoute", "matchLabels": {"login": "yes"}}]},
+            "web",
+            True,
+        ),
+        (
+            {"targetSelectors": [{"kind": "HTTPRoute", "matchLabels": {"login": "no"}}]},
+            "web",
+            False,
+        ),
         ({"targetRef": {"kind": "Gateway", "name": "edge", "sectionName": "b"}}, "web", False),
         ({"targetRef": TO_ROUTE | {"namespace": "web"}}, "attacker", False),
     ],
