@@ -1,6 +1,7 @@
 """Validates a Gateway and its listeners."""
 
 import hashlib
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
@@ -24,6 +25,9 @@ from smartgw_hosts.containers.labels import POLICY_LABEL
 
 ROUTE_KINDS: Final = ("HTTPRoute", "GRPCRoute")
 _PROTOCOLS: Final = ("HTTP", "HTTPS")
+_LOAD_BALANCER_ANNOTATION: Final = re.compile(
+    r"load-?balancer|metallb|lb-?ipam|kube-vip|service-type|^service\.", re.IGNORECASE
+)
 # Another vendor's parameters may be what keeps a load balancer internal, so they are not ignored.
 _HAS_PARAMETERS: Final = (
     "has a parametersRef, which is not supported; move its load balancer settings to the "
@@ -150,7 +154,13 @@ def _rejection(manifest: Manifest) -> Invalid | None:
     if POLICY_LABEL in manifest.annotations or POLICY_LABEL in manifest.labels:
         return Invalid("Invalid", f"{POLICY_LABEL} is not supported here; set it on the routes.")
     spec = manifest.spec
-    if (spec.get("infrastructure") or {}).get("parametersRef"):
+    infrastructure = spec.get("infrastructure") or {}
+    # Istio also copies a Gateway's own annotations to its Service.
+    not_passed_on = manifest.annotations.keys() - (infrastructure.get("annotations") or {})
+    if keys := ", ".join(sorted(filter(_LOAD_BALANCER_ANNOTATION.search, not_passed_on))):
+        fix = f"move {keys} to spec.infrastructure.annotations"
+        return Invalid("Invalid", f"metadata.annotations do not reach the load balancer; {fix}.")
+    if infrastructure.get("parametersRef"):
         return Invalid("InvalidParameters", f"spec.infrastructure {_HAS_PARAMETERS}")
     if (spec.get("tls") or {}).get("backend"):
         return Invalid("Invalid", "TLS to backends is not supported; remove spec.tls.backend.")

@@ -1,6 +1,6 @@
 """Translates Ingress objects into sites."""
 
-from collections import defaultdict
+from collections import ChainMap, defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -199,6 +199,7 @@ def translate_ingresses(objects: Objects, policy: Policy, *, offline: bool = Fal
     for ingress in _served_ingresses(objects, classes, offline=offline):
         groups.setdefault(classes.owner(classes.name_of(ingress)), []).append(ingress)
     translation = Translation()
+    translators = []
     for owner, manifests in groups.items():
         sources = [manifest.source for manifest in manifests]
         if owner is not None and not policy.local_gateways:
@@ -210,14 +211,15 @@ def translate_ingresses(objects: Objects, policy: Policy, *, offline: bool = Fal
             translation += Translation(verdicts=verdicts)
             continue
         translator = _Translator(objects, policy, classes, owner, offline=offline)
-        translation += translator.translate(manifests)
+        translator.read(manifests)
+        translators.append(translator)
         if owner is not None:
             translation += Translation(
                 ports=class_ports(owner),
                 services={owner: classes.settings(owner.name).service},
                 address_owners=dict.fromkeys(sources, owner),
             )
-    return translation
+    return sum((each.translate(translators) for each in translators), translation)
 
 
 class _Translator:
@@ -243,11 +245,12 @@ class _Translator:
         """The entries of each hostname, in order of precedence."""
         self._winners: dict[_Place, _Entry] = {}
         self._certificates: dict[str, Certificate] = {}
+        self._ingresses: list[_Ingress] = []
+        self._login_entries = ChainMap(self._entries)
 
-    def translate(self, manifests: list[Manifest]) -> Translation:
-        ingresses = [self._read(manifest) for manifest in manifests]
-        canaries = [ingress for ingress in ingresses if is_canary(ingress.manifest)]
-        primaries = [ingress for ingress in ingresses if not is_canary(ingress.manifest)]
+    def read(self, manifests: list[Manifest]) -> None:
+        self._ingresses = [self._read(manifest) for manifest in manifests]
+        primaries = [ingress for ingress in self._ingresses if not is_canary(ingress.manifest)]
         for ingress in primaries:
             self._add_certificates(ingress)
             for entry in ingress.entries:
@@ -259,11 +262,18 @@ class _Translator:
         self._drop_duplicates()
         for ingress in primaries:
             self._keep_certificates(ingress)
-            self._resolve_login(ingress)
         for ingress in primaries:
             self._add_default_certificates(ingress)
-        for ingress in canaries:
-            self._attach_canary(ingress)
+
+    def translate(self, others: list["_Translator"]) -> Translation:
+        """Translate what was read. A login server may be at the address of one of the `others`."""
+        self._login_entries.maps += [other._entries for other in others]
+        ingresses = self._ingresses
+        for ingress in ingresses:
+            if is_canary(ingress.manifest):
+                self._attach_canary(ingress)
+            else:
+                self._resolve_login(ingress)
         sites = tuple(map(self._site, sorted(self._entries)))
         return Translation(
             sites=sites,
@@ -513,7 +523,7 @@ class _Translator:
             self._check_login_service(ingress, service)
             return url
         namespace = ingress.manifest.source.namespace
-        entries = self._entries.get(host, []) if parts.port in (None, 80, 443) else []
+        entries = self._login_entries.get(host, []) if parts.port in (None, 80, 443) else []
         # Any namespace can claim an unreserved hostname, so that must not attract the logins.
         is_reserved = self._policy.is_reserved(host)
         trusted = [

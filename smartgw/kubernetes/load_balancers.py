@@ -24,7 +24,6 @@ _COPIED_FIELDS: Final = (
     "selector",
     "externalTrafficPolicy",
     "internalTrafficPolicy",
-    "ipFamilyPolicy",
     "loadBalancerClass",
     "loadBalancerSourceRanges",
 )

@@ -12,6 +12,7 @@ from time import time
 
 import pytest
 
+from smartgw.kubernetes.load_balancers import service_name
 from tests.support.gateway import wait_until
 from tests.support.kubernetes.api import Api, Object
 from tests.support.kubernetes.chart import Release, prepare_release
@@ -24,6 +25,14 @@ from tests.support.tls import TlsDownstream, shared_ca
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 HOSTNAME = "shop.example.test"
+INTERNAL_HOSTNAME = "wiki.example.test"
+CLASS_VALUES = (
+    "controller.classes.internal.defaultCertificate=prod/shop-tls",
+    # Helm's --set would turn "true" into a Boolean.
+    "controller.classes.internal.annotations.force-ssl-redirect=t",
+    "controller.classes.internal.service.type=NodePort",
+    "controller.gatewayLabels={pool}",
+)
 
 
 def in_prod(kind: str, name: str, **fields: object) -> Object:
@@ -31,7 +40,7 @@ def in_prod(kind: str, name: str, **fields: object) -> Object:
 
 
 def tls_secret() -> Object:
-    chain, key = shared_ca().sign([HOSTNAME], time())
+    chain, key = shared_ca().sign([HOSTNAME, INTERNAL_HOSTNAME], time())
     data = {"tls.crt": chain.decode(), "tls.key": key.decode()}
     return in_prod("Secret", "shop-tls", type="kubernetes.io/tls", stringData=data)
 
@@ -74,7 +83,9 @@ def release() -> Iterator[Release]:
         node.apply(namespace("prod"))
         for name in ("red", "blue"):
             node.apply(deployment("prod", name), service("prod", name, {}))
-        release.deploy("controller.enabled=true", "service.type=ClusterIP", "agent.apps={shop}")
+        release.deploy(
+            "controller.enabled=true", "service.type=ClusterIP", "agent.apps={shop}", *CLASS_VALUES
+        )
         node.kubectl(f"rollout status deployment/gw-controller --timeout {TIMEOUT}s")
         yield release
 
@@ -99,12 +110,12 @@ def address_of(api: Api, kind: str, name: str) -> str:
     return addresses()[0]
 
 
-def answer(address: str, port: int) -> str:
+def answer(address: str, port: int, host: str = HOSTNAME, sni: str = "") -> str:
     """Return the Deployment that answers a request, or else the status, or "" on failure."""
     with suppress(OSError, InvalidResponse):
-        connect = partial(TlsDownstream, name=HOSTNAME) if port == 443 else Downstream
+        connect = partial(TlsDownstream, name=sni or host) if port == 443 else Downstream
         with connect((address, port)) as client:
-            client.send(f"GET / HTTP/1.1\r\nHost: {HOSTNAME}\r\n\r\n".encode())
+            client.send(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
             response = client.read_response()
         if response.status != 200:
             return str(response.status)
@@ -137,6 +148,39 @@ def test_gateways_and_an_ingress_share_a_hostname_at_their_own_addresses(
     for pod in release.pods("--selector app.kubernetes.io/instance=gw"):
         assert pod["status"]["containerStatuses"][0]["restartCount"] == 0
     assert "sgw_" not in release.helm("get", "all", "gw")
+
+
+def test_an_internal_ingress_is_unreachable_at_the_public_address(
+    release: Release, api: Api
+) -> None:
+    spec = {
+        "ingressClassName": "internal",
+        "defaultBackend": {"service": {"name": "blue", "port": {"name": "http"}}},
+        "rules": [{"host": HOSTNAME}, {"host": INTERNAL_HOSTNAME}],
+    }
+    api.apply(ingress("red"), in_prod("Ingress", "wiki", spec=spec))
+    internal = address_of(api, "Ingress", "wiki")
+    public = address_of(api, "Ingress", "shop")
+    wait_for_answer(release, internal, 443, "blue")
+    wait_for_answer(release, public, 443, "red")
+    assert answer(internal, 443, INTERNAL_HOSTNAME) == "blue"
+    assert answer(internal, 80, INTERNAL_HOSTNAME) == "308"
+    assert answer(public, 80, INTERNAL_HOSTNAME) == "404"
+    assert answer(public, 443, INTERNAL_HOSTNAME) == ""
+    assert answer(public, 443, INTERNAL_HOSTNAME, sni=HOSTNAME) == "421"
+
+
+def test_a_gateway_sets_and_removes_a_label_of_its_service(api: Api) -> None:
+    def label() -> object:
+        own = api.get("Service", "default", service_name("gw", "prod", "red"))
+        return own["metadata"]["labels"].get("pool")
+
+    gateway, _ = gateway_with_route("red")
+    gateway["spec"]["infrastructure"] = {"labels": {"pool": "lan"}}
+    api.apply(gateway)
+    wait_until(lambda: label() == "lan", timeout=TIMEOUT)
+    api.apply(*gateway_with_route("red"))
+    wait_until(lambda: label() is None, timeout=TIMEOUT)
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ from typing import Any, NamedTuple
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from tests.support.paths import REPO
 
@@ -378,7 +378,12 @@ def _secret(rest: Object) -> Object:
 
 
 def _self_signed(hostnames: Sequence[str]) -> dict[str, str]:
-    key = ec.generate_private_key(ec.SECP256R1())
+    """Return a certificate like the official suite's: RSA in PKCS #1, with `*` as a URI."""
+    key = rsa.generate_private_key(public_exponent=65_537, key_size=2_048)
+    names = [
+        x509.UniformResourceIdentifier(name) if name == "*" else x509.DNSName(name)
+        for name in hostnames
+    ]
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "scenario")])
     now = datetime.datetime.now(datetime.UTC)
     certificate = (
@@ -389,11 +394,11 @@ def _self_signed(hostnames: Sequence[str]) -> dict[str, str]:
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - datetime.timedelta(hours=1))
         .not_valid_after(now + datetime.timedelta(days=365))
-        .add_extension(x509.SubjectAlternativeName(map(x509.DNSName, hostnames)), critical=False)
+        .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .sign(key, hashes.SHA256())
     )
     pem = serialization.Encoding.PEM
     key_pem = key.private_bytes(
-        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        pem, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
     )
     return {"tls.crt": certificate.public_bytes(pem).decode(), "tls.key": key_pem.decode()}

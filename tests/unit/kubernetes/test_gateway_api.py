@@ -283,6 +283,8 @@ def test_no_conflicting_listener_wins() -> None:
     [
         ({"addresses": [{"value": "192.0.2.1"}]}, "UnsupportedAddress"),
         ({"infrastructure": {"annotations": {"internal": "true"}}}, "Invalid"),
+        ({"infrastructure": {"labels": {"pool": "lan"}}}, "Invalid"),
+        ({"annotations": {"networking.gke.io/load-balancer-type": "Internal"}}, "Invalid"),
         ({"tls": {"backend": {"clientCertificateRef": {"name": "tls"}}}}, "Invalid"),
         ({"tls": {"frontend": {"default": {"validation": {"mode": "x"}}}}}, "ListenersNotValid"),
         ({"spec": {"listeners": [{"name": "incomplete"}]}}, "Invalid"),
@@ -293,6 +295,26 @@ def test_a_gateway_with_an_unsupported_field_serves_nothing(fields: Object, reas
     assert reasons(cluster.status("main"))["Accepted"] == f"False/{reason}"
     translation = cluster.translation
     assert (translation.sites, translation.ports, translation.certificates) == ((), (), ())
+
+
+def test_a_gateway_passes_on_what_the_operator_allows() -> None:
+    policy = Policy(
+        gateway_annotations=("lb.test/*",), gateway_labels=("*",), gateway_addresses=("10.0.0.0/8",)
+    )
+    allowed = {"annotations": {"lb.test/internal": "true"}, "labels": {"pool": "lan"}}
+    item = gateway(infrastructure=allowed, addresses=[{"value": "10.0.0.8"}])
+    cluster = Cluster(item, policy=policy)
+    (options,) = cluster.translation.services.values()
+    assert options.model_dump(exclude_defaults=True) == {**allowed, "load_balancer_ip": "10.0.0.8"}
+    assert reasons(cluster.status("main"))["Programmed"] == "False/AddressNotUsable"
+    assigned = cluster.status("main", addresses=["10.0.0.8"])
+    assert reasons(assigned)["Programmed"] == "True/Programmed"
+    for fix, item in {
+        "controller.gatewayAnnotations": gateway(infrastructure={"annotations": {"other": "1"}}),
+        "controller.gatewayAddresses": gateway(addresses=[{"value": "192.0.2.1"}]),
+        "remove smartgw.app": gateway(infrastructure={"labels": {"smartgw.app": "bank"}}),
+    }.items():
+        assert fix in Cluster(item, policy=policy).verdict("main", "Accepted").message
 
 
 def test_a_listener_without_its_secret_keeps_its_hostname_from_a_broader_one() -> None:
