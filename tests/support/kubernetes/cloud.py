@@ -76,7 +76,7 @@ class Cloud:
         wait_until(printed, timeout=TIMEOUT, description=lambda: f"{command.line}: {output}")
         return output
 
-    def install(self, command: Command, *values: str) -> None:
+    def install(self, command: Command, *values: str, service: str = "smartgw") -> None:
         """Run a Helm command with Pebble in place of Let's Encrypt, and provide a load balancer."""
         values += (
             "files=pebble",
@@ -86,9 +86,10 @@ class Cloud:
         )
         self.type(f"{command.line} {shlex.join(f'--set={value}' for value in values)}")
         self.node.kubectl(f"-n smartgw create configmap pebble --from-file {self._pebble.ca_file}")
+        self.repeat(Command("kubectl -n smartgw get service -o name", machine=""), f"/{service}\n")
         # kube-proxy forwards the address in a Service's status to the Service's pods.
         status = json.dumps({"status": {"loadBalancer": {"ingress": [{"ip": LOAD_BALANCER}]}}})
-        self.node.kubectl(f"-n smartgw patch service smartgw --subresource status -p '{status}'")
+        self.node.kubectl(f"-n smartgw patch service {service} --subresource status -p '{status}'")
 
 
 @contextmanager
