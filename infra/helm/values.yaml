@@ -30,6 +30,9 @@ agent:
   #   prod: [shop, "blog-*", "*.shop.example"]
   # The controller honors these hostname reservations too.
   namespaces: {}
+  # The networks, such as [192.168.1.0/24], in which ExternalName Services and endpoints without an
+  # agent on their node are served. Every namespace can expose any server in these networks.
+  externalNetworks: []
   # A Secret whose key `token` replaces the agents' automatic join token.
   tokenSecret: ""
   # A pod is served only if an agent runs on its node.

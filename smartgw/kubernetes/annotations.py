@@ -14,15 +14,18 @@ from typing import Any, Final, TypeVar
 
 from smartgw.base.hostnames import canonical_origin
 from smartgw.base.secrets import find_secret_references
-from smartgw.kubernetes.model import plugin
+from smartgw.kubernetes.backend_tls import read_ca, server_name
+from smartgw.kubernetes.model import BackendOptions, plugin
 from smartgw.kubernetes.objects import Key, Manifest
 from smartgw.proxy.plugins.body import MAX_SECONDS
 from smartgw.proxy.plugins.registry import read_plugin
 from smartgw.proxy.plugins.scrypt import MAX_BCRYPT_COST, is_hash
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.reader import MAX_WEIGHT
+from smartgw_hosts.containers.model import BackendTls
 from smartgw_hosts.http.syntax import is_token
 from smartgw_hosts.protocol.ids import safe_repr
+from smartgw_hosts.sidecar.options import read_host_header
 
 PREFIX: Final = "nginx.ingress.kubernetes.io/"
 UNSUPPORTED: Final = "UnsupportedAnnotation"
@@ -159,8 +162,7 @@ class Options:
     ssl_redirect: bool = True
     force_ssl_redirect: bool = False
     idle: int | None = None
-    http2: bool = False
-    sticky: bool = False
+    backend: BackendOptions = field(default_factory=BackendOptions)
     canary: Canary | None = None
     protected: bool = False
 
@@ -175,11 +177,13 @@ def read_annotations(
     return _Reader(ingress, secrets, offline=offline).read()
 
 
-def auth_secret(ingress: Manifest) -> Key | None:
-    """Return the Secret that `auth-secret` names, if the Ingress may use it."""
-    with suppress(KeyError, ValueError):
-        return _secret_key(ingress, ingress.annotations[PREFIX + "auth-secret"].strip())
-    return None
+def named_secrets(ingress: Manifest) -> set[Key]:
+    """Return the Secrets that annotations name, if the Ingress may use them."""
+    keys = set()
+    for name in ("auth-secret", "proxy-ssl-secret"):
+        with suppress(KeyError, ValueError):
+            keys.add(_secret_key(ingress, ingress.annotations[PREFIX + name].strip()))
+    return keys
 
 
 def is_canary(ingress: Manifest) -> bool:
@@ -390,11 +394,53 @@ class _Reader:
 
     def _backend(self) -> None:
         protocol = self._take("backend-protocol", str.upper) or "HTTP"
-        if protocol not in ("HTTP", "GRPC"):
-            message = f"{safe_repr(protocol)} is not supported; use a port with HTTP or GRPC"
+        if protocol not in ("HTTP", "HTTPS", "GRPC", "GRPCS"):
+            message = f"{safe_repr(protocol)} is not supported; use HTTP, HTTPS, GRPC or GRPCS"
             self._reject("backend-protocol", message, UNSUPPORTED)
-        self._options.http2 = protocol == "GRPC"
-        self._options.sticky = self._take("affinity", _choice("cookie")) is not None
+        secret = self._unread.get("proxy-ssl-secret", "")
+        tls = self._backend_tls() if protocol.endswith("S") else None
+        for name in [name for name in self._unread if name.startswith("proxy-ssl-")]:
+            if tls is None:
+                self._take(name, str)
+                self._warn(name, "ignored, because backend-protocol is not HTTPS or GRPCS")
+        self._options.backend = BackendOptions(
+            http2=protocol.startswith("GRPC"),
+            sticky=self._take("affinity", _choice("cookie")) is not None,
+            tls=tls,
+            ca_source=secret if tls and tls.verify else "",
+            host_header=self._take("upstream-vhost", self._host_header),
+        )
+
+    def _backend_tls(self) -> BackendTls:
+        verify = self._take("proxy-ssl-verify", _choice("on", "off", "false")) == "on"
+        if verify and not {"proxy-ssl-secret", "proxy-ssl-name"} <= self._unread.keys():
+            self._reject("proxy-ssl-verify", "needs proxy-ssl-secret and proxy-ssl-name")
+        name = self._take("proxy-ssl-name", lambda text: server_name(_literal(text))) or ""
+        sends_name = self._take("proxy-ssl-server-name", _choice("on", "off")) == "on"
+        ca = self._take("proxy-ssl-secret", self._backend_ca) or ""
+        for tuning in ("proxy-ssl-ciphers", "proxy-ssl-protocols", "proxy-ssl-verify-depth"):
+            if self._take(tuning, str):
+                self._warn(tuning, "ignored; agents use TLS 1.2 or 1.3 with their own defaults")
+        if verify:
+            return BackendTls(name, verify=True, ca=ca)
+        return BackendTls(name if sends_name else "")
+
+    def _backend_ca(self, reference: str) -> str:
+        key = _secret_key(self._ingress, reference)
+        secret = self._secrets.get(key)
+        if secret is None or "tls.key" in secret.data:
+            self._warn("proxy-ssl-secret", "only ca.crt is used; no client certificate is sent")
+        try:
+            return "" if secret is None and self._offline else read_ca(secret)
+        except ValueError as error:
+            raise ValueError(f"Secret {key[1]} {error}") from None
+
+    def _host_header(self, text: str) -> str | None:
+        if text in ("", "$host", "$http_host", "$best_http_host"):
+            return None
+        text = text.replace("$namespace", self._ingress.source.namespace)
+        read_host_header(text.replace("$service_name", "service"))
+        return text
 
     def _canary(self) -> None:
         if not self._take("canary", _flag):

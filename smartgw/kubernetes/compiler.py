@@ -41,6 +41,7 @@ from smartgw.routing.rules.reader import (
     MAX_WEIGHT,
 )
 from smartgw.routing.rules.regex import MAX_REGEXES
+from smartgw_hosts.containers.kubernetes.backends import BACKEND_ID
 from smartgw_hosts.protocol.ids import MAX_APP_ID_BYTES
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
@@ -95,7 +96,8 @@ def site_id(site: Site) -> str:
 
 def backend_id(backend: Backend) -> str:
     """Return the ID of a backend's app."""
-    return f"{BACKEND_PREFIX}{backend.namespace}.{backend.service}.{backend.port}"
+    app_id = f"{BACKEND_PREFIX}{backend.namespace}.{backend.service}.{backend.port}"
+    return f"{app_id}.{backend.variant}" if backend.variant else app_id
 
 
 def compile_backend(backend: Backend, tenant: str) -> DesiredApp:
@@ -147,13 +149,13 @@ def rejection(source: Source, reason: str, message: str) -> Verdict:
 
 
 def backends_in(rules: Json) -> set[Backend]:
-    """Return the backends that a stored rules document uses. `sticky` is not recovered."""
+    """Return the backends that a stored rules document uses."""
     found = set()
     for name, upstream in rules.get("upstreams", {}).items():
-        match upstream.get("app", "").split("."):
-            case ["svc", namespace, service, port] if port.isdecimal():
-                http2 = name.endswith(_HTTP2_SUFFIX)
-                found.add(Backend(namespace, service, int(port), http2=http2))
+        if parts := BACKEND_ID.fullmatch(upstream.get("app", "")):
+            namespace, service, port, variant = parts.groups("")
+            http2 = name.endswith(_HTTP2_SUFFIX)
+            found.add(Backend(namespace, service, int(port), http2, variant=variant, outdated=True))
     return found
 
 

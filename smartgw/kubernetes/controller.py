@@ -13,7 +13,7 @@ from typing import Final
 from smartgw.client.client import segment
 from smartgw.kubernetes.admin_client import AdminClient, Unavailable
 from smartgw.kubernetes.applier import Applier
-from smartgw.kubernetes.compiler import backend_id
+from smartgw.kubernetes.backend_tls import TlsPolicies, ca_config_maps
 from smartgw.kubernetes.ingress import missing_secrets
 from smartgw.kubernetes.lease import Lease
 from smartgw.kubernetes.model import Backend, Outcome, Policy, Translation
@@ -24,6 +24,7 @@ from smartgw.kubernetes.translation import translate
 from smartgw.kubernetes.watch import Watch
 from smartgw_hosts.backoff import Backoff
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client
+from smartgw_hosts.containers.kubernetes.external import ExternalNames
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import wait_at_most
 
@@ -88,6 +89,8 @@ class Leader:
         self._options = options
         self._release = Release(client, watch, namespace=options.namespace, name=options.release)
         self._reporter = Reporter(client, watch)
+        self._names = ExternalNames()
+        self._tls_policies = TlsPolicies(Objects())
         self._applier: Applier | None = None
         self._policy = options.policy
         self._input: tuple[Objects, Policy] | None = None
@@ -99,6 +102,7 @@ class Leader:
         """Reconcile whenever `changed` is set, and periodically, until canceled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._reporter.run())
+            tasks.create_task(self._names.run(changed.set))
             resync_at = 0.0
             backoff = Backoff(_RETRY_SECONDS, _RESYNC_SECONDS)
             while True:
@@ -149,12 +153,22 @@ class Leader:
             site_certificates=self._applier.site_certificates(),
         )
         named = missing_secrets(objects, policy)
-        named_secrets = await self._watch.secrets(named, reread=resync)
-        objects = replace(objects, secrets={**objects.secrets, **named_secrets})
+        named_secrets = await self._watch.named("Secret", named, reread=resync)
+        config_maps = await self._watch.named("ConfigMap", ca_config_maps(objects), reread=resync)
+        if policy.external_networks:
+            targets = (service.spec.get("externalName") for service in objects.services.values())
+            self._names.follow(filter(None, targets))
+        objects = replace(
+            objects,
+            secrets={**objects.secrets, **named_secrets},
+            config_maps=config_maps,
+            external_names=self._names.addresses,
+        )
 
         previous = self._translation
         if (objects, policy) != self._input:
             self._translation = translate(objects, policy)
+            self._tls_policies = TlsPolicies(objects)
             self._input = (objects, policy)
         translation = self._translation
         outcome = self._outcome
@@ -170,7 +184,7 @@ class Leader:
         service_errors = await self._release.write_services(
             outcome.ports, translation.services, retry=resync
         )
-        await self._release.write_backends(outcome.backends, reread=resync)
+        await self._release.write_backends(outcome.backends, self._tls_policies, reread=resync)
         owners = {port.owner for port in translation.ports}
         report = Report(
             objects=objects,
@@ -182,13 +196,13 @@ class Leader:
         self._reporter.publish(report)
 
     async def _await_pods(self, backends: Collection[Backend]) -> None:
-        """Let the agents publish new backends before live routes are pointed at them."""
+        """Let the agents publish new backends before routes are pointed at them."""
         # A change that adds a guard must go through even if this fails or a Service has no pods.
         with suppress(ApiError, Unavailable, TimeoutError):
             async with asyncio.timeout(_PODS_TIMEOUT):
-                added = await self._release.add_backends(backends)
-                for backend in added:
-                    path = f"/api/v3/apps/{segment(backend_id(backend))}/host-presence"
+                added = await self._release.add_backends(backends, self._tls_policies)
+                for app_id in added:
+                    path = f"/api/v3/apps/{segment(app_id)}/host-presence"
                     while not (await self._api.get(path))["healthy_hosts"]:  # noqa: ASYNC110
                         await asyncio.sleep(_PODS_POLL_SECONDS)
                 if added:

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Final
 
+from smartgw.kubernetes.backend_tls import TlsPolicies
+from smartgw.kubernetes.backends import BackendResolver
 from smartgw.kubernetes.gateways import (
     Gateway,
     Listener,
@@ -33,6 +35,8 @@ from smartgw.kubernetes.references import Invalid, References
 from smartgw.kubernetes.route_rules import RouteRules, translate_rules
 
 SUPPORTED_FEATURES: Final = (
+    "BackendTLSPolicy",
+    "BackendTLSPolicySANValidation",
     "GRPCRoute",
     "GRPCRouteNamedRouteRule",
     "Gateway",
@@ -62,7 +66,9 @@ SUPPORTED_FEATURES: Final = (
 
 def translate_gateway_api(objects: Objects, policy: Policy) -> Translation:
     """Translate the Gateways of our classes and the routes that refer to them."""
-    return _Translator(objects, policy).translate()
+    translation = _Translator(objects, policy).translate()
+    verdicts = TlsPolicies(objects).verdicts(translation.listeners)
+    return translation + Translation(verdicts=tuple(verdicts))
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +81,7 @@ class _Translator:
     def __init__(self, objects: Objects, policy: Policy) -> None:
         self._objects = objects
         self._policy = policy
-        self._references = References(objects, policy)
+        self._references = References(objects, policy, BackendResolver(objects, policy).resolve)
         self._gateways: dict[Key, Gateway] = {}
         self._verdicts: list[Verdict] = []
         self._hostname_tenants = dict(policy.site_tenants)

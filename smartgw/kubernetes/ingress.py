@@ -17,11 +17,12 @@ from smartgw.kubernetes.annotations import (
     Canary,
     Note,
     Options,
-    auth_secret,
     canary_notes,
     is_canary,
+    named_secrets,
     read_annotations,
 )
+from smartgw.kubernetes.backends import BackendResolver
 from smartgw.kubernetes.compiler import rejection
 from smartgw.kubernetes.ingress_classes import Classes, class_listener, class_ports
 from smartgw.kubernetes.ingress_paths import ROOT_ONLY_IN_NGINX, Path, read_path
@@ -42,9 +43,8 @@ from smartgw.kubernetes.model import (
     Verdict,
     plugin,
 )
-from smartgw.kubernetes.objects import Fields, Key, Manifest, Objects, service_port
-from smartgw.kubernetes.references import Invalid, check_policy, check_service_policy, policy_name
-from smartgw_hosts.containers.kubernetes.services import expects_tls
+from smartgw.kubernetes.objects import Fields, Key, Manifest, Objects
+from smartgw.kubernetes.references import Invalid, check_policy, policy_name
 from smartgw_hosts.protocol.ids import safe_repr
 
 SEPARATOR: Final = ". "
@@ -175,8 +175,7 @@ def missing_secrets(objects: Objects, policy: Policy) -> set[Key]:
         certificates = sorted((ingress.source.namespace, name) for name in names if name)
         missing = [key for key in certificates if key not in objects.secrets]
         keys.update(missing[:_MAX_NAMED_CERTIFICATES])
-        if (passwords := auth_secret(ingress)) and passwords not in objects.secrets:
-            keys.add(passwords)
+        keys.update(key for key in named_secrets(ingress) if key not in objects.secrets)
     defaults = {each.default_secret for each in policy.classes.values() if each.default_secret}
     return defaults.difference(objects.secrets).union(*by_namespace.values())
 
@@ -199,6 +198,7 @@ def translate_ingresses(objects: Objects, policy: Policy, *, offline: bool = Fal
     for ingress in _served_ingresses(objects, classes, offline=offline):
         groups.setdefault(classes.owner(classes.name_of(ingress)), []).append(ingress)
     translation = Translation()
+    backends = BackendResolver(objects, policy)
     translators = []
     for owner, manifests in groups.items():
         sources = [manifest.source for manifest in manifests]
@@ -210,7 +210,7 @@ def translate_ingresses(objects: Objects, policy: Policy, *, offline: bool = Fal
             verdicts = tuple(rejection(source, NO_ADDRESS, message) for source in sources)
             translation += Translation(verdicts=verdicts)
             continue
-        translator = _Translator(objects, policy, classes, owner, offline=offline)
+        translator = _Translator(objects, policy, classes, backends, owner, offline=offline)
         translator.read(manifests)
         translators.append(translator)
         if owner is not None:
@@ -229,7 +229,7 @@ class _Translator:
         self,
         objects: Objects,
         policy: Policy,
-        classes: Classes,
+        classes: Classes, backends: BackendResolver,
         owner: Source | None,
         *,
         offline: bool,
@@ -240,6 +240,7 @@ class _Translator:
         self._objects = objects
         self._policy = policy
         self._offline = offline
+        self._backends = backends
         self._tenants = {**policy.site_tenants, ANY_HOSTNAME: DEFAULT_TENANT}
         self._entries: dict[str, list[_Entry]] = {}
         """The entries of each hostname, in order of precedence."""
@@ -368,29 +369,14 @@ class _Translator:
         namespace = ingress.manifest.source.namespace
         name = reference["service"]["name"]
         port = reference["service"]["port"].get("number") or reference["service"]["port"]["name"]
-        service = self._objects.services.get((namespace, name))
-        if service is not None:
-            try:
-                check_service_policy(service, [ingress.named_policy])
-            except Invalid as error:
-                ingress.unresolved.append((error.reason, error.message))
-                return _UNAVAILABLE
-        entry = None if service is None else service_port(service, port)
-        if service is None and self._offline:
-            entry = {"port": port if isinstance(port, int) else 80}
-        if service is not None and service.spec.get("type") == "ExternalName":
-            problem = "UnsupportedValue", f"Service {name} has the unsupported type ExternalName"
-        elif entry is not None and expects_tls(entry):
-            problem = "UnsupportedProtocol", f"port {port} of Service {name} requires TLS"
-        elif entry is not None:
-            options = ingress.options
-            return Backend(namespace, name, entry["port"], options.http2, options.sticky)
-        elif service is None:
-            problem = "BackendNotFound", f"Service {name} does not exist"
-        else:
-            problem = "BackendNotFound", f"Service {name} has no TCP port {port}"
-        ingress.unresolved.append(problem)
-        return _UNAVAILABLE
+        if self._offline and (namespace, name) not in self._objects.services:
+            return Backend(namespace, name, port if isinstance(port, int) else 80)
+        try:
+            options = ingress.options.backend
+            return self._backends.resolve((namespace, name), port, [ingress.named_policy], options)
+        except Invalid as error:
+            ingress.unresolved.append((error.reason, error.message))
+            return _UNAVAILABLE
 
     def _read_tls(self, ingress: _Ingress) -> None:
         items = ingress.manifest.spec.get("tls") or ()
@@ -547,6 +533,9 @@ class _Translator:
             )
         backend = entry.backend
         assert isinstance(backend, Backend)
+        self._check_login_service(ingress, (backend.namespace, backend.service))
+        if backend.tls or backend.host_header:
+            raise ValueError(f"{host}{path} needs TLS or another Host header; {_USE_SERVICE}")
         address = f"{backend.service}.{backend.namespace}.svc:{backend.port}"
         return parts._replace(scheme="http", netloc=address).geturl()
 
@@ -579,8 +568,13 @@ class _Translator:
         if ingress.rejections:
             return
         for primary, entry in pairs:
+            # A canary is reached in the same way as its primary.
+            sticky = ingress.options.backend.sticky
+            ingress.options.backend = replace(primary.ingress.options.backend, sticky=sticky)
+            spec = ingress.manifest.spec
+            reference = entry.item["backend"] if entry.item else spec["defaultBackend"]
+            entry.backend = self._backend(ingress, reference)
             if isinstance(entry.backend, Backend):
-                entry.backend = replace(entry.backend, http2=primary.ingress.options.http2)
                 primary.canary = entry
 
     def _site(self, hostname: str) -> Site:

@@ -9,7 +9,9 @@ from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
 from smartgw.base.permissions import DEFAULT_TENANT as DEFAULT_TENANT
+from smartgw_hosts.containers.kubernetes.external import Networks
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
+from smartgw_hosts.containers.model import BackendTls
 
 CONTROLLER_NAME: Final = "smartgw.io/controller"
 ANY_HOSTNAME: Final = "*"
@@ -48,13 +50,33 @@ class Source:
 
 @dataclass(frozen=True, slots=True)
 class Backend:
-    """A port of a Service. `port` is the Service's port number, not the pods'."""
+    """A port of a Service. `port` is the Service's port number, not the pods'.
+
+    Attributes:
+        variant: separates the apps of one port that objects want to reach in different ways.
+        outdated: whether it comes from stored rules, which lack `sticky`, `tls` and `host_header`.
+    """
 
     namespace: str
     service: str
     port: int
     http2: bool = False
     sticky: bool = False
+    tls: BackendTls | None = None
+    host_header: str | None = None
+    variant: str = ""
+    outdated: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class BackendOptions:
+    """How an object asks for its backends to be reached. `ca_source` names the holder of the CA."""
+
+    http2: bool = False
+    sticky: bool = False
+    tls: BackendTls | None = None
+    ca_source: str = ""
+    host_header: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +228,7 @@ class Verdict:
 
     Attributes:
         scope: None for the whole object, the name of a Gateway's listener, or the position of a
-            route's parentRef.
+            route's parentRef. For a policy, it is the `NAMESPACE/NAME` of a Gateway.
         type: a condition type, such as `Accepted`.
         ok: the condition's status. It is also True for a negative type such as `Conflicted`.
     """
@@ -293,6 +315,7 @@ class Policy:
         site_tenants: the tenant of each hostname that already has a stored site.
         site_certificates: the fingerprint of the stored certificate by listener and hostname.
         named_policies: whether each existing policy injects secrets, by tenant and name.
+        external_networks: where the agents serve endpoints that are not on their nodes.
     """
 
     classes: Mapping[str, IngressClass] = field(default_factory=dict)
@@ -306,6 +329,7 @@ class Policy:
     site_tenants: Mapping[str, str] = field(default_factory=dict)
     site_certificates: Mapping[tuple[str | None, str], str] = field(default_factory=dict)
     named_policies: Mapping[tuple[str, str], bool] = field(default_factory=dict)
+    external_networks: Networks = ()
     controller_name: str = CONTROLLER_NAME
 
     def tenant(self, namespace: str) -> str:

@@ -33,6 +33,8 @@ KINDS: Final = {
         Kind("Namespace", "v1", "namespaces", "namespaces", namespaced=False),
         Kind("Service", "v1", "services", "services"),
         Kind("Secret", "v1", "secrets", "secrets"),
+        Kind("ConfigMap", "v1", "configmaps", "config_maps"),
+        Kind("EndpointSlice", "discovery.k8s.io/v1", "endpointslices", "endpoint_slices"),
         Kind(
             "IngressClass",
             "networking.k8s.io/v1",
@@ -52,6 +54,7 @@ KINDS: Final = {
         Kind("Gateway", _GATEWAY_V1, "gateways", "gateways"),
         Kind("HTTPRoute", _GATEWAY_V1, "httproutes", "http_routes"),
         Kind("GRPCRoute", _GATEWAY_V1, "grpcroutes", "grpc_routes"),
+        Kind("BackendTLSPolicy", _GATEWAY_V1, "backendtlspolicies", "tls_policies"),
         # Unlike v1, this version is also served by CRDs older than Gateway API 1.5.
         Kind("ReferenceGrant", f"{GATEWAY_GROUP}/v1beta1", "referencegrants", "reference_grants"),
     )
@@ -66,8 +69,8 @@ class Manifest:
     """The part of an object that its author wrote. Status updates do not change it.
 
     Attributes:
-        spec: as in the API. For a Secret it has only `type`.
-        data: a Secret's decoded values.
+        spec: as in the API. For a Secret it has only `type`, and for an EndpointSlice `endpoints`.
+        data: a Secret's decoded values, or a ConfigMap's `ca.crt`.
     """
 
     source: Source
@@ -104,13 +107,21 @@ def parse(kind: str, item: Fields) -> Observed:
     )
     labels = metadata.get("labels") or {}
     annotations = metadata.get("annotations") or {}
-    is_secret = kind == "Secret"
+    spec = item.get("spec") or {}
+    data = {}
+    if kind == "Secret":
+        spec = {"type": item.get("type", "Opaque")}
+        data = _secret_data(item)
+    elif kind == "ConfigMap":
+        data = {"ca.crt": str((item.get("data") or {}).get("ca.crt", "")).encode()}
+    elif kind == "EndpointSlice":
+        spec = {"endpoints": item.get("endpoints") or ()}
     manifest = Manifest(
         source=source,
-        spec={"type": item.get("type", "Opaque")} if is_secret else item.get("spec") or {},
+        spec=spec,
         labels=labels,
         annotations={name: value for name, value in annotations.items() if name != _LAST_APPLIED},
-        data=_secret_data(item) if is_secret else {},
+        data=data,
         generation=metadata.get("generation", 0),
         uid=metadata.get("uid", ""),
     )
@@ -134,6 +145,11 @@ class Objects:
     namespaces: Mapping[Key, Manifest] = field(default_factory=dict)
     services: Mapping[Key, Manifest] = field(default_factory=dict)
     secrets: Mapping[Key, Manifest] = field(default_factory=dict)
+    config_maps: Mapping[Key, Manifest] = field(default_factory=dict)
+    endpoint_slices: Mapping[Key, Manifest] = field(default_factory=dict)
+    tls_policies: Mapping[Key, Manifest] = field(default_factory=dict)
+    external_names: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The addresses that the targets of ExternalName Services resolve to."""
     ingress_classes: Mapping[Key, Manifest] = field(default_factory=dict)
     ingresses: Mapping[Key, Manifest] = field(default_factory=dict)
     security_policies: Mapping[Key, Manifest] = field(default_factory=dict)
@@ -146,7 +162,7 @@ class Objects:
     @classmethod
     def of(cls, manifests: Iterable[Manifest]) -> Self:
         """Sort manifests into their tables."""
-        tables: dict[str, dict[Key, Manifest]] = {}
+        tables: dict[str, Any] = {}
         for manifest in manifests:
             tables.setdefault(KINDS[manifest.source.kind].attribute, {})[manifest.key] = manifest
         return cls(**tables)
@@ -173,11 +189,3 @@ def selects(selector: Fields, labels: Mapping[str, str]) -> bool:
         if not results.get(requirement["operator"], False):
             return False
     return True
-
-
-def service_port(service: Manifest, port: int | str) -> Fields | None:
-    """Return the entry of a Service's TCP port, by number or name."""
-    for entry in service.spec.get("ports") or ():
-        if entry.get("protocol", "TCP") == "TCP" and port in (entry["port"], entry.get("name")):
-            return dict(entry)
-    return None

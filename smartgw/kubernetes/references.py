@@ -1,15 +1,14 @@
 """Resolves the references of Gateway API objects to Services and Secrets."""
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from difflib import get_close_matches
 from functools import lru_cache
 
 from smartgw.features.certificates.supplied.checks import check_certificate
 from smartgw.kubernetes.foreign_policies import applies_to, gateway_parents, restricts_access
-from smartgw.kubernetes.model import Backend, Policy, Source
-from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Key, Manifest, Objects, service_port
-from smartgw_hosts.containers.kubernetes.services import expects_tls
+from smartgw.kubernetes.model import Backend, BackendOptions, Policy, Source
+from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Key, Manifest, Objects
 from smartgw_hosts.containers.labels import POLICY_LABEL
 from smartgw_hosts.protocol.ids import safe_repr
 
@@ -71,7 +70,13 @@ def check_service_policy(service: Manifest, policies: Collection[str | None]) ->
 class References:
     """Looks up referenced objects, and checks that the referring object may use them."""
 
-    def __init__(self, objects: Objects, policy: Policy) -> None:
+    def __init__(
+        self,
+        objects: Objects,
+        policy: Policy,
+        resolve_backend: Callable[[Key, int, Collection[str], BackendOptions], Backend],
+    ) -> None:
+        self._resolve_backend = resolve_backend
         self._objects = objects
         self._policy = policy
         self._security_policies: dict[str, list[Manifest]] = defaultdict(list)
@@ -115,22 +120,8 @@ class References:
         label = f"Service {namespace}/{name}"
         if self._policy.tenant(namespace) != self._policy.tenant(route.namespace):
             raise Invalid("RefNotPermitted", f"{label} belongs to another tenant.")
-        service = self._objects.services.get((namespace, name))
-        if service is None:
-            raise Invalid("BackendNotFound", f"{label} does not exist.")
-        if service.spec.get("type") == "ExternalName":
-            raise Invalid("InvalidKind", f"{label} has type ExternalName, which is not supported.")
-        check_service_policy(service, policies)
-        number = reference.get("port", 0)
-        port = service_port(service, number)
-        if port is None:
-            raise Invalid("BackendNotFound", f"{label} has no TCP port {number}.")
-        if expects_tls(port):
-            raise Invalid(
-                "UnsupportedProtocol",
-                f"Port {number} of {label} expects TLS; refer to a plain HTTP port.",
-            )
-        return Backend(namespace, name, number, http2=route.kind == "GRPCRoute")
+        options = BackendOptions(http2=route.kind == "GRPCRoute")
+        return self._resolve_backend((namespace, name), reference.get("port", 0), policies, options)
 
     def certificate(self, gateway: Source, reference: Fields) -> tuple[str, str, tuple[str, ...]]:
         """Resolve a certificateRef to its PEM chain, PEM key and DNS names. Raises Invalid."""

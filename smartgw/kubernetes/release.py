@@ -2,13 +2,17 @@
 
 import logging
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from http import HTTPStatus
 
 from smartgw.kubernetes import load_balancers
+from smartgw.kubernetes.backend_tls import TlsPolicies
+from smartgw.kubernetes.backends import connections
 from smartgw.kubernetes.load_balancers import target_ports
 from smartgw.kubernetes.model import Backend, Port, ServiceOptions, Source
 from smartgw.kubernetes.objects import Fields, Manifest, Observed
 from smartgw.kubernetes.watch import Watch
+from smartgw_hosts.containers.kubernetes.backends import Backends, encode_backends, parse_backends
 from smartgw_hosts.containers.kubernetes.client import CONFIG_MAPS, SERVICES, ApiError, Client
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
@@ -29,7 +33,7 @@ class Release:
         self._namespace = namespace
         self._name = name
         self._config_map = f"{name}-backends"
-        self._lines: frozenset[str] | None = None
+        self._listed: Backends | None = None
         self._errors: dict[str, str] = {}
         self._log = RateLimitedLogger(60, logger)
 
@@ -42,38 +46,44 @@ class Release:
             return ()
         return load_balancers.addresses_of(service)
 
-    async def add_backends(self, backends: Iterable[Backend]) -> list[Backend]:
-        """Add backends to the ConfigMap, and return those that were missing. Raises ApiError."""
-        lines = await self._read_lines() if self._lines is None else self._lines
-        missing = [backend for backend in backends if _line(backend) not in lines]
-        if missing:
-            await self._write_lines(lines.union(map(_line, missing)))
-        return missing
+    async def add_backends(self, backends: Iterable[Backend], policies: TlsPolicies) -> list[str]:
+        """Add backends to the ConfigMap, and return the apps that changed. Raises ApiError."""
+        listed = await self._read_list() if self._listed is None else self._listed
+        changed = {
+            app: wanted
+            for app, wanted in connections(backends, listed, policies).items()
+            # Other routes may still need HTTP/2.
+            if listed.get(app) not in (wanted, replace(wanted, http2=True))
+        }
+        if changed:
+            await self._write_list({**listed, **changed})
+        return list(changed)
 
-    async def write_backends(self, backends: Iterable[Backend], *, reread: bool) -> None:
+    async def write_backends(
+        self, backends: Iterable[Backend], policies: TlsPolicies, *, reread: bool
+    ) -> None:
         """Update the ConfigMap. With `reread`, also undo what others did to it. Raises ApiError."""
-        lines = await self._read_lines() if reread or self._lines is None else self._lines
-        wanted = frozenset(map(_line, backends))
-        if wanted != lines:
-            await self._write_lines(wanted)
+        listed = await self._read_list() if reread or self._listed is None else self._listed
+        wanted = connections(backends, listed, policies)
+        if wanted != listed:
+            await self._write_list(wanted)
 
-    async def _read_lines(self) -> frozenset[str]:
+    async def _read_list(self) -> Backends:
         path = CONFIG_MAPS.path(self._namespace, self._config_map)
         try:
-            data = (await self._client.request("GET", path)).get("data") or {}
+            self._listed = parse_backends(await self._client.request("GET", path))
         except ApiError as error:
             if error.status != HTTPStatus.NOT_FOUND:
                 raise
-            data = {}
-        self._lines = frozenset(data.get("backends", "").splitlines())
-        return self._lines
+            self._listed = {}
+        return self._listed
 
-    async def _write_lines(self, lines: frozenset[str]) -> None:
-        self._lines = None
+    async def _write_list(self, backends: Backends) -> None:
+        self._listed = None
         labels = load_balancers.owner_labels(self._name)
         body = {
             "metadata": {"name": self._config_map, "labels": labels},
-            "data": {"backends": "".join(f"{line}\n" for line in sorted(lines))},
+            "data": encode_backends(backends),
         }
         try:
             await self._client.patch(CONFIG_MAPS.path(self._namespace, self._config_map), body)
@@ -81,7 +91,7 @@ class Release:
             if error.status != HTTPStatus.NOT_FOUND:
                 raise
             await self._client.request("POST", CONFIG_MAPS.path(self._namespace), body)
-        self._lines = lines
+        self._listed = backends
 
     async def write_services(
         self, ports: Mapping[Port, int], options: Mapping[Source, ServiceOptions], *, retry: bool
@@ -160,8 +170,3 @@ class Release:
 
     def _service_name(self, owner: Source) -> str:
         return load_balancers.service_name(self._name, owner.namespace, owner.name)
-
-
-def _line(backend: Backend) -> str:
-    address = f"{backend.namespace}/{backend.service}:{backend.port}"
-    return f"{address} http2" if backend.http2 else address

@@ -20,7 +20,14 @@ from smartgw_hosts.tasks import wait_at_most
 
 logger = logging.getLogger(__name__)
 
-_KINDS_WITH_STATUS: Final = ("GatewayClass", "Gateway", "Ingress", "HTTPRoute", "GRPCRoute")
+_KINDS_WITH_STATUS: Final = (
+    "GatewayClass",
+    "Gateway",
+    "Ingress",
+    "HTTPRoute",
+    "GRPCRoute",
+    "BackendTLSPolicy",
+)
 _CONCURRENT_WRITES: Final = 8
 _EVENT_PAUSE_SECONDS: Final = 0.05
 _EVENT_RETRY_SECONDS: Final = 15.0

@@ -31,6 +31,7 @@ _OUR_TYPES: Final = frozenset(
 _MAX_MESSAGE: Final = 2_000
 _MAX_ADDRESSES: Final = 16
 _MAX_PARENTS: Final = 32
+_MAX_ANCESTORS: Final = 16
 
 
 class Statuses:
@@ -75,6 +76,8 @@ class Statuses:
         source = observed.manifest.source
         if source.kind in ("HTTPRoute", "GRPCRoute"):
             fields = self._route(observed.manifest, observed.status)
+        elif source.kind == "BackendTLSPolicy":
+            fields = self._policy(observed.manifest, observed.status)
         elif source.kind == "Gateway" and source in self._verdicts:
             fields = self._gateway(observed.manifest, observed.status)
         elif source.kind == "GatewayClass" and source in self._verdicts:
@@ -152,26 +155,43 @@ class Statuses:
                     ]
                 verdicts = _failed(verdicts, "Accepted", failure.reason, failure.message)
             pending.append((manifest.spec["parentRefs"][position], verdicts))
-        # Entries keep their positions, or two controllers would reorder the list forever.
-        parents = []
-        for entry in status.get("parents") or ():
-            if entry.get("controllerName") != self._controller_name:
-                parents.append(entry)
-            elif found := next((pair for pair in pending if pair[0] == entry["parentRef"]), None):
-                pending.remove(found)
-                parents.append(self._parent(manifest, entry, *found))
-        room = max(0, _MAX_PARENTS - len(parents))
-        parents += [self._parent(manifest, {}, *pair) for pair in pending[:room]]
-        return {"parents": parents}
+        parents = self._merge(manifest, status.get("parents") or (), "parentRef", pending)
+        return {"parents": parents[:_MAX_PARENTS]}
 
-    def _parent(
-        self, manifest: Manifest, previous: Fields, reference: Fields, verdicts: list[Verdict]
-    ) -> Fields:
-        return {
-            "parentRef": reference,
-            "controllerName": self._controller_name,
-            "conditions": self._conditions(manifest, previous, verdicts),
-        }
+    def _policy(self, manifest: Manifest, status: Fields) -> Fields:
+        pending: list[tuple[Fields, list[Verdict]]] = []
+        for scope, verdicts in self._verdicts.get(manifest.source, {}).items():
+            namespace, _, name = str(scope).partition("/")
+            kind = {"group": GATEWAY_GROUP, "kind": "Gateway"}
+            pending.append(({**kind, "namespace": namespace, "name": name}, verdicts))
+        ancestors = self._merge(manifest, status.get("ancestors") or (), "ancestorRef", pending)
+        return {"ancestors": ancestors[:_MAX_ANCESTORS]}
+
+    def _merge(
+        self,
+        manifest: Manifest,
+        current: Iterable[Fields],
+        key: str,
+        pending: list[tuple[Fields, list[Verdict]]],
+    ) -> list[Fields]:
+        """Replace our entries in a list that has one for each Gateway, which `key` refers to."""
+
+        def updated(previous: Fields, reference: Fields, verdicts: list[Verdict]) -> Fields:
+            return {
+                key: reference,
+                "controllerName": self._controller_name,
+                "conditions": self._conditions(manifest, previous, verdicts),
+            }
+
+        # Entries keep their positions, or two controllers would reorder the list forever.
+        entries = []
+        for entry in current:
+            if entry.get("controllerName") != self._controller_name:
+                entries.append(entry)
+            elif found := next((pair for pair in pending if pair[0] == entry[key]), None):
+                pending.remove(found)
+                entries.append(updated(entry, *found))
+        return entries + [updated({}, *pair) for pair in pending]
 
     def _conditions(
         self, manifest: Manifest, previous: Fields, verdicts: Iterable[Verdict]

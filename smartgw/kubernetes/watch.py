@@ -15,7 +15,13 @@ RESOURCES: Final = {
     name: Resource(kind.api_version, name, kind.plural) for name, kind in KINDS.items()
 }
 
-_QUERIES: Final = {"Secret": {"fieldSelector": "type=kubernetes.io/tls"}}
+_QUERIES: Final = {
+    "Secret": {"fieldSelector": "type=kubernetes.io/tls"},
+    # The slices of pods change all the time, and only the agents need them.
+    "EndpointSlice": {
+        "labelSelector": "endpointslice.kubernetes.io/managed-by!=endpointslice-controller.k8s.io"
+    },
+}
 _CONCURRENT_READS: Final = 8
 _OBJECT_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 
@@ -34,8 +40,9 @@ class Watch:
                 optional=resource.api_version.startswith("gateway."),
             )
             for kind, resource in RESOURCES.items()
+            if kind != "ConfigMap"
         }
-        self._secrets: dict[Key, Manifest | None] = {}
+        self._named: dict[str, dict[Key, Manifest | None]] = {"Secret": {}, "ConfigMap": {}}
 
     async def run(self) -> None:
         """Keep the copy current until canceled."""
@@ -60,31 +67,32 @@ class Watch:
             for observed in mirror.objects.values()
         )
 
-    async def secrets(self, keys: Collection[Key], *, reread: bool) -> dict[Key, Manifest]:
-        """Return those of the named Secrets that exist. Raises ApiError.
+    async def named(self, kind: str, keys: Collection[Key], *, reread: bool) -> dict[Key, Manifest]:
+        """Return those of the named Secrets or ConfigMaps that exist. Raises ApiError.
 
-        Only TLS Secrets are mirrored, so that the cluster's other Secrets never enter this process
-        unless an object names them.
+        Only TLS Secrets are mirrored, so that the cluster's other Secrets and its ConfigMaps never
+        enter this process unless an object names them.
         """
-        self._secrets = {key: self._secrets[key] for key in keys if key in self._secrets}
-        due = [key for key in keys if reread or key not in self._secrets]
+        known = {key: item for key, item in self._named[kind].items() if key in keys}
+        self._named[kind] = known
+        due = [key for key in keys if reread or key not in known]
         for start in range(0, len(due), _CONCURRENT_READS):
             batch = due[start : start + _CONCURRENT_READS]
-            secrets = await asyncio.gather(*map(self._read_secret, batch))
-            self._secrets.update(zip(batch, secrets, strict=True))
-        return {key: secret for key, secret in self._secrets.items() if secret is not None}
+            items = await asyncio.gather(*(self._read(kind, key) for key in batch))
+            known.update(zip(batch, items, strict=True))
+        return {key: item for key, item in known.items() if item is not None}
 
-    async def _read_secret(self, key: Key) -> Manifest | None:
+    async def _read(self, kind: str, key: Key) -> Manifest | None:
         # The name comes from an annotation, and must not lead to another path.
         if not all(map(_OBJECT_NAME.fullmatch, key)):
             return None
         try:
-            item = await self._client.request("GET", RESOURCES["Secret"].path(*key))
+            item = await self._client.request("GET", RESOURCES[kind].path(*key))
         except ApiError as error:
             if error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
                 return None
             if error.status == HTTPStatus.INTERNAL_SERVER_ERROR:
                 # One Secret that cannot be decrypted must not block all other objects.
-                return self._secrets.get(key)
+                return self._named[kind].get(key)
             raise
-        return parse("Secret", item).manifest
+        return parse(kind, item).manifest

@@ -81,6 +81,7 @@ def schema() -> str:
         "enabled": {"type": "boolean"},
         "apps": {**strings, "minItems": 1},
         "hostnames": strings,
+        "externalNetworks": strings,
         "namespaces": {"type": "object", "additionalProperties": {**strings, "minItems": 1}},
         "tokenSecret": {"type": "string"},
         **pod,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from smartgw_hosts.containers.foreign_guards import find_foreign_guard
-from smartgw_hosts.containers.model import Container
+from smartgw_hosts.containers.model import BackendTls, Container
 from smartgw_hosts.protocol.ids import ID_PATTERN, is_dns_label, safe_repr
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header
@@ -43,6 +43,7 @@ class Labels:
     version: str = ""
     weight: int = 100
     http2: bool | None = None
+    tls: BackendTls | None = None
     health_path: str | None = None
     host_header: str | None = None
     hostnames: tuple[str, ...] = ()
@@ -62,6 +63,7 @@ class Labels:
             weight=self.weight,
             region=region,
             http2=bool(self.http2),
+            tls=self.tls,
             health_path=self.health_path,
             host_header=self.host_header,
             hostnames=self.hostnames,

@@ -57,6 +57,12 @@ spec:
             {{- if .Values.controller.enabled }}
             - --backends={{ .Release.Namespace }}/{{ .Release.Name }}-backends
             {{- end }}
+            {{- range .Values.agent.externalNetworks }}
+            - {{ printf "--external-network=%s" . | quote }}
+            {{- end }}
+            {{- if .Values.agent.externalNetworks }}
+            - --agents={{ .Release.Namespace }}/{{ $name }}
+            {{- end }}
             - --ready-file=/state/ready
             - --json
           env:
@@ -85,6 +91,19 @@ spec:
             items: [{ key: token, path: token }]
         - name: state
           emptyDir: { medium: Memory, sizeLimit: 1Mi }
+{{- if .Values.agent.externalNetworks }}
+---
+# Tells the agents which nodes have one, so that they can divide the other endpoints among them.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+spec:
+  clusterIP: None
+  selector:
+    app.kubernetes.io/name: smartgw-agent
+    app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end }}
 ---
 apiVersion: v1
 kind: ServiceAccount

@@ -58,6 +58,9 @@ spec:
             {{- range $namespace, $grants := .Values.agent.namespaces }}
             - {{ printf "--namespace=%s=%s" $namespace (join "," $grants) | quote }}
             {{- end }}
+            {{- range .Values.agent.externalNetworks }}
+            - {{ printf "--external-network=%s" . | quote }}
+            {{- end }}
             - --ready-file=/state/ready
             - --json
           {{- if or $values.caConfigMap $values.extraEnvs }}
@@ -162,15 +165,18 @@ rules:
   - { apiGroups: [""], resources: [namespaces, services], verbs: [list, watch] }
   # RBAC cannot restrict this to the TLS and basic authentication Secrets that are in use.
   - { apiGroups: [""], resources: [secrets], verbs: [get, list, watch] }
+  # The CAs that BackendTLSPolicies refer to.
+  - { apiGroups: [""], resources: [configmaps], verbs: [get] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [""], resources: [events], verbs: [create] }
   - { apiGroups: [networking.k8s.io], resources: [ingresses, ingressclasses], verbs: [list, watch] }
   - { apiGroups: [gateway.envoyproxy.io], resources: [securitypolicies], verbs: [list, watch] }
   - { apiGroups: [networking.k8s.io], resources: [ingresses/status], verbs: [patch] }
   - apiGroups: [gateway.networking.k8s.io]
-    resources: [gatewayclasses, gateways, httproutes, grpcroutes, referencegrants]
+    resources: [gatewayclasses, gateways, httproutes, grpcroutes, referencegrants, backendtlspolicies]
     verbs: [list, watch]
   - apiGroups: [gateway.networking.k8s.io]
-    resources: [gatewayclasses/status, gateways/status, httproutes/status, grpcroutes/status]
+    resources: [gatewayclasses/status, gateways/status, httproutes/status, grpcroutes/status, backendtlspolicies/status]
     verbs: [patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import AsyncGenerator
 from functools import partial
+from ipaddress import ip_network
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.build.extras import install_command
@@ -45,15 +46,29 @@ def _kubernetes_source(args: argparse.Namespace) -> Source:
         namespaces = Namespaces(args.namespace or (), of_tenants=of_tenants)
     except ValueError as error:
         args.usage_error(f"--namespace: {error}")
-    backends = None
-    if args.backends is not None:
-        found = re.fullmatch(r"([a-z0-9-]+)/([a-z0-9.-]+)", args.backends)
-        if found is None:
-            args.usage_error("--backends must be NAMESPACE/NAME, such as smartgw/smartgw-backends")
-        else:
-            backends = found[1], found[2]
-    credentials = load_credentials(args.kubeconfig)
-    return KubernetesSource(credentials, node=node, namespaces=namespaces, backends=backends)
+    try:
+        networks = [ip_network(text) for text in args.external_network or ()]
+    except ValueError as error:
+        args.usage_error(f"--external-network: {error}")
+    backends = _object_key(args, "backends")
+    agents = _object_key(args, "agents")
+    return KubernetesSource(
+        load_credentials(args.kubeconfig),
+        node=node,
+        namespaces=namespaces,
+        backends=backends,
+        networks=networks,
+        agents=agents,
+    )
+
+
+def _object_key(args: argparse.Namespace, option: str) -> tuple[str, str] | None:
+    if (text := getattr(args, option)) is None:
+        return None
+    if not re.fullmatch(r"[a-z0-9-]+/[a-z0-9.-]+", text):
+        args.usage_error(f"--{option} must be NAMESPACE/NAME, such as smartgw/smartgw-{option}")
+    namespace, _, name = text.partition("/")
+    return namespace, name
 
 
 _SOURCES: Final = {"docker": _docker_source, "kubernetes": _kubernetes_source}

@@ -726,8 +726,16 @@ _KUBERNETES = (
         Path,
         "credentials for the API server (default: the pod's service account)",
     ),
+    _option(
+        "external-network",
+        "CIDR",
+        str,
+        "also serve ExternalName Services and endpoints without a node in this network",
+        repeat=True,
+    ),
     # Only the Helm chart passes these. See `Namespaces` and `KubernetesSource`.
     _option("tenant-namespace", "NAME", str, argparse.SUPPRESS, repeat=True),
+    _option("agents", "NAMESPACE/NAME", str, argparse.SUPPRESS),
     _option("backends", "NAMESPACE/NAME", str, argparse.SUPPRESS),
 )
 _READY_FILE = _option("ready-file", "FILE", Path, argparse.SUPPRESS)

@@ -111,6 +111,7 @@ def _options(args: argparse.Namespace) -> "Options":
             gateway_addresses=tuple(map(str, args.gateway_address)),
             tenants=tenants,
             namespaces=namespaces,
+            external_networks=tuple(args.external_network),
         ),
         holder=args.name,
         addresses=tuple(args.address),
@@ -227,6 +228,14 @@ COMMAND = Command(
             default=[],
             type=argument_type(ip_network),
             help="network in which Gateways may request an address (repeatable)",
+        ),
+        argument(
+            "--external-network",
+            metavar="CIDR",
+            action="append",
+            default=[],
+            type=argument_type(ip_network),
+            help="the same networks as for the agents (repeatable)",
         ),
         argument(
             "--tenant",

@@ -229,7 +229,7 @@ def test_switching_to_another_service_fails_no_request(stack: Stack) -> None:
         try:
             for old, new in (("blue", "green"), ("green", "blue")) * 2:
                 stack.api.apply(ingress("switch", backend=new))
-                wait_until(lambda: f"shop/{old}:80" not in backends())  # noqa: B023
+                wait_until(lambda: f"svc.shop.{old}.80" not in backends())  # noqa: B023
                 path = f"/api/v3/apps/svc.shop.{old}.80/host-presence"
                 wait_until(lambda: not get(stack, path)["healthy_hosts"])  # noqa: B023
         finally:

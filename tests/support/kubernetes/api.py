@@ -14,6 +14,7 @@ Object = dict[str, Any]
 
 _GATEWAY_API = "gateway.networking.k8s.io/v1"
 API_VERSIONS = {
+    "BackendTLSPolicy": _GATEWAY_API,
     "ClusterRole": "rbac.authorization.k8s.io/v1",
     "ClusterRoleBinding": "rbac.authorization.k8s.io/v1",
     "CustomResourceDefinition": "apiextensions.k8s.io/v1",

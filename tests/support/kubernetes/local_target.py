@@ -20,9 +20,10 @@ from smartgw.kubernetes.applier import Applier
 from smartgw.kubernetes.compiler import backend_id
 from smartgw.kubernetes.ingress_status import IngressStatuses
 from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, Outcome, Policy
-from smartgw.kubernetes.objects import Objects, parse, service_port
+from smartgw.kubernetes.objects import Objects, parse
 from smartgw.kubernetes.status import Statuses
 from smartgw.kubernetes.translation import translate
+from smartgw_hosts.containers.kubernetes.backends import find_port
 from smartgw_hosts.containers.model import Container
 from tests.support.container_agent import ScriptedAgent, scripted_agent
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file
@@ -153,7 +154,7 @@ class LocalTarget(Target):
         for item in self._items.values():
             if item["metadata"].get("labels") == {"kubernetes.io/service-name": backend.service}:
                 pods += [endpoint["targetRef"]["name"] for endpoint in item["endpoints"]]
-        port = service_port(parse("Service", service).manifest, backend.port) or {}
+        port = find_port(service["spec"], backend.port) or {}
         http2 = backend.http2 or port.get("appProtocol") == "kubernetes.io/h2c"
         app = backend_id(backend)
         for pod in pods:

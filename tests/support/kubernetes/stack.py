@@ -20,7 +20,7 @@ from smartgw.kubernetes.load_balancers import service_name
 from smartgw.kubernetes.model import CONTROLLER_NAME
 from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.kubernetes.api import Api, Object, path_of
-from tests.support.kubernetes.node import NODE_NAME, Node, run_node
+from tests.support.kubernetes.node import NODE_ADDRESS, NODE_NAME, Node, run_node
 from tests.support.kubernetes.objects import namespace
 from tests.support.programs import run
 from tests.support.servers import Nats, Server, free_port
@@ -36,6 +36,10 @@ _GATEWAY_API = "gateway.networking.k8s.io"
 _CONTROLLER_RULES = (
     ("", "namespaces services", "list watch"),
     ("", "secrets", "get list watch"),
+    ("", "configmaps", "get"),
+    ("discovery.k8s.io", "endpointslices", "list watch"),
+    (_GATEWAY_API, "backendtlspolicies", "list watch"),
+    (_GATEWAY_API, "backendtlspolicies/status", "patch"),
     ("", "events", "create"),
     ("networking.k8s.io", "ingresses ingressclasses", "list watch"),
     ("networking.k8s.io", "ingresses/status", "patch"),
@@ -94,6 +98,7 @@ class Agent(Server):
         self._options = {
             "--kubeconfig": node.write_kubeconfig(self.folder / "kubeconfig", {"token": token}),
             "--node": NODE_NAME,
+            "--external-network": NODE_ADDRESS,
             "--backends": f"{RELEASE}/{RELEASE}-backends",
             "--tunnel": f"http://127.0.0.1:{gateway.port}",
             "--id": host_id,
@@ -134,6 +139,7 @@ class Controller(Server):
             f"--token-file={self.folder / 'token'}",
             f"--kubeconfig={self.folder / 'kubeconfig'}",
             f"--ready-file={self.folder / 'ready'}",
+            f"--external-network={NODE_ADDRESS}",
             *self.arguments,
         ]
 

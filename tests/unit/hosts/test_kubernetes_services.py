@@ -1,6 +1,7 @@
 """Which pods of which Services an agent serves, and under which names."""
 
 from collections.abc import Mapping, Sequence
+from ipaddress import ip_network
 from typing import Any
 
 import pytest
@@ -9,7 +10,7 @@ from smartgw.base.hostnames import is_hostname
 from smartgw_hosts.containers.kubernetes.backends import (
     backend_services,
     parse_backends,
-    parse_ports,
+    parse_spec,
 )
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from smartgw_hosts.containers.kubernetes.services import (
@@ -19,7 +20,7 @@ from smartgw_hosts.containers.kubernetes.services import (
     parse_service,
     parse_slice,
 )
-from smartgw_hosts.containers.model import Inventory
+from smartgw_hosts.containers.model import BackendTls, Inventory
 
 HTTP = {"name": "http", "port": 80, "targetPort": 8080}
 METRICS = {"name": "metrics", "port": 9090}
@@ -128,7 +129,47 @@ def test_a_large_namespace_cannot_push_another_past_the_agents_limit() -> None:
 
 def test_an_endpoint_on_no_node_is_a_problem() -> None:
     inventory = PodSelector("n1").select([service()], [endpoint_slice(pod("a", node=""))], 0)
-    assert "no nodeName" in inventory.problems[0].message
+    assert "agent.externalNetworks" in inventory.problems[0].message
+    assert not inventory.containers
+
+
+@pytest.mark.parametrize(
+    ("node", "weights"), [("", [50, 50]), ("windows", [50, 50]), ("n3", [100])]
+)
+def test_two_agents_share_an_endpoint_without_an_agent(node: str, weights: list[int]) -> None:
+    nodes = ["n1", "n2", "n3", "n4"]
+    agents = endpoint_slice(*(pod(name, node=name) for name in nodes), namespace="smartgw")
+    slices = [agents, endpoint_slice(pod("a", node=node))]
+    served = []
+    for name in nodes:
+        selector = PodSelector(name, [ip_network("10.0.0.0/24")], ("smartgw", "api"))
+        served += [each.weight for each in selector.select([service()], slices, 0).containers]
+    assert served == weights
+
+
+@pytest.mark.parametrize(
+    ("address", "problem"),
+    [
+        ("192.0.2.1", ""),
+        ("127.0.0.1", "never served"),
+        ("169.254.169.254", "never served"),
+        ("::ffff:10.0.0.1", "never served"),
+        ("fd00:ec2::254", "never served"),
+        ("10.0.0.1", "another namespace"),
+        ("10.96.0.1", "another namespace"),
+    ],
+)
+def test_an_external_name_is_checked_after_it_is_resolved(address: str, problem: str) -> None:
+    selector = PodSelector("n1", [ip_network("0.0.0.0/0"), ip_network("::/0")])
+    selector.resolved = {"nas.test": [address]}
+    selector.cluster_ips = {"10.96.0.1": "default"}
+    ports = [{**HTTP, "appProtocol": "HTTPS"}]
+    external = service(type="ExternalName", externalName="nas.test", ports=ports)
+    foreign = endpoint_slice(pod("a", ready=False), namespace="rival")
+    inventory = selector.select([external], [foreign], 0)
+    served = [(each.address, each.tls) for each in inventory.containers]
+    assert served == ([] if problem else [((address, 8080), BackendTls())])
+    assert problem in str(inventory.problems)
 
 
 @pytest.mark.parametrize("port", ["http", "80", "8080"])
@@ -151,8 +192,7 @@ def test_app_protocol_selects_http2_unless_a_label_overrides_it(
         ({"ports": [HTTP, METRICS]}, "set smartgw.port to one of: http, metrics"),
         ({"labels": {**API, "smartgw.port": "81"}}, "no TCP port 81"),
         ({"ports": [{**HTTP, "protocol": "UDP"}]}, "no TCP port"),
-        ({"ports": [{**HTTP, "appProtocol": "HTTPS"}]}, "without TLS"),
-        ({"type": "ExternalName"}, "has no pods"),
+        ({"type": "ExternalName", "externalName": "nas.test"}, "agent.externalNetworks"),
         ({"labels": {"smartgw.ap": "api"}}, "did you mean smartgw.app?"),
         ({"labels": {**API, "smartgw.network": "a"}}, "unknown label"),
         ({"annotations": {"smartgw.app": "other"}}, "different values"),
@@ -209,8 +249,8 @@ def test_invalid_or_overlapping_grants_are_rejected(grants: list[str]) -> None:
 def backend_containers(lines: str, **spec: Any) -> list[tuple[str, int, bool]]:
     """Return the app, port and protocol of each container, for a Service that is also labeled."""
     backends = parse_backends({"metadata": {"name": "list"}, "data": {"backends": lines}})
-    ports = parse_ports({"metadata": {"uid": "1"}, "spec": {"ports": [HTTP, METRICS], **spec}})
-    listed = backend_services(backends, {("prod", "api"): ports} if ports else {})
+    ports = parse_spec({"metadata": {"uid": "1"}, "spec": {"ports": [HTTP, METRICS], **spec}})
+    listed = backend_services(backends, {("prod", "api"): ports})
     inventory = PodSelector("n1").select([service(), *listed], [endpoint_slice(pod("a"))], now=0)
     labeled, *containers = inventory.containers
     assert labeled.app == "api--prod"
@@ -219,7 +259,10 @@ def backend_containers(lines: str, **spec: Any) -> list[tuple[str, int, bool]]:
 
 
 def test_each_listed_port_is_an_app_and_other_lines_are_skipped() -> None:
-    lines = "other/api:80\nprod/api:80\nprod/api:81\n../x\n\nprod/api:9090 http2\nprod/api:9090\n"
+    lines = (
+        "svc.other.api.80 {}\nsvc.prod.api.80 {}\nsvc.prod.api.81 {}\n../x\n\n"
+        'svc.prod.api.80.0a {"tls": {"ca": 7}}\nsvc.prod.api.9090 {"http2": true}\n'
+    )
     assert backend_containers(lines) == [
         ("svc.prod.api.80", 8080, False),
         ("svc.prod.api.9090", 9091, True),
@@ -230,15 +273,14 @@ def test_each_listed_port_is_an_app_and_other_lines_are_skipped() -> None:
     ("spec", "expected"),
     [
         ({"ports": [HTTP | {"appProtocol": "kubernetes.io/h2c"}]}, [True]),
-        ({"ports": [HTTP | {"appProtocol": "https"}]}, []),
+        ({"ports": [HTTP | {"appProtocol": "grpcs"}]}, [True]),
         ({"ports": [HTTP | {"protocol": "UDP"}]}, []),
-        ({"type": "ExternalName"}, []),
     ],
 )
 def test_a_listed_port_is_served_only_with_a_protocol_that_the_agent_speaks(
     spec: dict[str, Any], expected: list[bool]
 ) -> None:
-    assert [http2 for _, _, http2 in backend_containers("prod/api:80", **spec)] == expected
+    assert [http2 for _, _, http2 in backend_containers("svc.prod.api.80 {}", **spec)] == expected
 
 
 @pytest.mark.parametrize("grants", [[], ["prod=api"]])

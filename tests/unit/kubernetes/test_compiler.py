@@ -108,12 +108,13 @@ def test_the_newest_objects_are_rejected_over_the_limit_and_their_guards_stay_cl
 
 
 def test_repeated_targets_add_up_and_backends_can_be_read_back() -> None:
-    grpc = Backend("shop", "api", 9000, http2=True)
+    grpc = Backend("shop", "api", 9000, http2=True, variant="0a")
     targets = ((WEB, 1_000_000), (WEB, 1_000_000), (grpc, 500_000), (500, 0))
     app = compiled(replace(rule("split", "/"), targets=targets))
     assert app.rules is not None
     assert list(app.rules["routes"][0]["to"].values()) == [1_000_000, 250_000, 0]
-    assert backends_in(app.rules) == app.backends == {WEB, grpc}
+    assert app.backends == {WEB, grpc}
+    assert backends_in(app.rules) == {replace(each, outdated=True) for each in app.backends}
 
 
 def test_long_hostnames_get_distinct_valid_ids() -> None:

@@ -143,8 +143,7 @@ def test_an_invalid_backend_keeps_its_share() -> None:
 @pytest.mark.parametrize(
     ("spec", "reason"),
     [
-        ({"type": "ExternalName", "externalName": "metadata.internal"}, "InvalidKind"),
-        ({"ports": [{"port": 8080, "appProtocol": "https"}]}, "UnsupportedProtocol"),
+        ({"type": "ExternalName", "externalName": "metadata.internal"}, "RefNotPermitted"),
         ({"ports": [{"port": 8080, "protocol": "UDP"}]}, "BackendNotFound"),
     ],
 )

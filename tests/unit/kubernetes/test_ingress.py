@@ -102,7 +102,7 @@ def test_precedence_and_default_backends() -> None:
     assert result.serves("/other", host="*") == "c"
     assert result.serves("/other", host="rival.example") == 404
     assert not result.problem("long")
-    assert "Service missing does not exist" in result.problem("long", "ResolvedRefs")
+    assert "Service shop/missing does not exist" in result.problem("long", "ResolvedRefs")
 
 
 def test_digest_does_not_depend_on_the_age_of_unrelated_paths() -> None:
@@ -218,7 +218,7 @@ def test_hostname_of_another_tenant_or_namespace() -> None:
         ({"x-forwarded-prefix": "secret:key"}, "secret:"),
         ({"limit-rps": "-1"}, "whole number"),
         ({"proxy-body-size": "8 MB"}, "must be a size"),
-        ({"backend-protocol": "HTTPS"}, "HTTP or GRPC"),
+        ({"backend-protocol": "FCGI"}, "GRPC or GRPCS"),
         ({"enable-cors": "true", "cors-allow-origin": "https://*.example"}, "wildcard"),
         ({"permanent-redirect": "https://a.example", "permanent-redirect-code": "200"}, "status"),
         ({"rewrite-target": "/$1"}, "rewrite-target"),

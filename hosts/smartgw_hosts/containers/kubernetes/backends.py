@@ -1,62 +1,90 @@
-"""Serves the Service ports that the controller lists, which need no labels.
+"""Serves the Service ports that the controller lists in a ConfigMap, which need no labels.
 
-The controller writes one line per port into a ConfigMap: `namespace/service:port`, followed by
-` http2` if a route requires HTTP/2. Each port is the internal app `svc.NAMESPACE.SERVICE.PORT`.
+The key `backends` has one line per internal app: its ID, `svc.NAMESPACE.SERVICE.PORT[.VARIANT]`,
+and its `Connection` as JSON. Many backends share a CA, so a line only has a position in the JSON
+list under the key `cas`.
 """
 
+import json
 import logging
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from smartgw_hosts.containers.kubernetes.services import (
-    HTTP2_PROTOCOLS,
     Service,
     address_family,
-    app_protocol,
-    expects_tls,
+    external_target,
     tcp_ports,
+    with_app_protocol,
 )
 from smartgw_hosts.containers.labels import Labels
+from smartgw_hosts.containers.model import BackendTls
 from smartgw_hosts.protocol.ids import safe_repr
-from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
 logger = logging.getLogger(__name__)
 
-Backends = Mapping[tuple[str, str, int], bool]
-"""Whether routes require HTTP/2, by namespace, Service name and port number."""
-
-_LINE: Final = re.compile(r"([a-z0-9-]{1,63})/([a-z0-9-]{1,63}):([0-9]{1,5})( http2)?")
+BACKEND_ID: Final = re.compile(r"svc\.([a-z0-9-]+)\.([a-z0-9-]+)\.([0-9]{1,5})(?:\.([0-9a-f]+))?")
+_SPEC_FIELDS: Final = ("type", "externalName", "clusterIPs", "ipFamilies", "ports")
 
 
 @dataclass(frozen=True, slots=True)
-class ServicePorts:
-    """The ports of a Service that the agent can connect to.
+class Connection:
+    """How routes need the agent to connect. The attributes are those of `Container`."""
 
-    Attributes:
-        ports: the name of each port and whether its `appProtocol` is HTTP/2, by port number.
-        family: as in `Service`.
-    """
+    http2: bool = False
+    tls: BackendTls | None = None
+    host_header: str | None = None
+
+
+Backends = Mapping[str, Connection]
+"""The listed backends by app ID."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceSpec:
+    """The part of any Service that says where its ports lead."""
 
     uid: str
-    family: str
-    ports: Mapping[int, tuple[str, bool]]
+    spec: Mapping[str, Any]
+
+
+def encode_backends(backends: Backends) -> dict[str, str]:
+    """Return the data of the ConfigMap."""
+    cas: dict[str, int] = {}
+    lines = []
+    for app, connection in sorted(backends.items()):
+        fields = {name: value for name, value in asdict(connection).items() if value}
+        if connection.tls is not None:
+            fields["tls"]["ca"] = cas.setdefault(connection.tls.ca, len(cas))
+        lines.append(f"{app} {json.dumps(fields)}\n")
+    return {"backends": "".join(lines), "cas": json.dumps(list(cas))}
 
 
 def parse_backends(item: Mapping[str, Any]) -> Backends:
     """Parse the controller's ConfigMap. An invalid line does not affect the other lines."""
-    backends: dict[tuple[str, str, int], bool] = {}
+    data = item.get("data") or {}
+    try:
+        cas = json.loads(data.get("cas", ""))
+    except ValueError:
+        cas = []
+    backends = {}
     invalid = []
-    for line in (item.get("data") or {}).get("backends", "").splitlines():
-        if found := _LINE.fullmatch(line):
-            key = found[1], found[2], int(found[3])
-            backends[key] = bool(found[4]) or backends.get(key, False)
-        elif line:
+    for line in data.get("backends", "").splitlines():
+        app, _, text = line.partition(" ")
+        try:
+            fields = json.loads(text)
+            if "tls" in fields:
+                tls = fields["tls"]
+                tls |= {"ca": cas[tls["ca"]], "alt_names": tuple(map(tuple, tls["alt_names"]))}
+                fields["tls"] = BackendTls(**tls)
+            backends[app] = Connection(**fields)
+        except (LookupError, TypeError, ValueError):
             invalid.append(line)
     if invalid:
         logger.warning(
-            "ignoring %d of the lines in ConfigMap %s, such as %s; expected NAMESPACE/SERVICE:PORT",
+            "ignoring %d of the lines in ConfigMap %s, such as %s; only the controller may edit it",
             len(invalid),
             item["metadata"]["name"],
             safe_repr(invalid[0]),
@@ -64,41 +92,48 @@ def parse_backends(item: Mapping[str, Any]) -> Backends:
     return backends
 
 
-def parse_ports(item: Mapping[str, Any]) -> ServicePorts | None:
-    """Parse any Service object, or return None if it has no pods."""
-    spec = item["spec"]
-    if spec.get("type") == "ExternalName":
-        return None
-    return ServicePorts(
-        uid=item["metadata"]["uid"],
-        family=address_family(spec),
-        ports={
-            port["port"]: (port.get("name", ""), app_protocol(port) in HTTP2_PROTOCOLS)
-            for port in tcp_ports(spec)
-            if not expects_tls(port)
-        },
-    )
+def parse_spec(item: Mapping[str, Any]) -> ServiceSpec:
+    """Parse any Service object."""
+    spec = {name: value for name, value in item["spec"].items() if name in _SPEC_FIELDS}
+    return ServiceSpec(item["metadata"]["uid"], spec)
+
+
+def find_port(spec: Mapping[str, Any], wanted: int | str) -> Mapping[str, Any] | None:
+    """Return a Service's TCP port by number or name. An ExternalName Service has every number."""
+    for port in tcp_ports(spec):
+        if wanted in (port["port"], port.get("name")):
+            return port
+    if spec.get("type") == "ExternalName" and isinstance(wanted, int):
+        return {"port": wanted}
+    return None
 
 
 def backend_services(
-    backends: Backends, services: Mapping[tuple[str, str], ServicePorts]
+    backends: Backends, services: Mapping[tuple[str, str], ServiceSpec]
 ) -> Iterator[Service]:
     """Yield each listed port as a Service to serve.
 
     A missing Service or port is skipped, because the controller reports it on the route.
     """
-    for (namespace, name, number), requires_http2 in backends.items():
-        service = services.get((namespace, name))
-        if service is None or number not in service.ports:
+    for app, connection in backends.items():
+        found = BACKEND_ID.fullmatch(app)
+        if found is None or (service := services.get((found[1], found[2]))) is None:
             continue
-        port_name, is_http2 = service.ports[number]
-        app = f"{BACKEND_PREFIX}{namespace}.{name}.{number}"
+        if (port := find_port(service.spec, int(found[3]))) is None:
+            continue
+        labels = Labels(
+            app=app,
+            http2=connection.http2 or None,
+            tls=connection.tls,
+            host_header=connection.host_header,
+        )
         yield Service(
-            namespace=namespace,
-            name=name,
+            namespace=found[1],
+            name=found[2],
             uid=service.uid,
-            labels=Labels(app=app, http2=is_http2 or requires_http2),
-            port_name=port_name,
-            family=service.family,
-            backend_port=number,
+            labels=with_app_protocol(labels, port),
+            port_name=port.get("name", ""),
+            family=address_family(service.spec),
+            backend_port=app[found.start(3) :],
+            external=external_target(service.spec, port),
         )

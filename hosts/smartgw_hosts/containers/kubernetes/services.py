@@ -1,14 +1,17 @@
 """Decides which pods of which Services this node serves."""
 
+import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from hashlib import sha256
 from itertools import chain, zip_longest
 from typing import Any, Final
 
+from smartgw_hosts.containers.kubernetes.external import Networks, refusal
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from smartgw_hosts.containers.labels import NETWORK_LABEL, PREFIX, LabelError, Labels, parse_labels
-from smartgw_hosts.containers.model import Container, Inventory, LabelProblem
+from smartgw_hosts.containers.model import BackendTls, Container, Inventory, LabelProblem
 from smartgw_hosts.protocol.ids import safe_repr
 
 HANDOFF_SECONDS: Final = 2.0
@@ -16,7 +19,11 @@ HANDOFF_SECONDS: Final = 2.0
 another node, whose agent needs a moment to check it and report it to the gateways.
 """
 
-HTTP2_PROTOCOLS: Final = ("kubernetes.io/h2c", "h2c", "http2", "grpc")
+SERVICE_NAME_LABEL: Final = "kubernetes.io/service-name"
+
+_AGENTS_PER_ENDPOINT: Final = 2
+"""How many agents serve an endpoint that has no agent on its node, so that one of them may fail."""
+_HTTP2_PROTOCOLS: Final = ("kubernetes.io/h2c", "h2c", "http2", "grpc", "grpcs")
 _TLS_PROTOCOLS: Final = ("kubernetes.io/wss", "wss", "https", "grpcs", "tls")
 
 
@@ -28,7 +35,8 @@ class Service:
         labels: the labels with the final app id, or None if the Service cannot be served.
         port_name: the name of the chosen port, which identifies it in EndpointSlices.
         family: the preferred address type, because a dual-stack pod is listed once for each.
-        backend_port: the number of the listed port, or None for a labeled Service.
+        backend_port: the number and variant of the listed port, or None for a labeled Service.
+        external: the hostname and port that an ExternalName Service leads to.
     """
 
     namespace: str
@@ -38,7 +46,8 @@ class Service:
     port_name: str = ""
     family: str = "IPv4"
     problems: tuple[str, ...] = ()
-    backend_port: int | None = None
+    backend_port: str | None = None
+    external: tuple[str, int] | None = None
 
     @property
     def source(self) -> str:
@@ -58,13 +67,19 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class EndpointSlice:
-    """Some endpoints of a Service. `ports` maps the Service's port names to the pods' ports."""
+    """Some endpoints of a Service.
+
+    Attributes:
+        ports: the pods' port for each port name of the Service.
+        pod_addresses: the addresses of all endpoints on nodes, including those that are not ready.
+    """
 
     namespace: str
     service: str
     family: str
     ports: Mapping[str, int]
     endpoints: tuple[Endpoint, ...]
+    pod_addresses: tuple[str, ...]
 
 
 def parse_service(item: Mapping[str, Any], namespaces: Namespaces) -> Service | None:
@@ -83,12 +98,12 @@ def parse_service(item: Mapping[str, Any], namespaces: Namespaces) -> Service | 
     hostnames = tuple(
         name for name in labels.hostnames if namespaces.allows_hostname(service.namespace, name)
     )
-    http2 = app_protocol(port) in HTTP2_PROTOCOLS if labels.http2 is None else labels.http2
     return replace(
         service,
-        labels=replace(labels, app=app, hostnames=hostnames, http2=http2),
+        labels=with_app_protocol(replace(labels, app=app, hostnames=hostnames), port),
         port_name=port.get("name", ""),
         family=address_family(spec),
+        external=external_target(spec, port),
         problems=tuple(
             f"hostname {name} is reserved for another namespace; remove it from smartgw.hostnames"
             for name in labels.hostnames
@@ -111,10 +126,6 @@ def _merge_annotations(metadata: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _choose_port(spec: Mapping[str, Any], wanted: int | str | None) -> Mapping[str, Any]:
-    if spec.get("type") == "ExternalName":
-        raise LabelError(
-            "an ExternalName Service has no pods; put the external address in an app's `urls`"
-        )
     ports = tcp_ports(spec)
     if not ports:
         raise LabelError("the Service has no TCP port; add one to spec.ports")
@@ -126,18 +137,15 @@ def _choose_port(spec: Mapping[str, Any], wanted: int | str | None) -> Mapping[s
         choices = ", ".join(str(port.get("name") or port["port"]) for port in ports[:10])
         problem = "several ports" if wanted is None else f"no TCP port {wanted}"
         raise LabelError(f"the Service has {problem}; set smartgw.port to one of: {choices}")
-    (port,) = matches
-    if expects_tls(port):
-        raise LabelError(
-            f"port {port['port']} has appProtocol {app_protocol(port)}, but the agent connects to "
-            "pods without TLS; set smartgw.port to a plain HTTP port"
-        )
-    return port
+    return matches[0]
 
 
-def expects_tls(port: Mapping[str, Any]) -> bool:
-    """Return whether the `appProtocol` of a Service's port requires TLS."""
-    return app_protocol(port) in _TLS_PROTOCOLS
+def external_target(spec: Mapping[str, Any], port: Mapping[str, Any]) -> tuple[str, int] | None:
+    """Return the hostname and port that a port leads to, if its Service is an ExternalName."""
+    if spec.get("type") != "ExternalName":
+        return None
+    target = port.get("targetPort")
+    return spec["externalName"], target if isinstance(target, int) else port["port"]
 
 
 def tcp_ports(spec: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -150,14 +158,19 @@ def address_family(spec: Mapping[str, Any]) -> str:
     return str((spec.get("ipFamilies") or ["IPv4"])[0])
 
 
-def app_protocol(port: Mapping[str, Any]) -> str:
-    """Return a Service port's `appProtocol` in lowercase, or "" if it has none."""
-    return str(port.get("appProtocol", "")).lower()
+def with_app_protocol(labels: Labels, port: Mapping[str, Any]) -> Labels:
+    """Let the `appProtocol` of a Service's port decide what the labels leave open."""
+    protocol = str(port.get("appProtocol", "")).lower()
+    return replace(
+        labels,
+        http2=protocol in _HTTP2_PROTOCOLS if labels.http2 is None else labels.http2,
+        tls=labels.tls or (BackendTls() if protocol in _TLS_PROTOCOLS else None),
+    )
 
 
 def parse_slice(item: Mapping[str, Any]) -> EndpointSlice | None:
     """Parse an EndpointSlice object, or return None if it has no IP addresses of a Service."""
-    service = (item["metadata"].get("labels") or {}).get("kubernetes.io/service-name")
+    service = (item["metadata"].get("labels") or {}).get(SERVICE_NAME_LABEL)
     if not service or item["addressType"] not in ("IPv4", "IPv6"):
         return None
     endpoints = []
@@ -183,6 +196,9 @@ def parse_slice(item: Mapping[str, Any]) -> EndpointSlice | None:
         family=item["addressType"],
         ports={port.get("name", ""): port["port"] for port in ports if port.get("port")},
         endpoints=tuple(endpoints),
+        pod_addresses=tuple(
+            each["addresses"][0] for each in item.get("endpoints") or () if each.get("nodeName")
+        ),
     )
 
 
@@ -192,11 +208,24 @@ class PodSelector:
     A terminating pod gets no new requests, unless its Service has no other pod that has been ready
     for `HANDOFF_SECONDS`. Like kube-proxy, we then prefer a terminating pod to failing requests.
 
+    Args:
+        networks: where endpoints may be that have no agent on their node.
+        agents: the namespace and name of a Service that selects the agents. Without it, every node
+            is assumed to have an agent, and each agent serves all endpoints without a node.
+
     Attributes:
+        resolved: the addresses of the targets of ExternalName Services, set by the caller.
+        cluster_ips: the namespace of each Service's address, set by the caller.
         handing_off: whether the last inventory had a terminating pod, so that time may change it.
     """
 
-    def __init__(self, node: str) -> None:
+    def __init__(
+        self, node: str, networks: Networks = (), agents: tuple[str, str] = ("", "")
+    ) -> None:
+        self.resolved: Mapping[str, Sequence[str]] = {}
+        self.cluster_ips: Mapping[str, str] = {}
+        self._networks = networks
+        self._agents = agents
         self.handing_off = False
         self._node = node
         self._ready_since: dict[str, float] = {}
@@ -210,8 +239,20 @@ class PodSelector:
         Namespaces take turns in the list, so that the agent's limits cut off only the largest ones.
         """
         by_service = defaultdict(list)
+        owners = dict(self.cluster_ips)
         for part in slices:
             by_service[part.namespace, part.service].append(part)
+            if self.resolved:
+                for address in part.pod_addresses:
+                    # Pods on the host network share an address, which is then nobody's own.
+                    if owners.setdefault(address, part.namespace) != part.namespace:
+                        owners[address] = ""
+        agents = {
+            endpoint.node
+            for part in by_service[self._agents]
+            for endpoint in part.endpoints
+            if not endpoint.terminating
+        }
         by_namespace = defaultdict[str, list[Container]](list)
         problems: list[LabelProblem] = []
         ready_since: dict[str, float] = {}
@@ -220,10 +261,11 @@ class PodSelector:
             problems += (LabelProblem(service.source, message) for message in service.problems)
             if service.labels is None:
                 continue
-            pods = _pods(service, by_service[service.namespace, service.name])
-            if any(not endpoint.node for endpoint, _ in pods.values()):
-                message = "an endpoint has no nodeName, so no agent serves it; set its nodeName"
-                problems.append(LabelProblem(service.source, message))
+            parts = by_service[service.namespace, service.name]
+            if service.external is not None:
+                parts, errors = self._external_slices(service, *service.external, owners)
+                problems += (LabelProblem(service.source, message) for message in errors)
+            pods = _pods(service, parts)
             ready = {
                 name: self._ready_since.get(name, now)
                 for name, (endpoint, _) in pods.items()
@@ -232,13 +274,19 @@ class PodSelector:
             ready_since.update(ready)
             replaced = any(now - since >= HANDOFF_SECONDS for since in ready.values())
             for name, (endpoint, port) in sorted(pods.items()):
+                labels = service.labels
                 if endpoint.node != self._node:
-                    continue
+                    if not (sharers := self._sharers(service, endpoint, agents)):
+                        continue
+                    if message := refusal(endpoint.address, self._networks):
+                        problems.append(LabelProblem(service.source, message))
+                        continue
+                    labels = replace(labels, weight=math.ceil(labels.weight / sharers))
                 if endpoint.terminating and (replaced or name not in self._served):
                     continue
                 self.handing_off |= endpoint.terminating
                 by_namespace[service.namespace].append(
-                    service.labels.container(
+                    labels.container(
                         name=name,
                         address=(endpoint.address, port),
                         source=service.source,
@@ -249,6 +297,43 @@ class PodSelector:
         self._ready_since = ready_since
         self._served = {container.name for container in containers}
         return Inventory(containers=containers, problems=tuple(dict.fromkeys(problems)))
+
+    def _sharers(self, service: Service, endpoint: Endpoint, agents: Collection[str]) -> int:
+        """Return how many agents serve an endpoint elsewhere, or 0 if this agent does not."""
+        if endpoint.node and (not agents or endpoint.node in agents):
+            return 0
+        # Agents may get different DNS answers, so the choice must not depend on the address.
+        key = service.source if service.external else endpoint.address
+        ranked = sorted(
+            {self._node, *agents}, key=lambda node: sha256(f"{node} {key}".encode()).digest()
+        )
+        chosen = ranked[:_AGENTS_PER_ENDPOINT]
+        return len(chosen) if self._node in chosen else 0
+
+    def _external_slices(
+        self, service: Service, hostname: str, port: int, owners: Mapping[str, str]
+    ) -> tuple[list[EndpointSlice], list[str]]:
+        """Return the addresses of an ExternalName Service as endpoints, and its problems."""
+        if not self._networks:
+            return [], [f"add the addresses of {hostname} to agent.externalNetworks"]
+        addresses = self.resolved.get(hostname)
+        if not addresses:
+            return [], [] if addresses is None else [f"{hostname} does not resolve; check its DNS"]
+        if any(owners.get(each, service.namespace) != service.namespace for each in addresses):
+            return [], [
+                f"{hostname} leads to another namespace's pod or Service; route to it there"
+            ]
+        part = EndpointSlice(
+            namespace=service.namespace,
+            service=service.name,
+            family=service.family,
+            ports={service.port_name: port},
+            endpoints=tuple(
+                Endpoint(each, each, node="", zone="", terminating=False) for each in addresses
+            ),
+            pod_addresses=(),
+        )
+        return [part], []
 
 
 def _pods(service: Service, slices: Sequence[EndpointSlice]) -> dict[str, tuple[Endpoint, int]]:

@@ -8,10 +8,10 @@ from typing import Final
 
 from smartgw_hosts.containers.kubernetes.backends import (
     Backends,
-    ServicePorts,
+    ServiceSpec,
     backend_services,
     parse_backends,
-    parse_ports,
+    parse_spec,
 )
 from smartgw_hosts.containers.kubernetes.client import (
     CONFIG_MAPS,
@@ -22,6 +22,7 @@ from smartgw_hosts.containers.kubernetes.client import (
     Object,
 )
 from smartgw_hosts.containers.kubernetes.credentials import Credentials
+from smartgw_hosts.containers.kubernetes.external import ExternalNames, Networks
 from smartgw_hosts.containers.kubernetes.mirror import Key, Mirror
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from smartgw_hosts.containers.kubernetes.services import (
@@ -48,6 +49,7 @@ class KubernetesSource:
     """Finds the ready pods of labeled Services on one node, and reports problems as Events.
 
     `backends` is the namespace and name of the controller's ConfigMap, which lists more Services.
+    `PodSelector` describes `networks` and `agents`.
     """
 
     def __init__(
@@ -57,12 +59,17 @@ class KubernetesSource:
         node: str,
         namespaces: Namespaces,
         backends: Key | None = None,
+        networks: Networks = (),
+        agents: Key | None = None,
     ) -> None:
         self._namespaces = namespaces
         self._credentials = credentials
         self._node = node
         self._objects_changed = asyncio.Event()
         self._problems_changed = asyncio.Event()
+        self._networks = networks
+        self._selector = PodSelector(node, networks, agents or ("", ""))
+        self._names = ExternalNames()
         self._backends: Mirror[Backends] | None = None
         if backends is not None:
             self._backends = Mirror(
@@ -88,6 +95,7 @@ class KubernetesSource:
         async with Client(self._credentials) as client, asyncio.TaskGroup() as tasks:
             tasks.create_task(self._services.run(client))
             tasks.create_task(self._slices.run(client))
+            tasks.create_task(self._names.run(self._objects_changed.set))
             if self._backends is not None:
                 tasks.create_task(self._backends.run(client))
             tasks.create_task(self._publish_changes(publish))
@@ -98,22 +106,20 @@ class KubernetesSource:
         self._rejected = problems
         self._problems_changed.set()
 
-    def _parse_service(self, item: Object) -> tuple[Service | None, ServicePorts | None] | None:
-        labeled = parse_service(item, self._namespaces)
-        ports = None if self._backends is None else parse_ports(item)
-        return (labeled, ports) if labeled or ports else None
+    def _parse_service(self, item: Object) -> tuple[Service | None, ServiceSpec]:
+        return parse_service(item, self._namespaces), parse_spec(item)
 
     def _wanted_services(self) -> list[Service]:
         """Return the labeled Services and the ports that the controller lists."""
         objects = self._services.objects
         services = [labeled for labeled, _ in objects.values() if labeled]
         for backends in self._backends.objects.values() if self._backends else ():
-            ports = {key: ports for key, (_, ports) in objects.items() if ports}
-            services += backend_services(backends, ports)
+            specs = {key: spec for key, (_, spec) in objects.items()}
+            services += backend_services(backends, specs)
         return services
 
     async def _publish_changes(self, publish: Callable[[Inventory], None]) -> None:
-        selector = PodSelector(self._node)
+        selector = self._selector
         while True:
             timeout = _HANDOFF_POLL_SECONDS if selector.handing_off else None
             await wait_at_most(self._objects_changed, timeout)
@@ -123,9 +129,18 @@ class KubernetesSource:
             if not all(mirror.listed for mirror in mirrors if mirror):
                 continue
             started = time.monotonic()
-            inventory = selector.select(
-                self._wanted_services(), self._slices.objects.values(), now=started
-            )
+            services = self._wanted_services()
+            if self._networks:
+                self._names.follow(each.external[0] for each in services if each.external)
+                if self._inventory is None and not self._names.complete:
+                    continue
+                selector.resolved = self._names.addresses
+                selector.cluster_ips = {
+                    address: namespace
+                    for (namespace, _), (_, service) in self._services.objects.items()
+                    for address in service.spec.get("clusterIPs", ())
+                }
+            inventory = selector.select(services, self._slices.objects.values(), now=started)
             if inventory != self._inventory:
                 self._inventory = inventory
                 publish(inventory)
