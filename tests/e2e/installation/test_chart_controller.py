@@ -14,6 +14,7 @@ import pytest
 
 from smartgw.kubernetes.load_balancers import service_name
 from tests.support.gateway import wait_until
+from tests.support.image import IMAGE
 from tests.support.kubernetes.api import Api, Object
 from tests.support.kubernetes.chart import Release, prepare_release
 from tests.support.kubernetes.node import TIMEOUT
@@ -33,6 +34,17 @@ CLASS_VALUES = (
     "controller.classes.internal.service.type=NodePort",
     "controller.gatewayLabels={pool}",
 )
+HTTPS_SERVER = """
+import http.server, ssl
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.wfile.write(b'HTTP/1.0 200 OK\\r\\nContent-Length: 16\\r\\n\\r\\n{"pod": "vault"}')
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain("/tls/tls.crt", "/tls/tls.key")
+server = http.server.ThreadingHTTPServer(("", 8080), Handler)
+server.socket = context.wrap_socket(server.socket, server_side=True)
+server.serve_forever()
+"""
 
 
 def in_prod(kind: str, name: str, **fields: object) -> Object:
@@ -84,7 +96,11 @@ def release() -> Iterator[Release]:
         for name in ("red", "blue"):
             node.apply(deployment("prod", name), service("prod", name, {}))
         release.deploy(
-            "controller.enabled=true", "service.type=ClusterIP", "agent.apps={shop}", *CLASS_VALUES
+            "controller.enabled=true",
+            "service.type=ClusterIP",
+            "agent.apps={shop}",
+            "agent.externalNetworks={10.244.0.0/16}",
+            *CLASS_VALUES,
         )
         node.kubectl(f"rollout status deployment/gw-controller --timeout {TIMEOUT}s")
         yield release
@@ -168,6 +184,36 @@ def test_an_internal_ingress_is_unreachable_at_the_public_address(
     assert answer(public, 80, INTERNAL_HOSTNAME) == "404"
     assert answer(public, 443, INTERNAL_HOSTNAME) == ""
     assert answer(public, 443, INTERNAL_HOSTNAME, sni=HOSTNAME) == "421"
+
+
+def test_an_https_pod_and_an_endpoint_without_a_node(release: Release, api: Api) -> None:
+    vault = deployment("prod", "vault")
+    pod = vault["spec"]["template"]["spec"]
+    pod["volumes"] = [{"name": "tls", "secret": {"secretName": "shop-tls"}}]
+    pod["containers"][0] |= {
+        "image": IMAGE,
+        "command": ["python", "-c", HTTPS_SERVER],
+        "volumeMounts": [{"name": "tls", "mountPath": "/tls"}],
+        "readinessProbe": {"tcpSocket": {"port": "web"}, "periodSeconds": 1},
+    }
+    secure = ingress("vault")
+    secure["metadata"]["annotations"] = {"nginx.ingress.kubernetes.io/backend-protocol": "HTTPS"}
+    api.apply(tls_secret(), vault, service("prod", "vault", {}), secure)
+    address = address_of(api, "Ingress", "shop")
+    wait_for_answer(release, address, 443, "vault")
+
+    def endpoint_of(namespace: str, name: str) -> Object:
+        slices = api.items("EndpointSlice", namespace)
+        (own,) = (item for item in slices if item["metadata"]["name"].startswith(name))
+        return dict(own["endpoints"][0])
+
+    assert endpoint_of("default", "gw-agent")["nodeName"]
+    ports = [{"name": "http", "port": 8080}]
+    endpoints = [{"addresses": endpoint_of("prod", "red")["addresses"]}]
+    manual = in_prod("EndpointSlice", "vm", addressType="IPv4", ports=ports, endpoints=endpoints)
+    manual["metadata"]["labels"] = {"kubernetes.io/service-name": "vm"}
+    api.apply(in_prod("Service", "vm", spec={"ports": ports}), manual, ingress("vm"))
+    wait_for_answer(release, address, 443, "red")
 
 
 def test_a_gateway_sets_and_removes_a_label_of_its_service(api: Api) -> None:
