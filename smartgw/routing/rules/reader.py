@@ -347,7 +347,7 @@ class _RouteReader:
             return path
         for name in sorted(RESERVED_VARIABLES & regex.groups.keys()):
             form.refuse("regex", f"{{{name}}} is a reserved variable; choose another name")
-        if not regex.may_be_path():
+        if not regex.text or not regex.may_be_path():
             form.refuse("regex", "must match the whole path; begin it with / or .*")
         return PathPattern(names=tuple(regex.groups), exact=True, regex=regex)
 

@@ -110,5 +110,5 @@ def _match_range(compiled: Any) -> tuple[bytes, bytes] | None:
         return None
     with suppress(re2.error):
         lowest, highest = compiled.possiblematchrange(_RANGE_BYTES)
-        return lowest[:_RANGE_BYTES], highest
+        return (lowest[:_RANGE_BYTES], highest) if highest else None
     return None

@@ -90,7 +90,7 @@ def test_values_match_in_full() -> None:
         ([route("a", "/(?:ab){600}")], "too complex"),
         ([route("a", "/" + "(a)" * 17)], "capture groups"),
         ([route("a", r"\.php$")], "whole path"),
-        ([route("a", "")], "whole path"),
+        ([route("a", "api")], "whole path"),
         ([route("a", "/(?P<host>.*)")], "reserved"),
         ([route("a", "/a", strip_path=True)], "rewrite to a group"),
         ([route("a", "/(a)", plugins=[{"rewrite": {"to": "/{2}"}}])], "unknown placeholder"),
