@@ -29,6 +29,8 @@ _ORIGIN = re.compile(r"([A-Za-z][A-Za-z0-9+.-]{0,30})://([^/?#@\\\s]{1,300})/?\Z
 _NAME_BYTES = b"abcdefghijklmnopqrstuvwxyz0123456789-."
 _LABEL_BYTES = 63
 _PORTS = {"http": 80, "https": 443}
+ACME_PATH: Final = b"/.well-known/acme-challenge/"
+"""CAs validate a hostname at this path over plain HTTP, possibly before any certificate exists."""
 
 
 def is_label(text: str) -> bool:

@@ -1,14 +1,14 @@
 """Translates the annotations of ingress-nginx into plugins and options.
 
-An annotation is served, ignored with a warning, or rejected. Only annotations that are known not to
-protect anything may be ignored, so an unknown one is rejected.
+An annotation is served, ignored with a warning, or rejected. One that may protect something is
+never ignored.
 """
 
-import difflib
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import ip_network
 from typing import Any, Final, TypeVar
 
@@ -17,6 +17,17 @@ from smartgw.base.secrets import find_secret_references
 from smartgw.kubernetes.backend_tls import read_ca, server_name
 from smartgw.kubernetes.model import BackendOptions, plugin
 from smartgw.kubernetes.objects import Key, Manifest
+from smartgw.kubernetes.snippets import (
+    Location,
+    Snippet,
+    header_changes,
+    header_template,
+    read_auth_snippet,
+    read_configuration_snippet,
+    read_server_snippet,
+    url_template,
+)
+from smartgw.kubernetes.unserved_annotations import check_foreign, check_unserved
 from smartgw.proxy.plugins.body import MAX_SECONDS
 from smartgw.proxy.plugins.registry import read_plugin
 from smartgw.proxy.plugins.scrypt import MAX_BCRYPT_COST, is_hash
@@ -31,76 +42,13 @@ PREFIX: Final = "nginx.ingress.kubernetes.io/"
 UNSUPPORTED: Final = "UnsupportedAnnotation"
 INVALID: Final = "InvalidAnnotation"
 
-_TUNING: Final = re.compile(
-    r"proxy-buffer.*|proxy-busy-buffers-size|proxy-request-buffering|proxy-max-temp-file-size"
-    r"|client-body-buffer-size|proxy-(connect|send)-timeout|proxy-http-version"
-    r"|proxy-next-upstream.*|session-cookie-.*|affinity-mode|load-balance|service-upstream"
-    r"|auth-cache-.*|auth-keepalive.*|enable-(access-log|rewrite-log|opentelemetry|opentracing)"
-    r"|http2-push-preload|enable-global-auth"
-)
-"""Annotations that tune nginx, and do not decide who gets which response."""
-_DEPENDENT: Final = re.compile(
-    r"canary-.*|cors-.*|auth-(realm|secret-type|response-headers|signin|signin-redirect-param)"
-    r"|(permanent|temporal)-redirect-code|limit-burst-multiplier"
-)
-"""Annotations that have no effect without another one."""
-_FOREIGN_GUARD: Final = re.compile(
-    r"(?:(?:[a-z]+\.)?ingress\.kubernetes\.io|nginx\.(?:org|com)|haproxy\.(?:org|com)|konghq\.com"
-    r"|haproxy-ingress\.github\.io)/"
-    r".*(?:auth|jwt|cidrs|middlewares|plugins|snippet|(?:white|black|allow|deny)-?list).*"
-)
-"""Annotations that restrict access in other Ingress controllers."""
-_GUARDS: Final = re.compile(r"auth-(type|secret|url)|.*-source-range|limit-rp[sm]")
-_FIXES: Final = {
-    "ssl-passthrough": "the gateway always terminates TLS, so expose the Service separately",
-    "server-alias": "add a rule for each hostname",
-    "from-to-www-redirect": "add an Ingress with permanent-redirect for the other hostname",
-    "canary-by-header-pattern": "use canary-by-header-value",
-    "upstream-hash-by": "use affinity: cookie",
-}
-_COMMON: Final = (
-    "affinity",
-    "allowlist-source-range",
-    "app-root",
-    "auth-secret",
-    "auth-signin",
-    "auth-type",
-    "auth-url",
-    "backend-protocol",
-    "canary",
-    "denylist-source-range",
-    "enable-cors",
-    "force-ssl-redirect",
-    "limit-rpm",
-    "limit-rps",
-    "permanent-redirect",
-    "proxy-body-size",
-    "proxy-read-timeout",
-    "rewrite-target",
-    "ssl-redirect",
-    "temporal-redirect",
-    "use-regex",
-    "whitelist-source-range",
-    "x-forwarded-prefix",
-)
-"""The names to suggest for a misspelled annotation."""
-_TYPO_SIMILARITY: Final = 0.87
-"""High enough that real annotations, such as auth-tls-secret, are not taken for typos."""
-_NGINX_VARIABLES: Final = {
-    "scheme": "{scheme}",
-    "pass_access_scheme": "{scheme}",
-    "host": "{host}",
-    "http_host": "{authority}",
-    "best_http_host": "{authority}",
-    "request_uri": "{path}{query}",
-    # Placeholders in a query string are always escaped.
-    "escaped_request_uri": "{path}{query}",
-    "uri": "{path}",
-}
-_VARIABLE: Final = re.compile(r"\$(?:\{(\w+)\}|(\w+))")
+_GUARDS: Final = re.compile(r"auth-(type|secret|url)|.*-source-range|limit-rp[sm]|.*-snippet")
+_ABSOLUTE_TARGET: Final = re.compile(r"(https?|\$scheme)://(?!.*\$\{?[0-9])[^?]*\??")
+"""A `rewrite-target` that redirects, and has neither capture groups nor a query."""
 _SECRET_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 _SIZE_UNITS: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _EVERY_ADDRESS: Final = frozenset(("0.0.0.0/0", "::/0"))
+_WEBSOCKET_IDLE_SECONDS: Final = 600
 _DEFAULT_BURST: Final = 5
 _PUBLIC_CORS: Final = {
     "cors-allow-methods": "GET, PUT, POST, DELETE, PATCH, OPTIONS",
@@ -144,6 +92,9 @@ class Options:
         guards: the plugins that run before `login`.
         login: the settings of `forward_auth`. Its URL may contain `$host`.
         plugins: the plugins that run after `login`.
+        redirect: the plugin that answers every request.
+        locations: the fixed responses for the whole hostname, in order of precedence.
+        server_headers: whether `plugins` has header changes that are meant for the whole hostname.
         public_cors: the plugin that allows every origin.
         ssl_redirect: whether plain HTTP is redirected if the hostname has a `tls` entry.
         protected: whether any annotation may restrict access, including the rejected ones.
@@ -154,6 +105,8 @@ class Options:
     login: dict[str, Any] | None = None
     plugins: list[str] = field(default_factory=list)
     redirect: str | None = None
+    locations: list[Location] = field(default_factory=list)
+    server_headers: bool = False
     app_root: str | None = None
     rewrite_target: str | None = None
     regex: bool = False
@@ -188,7 +141,12 @@ def named_secrets(ingress: Manifest) -> set[Key]:
 
 def is_canary(ingress: Manifest) -> bool:
     """Return whether an Ingress is meant to be a canary, even if its annotations are invalid."""
-    return ingress.annotations.get(PREFIX + "canary", "").strip().lower() in ("true", "t", "1")
+    return is_enabled(ingress, "canary")
+
+
+def is_enabled(ingress: Manifest, name: str) -> bool:
+    """Return whether a Boolean annotation is true."""
+    return ingress.annotations.get(PREFIX + name, "").strip().lower() in ("true", "t", "1")
 
 
 def canary_notes(canary: Manifest, primary: Manifest) -> list[Note]:
@@ -221,6 +179,7 @@ class _Reader:
         }
 
     def read(self) -> Options:
+        self._satisfy()
         self._source_ranges()
         self._rate_limits()
         self._basic_auth()
@@ -228,13 +187,15 @@ class _Reader:
         self._options.protected |= bool(self._options.guards or self._options.login)
         self._limits()
         self._redirects()
+        self._proxy_redirect()
+        self._snippets()
         self._cors()
         self._backend()
         self._canary()
         self._report_unread()
         return self._options
 
-    def _take(self, name: str, parse: Callable[[str], _T]) -> _T | None:
+    def _take(self, name: str, parse: Callable[[str], _T], reason: str = INVALID) -> _T | None:
         """Return an annotation's parsed value, or None if it is absent or invalid."""
         text = self._unread.pop(name, None)
         if text is None:
@@ -242,7 +203,7 @@ class _Reader:
         try:
             return parse(text)
         except ValueError as error:
-            self._reject(name, str(error))
+            self._reject(name, str(error), reason)
             return None
 
     def _warn(self, name: str, message: str) -> None:
@@ -260,6 +221,11 @@ class _Reader:
         except ValueError as error:
             self._reject(name, str(error))
             return plugin(entry)
+
+    def _satisfy(self) -> None:
+        has_ranges = any(name.endswith("-source-range") for name in self._unread)
+        if has_ranges + ("auth-type" in self._unread) + ("auth-url" in self._unread) <= 1:
+            self._take("satisfy", _choice("all", "any"))
 
     def _source_ranges(self) -> None:
         # Separate plugins, because a denied network wins even over a smaller allowed one.
@@ -328,11 +294,15 @@ class _Reader:
         if url is None:
             return
         login: dict[str, Any] = {"url": url, "original_headers": True}
-        self._take("auth-method", _choice("GET"))
+        if method := self._take("auth-method", str):
+            login["method"] = method
+        return_to = self._take("auth-request-redirect", header_template) or "{path}{query}"
+        snippet = self._snippet("auth-snippet", read_auth_snippet)
+        login["headers"] = header_changes({"X-Auth-Request-Redirect": return_to} | snippet.request)
         if headers := self._take("auth-response-headers", _items):
             login["copy_headers"] = headers
         parameter = self._take("auth-signin-redirect-param", str) or "rd"
-        if sign_in := self._take("auth-signin", _template):
+        if sign_in := self._take("auth-signin", url_template):
             if not re.search(rf"[?&]{re.escape(parameter)}=", sign_in):
                 separator = "&" if "?" in sign_in else "?"
                 sign_in += f"{separator}{parameter}={{scheme}}://{{authority}}{{path}}{{query}}"
@@ -348,26 +318,71 @@ class _Reader:
         if seconds := self._take("proxy-read-timeout", lambda text: _number(text.rstrip("s"))):
             if seconds > MAX_SECONDS:
                 self._warn("proxy-read-timeout", f"lowered to the maximum of {MAX_SECONDS} seconds")
+            if seconds > _WEBSOCKET_IDLE_SECONDS:
+                self._warn("proxy-read-timeout", "WebSockets still close after 10 idle minutes")
             options.idle = min(seconds, MAX_SECONDS)
             options.plugins.append(plugin({"timeout": {"seconds": options.idle}}))
 
     def _redirects(self) -> None:
         options = self._options
         options.force_ssl_redirect = self._take("force-ssl-redirect", _flag) is True
-        redirects = self._take("ssl-redirect", _flag) is not False
-        options.ssl_redirect = redirects or options.force_ssl_redirect
+        options.ssl_redirect = self._take("ssl-redirect", _flag) is not False
+        # `expand_aliases` has already turned these two into rules.
+        self._take("from-to-www-redirect", _flag)
+        self._take("server-alias", str)
         for name, default in (("permanent-redirect", 301), ("temporal-redirect", 302)):
-            if location := self._take(name, _template):
+            if location := self._take(name, url_template):
                 status = self._take(f"{name}-code", _number) or default
                 entry = {"redirect": {"to": location, "status": status}}
                 options.redirect = self._plugin(name, entry)
-        if (root := self._take("app-root", _template)) and root != "/":
+        if (root := self._take("app-root", url_template)) and root != "/":
             options.app_root = self._plugin("app-root", {"redirect": {"to": root}})
-        options.rewrite_target = self._take("rewrite-target", str) or None
-        options.regex = bool(self._take("use-regex", _flag) or options.rewrite_target)
+        target = self._unread.get("rewrite-target", "")
+        options.regex = bool(self._take("use-regex", _flag) or target)
+        if not _ABSOLUTE_TARGET.fullmatch(target):
+            options.rewrite_target = self._take("rewrite-target", str) or None
+        elif (url := self._take("rewrite-target", url_template)) and not options.redirect:
+            # nginx appends the query unless the target ends with a question mark.
+            url = url[:-1] if url.endswith("?") else url.removesuffix("{query}") + "{query}"
+            options.redirect = self._plugin("rewrite-target", {"redirect": {"to": url}})
         if prefix := self._take("x-forwarded-prefix", _literal):
             entry = {"headers": {"request": {"set": {"X-Forwarded-Prefix": prefix}}}}
             options.plugins.append(self._plugin("x-forwarded-prefix", entry))
+
+    def _proxy_redirect(self) -> None:
+        old = self._take("proxy-redirect-from", _literal) or "off"
+        new = self._take("proxy-redirect-to", _literal) or "off"
+        if old.startswith("~"):
+            self._reject("proxy-redirect-from", "must be plain text", UNSUPPORTED)
+        elif old not in ("off", "default") and new != "off":
+            replacements = {name: {"from": old, "to": new} for name in ("Location", "Refresh")}
+            entry = {"headers": {"response": {"replace": replacements}}}
+            self._options.plugins.append(self._plugin("proxy-redirect-from", entry))
+            self._warn("proxy-redirect-from", "also replaced if the URL does not start with it")
+
+    def _snippet(self, name: str, parse: Callable[[str], Snippet]) -> Snippet:
+        snippet = self._take(name, parse, UNSUPPORTED) or Snippet()
+        if snippet.ignored:
+            self._warn(name, f"nginx tuning is ignored: {', '.join(sorted(snippet.ignored))}")
+        return snippet
+
+    def _snippets(self) -> None:
+        options = self._options
+        own = self._snippet("configuration-snippet", read_configuration_snippet)
+        server = self._snippet("server-snippet", read_server_snippet)
+        if options.login is None:
+            own.request |= dict.fromkeys(own.copied, "")
+        elif own.copied:
+            options.login.setdefault("copy_headers", []).extend(own.copied)
+        for name, snippet in (("configuration-snippet", own), ("server-snippet", server)):
+            options.plugins += [self._plugin(name, entry) for entry in snippet.header_plugins()]
+        if own.answer is not None:
+            options.redirect = self._plugin("configuration-snippet", own.answer)
+            options.protected |= "respond" in own.answer
+        for location in server.locations:
+            self._plugin("server-snippet", location.answer)
+        options.locations = server.locations
+        options.server_headers = any(server.header_plugins())
 
     def _cors(self) -> None:
         if not self._take("enable-cors", _flag):
@@ -448,9 +463,9 @@ class _Reader:
         total = self._take("canary-weight-total", _number) or 100
         if total > MAX_WEIGHT:
             self._reject("canary-weight-total", f"must be at most {MAX_WEIGHT}")
-        if "canary-by-header-pattern" in self._unread:
-            self._unread.pop("canary-by-header-pattern")
-            self._unsupported("canary-by-header-pattern")
+        if self._take("canary-by-header-pattern", str):
+            message = "not supported; use canary-by-header-value"
+            self._reject("canary-by-header-pattern", message, UNSUPPORTED)
         self._options.canary = Canary(
             header=self._take("canary-by-header", _token),
             header_value=self._take("canary-by-header-value", _literal) or None,
@@ -461,26 +476,18 @@ class _Reader:
 
     def _report_unread(self) -> None:
         for name, value in sorted(self._unread.items()):
-            if _TUNING.fullmatch(name):
-                self._warn(name, "ignored, because it only tunes nginx")
-            elif _DEPENDENT.fullmatch(name):
-                self._warn(name, "ignored, because the feature that it configures is not enabled")
-            elif not value:
-                self._warn(name, "ignored, because it is empty")
-            elif name != "satisfy" or value != "all":
-                self._unsupported(name)
+            self._report(PREFIX + name, partial(check_unserved, name, value))
         for key in sorted(self._ingress.annotations):
-            if not key.startswith(PREFIX) and _FOREIGN_GUARD.fullmatch(key):
-                message = f"restricts access in another controller; use a {PREFIX} annotation"
-                self._options.notes.append(Note(key, message, UNSUPPORTED))
-                self._options.protected = True
+            if not key.startswith(PREFIX):
+                self._report(key, partial(check_foreign, key))
 
-    def _unsupported(self, name: str) -> None:
-        fix = _FIXES.get(name, "remove it if the Ingress works and is safe without it")
-        if similar := difflib.get_close_matches(name, _COMMON, n=1, cutoff=_TYPO_SIMILARITY):
-            fix = f"did you mean {similar[0]}?"
-        self._reject(name, f"not supported; {fix}", UNSUPPORTED)
-        self._options.protected = True
+    def _report(self, key: str, check: Callable[[], str | None]) -> None:
+        try:
+            if warning := check():
+                self._options.notes.append(Note(key, warning))
+        except ValueError as error:
+            self._options.notes.append(Note(key, str(error), UNSUPPORTED))
+            self._options.protected = True
 
 
 def checked_plugin(entry: Mapping[str, Any]) -> str:
@@ -558,26 +565,15 @@ def _origins(text: str) -> tuple[str, ...]:
     return tuple(sorted(set(map(canonical_origin, origins))))
 
 
-def _template(text: str) -> str:
-    """Replace the nginx variables in a URL with placeholders."""
-
-    def placeholder(found: re.Match[str]) -> str:
-        name = found[1] or found[2]
-        if name is None:
-            return "%7B" if found[0] == "{" else "%7D"
-        if name not in _NGINX_VARIABLES:
-            raise ValueError(f"the variable {safe_repr(found[0])} is not supported")
-        return _NGINX_VARIABLES[name]
-
-    return re.sub(rf"{_VARIABLE.pattern}|[{{}}]", placeholder, text)
-
-
 def _auth_url(text: str) -> str:
-    url = text.replace("${host}", "$host")
-    for found in _VARIABLE.finditer(url):
-        if found[0] != "$host":
-            raise ValueError(f"the variable {safe_repr(found[0])} is not supported; only $host is")
-    return url
+    url = re.sub(r"\$(\{host\}|(http_host|best_http_host|server_name)\b)", "$host", text)
+    url = re.sub(r"\A\$scheme://", "https://", url)
+    if variable := re.search(r"\$(?!host\b)[\w{}]+", url):
+        raise ValueError(
+            f"the variable {safe_repr(variable[0])} is not supported; use only $host, and read the "
+            "rest from X-Original-URL"
+        )
+    return re.sub(r"\A(\w+://[^/?]+)\?", r"\1/?", url)
 
 
 def _secret_key(ingress: Manifest, reference: str) -> Key:

@@ -122,7 +122,7 @@ def compile_site(site: Site, policy: Policy) -> DesiredApp:
         if rule.source not in failures and (error := _rule_error(rule)):
             failures[rule.source] = rejection(rule.source, "UnsupportedValue", error)
     rules = tuple(_close_invalid(site.rules, failures))
-    (document, sources), excess = _within_limits(rules)
+    (document, sources), excess = _within_limits(rules, site.plugins)
     for source in excess:
         failures.setdefault(source, rejection(source, "TooManyRules", _TOO_LARGE))
     app = _site_fields(site, policy)
@@ -405,13 +405,18 @@ def _fits(document: Json) -> bool:
     return len(regexes) <= MAX_REGEXES and len(_encode(document)) <= MAX_BYTES
 
 
-def _within_limits(rules: Sequence[Rule]) -> tuple[tuple[Json, dict[str, Source]], list[Source]]:
+def _within_limits(
+    rules: Sequence[Rule], plugins: Sequence[str]
+) -> tuple[tuple[Json, dict[str, Source]], list[Source]]:
     """Return a document that fits the gateway's limits, and the newest objects, which it omits."""
     sources = sorted({rule.source for rule in rules}, key=lambda source: source.seniority)
     sources.reverse()
 
     def without(count: int) -> tuple[Json, dict[str, Source]]:
-        return _document(rules, excess=frozenset(sources[:count]))
+        document, names = _document(rules, excess=frozenset(sources[:count]))
+        if plugins:
+            document["plugins"] = [json.loads(entry) for entry in plugins]
+        return document, names
 
     if _fits((complete := without(0))[0]):
         return complete, []

@@ -24,6 +24,7 @@ from smartgw.kubernetes.annotations import (
 )
 from smartgw.kubernetes.backends import BackendResolver
 from smartgw.kubernetes.compiler import rejection
+from smartgw.kubernetes.ingress_aliases import CHALLENGE_PATH, REDIRECT_TO, expand_aliases
 from smartgw.kubernetes.ingress_classes import Classes, class_listener, class_ports
 from smartgw.kubernetes.ingress_paths import ROOT_ONLY_IN_NGINX, Path, read_path
 from smartgw.kubernetes.limits import MAX_NAMED_SECRETS
@@ -45,12 +46,14 @@ from smartgw.kubernetes.model import (
 )
 from smartgw.kubernetes.objects import Fields, Key, Manifest, Objects
 from smartgw.kubernetes.references import Invalid, check_policy, policy_name
+from smartgw.kubernetes.snippets import PROXY_HEADERS
 from smartgw_hosts.protocol.ids import safe_repr
 
 SEPARATOR: Final = ". "
 """Separates the problems in the message of a verdict."""
 
 _USE_SERVICE: Final = "use the Service's URL, such as http://NAME.NAMESPACE.svc/auth"
+_NOT_FOUND: Final = 404
 _UNAVAILABLE: Final = 503
 _CHECKED_CERTIFICATES: Final = 4_096
 """How many results to cache, because checking a private key takes milliseconds."""
@@ -61,6 +64,8 @@ _MAX_NAMED_CERTIFICATES: Final = 8
 _ROOT: Final = Match(path="/", exact=True)
 _DEFAULT_PATH: Final = Path(((Match(), None),), length=0)
 _PREFLIGHT: Final = plugin({"respond": {"status": 204}})
+_HTTPS_REDIRECT: Final = plugin({"https_redirect": {}})
+_PROXY_HEADERS: Final = plugin({"headers": {"request": {"set": PROXY_HEADERS}}})
 
 _Place = tuple[str, Match, bool]
 
@@ -74,6 +79,7 @@ class _Ingress:
         secrets: for each hostname with TLS, the name of its Secret, if it names one.
         default_secret: the default certificate of its class.
         logins: the `forward_auth` plugin for each hostname.
+        redirects: the plugin for each hostname that only redirects to another one.
     """
 
     manifest: Manifest
@@ -84,6 +90,7 @@ class _Ingress:
     entries: list["_Entry"] = field(default_factory=list)
     secrets: dict[str, str | None] = field(default_factory=dict)
     logins: dict[str, str] = field(default_factory=dict)
+    redirects: dict[str, str] = field(default_factory=dict)
     rejections: list[tuple[str, str]] = field(default_factory=list)
     unresolved: list[tuple[str, str]] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -251,7 +258,10 @@ class _Translator:
         self._login_entries = ChainMap(self._entries)
 
     def read(self, manifests: list[Manifest]) -> None:
-        self._ingresses = [self._read(manifest) for manifest in manifests]
+        for manifest, warnings in expand_aliases(manifests, self._policy):
+            ingress = self._read(manifest)
+            ingress.warnings += warnings
+            self._ingresses.append(ingress)
         primaries = [ingress for ingress in self._ingresses if not is_canary(ingress.manifest)]
         for ingress in primaries:
             self._add_certificates(ingress)
@@ -329,6 +339,9 @@ class _Translator:
             hostname = rule.get("host") or ANY_HOSTNAME
             if not self._claim(ingress, hostname):
                 continue
+            if REDIRECT_TO in rule:
+                url = f"{{scheme}}://{rule[REDIRECT_TO]}{{path}}{{query}}"
+                ingress.redirects[hostname] = plugin({"redirect": {"to": url, "status": 308}})
             for path_index, item in enumerate((rule.get("http") or {}).get("paths") or ()):
                 path = _path(ingress, item, regex=ingress.options.regex)
                 backend = self._backend(ingress, item["backend"])
@@ -338,6 +351,8 @@ class _Translator:
                 backend = self._backend(ingress, spec["defaultBackend"])
                 index = len(rules), 0
                 ingress.entries.append(_Entry(ingress, hostname, index, _DEFAULT_PATH, backend))
+            elif not rule.get("http"):
+                _add_bare_host(ingress, hostname, rule_index)
 
     def _claim(self, ingress: _Ingress, hostname: str) -> bool:
         """Give a hostname to the tenant of an Ingress, or else reject the Ingress."""
@@ -489,6 +504,8 @@ class _Translator:
         if login is None or ingress.rejections:
             return
         for hostname in ingress.hostnames:
+            if hostname in ingress.redirects:
+                continue
             try:
                 url = self._login_url(ingress, login["url"], hostname)
             except ValueError as error:
@@ -583,31 +600,40 @@ class _Translator:
         tenant = self._tenants[hostname]
         ingresses = list(dict.fromkeys(entry.ingress for entry in entries))
         secrets = [each.secrets[hostname] for each in ingresses if hostname in each.secrets]
-        redirects = any(each.options.ssl_redirect and not _is_solver(each) for each in ingresses)
-        is_forced = any(each.options.force_ssl_redirect for each in ingresses)
+        redirecting = {each for each in ingresses if _redirects_to_https(each, tls=bool(secrets))}
+        others = [each for each in ingresses if each not in redirecting and not _is_solver(each)]
+        plain_http = not redirecting or any(not each.rejections for each in others)
         can_order = self._owner is None and not any(each.default_secret for each in ingresses)
         timeouts = [each.options.idle for each in ingresses if each.options.idle]
         rules: dict[Match, Rule] = {}
         for rule, ingress in self._rules(hostname, entries, ingresses):
-            rules.setdefault(rule.match, rule.closed() if ingress.rejections else rule)
+            served = rule
+            if plain_http and _redirects_to_https(ingress, tls=bool(secrets)):
+                served = replace(rule, plugins=(_HTTPS_REDIRECT, *rule.plugins))
+            rules.setdefault(rule.match, rule.closed() if ingress.rejections else served)
         return Site(
             listener=self._listener,
             hostname=hostname,
             tenant=tenant,
             rules=tuple(rules.values()),
-            plain_http=not (is_forced or (secrets and redirects)),
+            plain_http=plain_http,
             acme=can_order and bool(secrets) and not any(secrets),
             origins=_common_origins(hostname, ingresses),
             idle=max(timeouts, default=None),
+            plugins=(_PROXY_HEADERS,),
         )
 
     def _rules(
         self, hostname: str, entries: list[_Entry], ingresses: list[_Ingress]
     ) -> Iterator[tuple[Rule, _Ingress]]:
         for ingress in sorted(ingresses, key=lambda each: each.manifest.source.seniority):
+            if hostname in ingress.redirects:
+                continue
             if ingress.options.app_root is not None and not ingress.rejections:
                 plugins = (ingress.options.app_root,)
                 yield Rule(ingress.manifest.source, (0, 0), _ROOT, plugins=plugins), ingress
+            for rule in _server_snippet_rules(ingress, entries):
+                yield rule, ingress
         for entry in entries + self._inherited(hostname):
             for rule in _entry_rules(entry):
                 yield rule, entry.ingress
@@ -706,6 +732,38 @@ def _limit_size(ingress: _Ingress) -> None:
         ingress.options.rewrite_target = None
 
 
+def _add_bare_host(ingress: _Ingress, hostname: str, rule_index: int) -> None:
+    """Serve a rule without paths, if the annotations answer its requests."""
+    options = ingress.options
+    if hostname in ingress.redirects or options.redirect or options.app_root or options.locations:
+        ingress.entries.append(
+            _Entry(ingress, hostname, (rule_index, 0), _DEFAULT_PATH, _NOT_FOUND)
+        )
+    else:
+        ingress.warnings.append(f"the rule for {hostname} is ignored, because it has no paths")
+
+
+def _redirects_to_https(ingress: _Ingress, *, tls: bool) -> bool:
+    options = ingress.options
+    return (options.force_ssl_redirect or (tls and options.ssl_redirect)) and not _is_solver(
+        ingress
+    )
+
+
+def _server_snippet_rules(ingress: _Ingress, entries: list[_Entry]) -> Iterator[Rule]:
+    """Yield the rules that precede all `entries` of a hostname, and warn where nginx differs."""
+    key = f"{PREFIX}server-snippet"
+    if ingress.options.server_headers and any(entry.ingress is not ingress for entry in entries):
+        ingress.warnings.append(f"{key}: its headers apply only to the paths of this Ingress")
+    for location in ingress.options.locations:
+        if location.modifier != "=" and any(
+            each.text.startswith(location.path) for each in entries
+        ):
+            ingress.warnings.append(f"{key}: {location.path} also hides the longer paths below it")
+        for match in location.matches:
+            yield Rule(ingress.manifest.source, (0, 0), match, plugins=(plugin(location.answer),))
+
+
 def _entry_rules(entry: _Entry) -> Iterator[Rule]:
     ingress = entry.ingress
     options = ingress.options
@@ -714,6 +772,9 @@ def _entry_rules(entry: _Entry) -> Iterator[Rule]:
         rule = Rule(ingress.manifest.source, entry.index, match)
         if ingress.rejections:
             yield rule
+            continue
+        if entry.hostname in ingress.redirects:
+            yield replace(rule, plugins=(ingress.redirects[entry.hostname],))
             continue
         if cors:
             preflight = replace(match, method="OPTIONS")
@@ -763,7 +824,7 @@ def _is_transparent(entry: _Entry) -> bool:
 
 
 def _is_challenge(match: Match) -> bool:
-    return match.path.startswith("/.well-known/acme-challenge/")
+    return match.path.startswith(CHALLENGE_PATH)
 
 
 def _is_solver(ingress: _Ingress) -> bool:

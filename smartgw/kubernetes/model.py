@@ -147,6 +147,7 @@ class Site:
         listener: a named listener, or None for the shared listeners.
         hostname: a name, a wildcard such as `*.example.com`, or `ANY_HOSTNAME`.
         rules: in order of precedence; the first matching rule applies.
+        plugins: the plugins that run before those of every rule.
         origins: the origins that CORS allows.
         idle: the idle timeout in seconds.
         gateway: the Gateway that the site belongs to.
@@ -161,6 +162,7 @@ class Site:
     origins: tuple[str, ...] = ()
     idle: int | None = None
     gateway: Source | None = None
+    plugins: tuple[str, ...] = ()
 
 
 class _ChartValues(BaseModel):

@@ -308,6 +308,9 @@ class Explanation:
         """Record the caller's rate limit. Return False if it refuses the request."""
         limits = self._proxy.limits
         limit, used, seconds = self._usage or limits.peek(exchange.vhost, exchange.client)
+        if not limit:
+            self._recorder.step("limit", "no rate limit")
+            return True
         seconds = round(seconds, 3)
         self._result["limit"] = {
             "client": exchange.client,

@@ -1,16 +1,14 @@
 """The HTTPS rules for a request: redirects, misdirected requests and ACME challenges."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from smartgw.base.errors import Reason
+from smartgw.base.hostnames import ACME_PATH
 from smartgw.transport.exchange import Exchange, FilterAction
 
 if TYPE_CHECKING:
     from smartgw_certs.pending import PendingOrder
-
-_ACME_PATH: Final = b"/.well-known/acme-challenge/"
-"""CAs request this path over plain HTTP, possibly before any certificate exists."""
 
 
 class HttpsRules:
@@ -38,7 +36,7 @@ class HttpsRules:
         for order in orders:
             names.update(map(str.encode, order.names))
             answers |= {
-                _ACME_PATH + token.encode(): key_authorization
+                ACME_PATH + token.encode(): key_authorization
                 for token, key_authorization in order.answers.items()
             }
         self._answers = answers
@@ -53,7 +51,7 @@ class HttpsRules:
         if (
             not self._pending_names
             or exchange.forward_token is not None
-            or not target.startswith(_ACME_PATH)
+            or not target.startswith(ACME_PATH)
         ):
             return None
         answer = self._answers.get(target)
@@ -102,7 +100,7 @@ class HttpsRules:
             or (vhost is not None and vhost.policy.plain_http)
             or client.caller_scheme(request) == b"https"
             or exchange.preflight is not None
-            or request.target.startswith(_ACME_PATH)
+            or request.target.startswith(ACME_PATH)
             or request.target == b"*"
         ):
             return None

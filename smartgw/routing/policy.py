@@ -90,7 +90,7 @@ class AppPolicy:
     Attributes:
         origins: origins that may read the app's responses, compared exactly.
         cors_passthrough: the app answers preflights and sets its CORS headers itself.
-        limit: requests per caller in 60 s, None for the gateway's default.
+        limit: requests per caller in 60 s, None for the gateway's default, 0 for no limit.
         response_timeout: seconds to wait for the response head, None for the gateway's default.
         idle_timeout: seconds between two parts of a response, None for the gateway's default.
         sticky: sticky session settings, None if disabled.

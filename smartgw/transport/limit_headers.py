@@ -87,6 +87,8 @@ class LimitHeaders:
     def add_to(self, lines: list[bytes]) -> None:
         """Append the header lines."""
         window = self.policy
+        if not window.limit:
+            return
         left, reset = window.left(self._used), _digits(self._seconds)
         _add_policy_headers(lines, window, left, reset)
         # Each budget extends these two lines, and appends its own headers.

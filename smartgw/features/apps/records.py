@@ -398,8 +398,9 @@ class App:
         response, idle = self.timeouts.response_headers, self.timeouts.idle
         has_overrides = self.origins or self.cors_passthrough or self.limit or response or idle
         has_options = self.sticky is not None or self.plain_http or self.access is not None
+        is_site = self.app_id.startswith(SITE_PREFIX)
         # The Kubernetes controller turns off `plain_http` only if an object asks for TLS.
-        https_only = self.app_id.startswith(SITE_PREFIX) and not self.plain_http
+        https_only = is_site and not self.plain_http
         has_options = has_options or self.has_placement or https_only or self.policy is not None
         if self.state is AppState.ACTIVE and not has_overrides and not has_options:
             return DEFAULT_POLICY
@@ -410,7 +411,8 @@ class App:
             self.state,
             origins,
             self.cors_passthrough,
-            self.limit,
+            # Kubernetes objects have a rate limit only if they ask for one.
+            0 if is_site and self.limit is None else self.limit,
             response_timeout=response,
             idle_timeout=idle,
             sticky=self.sticky,

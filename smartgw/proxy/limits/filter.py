@@ -400,6 +400,8 @@ class Limits:
             later.
         """
         caller_window = self._window_for(exchange.vhost, exchange.client)
+        if not caller_window.limit:
+            return None
         now = _ns() // 1000
         table = self._shared_table_for(caller_window, now)
         if table is not None:
@@ -434,6 +436,8 @@ class Limits:
     def charge_unenforced(self, exchange: Exchange) -> None:
         """Charge a request that gets the same response whether or not it is over the limit."""
         caller_window = self._window_for(exchange.vhost, exchange.client)
+        if not caller_window.limit:
+            return
         now = _ns() // 1000
         table = self._shared_table_for(caller_window, now)
         is_counted = False
@@ -497,7 +501,7 @@ class Limits:
     async def peek_cluster(self, vhost: VirtualHost | None, client: str) -> tuple[int, int, float]:
         """Like `peek`, but include the requests to other gateways if Redis is available."""
         limit, used, seconds = self.peek(vhost, client)
-        if self.store is None:
+        if self.store is None or not limit:
             return limit, used, seconds
         check = self._check(self._window_for(vhost, client), 0)
         future: asyncio.Future[RawChargeResult] = asyncio.get_running_loop().create_future()

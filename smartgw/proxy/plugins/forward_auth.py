@@ -18,7 +18,7 @@ from smartgw.base.header_names import (
 from smartgw.base.hostnames import kubernetes_service
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.proxy.plugins.header_syntax import read_names
-from smartgw.proxy.plugins.headers import HeaderChanges, change_request
+from smartgw.proxy.plugins.headers import HeaderChanges, HeaderRules, change_request
 from smartgw.proxy.plugins.plugin import (
     Outcome,
     Plugin,
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
 
 _MAX_HEADERS: Final = 50
+_METHODS: Final = ("GET", "HEAD", "POST")
 _MAX_URL: Final = 2_048
 _URL: Final = re.compile(
     r"(https?)://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::([1-9][0-9]{0,4}))?(/[!-\"$-~]*)?\Z"
@@ -66,7 +67,7 @@ _RENEWALS: Final = (b"set-cookie", b"proxy-authentication-info")
 
 @dataclass(frozen=True)
 class AuthRequest(PluginOperation):
-    """Sends a GET request to a login service.
+    """Sends a request without a body to a login service.
 
     The result is a `PluginAnswer` with all header lines, or a `ServiceFailure`. `networks` limits
     what the URL may reach; see `AppPolicy`. Each `tenant` has its own connections and DNS lookups.
@@ -76,6 +77,7 @@ class AuthRequest(PluginOperation):
     lines: tuple[bytes, ...]
     networks: Networks | None = None
     tenant: str = ""
+    method: str = "GET"
 
 
 @dataclass(frozen=True)
@@ -114,6 +116,12 @@ class ForwardAuthPlugin(Plugin):
         entries = settings.texts("copy_headers", _MAX_HEADERS)
         self._copy_headers = read_names(settings, entries, is_managed_request_header)
         self._original_headers = settings.flag("original_headers")
+        self._headers = HeaderRules(settings, settings.form("headers"), is_request=True)
+        if settings.secrets:
+            settings.refuse("headers", "cannot refer to a secret; remove the reference")
+        self._method = settings.text("method", _MAX_URL, "GET")
+        if self._method not in _METHODS:
+            settings.refuse("method", f"must be one of {', '.join(_METHODS)}")
         self._sign_in: Template | None = None
         if "sign_in" in settings:
             self._sign_in = Template(settings, url=True, field="sign_in")
@@ -139,12 +147,14 @@ class ForwardAuthPlugin(Plugin):
         lines.append(b"X-Forwarded-Uri: " + request.target)
         if self._original_headers:
             lines = without_names(lines, (_ORIGINAL_URI,)) + _original_lines(exchange, routed)
+        if not self._headers.is_empty:
+            lines = self._headers.changes(exchange, routed, lines).apply(lines)
         assert exchange.vhost is not None
         networks = None if self.is_platform else exchange.vhost.policy.networks
         tenant = "" if self.is_platform else exchange.vhost.tenant
         if self._is_service and tenant in ("", DEFAULT_TENANT):
             networks = None  # the controller has checked that the Service is the tenant's own
-        return AuthRequest(self._url, tuple(lines), networks, tenant)
+        return AuthRequest(self._url, tuple(lines), networks, tenant, self._method)
 
     def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
         if isinstance(result, ServiceFailure):

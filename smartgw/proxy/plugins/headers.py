@@ -83,7 +83,7 @@ class HeaderChanges:
         return lines + self._added
 
 
-class _HeaderRules:
+class HeaderRules:
     """The `request` or `response` section of a `headers` entry.
 
     Attributes:
@@ -215,10 +215,10 @@ class HeadersPlugin(Plugin):
 
     def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
-        self._request = _HeaderRules(settings, settings.form("request"), is_request=True)
+        self._request = HeaderRules(settings, settings.form("request"), is_request=True)
         response = settings.form("response")
         self._statuses = _read_statuses(response)
-        self._response = _HeaderRules(settings, response, is_request=False)
+        self._response = HeaderRules(settings, response, is_request=False)
         self.handles_responses = not self._response.is_empty
         if self._statuses and not self.handles_responses:
             response.refuse("status", "has no effect; it only limits the changes in `response`")

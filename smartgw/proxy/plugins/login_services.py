@@ -101,7 +101,7 @@ class LoginServices:
         self._busy[service] += 1
         try:
             async with asyncio.timeout(_TIMEOUT_SECONDS):
-                result = await self._get(auth_request, bounds)
+                result = await self._send(auth_request, bounds)
         except (TimeoutError, aiohttp.ClientError, OSError, ValueError) as error:
             cause, log_detail = _diagnose(error, bounds)
             result = ServiceFailure(cause)
@@ -124,7 +124,7 @@ class LoginServices:
             oldest = next(key for key in self._sessions if key not in self._busy)
             self._start(self._sessions.pop(oldest).close())
 
-    async def _get(
+    async def _send(
         self, auth_request: AuthRequest, bounds: HeadLimits
     ) -> PluginAnswer | ServiceFailure:
         url = auth_request.url
@@ -141,7 +141,8 @@ class LoginServices:
             name, _, value = line.partition(b":")
             headers.append((name.decode("ascii"), value.strip(b" \t").decode(errors="replace")))
         session = self._session(auth_request)
-        async with session.get(
+        async with session.request(
+            auth_request.method,
             str(url),
             headers=headers,
             allow_redirects=False,
@@ -188,7 +189,7 @@ class LoginServices:
                 tls=self._dialer.tls_for_urls(None),
                 keep_alive=not _needs_own_connection(auth_request),
                 max_connections=_MAX_CONNECTIONS,
-                skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent"),
+                skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             )
         # Reinsert at the end to keep the sessions in least-recently-used order.
         self._sessions[key] = session

@@ -16,7 +16,7 @@ from smartgw.proxy.plugins.plugin import Plugin, PluginSettings
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.proxy.plugins.rate_limit import RateLimitPlugin
 from smartgw.proxy.plugins.respond import ErrorPlugin, RespondPlugin
-from smartgw.proxy.plugins.rewrite import RedirectPlugin, RewritePlugin
+from smartgw.proxy.plugins.rewrite import HttpsRedirectPlugin, RedirectPlugin, RewritePlugin
 from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.routing.rules.document import RulesRefused, RulesViolation
 from smartgw.routing.rules.form import format_value
@@ -31,6 +31,7 @@ PLUGINS: Final[Mapping[str, type[Plugin]]] = {
     "error": ErrorPlugin,
     "forward_auth": ForwardAuthPlugin,
     "headers": HeadersPlugin,
+    "https_redirect": HttpsRedirectPlugin,
     "rate_limit": RateLimitPlugin,
     "python": PythonPlugin,
     "redirect": RedirectPlugin,

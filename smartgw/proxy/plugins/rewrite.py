@@ -1,4 +1,4 @@
-"""The plugins `rewrite` and `redirect`, and the templates for their targets."""
+"""The plugins `rewrite`, `redirect` and `https_redirect`, and the templates for their targets."""
 
 import re
 from http import HTTPStatus
@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, quote_from_bytes
 
 from smartgw.base.errors import Reason
+from smartgw.base.hostnames import ACME_PATH
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginRefusal, PluginSettings
 from smartgw.routing.rules.form import RESERVED_VARIABLES
 from smartgw.routing.rules.paths import decoded, has_dots, may_have_dots, path_after, segments_of
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 PLACEHOLDERS: Final = RESERVED_VARIABLES | {
     "authority",
     "client",
+    "default_port",
     "method",
     "prefix",
     "request_id",
@@ -176,6 +178,8 @@ def placeholder_value(name: str, exchange: "Exchange", routed: Routed) -> bytes:
             return exchange.hostname + colon + port if has_port else exchange.hostname
         case "scheme":
             return exchange.downstream.client_address.caller_scheme(request)
+        case "default_port":
+            return b"443" if placeholder_value("scheme", exchange, routed) == b"https" else b"80"
         case "method":
             return request.method
         case "request_id":
@@ -242,3 +246,15 @@ class RedirectPlugin(Plugin):
         location = b"Location: " + self._to.location(exchange, routed)
         phrase = HTTPStatus(self._status).phrase.encode()
         return PluginAnswer(self._status, (b"Content-Type: text/plain", location), phrase + b"\n")
+
+
+class HttpsRedirectPlugin(Plugin):
+    """Redirects plain HTTP to port 443, for some of the routes of an app with `plain_http`."""
+
+    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+        target = exchange.request.target
+        is_exempt = target == b"*" or target.startswith(ACME_PATH)
+        if is_exempt or placeholder_value("scheme", exchange, routed) == b"https":
+            return None
+        location = b"https://" + exchange.hostname + target
+        return PluginRefusal(Reason.HTTPS_REQUIRED, location.decode("latin-1"))

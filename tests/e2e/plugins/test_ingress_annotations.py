@@ -207,6 +207,45 @@ def test_auth_url_to_a_service(site: Site, url: str) -> None:
     assert site.get("/", "Cookie: session=1").status == 503
 
 
+def test_auth_snippet_method_and_variables(site: Site) -> None:
+    if not isinstance(site.gateway, GatewayWithResolver):
+        pytest.skip(NEEDS_ROOT)
+    with contextlib.closing(Upstream(per_request(_login))) as login:
+        annotations = {
+            "auth-url": f"http://login.shop.svc:{login.port}?group=staff",
+            "auth-method": "POST",
+            "auth-signin": "https://login.example?rm=$request_method",
+            "auth-snippet": """
+                proxy_set_header X-Forwarded-Method $request_method;
+                proxy_set_header X-Forwarded-Host $http_host;
+                proxy_set_header X-Role staff;
+            """,
+            "configuration-snippet": """
+                auth_request_set $user $upstream_http_x_user;
+                proxy_set_header X-User $user;
+            """,
+        }
+        site.add({"/": "web"}, annotations)
+        site.serve()
+        refused = site.get("/a", "X_Role: any", "X-Role: any", "X-Real-IP: ::2", method="DELETE")
+        location = f"https://login.example?rm=DELETE&rd=http://{site.hostname}/a"
+        assert (refused.status, refused.header("location")) == (302, location)
+        [sent] = login.requests
+        assert (sent.method, sent.raw_target) == ("POST", b"/?group=staff")
+        expected = {
+            "x-forwarded-method": "DELETE",
+            "x-forwarded-host": site.hostname,
+            "x-auth-request-redirect": "/a",
+            "x-real-ip": "127.0.0.1",
+            "x-role": "staff",
+            "x_role": None,
+        }
+        assert {name: sent.header(name) for name in expected} == expected
+        headers = site.echo("/", "Cookie: session=1", "X-User: root", "X-Real-IP: ::2")["headers"]
+        assert (headers["x-user"], headers["x-real-ip"]) == ("anna", "127.0.0.1")
+        assert "x-role" not in headers
+
+
 def test_canary_keeps_the_guards_of_its_primary(site: Site) -> None:
     canary = {"canary-weight": "30", "canary-by-header": "X-Beta", "canary-by-cookie": "beta"}
     site.add({"/": "next"}, {"canary": "true", **canary})
@@ -277,7 +316,7 @@ def test_cors_preflight_needs_no_password(site: Site, allowed: str) -> None:
 
 def test_rejected_guards_close_their_paths(site: Site) -> None:
     site.add({"/": "web", "/app": "web"}, {})
-    site.add({"/admin": "web"}, {"configuration-snippet": "deny all;"})
+    site.add({"/admin": "web"}, {"configuration-snippet": "deny 192.0.2.1;"})
     site.add({"/staff": "web"}, {**BASIC_AUTH, "auth-secret": "missing"})
     site.add({"/app/(keys|tokens)": "web"}, {**BASIC_AUTH, "use-regex": "true"})
     site.serve()

@@ -203,6 +203,8 @@ def run_local_target() -> Iterator[LocalTarget]:
         listen = {"https": [f"127.0.0.1:{https_port}"], "pool": f"127.0.0.1:{pool[0]}-{pool[-1]}"}
         settings = {
             "listen": listen,
+            # The default limit must not apply to the controller's routes.
+            "rate_limits": {"requests": 1},
             "certs": {"files": [write_certificate(nats.folder)]},
             "state": {"bucket": "smartgw", "dir": str(nats.folder / "state")},
             "encryption": {"key_file": str(seed_file(nats.folder / "encryption.seed", "state"))},

@@ -113,6 +113,68 @@ def test_digest_does_not_depend_on_the_age_of_unrelated_paths() -> None:
     assert digest("x", "y", "z") == digest("z", "y", "x")
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "warning"),
+    [
+        ("proxy-redirect-from", "off", ""),
+        ("ssl-passthrough", "false", ""),
+        ("satisfy", "any", ""),
+        ("set-real-ip-from", "10.0.0.0/8", "as it is by ingress-nginx"),
+        ("custom-http-errors", "404", "the backend's own error"),
+        ("upstream-hash-by", "$remote_addr", "any pod"),
+        ("configuration-snippet", "gzip on;", "gzip"),
+        ("nginx.org/websocket-services", "a", "another controller"),
+    ],
+)
+def test_harmless_annotations_are_served(name: str, value: str, warning: str) -> None:
+    result = Result(ingress("x", {"/": "a"}, GUARD | {name: value}))
+    assert result.serves("/") == "a"
+    problem = result.problem("x", "Warning")
+    assert warning in problem if warning else not problem
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("auth_URL", "https://login.example"),
+        ("ip-whitelist", "192.0.2.0/24"),
+        ("server-snippets", "deny all;"),
+        ("configuration-snippet", "if ($http_x) { return 403; }"),
+        ("configuration-snippet", "allow 192.0.2.1; deny all;"),
+        ("configuration-snippet", 'add_header A "b; deny all;'),
+        ("configuration-snippet", "add_header A b#; auth_basic x;"),
+        ("configuration-snippet", "more_set_headers -s 404 'A: b';"),
+        ("configuration-snippet", "proxy_set_header A $ssl_client_s_dn;"),
+        ("configuration-snippet", "proxy_set_header A secret:key;"),
+        ("server-snippet", "location /a { proxy_pass http://b; }"),
+        ("server-snippet", "location /a { deny all;"),
+    ],
+)
+def test_possible_guards_are_not_dropped(name: str, value: str) -> None:
+    result = Result(ingress("x", {"/": "a"}, {name: value}))
+    assert name in result.problem("x")
+    assert result.serves("/") == 503
+
+
+def test_aliases_take_nothing_from_others() -> None:
+    alias = "alias.example"
+    own = ingress("own", {"/": "a"}, {"server-alias": alias})
+    result = Result(own, ingress("neighbor", {"/b": "b"}, namespace="neighbor"))
+    assert alias not in result.sites
+    assert "another namespace" in result.problem("own", "Warning")
+    assert Result(own, ingress("real", {"/": "b"}, host=alias)).serves("/", host=alias) == "b"
+
+
+def test_alias_outlasts_solvers_and_other_tenants() -> None:
+    alias = "alias.example"
+    result = Result(
+        ingress("own", {"/": "a"}, {"server-alias": alias}),
+        ingress("solver", {CHALLENGE: "b"}, host=alias),
+        ingress("thief", {"/": "c"}, host=alias, namespace="rival"),
+    )
+    assert [result.serves(path, host=alias) for path in ("/", CHALLENGE)] == ["a", "b"]
+
+
 def test_oldest_wins_a_duplicate_path() -> None:
     result = Result(
         ingress("old", {"/": "a"}),
@@ -197,10 +259,10 @@ def test_hostname_of_another_tenant_or_namespace() -> None:
 @pytest.mark.parametrize(
     ("annotations", "message"),
     [
-        ({"server-snippet": "deny all;"}, "server-snippet: not supported"),
+        ({"server-snippet": "deny all;"}, "'deny' is not supported"),
         ({"auth-tls-secret": "shop/ca"}, "auth-tls-secret: not supported"),
         ({"whitelist-source-ranges": "10.0.0.0/8"}, "whitelist-source-ranges: not supported"),
-        ({"satisfy": "any"}, "satisfy: not supported"),
+        ({"satisfy": "any", **GUARD, **BASIC}, "satisfy: not supported"),
         ({"ingress.kubernetes.io/auth-type": "basic"}, "another controller"),
         ({"traefik.ingress.kubernetes.io/router.middlewares": "sso"}, "another controller"),
         ({"allowlist-source-range": ""}, "is empty"),
@@ -214,7 +276,7 @@ def test_hostname_of_another_tenant_or_namespace() -> None:
         ({"auth-url": ""}, "must be an http or https URL"),
         ({"auth-url": "http://login/$request_uri"}, "only $host"),
         ({"auth-url": "https://$host/admin/auth"}, "without guards"),
-        ({"auth-url": "http://login", "auth-method": "POST"}, "use GET"),
+        ({"auth-url": "http://login", "auth-method": "TRACE"}, "one of GET"),
         ({"x-forwarded-prefix": "secret:key"}, "secret:"),
         ({"limit-rps": "-1"}, "whole number"),
         ({"proxy-body-size": "8 MB"}, "must be a size"),
@@ -248,7 +310,7 @@ def test_options_of_sites_and_backends() -> None:
         "affinity": "cookie",
         "backend-protocol": "grpc",
         "proxy-read-timeout": "86400",
-        "proxy-buffering": "off",
+        "proxy-buffering": "on",
         "cert-manager.io/cluster-issuer": "acme",
     }
     items = [ingress("app", {"/": "a"}, annotations), secret("users", {"anna": password_hash("x")})]
@@ -394,10 +456,10 @@ def test_status() -> None:
 @pytest.mark.parametrize(
     ("name", "fix"),
     [
-        ("rewrite-taget", "did you mean rewrite-target?"),
+        ("auth-ulr", "did you mean auth-url?"),
         ("whitelist-source-ranges", "did you mean whitelist-source-range?"),
-        ("auth-tls-secret", "remove it"),
-        ("limit-rate", "remove it"),
+        ("auth-tls-secret", "client certificates"),
+        ("limit-rate", "use limit-rps"),
     ],
 )
 def test_only_a_misspelled_annotation_gets_a_suggestion(name: str, fix: str) -> None:
