@@ -5,7 +5,8 @@
 # Unknown values and misspelled settings are rejected. For a walkthrough, see
 # docs/guides/kubernetes.md. For details, see docs/features/kubernetes.md.
 
-# Each app is served at APP.DOMAIN. The domain cannot be changed later.
+# Each labeled Service is served at APP.DOMAIN. Ingresses and Gateways need no domain.
+# You can add the domain later, but you cannot change it.
 domain: ""
 
 # The image for all pods. Build it from infra/docker/Dockerfile, and push it to your registry.
@@ -108,6 +109,7 @@ service:
   loadBalancerIP: ""
   loadBalancerClass: ""
   loadBalancerSourceRanges: []
+  # Ports 80 and 443 can also use IPv6. The pods always need IPv4.
   ipFamilyPolicy: ""
   ipFamilies: []
   # Fixed node ports for http, https, peers and dns, such as { http: 30080, https: 30443 }.
@@ -123,11 +125,23 @@ peers: true
 # Port 53, see docs/features/dns.md. Your load balancer must support UDP and TCP together.
 dns: false
 
+metrics:
+  # Lets the Prometheus Operator scrape the gateways.
+  serviceMonitor:
+    enabled: false
+    # The namespace of Prometheus, which the NetworkPolicy then admits to the metrics port.
+    prometheusNamespace: ""
+    # The labels by which Prometheus selects its monitors, such as { release: prometheus }.
+    additionalLabels: {}
+    scrapeInterval: 30s
+    # A Secret whose key `token` is a read-only API token. It enables the per-app metrics.
+    tokenSecret: ""
+
 # Keeps other pods away from every port that is not meant for clients.
 networkPolicy:
   enabled: true
-  # The peers that may reach those ports, such as Prometheus and hosts that use NATS. For example:
-  #   - namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: monitoring } }
+  # The peers that may reach those ports, such as hosts that use NATS. For example:
+  #   - namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: hosts } }
   trusted: []
 
 # The size of each gateway's volume. With your own NATS, set it to "" to run without volumes.

@@ -49,6 +49,10 @@ class Reserved:
         """Return whether a hostname is reserved. For names below a base domain, use `has_label`."""
         return hostname in self.hostnames or hostname.endswith(self.zones)
 
+    def is_apex(self, hostname: str) -> bool:
+        """Return whether a hostname is a base domain that is not below another base domain."""
+        return f".{hostname}" in self.zones and not hostname.endswith(self.zones)
+
     def has_name(self, name: str) -> bool:
         """Return whether a label or a key from `hostname_key` is reserved."""
         return self.has_hostname(name) if "." in name else self.has_label(name)

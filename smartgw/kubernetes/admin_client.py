@@ -25,8 +25,12 @@ class AdminClient:
         connect: Creates the client. It is called for each request, which rereads the token.
     """
 
-    def __init__(self, connect: Callable[[], ApiClient]) -> None:
+    def __init__(self, connect: Callable[[], ApiClient], timeout: float = _TIMEOUT) -> None:
         self._connect = connect
+        self._timeout = timeout
+
+    def with_timeout(self, seconds: float) -> "AdminClient":
+        return AdminClient(self._connect, seconds)
 
     async def request(
         self,
@@ -49,7 +53,7 @@ class AdminClient:
         if tenant is not None:
             headers = {**(headers or {}), TENANT_HEADER: tenant}
         try:
-            client = self._connect().with_timeout(_TIMEOUT)
+            client = self._connect().with_timeout(self._timeout)
             response = await asyncio.to_thread(client.request, method, path, body, headers)
         except CommandError as error:
             raise Unavailable(str(error)) from None

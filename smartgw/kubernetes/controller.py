@@ -5,7 +5,7 @@ import logging
 import secrets
 import socket
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -33,6 +33,8 @@ logger = logging.getLogger(__name__)
 _COALESCE_SECONDS: Final = 0.05
 _RESYNC_SECONDS: Final = 10.0
 _RETRY_SECONDS: Final = 1.0
+_PROBE_SECONDS: Final = 5.0
+_MAX_FAILED_PROBES: Final = 3
 _PODS_TIMEOUT: Final = 2.0
 _PODS_POLL_SECONDS: Final = 0.05
 _PODS_SETTLE_SECONDS: Final = 0.2
@@ -77,7 +79,39 @@ async def run(
             changed.clear()
         logger.info("listed all Kubernetes objects")
         on_ready()
-        await lease.run(lambda: Leader(client, api, watch, options).run(changed))
+        await _while_connected(
+            api, lambda: lease.run(lambda: Leader(client, api, watch, options).run(changed))
+        )
+
+
+async def _while_connected(
+    api: AdminClient, work: Callable[[], Coroutine[object, object, None]]
+) -> None:
+    """Run `work` whenever the gateways' API responds, and cancel it after several failed probes.
+
+    Only a successful probe starts it again, so replicas that are all cut off do not take turns.
+    """
+    log = RateLimitedLogger(60, logger)
+
+    async def probe() -> bool:
+        try:
+            await api.with_timeout(_PROBE_SECONDS).get("/api/v3/listener-pool")
+        except Unavailable as error:
+            log(logging.WARNING, "gateway", f"cannot use the gateways' API: {error}; retrying")
+            return False
+        return True
+
+    while True:
+        if await probe():
+            async with asyncio.TaskGroup() as tasks:
+                working = tasks.create_task(work())
+                failures = 0
+                while failures < _MAX_FAILED_PROBES:
+                    await asyncio.sleep(_PROBE_SECONDS)
+                    failures = 0 if await probe() else failures + 1
+                logger.warning("this replica will not lead until it can use the gateways' API")
+                working.cancel()
+        await asyncio.sleep(_PROBE_SECONDS)
 
 
 class Leader:

@@ -77,6 +77,13 @@ def schema() -> str:
         "ipFamilies": {"type": "array", "items": {"enum": ["IPv4", "IPv6"]}},
         "nodePorts": _closed(dict.fromkeys(("http", "https", "peers", "dns"), node_port)),
     }
+    service_monitor = {
+        "enabled": {"type": "boolean"},
+        "prometheusNamespace": {"type": "string"},
+        "additionalLabels": string_map,
+        "scrapeInterval": {"type": "string", "minLength": 1},
+        "tokenSecret": {"type": "string"},
+    }
     agent = {
         "enabled": {"type": "boolean"},
         "apps": {**strings, "minItems": 1},
@@ -117,6 +124,8 @@ def schema() -> str:
             }
         ),
         "service": _closed(service),
+        "metrics": _closed({"serviceMonitor": _closed(service_monitor)}),
+        "hostNetwork": {"type": "boolean"},  # so that the chart can explain what to use instead
         "hostPort": _closed({"enabled": {"type": "boolean"}}),
         "storageClass": {"type": "string"},
         "image": {"type": "string", "minLength": 1},

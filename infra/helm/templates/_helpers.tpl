@@ -3,6 +3,11 @@
 {{- if and .Values.gateways.enabled (not (dig "nats" "servers" list .Values.settings)) }}true{{ end -}}
 {{- end }}
 
+{{/* The base domain, or the placeholder that `smartgw init` recognizes. */}}
+{{- define "smartgw.domain" -}}
+{{ .Values.domain | default "smartgw.localhost" }}
+{{- end }}
+
 {{/* The name that resolves to every gateway, whether or not it is ready. */}}
 {{- define "smartgw.gateways" -}}
 {{ .Release.Name }}-gateways.{{ .Release.Namespace }}.svc
@@ -18,8 +23,8 @@
 {{- $settings := deepCopy .Values.settings }}
 {{- $defaults := dict "cluster" "main" "processes" (dict "shutdown_delay" 10) }}
 {{- if include "smartgw.embedded" . }}
-  {{- if not .Values.domain }}
-    {{- fail "Set the base domain of your apps, as in: --set domain=apps.example.com" }}
+  {{- if not (or .Values.domain .Values.controller.enabled) }}
+    {{- fail "Set domain to serve labeled Services, as in --set domain=apps.example.com, or set controller.enabled=true to serve Ingresses." }}
   {{- end }}
   {{- if not .Values.disk }}
     {{- fail "disk cannot be empty, because the gateways store their keys and your apps on it." }}

@@ -30,3 +30,12 @@
     {{- end }}
   {{- end }}
 {{- end }}
+{{- if .Values.hostNetwork }}
+  {{- fail "hostNetwork would expose NATS, Valkey and the internal listener on each node, where no NetworkPolicy applies. Set hostPort.enabled=true instead, which opens only the ports for clients." }}
+{{- end }}
+{{- if and (not .Values.gateways.enabled) (or .Values.hostPort.enabled .Values.metrics.serviceMonitor.enabled) }}
+  {{- fail "hostPort and metrics have no effect with gateways.enabled=false. Remove them." }}
+{{- end }}
+{{- if and (include "smartgw.embedded" .) (dig "dashboard" "public" false .Values.settings) (not (or .Values.domain .Values.settings.hostnames)) }}
+  {{- fail "settings.dashboard.public needs a domain, as in: --set domain=apps.example.com" }}
+{{- end }}

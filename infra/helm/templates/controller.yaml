@@ -28,7 +28,7 @@ spec:
           args:
             - controller
             - --service={{ .Release.Namespace }}/{{ .Release.Name }}
-            - --endpoint={{ $values.endpoint | default (printf "https://api.%s" .Values.domain) }}
+            - --endpoint={{ $values.endpoint | default (printf "https://api.%s" (include "smartgw.domain" .)) }}
             {{- if .Values.gateways.enabled }}
             - --peer-address={{ .Release.Name }}-api.{{ .Release.Namespace }}.svc:8443
             - --pin-file=/pins/token

@@ -26,6 +26,10 @@
     {{- end }}
   {{- end }}
 {{- end }}
+{{- $ipv6 := or (has "IPv6" .Values.service.ipFamilies) (hasSuffix "DualStack" .Values.service.ipFamilyPolicy) }}
+{{- if and $ipv6 .Values.dns }}
+  {{- fail "The chart serves DNS only over IPv4. Set dns=false, or remove service.ipFamilyPolicy and service.ipFamilies." }}
+{{- end }}
 {{- $processes := $settings.processes }}
 {{- $unready := $processes.shutdown_delay | ceil }}
 {{- $drain := get $processes "drain_timeout" | default 20 | ceil }}
@@ -36,7 +40,9 @@
   {{- $fixed := dict "--domain" .Values.domain "--cluster" $settings.cluster }}
   {{- range (first $installed.spec.template.spec.containers).args }}
     {{- $option := splitn "=" 2 . }}
-    {{- if and (hasKey $fixed $option._0) (ne (get $fixed $option._0 | toString) $option._1) }}
+    {{- if eq . "--domain=smartgw.localhost" }}
+      {{- include "smartgw.checkAddedDomain" $.Values.domain }}
+    {{- else if and (hasKey $fixed $option._0) (ne (get $fixed $option._0 | toString) $option._1) }}
       {{- fail (printf "The %s of an installation cannot be changed. Keep the value %s." (trimPrefix "--" $option._0) $option._1) }}
     {{- end }}
   {{- end }}
@@ -90,7 +96,7 @@ spec:
           # The first start creates or joins the installation, and later starts only run it.
           args:
             - init
-            - --domain={{ .Values.domain }}
+            - --domain={{ include "smartgw.domain" . }}
             - --cluster={{ $settings.cluster }}
             - --id=$(SMARTGW_GATEWAY)
             # The pod keeps its name, but not its IP address.
@@ -121,9 +127,9 @@ spec:
           env:
             - name: SMARTGW_GATEWAY
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            - { name: SMARTGW_LISTEN__HTTP, value: "0.0.0.0:80" }
+            - { name: SMARTGW_LISTEN__HTTP, value: "0.0.0.0:80{{ if $ipv6 }},[::]:80{{ end }}" }
             {{- if or $embedded .Values.https }}
-            - { name: SMARTGW_LISTEN__HTTPS, value: "0.0.0.0:443" }
+            - { name: SMARTGW_LISTEN__HTTPS, value: "0.0.0.0:443{{ if $ipv6 }},[::]:443{{ end }}" }
             {{- end }}
             {{- if or $embedded .Values.peers }}
             - { name: SMARTGW_LISTEN__PEERS, value: "0.0.0.0:8443" }
@@ -222,4 +228,17 @@ securityContext:
   # The gateway uses its own port numbers in redirects, probes and tunnel URLs, so it must
   # listen on the same ports as the Service.
   sysctls: [{ name: net.ipv4.ip_unprivileged_port_start, value: "53" }]
+{{- end }}
+
+{{- /* The gateways refuse a new base domain that would take a hostname away from an Ingress. */}}
+{{- define "smartgw.checkAddedDomain" }}
+{{- if . }}
+  {{- range $ingress := (lookup "networking.k8s.io/v1" "Ingress" "" "").items }}
+    {{- range .spec.rules }}
+      {{- if hasSuffix (print "." $) (print "." .host) }}
+        {{- fail (printf "The Ingress %s/%s already uses %s. Choose an unused domain, such as apps.%s." $ingress.metadata.namespace $ingress.metadata.name .host $) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- end }}

@@ -38,6 +38,13 @@ spec:
         - { port: {{ add 10000 . }} }
         {{- end }}
         {{- end }}
+    {{- if .Values.metrics.serviceMonitor.enabled }}
+    - ports: [{ port: 9080 }]
+      from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: {{ required "Set metrics.serviceMonitor.prometheusNamespace, so that the NetworkPolicy admits Prometheus." .Values.metrics.serviceMonitor.prometheusNamespace | quote }}
+    {{- end }}
     # All other ports, such as those of NATS, Valkey and the internal listener.
     - from:
         - podSelector:

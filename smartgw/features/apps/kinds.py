@@ -228,6 +228,8 @@ def _check_reserved(app: App, reserved: Reserved) -> None:
     if label is not None and reserved.has_label(label):
         raise NameTaken(label, None)
     for name in filter(reserved.has_hostname, app.hostnames):
+        if reserved.is_apex(name) and app.effective_tenant == DEFAULT_TENANT:
+            continue  # not for tenants, because its cookies and HSTS policy can cover every app
         parent_zones = (zone[1:] for zone in reserved.zones if name.endswith(zone))
         raise NameTaken(
             name, None, base=None if name in reserved.hostnames else next(parent_zones, None)

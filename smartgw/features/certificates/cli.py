@@ -140,7 +140,7 @@ def _read_pem(path: Path) -> str:
 
 
 def _reason(certificate: Item) -> object:
-    has_wildcard = f"*.{certificate['name']}" in certificate["hostnames"]
+    has_wildcard = any(name.startswith("*.") for name in certificate["hostnames"])
     if has_wildcard and not certificate["app_id"] and certificate["reason"] == "no_challenge":
         return "optional wildcard; needs a DNS provider"
     return certificate["reason"]

@@ -175,7 +175,7 @@ class CertificateService:
         await self._providers.put(domain, provider)
         if provider is not None:
             with contextlib.suppress(Conflict):  # an order is already in progress
-                await self.runner.retry(domain)
+                await self.runner.retry(self.view.find(f"*.{domain}") or domain)
 
     async def hand_over(self) -> None:
         """Stop ordering and flush pending changes, so that the next generation can take over."""

@@ -46,14 +46,20 @@ class Site:
 
 
 def own_sites(
-    base_domains: Sequence[str], hostnames: Sequence[str], *, without_wildcard: Set[str]
+    base_domains: Sequence[str],
+    hostnames: Sequence[str],
+    *,
+    without_wildcard: Set[str],
+    separate: Set[str],
 ) -> Iterator[Site]:
     """Yield the sites for the base domains with their wildcards, and the gateway's hostnames.
 
     `without_wildcard` contains the base domains whose wildcard certificate cannot be obtained.
+    `separate` contains those that have an app's certificate, and therefore need only the wildcard.
     """
     for base in base_domains:
-        yield Site((base, f"{WILDCARD}{base}"), ChallengeType.DNS)
+        wildcard = f"{WILDCARD}{base}"
+        yield Site((wildcard,) if base in separate else (base, wildcard), ChallengeType.DNS)
     for name in hostnames:
         parent = name.partition(".")[2]
         if parent not in base_domains or parent in without_wildcard:

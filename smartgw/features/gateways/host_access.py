@@ -17,7 +17,7 @@ from smartgw.features.gateways.local.nats_auth import (
     issue_host_credentials,
 )
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.records import NATS_USERS, Machine, NatsUser
+from smartgw.features.gateways.records import NATS_USERS, NO_DOMAIN, Machine, NatsUser
 from smartgw.features.gateways.service import membership_of
 from smartgw.state.interface import StateUnavailable
 from smartgw_hosts.joining.messages import NatsAccess
@@ -39,7 +39,16 @@ class InstallationAccess:
 
     def gateway_urls(self, cluster_id: str) -> Sequence[str]:
         membership = self._membership
-        return () if membership is None else gateway_urls(membership, cluster_id)
+        if membership is None:
+            return ()
+        return gateway_urls(membership, cluster_id, self._dns_name(membership))
+
+    def _dns_name(self, membership: Membership) -> str:
+        """Return the API's name in DNS, which may be under a domain that was added later."""
+        installation = membership.installation
+        if installation.domain == NO_DOMAIN and self._context.settings.hostnames:
+            return self._context.settings.hostnames[0]
+        return installation.api_hostname
 
     def alternate_urls(self) -> Mapping[str, tuple[str, ...]]:
         if (membership := self._membership) is None:
@@ -48,10 +57,10 @@ class InstallationAccess:
         for machine in membership.machines:
             if machine.cluster == self._context.settings.cluster:
                 # Some proxies allow only names, and some gateways only their load balancer.
-                name = membership.installation.api_hostname
+                name = self._dns_name(membership)
                 addresses = dict.fromkeys((*machine.public_addresses, machine.address, name))
                 url, *others = map(machine.host_url, addresses)
-                fallbacks = _fallback_addresses(membership, machine)
+                fallbacks = _fallback_addresses(machine, name)
                 alternates[url] = (*others, *map(_url, fallbacks))
         return alternates
 
@@ -123,7 +132,7 @@ class InstallationAccess:
             ) from None
 
 
-def gateway_urls(membership: Membership, cluster_id: str) -> list[str]:
+def gateway_urls(membership: Membership, cluster_id: str, dns_name: str) -> list[str]:
     """Return the URLs of a cluster's gateways, starting with those that most hosts can reach."""
     machines = [machine for machine in membership.active if machine.cluster == cluster_id]
     addresses = [
@@ -133,18 +142,18 @@ def gateway_urls(membership: Membership, cluster_id: str) -> list[str]:
     ]
     addresses += [(machine.address, machine.ports.https) for machine in machines]
     # DNS still leads to an installation that was restored at a new address.
-    addresses += [(membership.installation.api_hostname, port) for _, port in addresses[:1]]
+    addresses += [(dns_name, port) for _, port in addresses[:1]]
     if machines:
-        addresses += _fallback_addresses(membership, machines[0])
+        addresses += _fallback_addresses(machines[0], dns_name)
     # The name of a container resolves only in its own network.
     private_names = {machine.address for machine in machines if is_name(machine.address)}
     addresses.sort(key=lambda address: address[0] in private_names)
     return [_url(address) for address in dict.fromkeys(addresses)]
 
 
-def _fallback_addresses(membership: Membership, machine: Machine) -> list[tuple[str, int]]:
+def _fallback_addresses(machine: Machine, dns_name: str) -> list[tuple[str, int]]:
     """Return where hosts connect if the HTTPS port is closed, or a proxy terminates its TLS."""
-    names = machine.public_address, membership.installation.api_hostname
+    names = machine.public_address, dns_name
     return [(name, machine.ports.peers) for name in names]
 
 

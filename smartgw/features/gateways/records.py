@@ -15,6 +15,8 @@ from smartgw.state.kinds import Kind, SecretMapper
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import PublicKey
 
+NO_DOMAIN: Final = "smartgw.localhost"
+"""The Helm chart's placeholder for a domain, which needs neither DNS records nor a public CA."""
 INSTALLATION_KEY: Final = "installation.settings"
 
 MachineState = Literal["joining", "active", "leaving", "removed"]

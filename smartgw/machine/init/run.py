@@ -22,7 +22,7 @@ from smartgw.features.gateways.local.backup_key import BackupKey
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.records import Installation, Machine
+from smartgw.features.gateways.records import NO_DOMAIN, Installation, Machine
 from smartgw.features.gateways.rotation.backup_signer import with_backup_key
 from smartgw.machine.cli.create import (
     chosen_settings,
@@ -74,6 +74,10 @@ def initialize(args: argparse.Namespace) -> int:
         raise CommandError(
             f"this machine has left its installation; delete {directory.root} to start over"
         )
+    if installation.domain == NO_DOMAIN and args.domain not in (None, NO_DOMAIN):
+        # Machines keep using the placeholder among themselves, so the real domain is added to it.
+        set_options = shared_settings.with_domains(set_options, (args.domain, NO_DOMAIN))
+        args.domain = NO_DOMAIN
     recovery.check_repeat(directory, installation, source)
     # A container repeats its first command forever, so later changes must not count as conflicts.
     initial = read_initial_settings(directory)
@@ -254,9 +258,9 @@ def _print_summary(
     ]
     if args.token_store is not None:
         # A container's own address and ports mean nothing outside its network.
-        lines[2:] = [
-            f"Point *.{installation.domain} to the address that leads to its HTTP and HTTPS ports."
-        ]
+        del lines[2:]
+        if (domain := settings["base_domains"][0]) != NO_DOMAIN:
+            lines.append(f"Point *.{domain} to the address that leads to its HTTP and HTTPS ports.")
     if has_backup_key:
         lines += [
             "",
@@ -269,7 +273,7 @@ def _print_summary(
     option = "" if is_default else f" --dir {shlex.quote(str(directory.root))}"
     print_result(args, summary, lines)
     if not args.json:
-        if _uses_local_ca(installation, settings):
+        if installation.domain != NO_DOMAIN and _uses_local_ca(installation, settings):
             print("\nCertificates come from the built-in CA. Clients must trust its root:")
             print(f"  {sudo}smartgw certs root{option} > root.pem")
         if has_dashboard:

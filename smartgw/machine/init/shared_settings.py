@@ -6,7 +6,7 @@ therefore takes effect, while a restart never undoes `smartgw config set`.
 
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from smartgw.client.client import ApiClient
@@ -21,6 +21,13 @@ _RETRY_SECONDS: Final = 1.0
 def remember(directory: MachineDirectory, values: Mapping[str, Any]) -> None:
     """Save the values of `--set`, by dotted key. Raises OSError."""
     write_atomic(directory.set_options, json.dumps(values))
+
+
+def with_domains(values: Mapping[str, Any], domains: Sequence[str]) -> dict[str, Any]:
+    """Return the values with these base domains and their API hostnames listed first."""
+    names = {"base_domains": domains, "hostnames": [f"api.{domain}" for domain in domains]}
+    merged = {key: list(dict.fromkeys((*names[key], *values.get(key, ())))) for key in names}
+    return {**values, **merged}
 
 
 def apply_changes(

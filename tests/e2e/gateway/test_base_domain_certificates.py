@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.cli.main import main
+from smartgw.features.gateways.records import NO_DOMAIN
 from tests.support.certs.pebble import Pebble
 from tests.support.container_agent import container, join_token, scripted_agent
 from tests.support.dns.provider import API_KEY, PdnsProvider
@@ -66,6 +67,17 @@ class Site:
     def register(self, app_id: str, **fields: object) -> None:
         status, body = self.gateways[0].internal(f"/api/v3/apps/{app_id}", "PUT", fields)
         assert status == 201, body
+
+    @contextlib.contextmanager
+    def another_base(self, domain: str) -> Iterator[None]:
+        def use(base: str) -> None:
+            body = {"settings": {"base_domains": [base], "hostnames": [f"api.{base}"]}}
+            status, text = self.gateways[0].internal("/api/v3/settings", "PATCH", body)
+            assert status == 200, text
+
+        use(domain)
+        yield
+        use(self.base)
 
     def names_served(self, name: str, port: int) -> list[str]:
         """Return the names in the valid certificate for a label or hostname, if there is one."""
@@ -129,6 +141,21 @@ def test_a_labeled_app_and_its_hostname_get_certificates(site: Site) -> None:
         site.wait_for_names(hostname, [hostname])
 
 
+def test_hostnames_get_certificates_without_a_real_base_domain(site: Site) -> None:
+    hostname = f"ingress.{BASE_DOMAIN}"
+    with site.another_base(NO_DOMAIN):
+        site.register("site.ingress", hostnames=[hostname])
+        site.wait_for_names(hostname, [hostname])
+
+
+def test_an_app_at_a_base_domain_gets_a_certificate_without_a_dns_method(site: Site) -> None:
+    base = f"y.{BASE_DOMAIN}"
+    with site.another_base(base):
+        site.register("main", label="www", hostnames=[base])
+        for hostname in (base, f"www.{base}"):
+            site.wait_for_names(hostname, [hostname])
+
+
 @pytest.mark.skipif(not CAN_BIND_PORT_53, reason="the zone's name server must listen on port 53")
 def test_a_dns_provider_replaces_them_with_a_wildcard(
     site: Site, folder: Path, capsys: pytest.CaptureFixture[str]
@@ -169,3 +196,14 @@ def test_a_dns_provider_replaces_them_with_a_wildcard(
     audit = (folder / "audit.jsonl").read_text()
     assert "certificate.dns_provider" in audit
     assert API_KEY not in audit + "".join(gateway.log() for gateway in site.gateways)
+
+    # An app at the base domain takes over its certificate, so the wildcard needs another one.
+    gateway = site.gateways[1]
+    assert gateway.internal("/api/v3/apps/apex", "PUT", {"hostnames": [site.base]})[0] == 201
+    path = f"/api/v3/certificates/*.{site.base}"
+
+    def has_separate_wildcard() -> bool:
+        certificate = json.loads(gateway.internal(path)[1])
+        return (certificate["hostnames"], certificate["state"]) == (wildcard[:1], "valid")
+
+    wait_until(has_separate_wildcard, description=lambda: gateway.internal(path))

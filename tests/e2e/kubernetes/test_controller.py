@@ -354,6 +354,24 @@ def test_a_standby_takes_over_from_a_frozen_or_stopped_leader(stack: Stack) -> N
     wait_served(stack, "failover", 404)
 
 
+def test_only_a_replica_that_can_use_the_gateways_holds_the_lease(stack: Stack) -> None:
+    def lease() -> Any:
+        return stack.api.get("Lease", RELEASE, f"{RELEASE}-controller")["spec"]
+
+    first = stack.controller
+    transitions = lease().get("leaseTransitions", 0)
+    endpoint = f"--endpoint=127.0.0.1:{stack.gateway.internal_port}"
+    assert run("tokens", "revoke", first.token_name, endpoint)[0] == 0
+    wait_until(lambda: "holderIdentity" not in lease(), timeout=TIMEOUT)
+    with Controller(stack.node, stack.api, stack.gateway, *first.arguments):
+        stack.api.apply(ingress("handover"))
+        wait_served(stack, "handover")
+        assert lease()["leaseTransitions"] == transitions + 1
+    first.create_token("reconnected")
+    stack.api.delete("Ingress", "shop", "handover")
+    wait_served(stack, "handover", 404)
+
+
 def test_a_leader_that_is_cut_off_stops_before_another_starts(stack: Stack) -> None:
     history: list[tuple[str, str]] = []
     credentials = load_credentials(stack.node.kubeconfig)

@@ -51,6 +51,7 @@ ALL: Final[dict[str, Any]] = {
 COMMON_VALUES: Final = {
     **{"https": False, "peers": False},
     "resources": {"requests": {"cpu": 1}},
+    "service": {"loadBalancerSourceRanges": ["10.0.0.0/8"], "nodePorts": {"http": 30080}},
     "global": {"of": "a chart around this one"},
 }
 MISSPELLED_VALUES: Final[tuple[dict[str, Any], ...]] = (
@@ -167,6 +168,79 @@ def test_objects_match_the_gateway_configuration(
     assert pod["terminationGracePeriodSeconds"] > shutdown_seconds
     assert pod["enableServiceLinks"] is False
     assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
+
+
+def test_each_workload_has_its_own_pod_values() -> None:
+    def pod_values(name: str) -> dict[str, Any]:
+        return {
+            **{key: {"of": name} for key in ("nodeSelector", "podLabels", "podAnnotations")},
+            "priorityClassName": name,
+            "tolerations": [{"key": name}],
+            "podSecurityContext": {"runAsUser": None},
+            "extraEnvs": [{"name": "OF", "value": name}],
+        }
+
+    values = ALL | pod_values("StatefulSet")
+    values["agent"] = ALL["agent"] | pod_values("DaemonSet")
+    values["controller"] = ALL["controller"] | pod_values("Deployment")
+    objects = {entry["kind"]: entry for entry in rendered(FOLDER, 3, values)}
+    assert "PriorityClass" not in objects
+    for kind in ("StatefulSet", "DaemonSet", "Deployment"):
+        workload = objects[kind]["spec"]
+        assert workload["template"]["metadata"] == {
+            "labels": workload["selector"]["matchLabels"] | {"of": kind},
+            "annotations": {"of": kind},
+        }
+        pod = workload["template"]["spec"]
+        assert pod["nodeSelector"] == {"kubernetes.io/os": "linux", "of": kind}
+        assert pod["priorityClassName"] == kind
+        assert pod["tolerations"] == [{"key": kind}]
+        assert pod["securityContext"]["runAsNonRoot"]
+        assert "runAsUser" not in pod["securityContext"]
+        assert {"name": "OF", "value": kind} in pod["containers"][0]["env"]
+
+
+def test_host_ports_and_ipv6_apply_only_to_the_ports_for_clients() -> None:
+    service = {"ipFamilyPolicy": "PreferDualStack"}
+    objects = rendered(
+        FOLDER, 1, ALL | {"hostPort": {"enabled": True}, "service": service, "dns": False}
+    )
+    (gateways,) = (entry for entry in objects if entry["kind"] == "StatefulSet")
+    ports = gateways["spec"]["template"]["spec"]["containers"][0]["ports"]
+    assert [port["hostPort"] for port in ports if "hostPort" in port] == [80, 443, 8443]
+    assert configuration(gateways).listen.https == ("0.0.0.0:443", "[::]:443")
+
+
+def test_prometheus_may_reach_the_port_of_the_service_monitor() -> None:
+    values = {"enabled": True, "prometheusNamespace": "monitoring", "tokenSecret": "reader"}
+    objects = rendered(FOLDER, 1, {"metrics": {"serviceMonitor": values}})
+    named = {(entry["kind"], entry["metadata"]["name"]): entry for entry in objects}
+    monitor = named["ServiceMonitor", "eu-1"]["spec"]
+    service = named["Service", "eu-1-gateways"]
+    assert monitor["selector"]["matchLabels"] == service["metadata"]["labels"]
+    assert [endpoint["path"] for endpoint in monitor["endpoints"]] == ["/metrics", "/metrics/apps"]
+    ports = {port["name"]: port["port"] for port in service["spec"]["ports"]}
+    peer = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
+    for endpoint in monitor["endpoints"]:
+        rule = {"ports": [{"port": ports[endpoint["port"]]}], "from": [peer]}
+        assert rule in named["NetworkPolicy", "eu-1"]["spec"]["ingress"]
+
+
+@pytest.mark.parametrize(
+    ("values", "fix"),
+    [
+        ({"domain": ""}, "controller.enabled=true"),
+        ({"hostNetwork": True}, "hostPort.enabled=true"),
+        ({"metrics": {"serviceMonitor": {"enabled": True}}}, "prometheusNamespace"),
+        ({"podLabels": {"app.kubernetes.io/name": "other"}}, "from podLabels"),
+        (
+            {"service": {"type": "NodePort", "loadBalancerSourceRanges": ["10.0.0.0/8"]}},
+            "type=LoadBalancer",
+        ),
+    ],
+)
+def test_values_that_cannot_work_are_rejected(values: dict[str, Any], fix: str) -> None:
+    assert fix in template(FOLDER, {"domain": "apps.example.com", **values}).stderr
 
 
 def test_the_agents_know_the_namespaces_of_tenants() -> None:

@@ -108,10 +108,13 @@ async def test_a_label_belongs_to_one_app(gateways: StoreGroup) -> None:
         ("y.smart-app.test", hint),
         ("y.z.smart-app.test", hint),
         ("api.smart-app.test", "reserved for the gateway"),
-        ("smart-app.test", "reserved for the gateway"),
     ):
         with pytest.raises(NameTaken, match=f"{name} is {reason}"):
             await first_gateway.store.write(register(app_id="x", hostnames=[name]))
+    with pytest.raises(NameTaken, match="reserved for the gateway"):
+        await first_gateway.store.write(
+            register(app_id="x", tenant="acme", hostnames=["smart-app.test"])
+        )
     await second_gateway.store.write(register(app_id="shop", label="store"))
     stored = await first_gateway.store.write(
         register(app_id="x", label="shop", hostnames=SHOP.hostnames)

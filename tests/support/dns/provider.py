@@ -15,7 +15,7 @@ _SCHEMA = "/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql"
 
 
 class PdnsProvider(Authoritative):
-    """Hosts `zone`, in which `www` and every name under `base_domain` resolve to 127.0.0.1.
+    """Hosts `zone`, in which all subdomains except `base_domain` itself resolve to 127.0.0.1.
 
     With `standard_port`, the zone's name server also listens on port 53 of its own loopback
     address, where gateways check that a record is visible.
@@ -30,7 +30,7 @@ class PdnsProvider(Authoritative):
             (zone, "SOA", f"ns.{zone} ops.{zone} 1 60 60 600 1"),
             (zone, "NS", f"ns.{zone}"),
             (f"ns.{zone}", "A", name_server),
-            (f"www.{zone}", "A", "127.0.0.1"),
+            (f"*.{zone}", "A", "127.0.0.1"),
             (base_domain, None, None),
             (f"*.{base_domain}", "A", "127.0.0.1"),
         ]

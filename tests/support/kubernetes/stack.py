@@ -131,6 +131,7 @@ class Controller(Server):
         code, output, errors = run("tokens", "create", name, *permissions, self._endpoint)
         assert code == 0, errors
         (self.folder / "token").write_text(output.split()[0])
+        self.token_name = name
 
     def command(self) -> list[str]:
         return [

@@ -397,6 +397,8 @@ class OrderRunner:
 
     def _wildcards(self, name: str) -> Iterator[Certificate]:
         """Yield the wildcard certificates that may cover a hostname."""
+        if name.startswith(WILDCARD) and name in self._inventory.own:
+            return  # the base domain's certificate will lose the wildcard when it is renewed
         parent = name.partition(".")[2]
         for other in (parent, f"{WILDCARD}{parent}"):
             if other != name:

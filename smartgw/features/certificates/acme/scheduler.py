@@ -243,7 +243,10 @@ class OrderScheduler:
             registered = (app.app_id for app in inventory.state().all_of(App))
             self._backlog.add(self._apply_app, tuple(registered))
         sites = own_sites(
-            settings.base_domains, settings.hostnames, without_wildcard=without_wildcard
+            settings.base_domains,
+            settings.hostnames,
+            without_wildcard=without_wildcard,
+            separate=set(filter(self._is_separate, settings.base_domains)),
         )
         previous = inventory.own
         inventory.own = {site.names[0]: site for site in sites}
@@ -254,9 +257,16 @@ class OrderScheduler:
         for name in previous.keys() ^ inventory.own.keys():
             self._schedule(name)
 
-    def _check_wildcard(self, base: str, record: CertificateRecord, now: float) -> None:
+    def _is_separate(self, base: str) -> bool:
+        """Return whether an app needs, or has left behind, a certificate for a base domain."""
+        stored = self._inventory.get(base)
+        is_stored = stored.exists and stored.record.names == (base,)
+        return is_stored or base in self._inventory.tenants.sites
+
+    def _check_wildcard(self, name: str, record: CertificateRecord, now: float) -> None:
         """Order a certificate per hostname for as long as a base domain cannot get its wildcard."""
-        obstacle = self._inventory.obstacles.get(base)
+        base = name.removeprefix(WILDCARD)
+        obstacle = self._inventory.obstacles.get(name)
         is_unavailable = obstacle is Obstacle.NO_CHALLENGE or (
             obstacle is not Obstacle.COVERED and record.is_stalled(now)
         )
@@ -302,7 +312,8 @@ class OrderScheduler:
             self._registering = None  # a restore may have replaced the account
         if key.startswith(f"{PROVIDERS}."):
             self._runner.zone_changes += 1
-            self._schedule(hostname_from_key(key))
+            base = hostname_from_key(key)
+            self._schedule(base if base in self._inventory.own else f"{WILDCARD}{base}")
         if not key.startswith(f"{CERTIFICATES}."):
             return
         name = hostname_from_key(key)
@@ -344,6 +355,11 @@ class OrderScheduler:
     ) -> None:
         """Schedule the next check of a name. `stored` is its record, if that was just read."""
         inventory = self._inventory
+        if name in self._settings().base_domains:
+            was_separate = f"{WILDCARD}{name}" in inventory.own
+            if self._is_separate(name) != was_separate:
+                inventory.obstacles.pop(name, None)
+                self._update_sites(without_wildcard=inventory.tenants.without_wildcard)
         stored = stored or inventory.get(name)
         now = time.time()
         site = inventory.site(name)
@@ -365,7 +381,7 @@ class OrderScheduler:
         else:
             obstacle = inventory.obstacles.get(name)
             is_optional = obstacle is Obstacle.COVERED
-            if f"{WILDCARD}{name}" in site.names:
+            if site.app_id is None and site.names[-1].startswith(WILDCARD):
                 self._check_wildcard(name, stored.record, now)
                 is_optional = is_optional or obstacle is Obstacle.NO_CHALLENGE
             self.overview.update(name, None if is_optional else stored.record, now)
