@@ -8,7 +8,7 @@ from typing import Final
 
 from smartgw.kubernetes.model import Backend, Match, Port, Rule, Source, Target, plugin
 from smartgw.kubernetes.objects import Fields, Manifest
-from smartgw.kubernetes.references import Invalid, References, policy_name
+from smartgw.kubernetes.references import Invalid, References
 from smartgw.kubernetes.route_filters import first_values, plugins_of, unsupported
 from smartgw.routing.rules.reader import MAX_WEIGHT
 
@@ -73,7 +73,7 @@ def translate_rules(route: Manifest, references: References, port: Port) -> Rout
                 served = Rule(source, (position, number), entry.match, targets, plugins)
                 result.ranked.append(((*entry.rank, 0), served))
             continue
-        result.ranked += _closed(route, position, rule, matches)
+        result.ranked += _closed(route, position, rule, matches, references)
     result.has_valid_rule = not rules or len(result.invalid) < len(rules)
     return result
 
@@ -88,20 +88,24 @@ def _policies(
         raise unsupported(error.message) from None
 
 
-def _names_policy(route: Manifest) -> bool:
+def _needs_policy(route: Manifest, rule: Fields, references: References) -> bool:
     try:
-        return policy_name(route) is not None
-    except Invalid:
+        return bool(references.policies(route, rule))
+    except (Invalid, LookupError):
         return True
 
 
 def _closed(
-    route: Manifest, position: int, rule: Fields, matches: list[_RankedMatch]
+    route: Manifest,
+    position: int,
+    rule: Fields,
+    matches: list[_RankedMatch],
+    references: References,
 ) -> list[tuple[Rank, Rule]]:
     """Return rules that keep an invalid rule's requests away from broader rules."""
     filters = [entry.get("type") for entry in rule.get("filters") or ()]
     is_guard = not rule.get("backendRefs") or any(kind in _GUARD_FILTERS for kind in filters)
-    is_guard = is_guard or _names_policy(route)
+    is_guard = is_guard or _needs_policy(route, rule, references)
     closed = []
     for number, entry in enumerate(matches):
         if entry.match.method in _UNPROXIED_METHODS:

@@ -18,7 +18,7 @@ vendors' policies, and changes nothing. Services and Secrets that are not in the
 to exist. The exit code is 1 if an object would be rejected or would lose a guard.
 
 examples:
-  kubectl get ing,ingressclass,deploy,ds,svc,cm,secret -A -o json | smartgw debug import ingress -
+  kubectl get ing,ingressclass,deploy,ds,svc,ep,cm -A -o json | smartgw debug import ingress -
   smartgw debug import ingress ingress-nginx.yaml shop.yaml --json
 """
 
@@ -46,7 +46,7 @@ def _values_text(values: dict[str, Any]) -> str:
     except ImportError:
         return text  # Helm reads JSON too.
     # The copy shares no values, for which PyYAML would write aliases.
-    return yaml.safe_dump(json.loads(text), sort_keys=False).rstrip()
+    return str(yaml.safe_dump(json.loads(text), sort_keys=False)).rstrip()
 
 
 def _documents(name: str) -> list[Any]:
@@ -67,7 +67,7 @@ def _yaml_documents(name: str, text: str) -> list[Any]:
         message = "reading YAML requires the `kubernetes` extra; install it, or use kubectl -o json"
         raise CommandError(message) from None
 
-    class Loader(yaml.SafeLoader):
+    class Loader(yaml.SafeLoader):  # type: ignore[misc]
         """Ignores tags that it does not know, as kubectl does."""
 
     Loader.add_multi_constructor("", lambda loader, _, node: _untagged(loader, node))

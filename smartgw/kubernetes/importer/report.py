@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from ipaddress import ip_network
 from typing import Any, Final
 
 from smartgw.kubernetes.compiler import compile_site
@@ -18,6 +19,7 @@ from smartgw.kubernetes.importer.stand_ins import named_policies, with_stand_ins
 from smartgw.kubernetes.importer.values import (
     class_owners,
     class_values,
+    external_networks,
     gateway_values,
     valid_classes,
 )
@@ -89,7 +91,9 @@ def _check(items: list[Item]) -> tuple[Findings, dict[str, Any]]:
     owners = class_owners(controllers, objects, findings)
     classes = class_values(owners, objects, findings)
     allowed = gateway_values(objects)
+    networks = external_networks(items, objects, findings)
     policy = Policy(
+        external_networks=tuple(map(ip_network, networks)),
         classes=valid_classes(classes, findings),
         gateway_annotations=tuple(allowed.get("gatewayAnnotations", ())),
         gateway_labels=tuple(allowed.get("gatewayLabels", ())),
@@ -103,7 +107,10 @@ def _check(items: list[Item]) -> tuple[Findings, dict[str, Any]]:
         if item.source.kind in _LISTED_KINDS:
             findings.include(item.source)
     controller = {"enabled": True, "classes": classes, **allowed}
-    return findings, {"controller": controller, "settings": settings}
+    values: dict[str, Any] = {"controller": controller, "settings": settings}
+    if networks:
+        values["agent"] = {"externalNetworks": networks}
+    return findings, values
 
 
 def _check_ingresses(

@@ -1,16 +1,21 @@
-"""Derives the chart's `controller` values from the old controllers and the objects."""
+"""Derives the chart's values from the old controllers and the objects."""
 
 import json
+from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import ip_network
 from typing import Any
 
+from smartgw.base.hostnames import kubernetes_service
 from smartgw.kubernetes.importer.findings import GUARD_LOST, Findings
+from smartgw.kubernetes.importer.items import Item
 from smartgw.kubernetes.importer.nginx import Controller
+from smartgw.kubernetes.importer.stand_ins import backend_ports
 from smartgw.kubernetes.ingress_classes import CHART_CLASS, class_of, read_classes
 from smartgw.kubernetes.model import IngressClass, Source
-from smartgw.kubernetes.objects import Objects
+from smartgw.kubernetes.objects import Key, Objects
+from smartgw_hosts.containers.kubernetes.services import SERVICE_NAME_LABEL
 
 
 def class_owners(
@@ -92,3 +97,40 @@ def gateway_values(objects: Objects) -> dict[str, list[str]]:
         "gatewayAddresses": addresses,
     }
     return {name: sorted(entries) for name, entries in values.items() if entries}
+
+
+def external_networks(items: list[Item], objects: Objects, findings: Findings) -> list[str]:
+    """Return `agent.externalNetworks`, which lists the backends that are not pods."""
+    endpoints = _endpoints(items)
+    networks: set[str] = set()
+    for route in (
+        *objects.ingresses.values(),
+        *objects.http_routes.values(),
+        *objects.grpc_routes.values(),
+    ):
+        for key, _ in backend_ports(route):
+            service = objects.services.get(key)
+            if service is None or service.spec.get("selector"):
+                continue
+            name = service.spec.get("externalName", "")
+            if kubernetes_service(name):
+                continue
+            try:
+                networks.update(str(ip_network(each)) for each in endpoints[key] or [name])
+            except ValueError:
+                message = f"add the IP addresses behind {service.source} to agent.externalNetworks"
+                findings.add(route.source, message, "RefNotPermitted")
+    return sorted(networks)
+
+
+def _endpoints(items: list[Item]) -> defaultdict[Key, list[str]]:
+    """Return the addresses of each Service."""
+    addresses = defaultdict[Key, list[str]](list)
+    for item in items:
+        if item.source.kind == "Endpoints":
+            for subset in item.fields.get("subsets", ()):
+                addresses[item.manifest.key] += (each["ip"] for each in subset.get("addresses", ()))
+        elif item.source.kind == "EndpointSlice":
+            key = item.source.namespace, item.manifest.labels.get(SERVICE_NAME_LABEL, "")
+            addresses[key] += (each["addresses"][0] for each in item.fields.get("endpoints", ()))
+    return addresses

@@ -149,6 +149,15 @@ def test_missing_parts_of_the_installation_are_named() -> None:
     assert results["HTTPRoute wiki"].startswith("warning\nGateway web/edge is not in the input")
 
 
+def test_backends_outside_the_cluster_are_allowed_or_named() -> None:
+    objects = ingress("a"), item("Service", "app", {"ports": [{"port": 80}]})
+    assert "agent.externalNetworks" in check(*objects)[0]["Ingress a"]
+    endpoints = item("Endpoints", "app") | {"subsets": [{"addresses": [{"ip": "10.0.0.7"}]}]}
+    results, values = check(*objects, endpoints)
+    assert results["Ingress a"] == "served"
+    assert values["agent"] == {"externalNetworks": ["10.0.0.7/32"]}
+
+
 def test_gateways_of_any_class_get_their_allowlists() -> None:
     tls = {"certificateRefs": [{"name": "absent"}]}
     edge = gateway(
