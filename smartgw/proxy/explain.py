@@ -44,7 +44,7 @@ MAX_ROUTES: Final = 20
 
 MAX_HOSTS: Final = 50
 """Maximum number of hosts in an explanation."""
-_ONLY_DEDICATED: Final = "every healthy host of the app is dedicated to a model deployment"
+_ONLY_DEDICATED: Final = "every healthy host of the app is dedicated to a model deployment or path"
 _TUNNELS_FULL: Final = "all tunnels are at their concurrent request limit"
 
 

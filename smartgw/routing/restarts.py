@@ -90,12 +90,13 @@ class Restarts:
 
     def _has_departed_host(self, target: VirtualHost, deployment_id: str, now: float) -> bool:
         subset = target.upstream
+        group = subset.group if isinstance(subset, HostSubset) else ""
         for host_id in self.hosts_of(target.app_id, target.tenant):
             if host_id not in self._departed:
                 continue
             host, departed_at = self._departed[host_id]
             selected = not isinstance(subset, HostSubset) or in_subset(host, subset)
             recent = now - departed_at < self.timeout
-            if selected and recent and host.deployment in ("", deployment_id):
+            if selected and recent and host.deployment in (group, group or deployment_id):
                 return True
         return False

@@ -39,7 +39,7 @@ class HostEntry:
         drained: the host only gets requests from callers pinned to it by a cookie.
         http2: the host's app speaks HTTP/2.
         version, region: the values that the host announces.
-        deployment: the only model deployment whose calls the host gets, or empty.
+        deployment: the only model deployment or `path_group` that the host serves, or empty.
         url, urls: for a URL upstream, the URL and its upstream. `address` is then a unique
             key for the entry.
         networks: the networks that `url` may reach; see `AppPolicy`.
@@ -75,7 +75,7 @@ class VirtualHost:
         drained: hosts that get no new callers.
         name: the app's label under each base domain, else its first hostname, or empty.
         tenant: the app's tenant. Routes can only target apps in the same tenant.
-        dedicated: the hosts that serve only one model deployment, which `hosts` and `drained` omit.
+        dedicated: the hosts of one model deployment or path, which `hosts` and `drained` omit.
         upstream: the host subset or URL upstream that `hosts` represents; None for all hosts.
         deployment: the deployment whose dedicated hosts `hosts` represents, or empty.
         deployments: the virtual hosts of the `dedicated` hosts by deployment id, or None.
@@ -168,10 +168,9 @@ class VirtualHost:
             if isinstance(upstream, UrlUpstream):
                 hosts = entries_of(upstream, self.tenant, self.policy.networks)
             else:
-                hosts, drained = (
-                    _select_hosts(self.hosts, upstream),
-                    _select_hosts(self.drained, upstream),
-                )
+                pool = (self.deployments or {}).get(upstream.group) if upstream.group else self
+                hosts = () if pool is None else _select_hosts(pool.hosts, upstream)
+                drained = () if pool is None else _select_hosts(pool.drained, upstream)
             found = VirtualHost(
                 self.app_id,
                 hosts,

@@ -89,6 +89,8 @@ class _Backend:
             hostnames=container.hostnames,
             deployment=container.deployment,
             policy=container.policy,
+            path=container.path,
+            strip_path=container.strip_path,
             unready_reason="" if self.connections.up else self.connections.reason,
         )
 

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from ipaddress import ip_address
+from itertools import chain
 from typing import Any, Final, Self
 
 from smartgw_hosts.containers.labels import NETWORK_LABEL, PREFIX, LabelError, Labels, parse_labels
@@ -138,7 +139,7 @@ def build_inventory(
         running: the running containers by id.
         signals: by container id, when each signal was last sent, in seconds since the epoch.
     """
-    containers: dict[str, Container] = {}
+    containers: dict[str, list[Container]] = {}
     problems = []
     # A replacement can have its predecessor's name before that is known to be gone, and it wins.
     for container_id, details in sorted(running.items(), key=lambda item: item[1].started_at):
@@ -146,14 +147,19 @@ def build_inventory(
             continue
         source = f"container {details.name}"
         try:
-            labels = parse_labels(details.labels)
-            if labels is not None and details.ready:
-                containers[details.name] = labels.container(
-                    name=details.name, address=_address(details, labels, location), source=source
-                )
+            parsed = parse_labels(details.labels)
+            if parsed and details.ready:
+                containers[details.name] = [
+                    labels.container(
+                        name=details.name + labels.suffix,
+                        address=_address(details, labels, location),
+                        source=source,
+                    )
+                    for labels in parsed
+                ]
         except LabelError as error:
             problems.append(LabelProblem(source=source, message=str(error)))
-    return Inventory(containers=tuple(containers.values()), problems=tuple(problems))
+    return Inventory(containers=tuple(chain(*containers.values())), problems=tuple(problems))
 
 
 def _is_stopping(details: Details, signals: Mapping[int, float], now: float) -> bool:

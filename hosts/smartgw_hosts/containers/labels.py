@@ -4,11 +4,12 @@ import difflib
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from itertools import permutations
 from typing import Any, Final
 
-from smartgw_hosts.containers.foreign_guards import find_foreign_guard
+from smartgw_hosts.containers.foreign_labels import find_untranslated
 from smartgw_hosts.containers.model import BackendTls, Container
-from smartgw_hosts.protocol.ids import ID_PATTERN, is_dns_label, safe_repr
+from smartgw_hosts.protocol.ids import ID_PATTERN, check_path, is_dns_label, safe_repr
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header
 
@@ -17,7 +18,11 @@ APP_LABEL: Final = "smartgw.app"
 NETWORK_LABEL: Final = "smartgw.network"
 POLICY_LABEL: Final = "smartgw.policy"
 MAX_HOSTNAMES: Final = 16
+MAX_TARGETS: Final = 16
+"""The number of ports and paths that one container or Service can serve."""
 
+_GROUPED: Final = re.compile(r"smartgw\.([a-z0-9-]{1,32})\.([^.]+)")
+_INHERITED: Final = ("app", "port", "network", "policy")
 _CONSENT_LABEL: Final = "smartgw.ignore-other-proxies"
 _NUMBER: Final = re.compile(r"[0-9]{1,9}")
 _PORT_NAME: Final = re.compile(r"(?=.*[a-z])[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
@@ -29,12 +34,13 @@ class LabelError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Labels:
-    """The parsed labels. `Container` describes most of the attributes.
+    """The labels for one port and path. `Container` describes most of the attributes.
 
     Attributes:
         port: a number, a Kubernetes port name, or None if the source must choose.
         network: the Docker network on which to reach the container, or None.
         http2: None if the label is absent, so that the source can apply its own default.
+        group: the NAME in `smartgw.NAME.port`, or empty.
     """
 
     app: str
@@ -49,6 +55,14 @@ class Labels:
     hostnames: tuple[str, ...] = ()
     deployment: str = ""
     policy: str = ""
+    path: str = ""
+    strip_path: bool = False
+    group: str = ""
+
+    @property
+    def suffix(self) -> str:
+        """Distinguishes the names of the hosts that one container or pod provides."""
+        return (self.group and f"/{self.group}") + (self.path and f":{self.path}")
 
     def container(
         self, *, name: str, address: tuple[str, int], source: str, region: str = ""
@@ -69,42 +83,94 @@ class Labels:
             hostnames=self.hostnames,
             deployment=self.deployment,
             policy=self.policy,
+            path=self.path,
+            strip_path=self.strip_path,
         )
 
 
-def parse_labels(labels: Mapping[str, str], *, unsupported: Collection[str] = ()) -> Labels | None:
-    """Parse the `smartgw.*` labels, or return None if there are none.
+def parse_labels(labels: Mapping[str, str], *, unsupported: Collection[str] = ()) -> list[Labels]:
+    """Parse the `smartgw.*` labels into one item for each group and path.
 
     Args:
         labels: all labels of a container or Service.
         unsupported: labels that mean nothing to this source, such as `NETWORK_LABEL`.
 
     Raises:
-        LabelError: if a label is unknown or invalid, if `smartgw.app` is missing, or if the app
-            would lose the protection of another proxy.
+        LabelError: if a label is unknown or invalid, if `smartgw.app` is missing, or if another
+            proxy's label would lose its effect.
     """
     known = [label for label in _PARSERS if label not in unsupported]
-    values: dict[str, Any] = {}
+    groups: dict[str, dict[str, Any]] = {}
     for label, text in sorted(labels.items()):
         if not label.lower().startswith(PREFIX):
             continue
-        if label not in known:
-            raise LabelError(f"unknown label {safe_repr(label)}; {_suggest(label, known)}")
+        grouped = _GROUPED.fullmatch(label)
+        group, name = (grouped[1], PREFIX + grouped[2]) if grouped else ("", label)
+        if name not in known or (group and name == _CONSENT_LABEL):
+            raise LabelError(f"unknown label {safe_repr(label)}; {_suggest(name, known)}")
         try:
-            value = _PARSERS[label](text)
+            value = _PARSERS[name](text)
         except ValueError as error:
             raise LabelError(f"label {label} is {safe_repr(text)}, but {error}") from None
-        values[label.removeprefix(PREFIX).replace("-", "_")] = value
-    if not values:
-        return None
-    if "app" not in values:
+        groups.setdefault(group, {})[name.removeprefix(PREFIX).replace("-", "_")] = value
+    if not groups:
+        return []
+    main = groups.get("", {})
+    if "app" not in main:
         raise LabelError(f"label {APP_LABEL} is missing; set it to the id of the app to serve")
-    if not values.pop("ignore_other_proxies", False) and (guard := find_foreign_guard(labels)):
+    has_consent = main.pop("ignore_other_proxies", False)
+    inherited = {name: main[name] for name in _INHERITED if name in main}
+    parsed = [each for name in sorted(groups) for each in _by_path(name, inherited | groups[name])]
+    _check_combination(parsed)
+    if not has_consent and (foreign := find_untranslated(labels, parsed)):
         raise LabelError(
-            f"label {safe_repr(guard)} may restrict access in another proxy, but has no effect "
-            f"here; protect the app with {POLICY_LABEL} or rules, then add {_CONSENT_LABEL}=true"
+            f"label {safe_repr(foreign)} may route or restrict requests in another proxy, but has "
+            f"no effect here; add the equivalent {PREFIX}* label, or replace it with "
+            f"{POLICY_LABEL} or rules and then add {_CONSENT_LABEL}=true"
         )
-    return Labels(**values)
+    return parsed
+
+
+def _by_path(group: str, values: dict[str, Any]) -> list[Labels]:
+    prefix = f"{PREFIX}{group}." if group else PREFIX
+    paths = values.pop("path", ())
+    if values.get("strip_path") and not paths:
+        raise LabelError(f"label {prefix}strip-path has no prefix to remove; add {prefix}path")
+    if paths and "deployment" in values:
+        raise LabelError(f"label {prefix}path cannot be used with {prefix}deployment; remove one")
+    tls = BackendTls() if values.pop("https", False) else None
+    return [Labels(**values, group=group, path=path, tls=tls) for path in paths or ("",)]
+
+
+def _check_combination(parsed: list[Labels]) -> None:
+    """Raise LabelError if groups compete for requests, or one is a way around another's policy."""
+    if len(parsed) > MAX_TARGETS:
+        raise LabelError(f"the labels name more than {MAX_TARGETS} ports and paths; remove some")
+    for first, second in permutations(parsed, 2):
+        if first.app != second.app or first.deployment != second.deployment:
+            continue
+        if (first.path or "/") == (second.path or "/"):
+            prefix = PREFIX + (second.group or first.group)
+            raise LabelError(
+                f"two groups of labels serve {first.path or '/'} of app {first.app}; "
+                f"set {prefix}.app or {prefix}.path to another value"
+            )
+        if _bypasses(second, first):
+            raise LabelError(
+                f"requests for {second.path or '/'} could reach {first.path} on the same port "
+                f"without policy {first.policy}; guard that path with a route in the app's rules"
+            )
+
+
+def _bypasses(other: Labels, guarded: Labels) -> bool:
+    """Return whether `other` could get the requests of `guarded`, such as before it has a route."""
+    if not guarded.path or guarded.policy in ("", other.policy):
+        return False
+    # A number, a name and the default may all mean the same port.
+    if type(other.port) is type(guarded.port) and other.port != guarded.port:
+        return False
+    is_inside = guarded.path.startswith(other.path.rstrip("/") + "/")
+    return is_inside or other.strip_path
 
 
 def _suggest(label: str, known: list[str]) -> str:
@@ -170,6 +236,11 @@ def _is_hostname(name: str) -> bool:
     return len(name) <= 253 and all(map(is_dns_label, parts)) and not parts[-1].isdigit()
 
 
+def _paths(text: str) -> tuple[str, ...]:
+    paths = (path.strip() for path in text.split(","))
+    return tuple(dict.fromkeys(check_path(path.removesuffix("/") or path) for path in paths))
+
+
 def _identifier(text: str) -> str:
     if not re.fullmatch(ID_PATTERN, text):
         raise ValueError("must be 1 to 64 letters, digits, hyphens or underscores")
@@ -182,6 +253,9 @@ _PARSERS: Final[Mapping[str, Callable[[str], object]]] = {
     NETWORK_LABEL: _network,
     "smartgw.version": _version,
     "smartgw.weight": _weight,
+    "smartgw.path": _paths,
+    "smartgw.strip-path": _boolean,
+    "smartgw.https": _boolean,
     "smartgw.http2": _boolean,
     "smartgw.health-path": read_check_path,
     "smartgw.host-header": read_host_header,

@@ -38,6 +38,8 @@ class Container:
         hostnames: additional hostnames for the app.
         deployment: the model deployment whose calls the container receives, or empty.
         policy: the named policy that must guard the container, or empty.
+        path: the only path prefix that the container serves, or empty.
+        strip_path: whether gateways remove that prefix from requests.
     """
 
     name: str
@@ -54,6 +56,8 @@ class Container:
     hostnames: tuple[str, ...] = ()
     deployment: str = ""
     policy: str = ""
+    path: str = ""
+    strip_path: bool = False
 
 
 @dataclass(frozen=True, slots=True)

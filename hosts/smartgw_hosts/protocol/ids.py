@@ -13,6 +13,9 @@ ID_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
 ANY_CLUSTER = "any"
 """The `owner` of an app that every cluster may serve. No cluster can have this id."""
 
+MAX_PATH_LENGTH = 100
+"""Maximum length of the path prefix that a container serves."""
+
 MAX_APP_ID_BYTES = 256
 """Maximum length of an app id or a model name."""
 
@@ -40,6 +43,16 @@ def check_cluster_id(value: object) -> str:
             "choose another id"
         )
     return check_id("cluster id", value)
+
+
+def check_path(path: object) -> str:
+    """Return the path prefix that a container serves. Raises ValueError."""
+    pattern = r"/|(?:/(?!\.\.?(?:/|$))[A-Za-z0-9._~@:+-]+){1,16}"
+    if not isinstance(path, str) or len(path) > MAX_PATH_LENGTH or not re.fullmatch(pattern, path):
+        raise ValueError(
+            f"must be a prefix such as /api, without wildcards, of up to {MAX_PATH_LENGTH} bytes"
+        )
+    return path
 
 
 def check_app_id(value: object) -> str:

@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import quote
 
-from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id, check_id
+from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id, check_id, check_path
 from smartgw_hosts.protocol.messages import (
     APP_UNREACHABLE,
     COUNTER_RANGE,
@@ -51,8 +51,8 @@ MAX_POLL_BYTES: Final = 256 << 10
 _MAX_SOURCE_LENGTH: Final = 200
 _MAX_MESSAGE_LENGTH: Final = 400
 _MAX_HOSTNAME_LENGTH: Final = 253
-_MAX_JSON_VALUES: Final = 43 * MAX_CONTAINERS
-"""An entry has up to 35 strings, including the field names. Problems need room too."""
+_MAX_JSON_VALUES: Final = 46 * MAX_CONTAINERS
+"""An entry has up to 38 strings, including the field names. Problems need room too."""
 _MAX_CONTAINER_BYTES: Final = MAX_INVENTORY_BYTES - MAX_POLL_BYTES
 _SEPARATOR: Final = "."
 _NAME: Final = re.compile(ID_PATTERN)
@@ -68,6 +68,7 @@ class ContainerEntry:
         deployment: the model deployment that the container serves, or "".
         unready_reason: a key of `UNREADY_REASONS` while the container is down, otherwise "".
         policy: the named policy that must guard the container, or "".
+        path: the only path prefix that the container serves, or "".
     """
 
     name: str
@@ -81,6 +82,8 @@ class ContainerEntry:
     deployment: str = ""
     unready_reason: str = ""
     policy: str = ""
+    path: str = ""
+    strip_path: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,6 +236,8 @@ def _entry_to_json(entry: ContainerEntry) -> dict[str, object]:
         "hostnames": entry.hostnames,
         "deployment": entry.deployment,
         "policy": entry.policy,
+        "path": entry.path,
+        "strip_path": entry.strip_path,
         "unready": entry.unready_reason,
     }
     present = {name: value for name, value in optional.items() if value}
@@ -284,9 +289,6 @@ def _read_entry(fields: Mapping[str, object], source: str) -> ContainerEntry:
     weight = fields.get("weight", 100)
     if type(weight) is not int or weight not in WEIGHT_RANGE:
         raise ValueError(f"weight: must be {WEIGHT_RANGE.start} to {WEIGHT_RANGE.stop - 1}")
-    http2 = fields.get("http2", False)
-    if not isinstance(http2, bool):
-        raise ValueError("http2: must be true or false")
     deployment = _read_text(fields, "deployment")
     policy = _read_text(fields, "policy")
     unready_reason = _read_text(fields, "unready")
@@ -299,12 +301,21 @@ def _read_entry(fields: Mapping[str, object], source: str) -> ContainerEntry:
         version=_read_text(fields, "version"),
         weight=weight,
         region=_read_text(fields, "region"),
-        http2=http2,
+        http2=_read_flag(fields, "http2"),
         hostnames=_read_hostnames(fields.get("hostnames", [])),
         deployment=deployment and check_id("deployment", deployment),
         unready_reason=unready_reason,
         policy=policy and check_id("policy", policy),
+        path=check_path(fields["path"]) if "path" in fields else "",
+        strip_path=_read_flag(fields, "strip_path"),
     )
+
+
+def _read_flag(fields: Mapping[str, object], name: str) -> bool:
+    flag = fields.get(name, False)
+    if not isinstance(flag, bool):
+        raise ValueError(f"{name}: must be true or false")
+    return flag
 
 
 def _read_text(fields: Mapping[str, object], name: str) -> str:

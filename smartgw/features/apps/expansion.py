@@ -8,10 +8,11 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from smartgw.features.apps.records import injects_secrets
 from smartgw.routing.rules.plugin_entry import POLICY
 from smartgw.routing.rules.reader import MAX_BYTES, MAX_PLUGINS
 
-_REFERENCE: Final = re.compile(rb'[\[,]\{"policy":"')
+_REFERENCE: Final = re.compile(rb'[{,]"policy":"')
 _MALFORMED: Final = (AttributeError, KeyError, RecursionError, TypeError, ValueError)
 
 
@@ -28,7 +29,7 @@ class MissingPolicy(UnusablePolicy):
 
 
 class LeakingPolicy(UnusablePolicy):
-    """A policy would disclose secrets. The message includes the fix."""
+    """A policy would disclose secrets or be skipped. The message includes the fix."""
 
 
 def may_name_policies(document: bytes | None) -> bool:
@@ -45,6 +46,15 @@ def policy_names(document: bytes | None) -> set[str]:
         return {entry[POLICY] for entry in entries if POLICY in entry}
     except _MALFORMED:
         return set()  # malformed rules reject all requests anyway
+
+
+def host_selectors(document: bytes | None) -> list[dict[str, str]]:
+    """Return the `hosts` fields of the upstreams in a rules document."""
+    try:
+        upstreams = json.loads(document or b"{}")["upstreams"].values()
+        return [dict(upstream["hosts"]) for upstream in upstreams if "hosts" in upstream]
+    except _MALFORMED:
+        return []
 
 
 def expand(
@@ -77,6 +87,12 @@ def expand(
         rules = json.loads(document or b"{}")
         shared = [] if app_policy is None else plugins_of(app_policy)
         rules.setdefault("plugins", [])
+        for name in _policies_of_paths(rules, app_policy):
+            if injects_secrets(plugins_of(name)):
+                raise LeakingPolicy(
+                    f"policy {name} would pass secrets to a container that chose it; "
+                    "put them in another policy"
+                )
         for owner in _owners(rules):
             plugins = shared if owner is rules else []
             for entry in owner["plugins"]:
@@ -90,6 +106,25 @@ def expand(
         return json.dumps(rules, separators=(",", ":"), ensure_ascii=False).encode()
     except _MALFORMED:
         raise UnusablePolicy("the rules or one of their policies cannot be read") from None
+
+
+def _policies_of_paths(rules: dict[str, Any], app_policy: str | None) -> set[str]:
+    """Return the policies that containers require of routes. Raises LeakingPolicy."""
+    upstreams = rules.get("upstreams") or {}
+    required = set()
+    for route in rules.get("routes") or ():
+        targets = route.get("to") or ()
+        for target in [targets] if isinstance(targets, str) else targets:
+            name = (upstreams.get(target, {}).get("hosts") or {}).get(POLICY)
+            if not name or name == app_policy:
+                continue
+            if {POLICY: name} not in (*rules["plugins"], *route.get("plugins", ())):
+                raise LeakingPolicy(
+                    f"the containers of upstream {target} require policy {name}; "
+                    f"add it to the plugins of route {route['name']}"
+                )
+            required.add(name)
+    return required
 
 
 def _owners(rules: dict[str, Any]) -> Iterator[dict[str, Any]]:

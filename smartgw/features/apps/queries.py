@@ -11,6 +11,7 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, find_secret_references, secret_key
 from smartgw.features.apps.expansion import LeakingPolicy, UnusablePolicy, expand, policy_names
 from smartgw.features.apps.holders import SITE_PREFIX, Disagreement
+from smartgw.features.apps.labeled_paths import read_paths
 from smartgw.features.apps.records import (
     APPS,
     LABELED_POLICY,
@@ -94,7 +95,10 @@ def app_tenant(desired: ConfigState, app_id: str) -> str | None:
 def is_unconfigured(desired: ConfigState, app_id: str) -> bool:
     """Return whether a host registered an app, and nobody has given it settings or rules since."""
     app = get_app(desired, app_id)
-    if app is None or app.registered_by is None or rules_key(app_id) in desired.records:
+    if app is None or app.registered_by is None:
+        return False
+    paths = read_paths(get_rules(desired, app_id))
+    if paths is None or any(path.policy for path in paths):
         return False
     return app == App(app_id, tenant=app.tenant, owner=app.owner, labels=app.labels[:1])
 

@@ -12,6 +12,7 @@ from itertools import takewhile
 from typing import Final
 
 from smartgw.features.hosts.container_table import ContainerTable
+from smartgw.routing.rules.document import path_group
 from smartgw_hosts.protocol.enrollment import allows
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, APP_UNRESPONSIVE
 from smartgw_hosts.registry.records import HostRecord, HostState
@@ -74,7 +75,7 @@ class AgentContainers:
         self._is_truncated = False
         self._table = table
         self._tenancy = table.tenancy
-        self._granted: tuple[str, ...] = ()
+        self.granted: tuple[str, ...] = ()
         self._tenants: dict[str, str] = {}  # by app
         self._record_counts = Counter[str]()
         self._active_counts = Counter[str]()
@@ -125,7 +126,7 @@ class AgentContainers:
         if not (agent_changed or self._is_stale or self._has_room_changed()):
             return expired
         self._agent_state = state
-        self._granted = agent.granted
+        self.granted = agent.granted
         self._is_stale = False
         before = self.entries
         self.entries = dict(self._accept(agent))
@@ -155,7 +156,7 @@ class AgentContainers:
         self._active_counts.clear()
 
     def _tenant_of(self, app_id: str) -> str:
-        return self._tenancy.tenant_of(app_id, self._granted)
+        return self._tenancy.tenant_of(app_id, self.granted)
 
     def _count(self, tenant: str, *, records: int = 0, active: int = 0) -> None:
         self._table.add(tenant, records=records, active=active)
@@ -303,6 +304,7 @@ def _record(
         detail=detail,
         granted=agent.granted,
         http2=entry.http2,
-        deployment=entry.deployment,
-        policy=agent.policy or entry.policy,
+        deployment=path_group(entry.path, entry.policy) or entry.deployment,
+        # The policy of a path guards its route instead of the whole app.
+        policy=agent.policy or ("" if entry.path else entry.policy),
     )

@@ -14,7 +14,7 @@ from smartgw.control.context import Context
 from smartgw.features.apps.api.apps import AppDeletions
 from smartgw.features.apps.deleted import was_deleted, without_markers
 from smartgw.features.apps.queries import is_unconfigured
-from smartgw.features.apps.records import App, app_key
+from smartgw.features.apps.records import App, app_key, rules_key
 from smartgw.features.hosts.api.pin import PinApi
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.records import TOKENS
@@ -81,4 +81,8 @@ def _expire(deletions: AppDeletions, app_id: str, state: ConfigState) -> StateCh
     if not is_unconfigured(state, app_id) or was_deleted(state, app_id):
         return {}
     invited = any(app_id in token.apps for token in state.listed_records(TOKENS, EnrollmentToken))
-    return {} if invited or deletions.cascade(app_id, state) else {app_key(app_id): None}
+    dependents = deletions.cascade(app_id, state)
+    # Any rules come from labels, which would write them again.
+    if invited or dependents.keys() - {rules_key(app_id)}:
+        return {}
+    return {**dependents, app_key(app_id): None}

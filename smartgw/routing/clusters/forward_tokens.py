@@ -66,6 +66,7 @@ _MAX_TOKEN_BYTES: Final[int] = (
     + (1 + _OWNER_EPOCH_BYTES)
     + _MAX_CALLER_BYTES
     + _MAX_PATTERNS * (1 + 64)
+    + (1 + 255)  # the group of a path
     + TAG_BYTES
 )
 _FINAL_CHARS_ONE_BYTE: Final = b"AQgw"
@@ -508,25 +509,29 @@ def _decode_caller(raw: bytes) -> tuple[Consumer | None, bool, bytes]:
 
 @lru_cache(maxsize=1_024)
 def _encode_hosts(hosts: HostSubset) -> bytes:
-    """Encode the version and region patterns of the selected and excluded hosts."""
+    """Encode the version and region patterns of the selected and excluded hosts, and any group."""
     globs = [glob for subset in (hosts, *hosts.without) for glob in (subset.version, subset.region)]
     texts = [b"*".join(_ANY if glob is None else glob) for glob in globs]
+    if hosts.group:
+        texts.append(hosts.group.encode())
     return b"".join([b"%c%b" % (len(text), text) for text in texts])
 
 
 def _decode_hosts(raw: bytes) -> HostSubset:
     """Decode an encoded host selector. Raises ValueError."""
-    globs: list[Glob | None] = []
+    texts: list[bytes] = []
     while raw:
         end = 1 + raw[0]
         if len(raw) < end:
             raise ValueError("a version or region is truncated")
-        globs.append(_glob(raw[1:end]))
+        texts.append(raw[1:end])
         raw = raw[end:]
+    group = texts.pop().decode() if len(texts) % 2 and texts[-1].startswith(b"/") else ""
+    globs = [_glob(text) for text in texts]
     if len(globs) % 2 or not 2 <= len(globs) <= _MAX_PATTERNS:
         raise ValueError("wrong number of versions and regions")
     without = [HostSubset(globs[n], globs[n + 1]) for n in range(2, len(globs), 2)]
-    return HostSubset(globs[0], globs[1], tuple(without))
+    return HostSubset(globs[0], globs[1], tuple(without), group)
 
 
 def _glob(text: bytes) -> Glob | None:

@@ -112,7 +112,10 @@ class SiblingTable:
 
 
 def _matches(group: TunneledApps, subset: HostSubset | None, deployment: str | None) -> bool:
-    if deployment is not None and group.deployment not in ("", deployment):
+    if subset is not None and subset.group:
+        if group.deployment != subset.group:
+            return False
+    elif deployment is not None and group.deployment not in ("", deployment):
         return False
     if subset is None:
         return True

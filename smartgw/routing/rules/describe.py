@@ -60,6 +60,8 @@ def upstream_text(upstream: Upstream) -> str:
         return f"a {upstream.status} response from the gateway"
     selectors = (("version", upstream.version), ("region", upstream.region))
     texts = [f"{name} {_text(glob)}" for name, glob in selectors if glob is not None]
+    if upstream.group:
+        texts.append(f"path {upstream.group}")
     return f"its hosts of {' and '.join(texts)}" if texts else "all of its hosts"
 
 

@@ -114,11 +114,22 @@ class HostSubset:
     Attributes:
         version, region: patterns for the values that hosts announce, None for any.
         without: hosts to exclude unless no others are healthy. Exclusions cannot be nested.
+        group: the `path_group` of the containers to select, or empty for hosts without a path.
     """
 
     version: Glob | None = None
     region: Glob | None = None
     without: "tuple[HostSubset, ...]" = ()
+    group: str = ""
+
+
+def path_group(path: str, policy: str) -> str:
+    """Return the `deployment` of the containers with these labels, or "" if they have no path.
+
+    Like a model deployment's containers, they get none of the app's other requests. No model
+    deployment can select them, because its ID cannot contain a slash.
+    """
+    return f"{path} (policy {policy})" if path and policy else path
 
 
 @dataclass(frozen=True)

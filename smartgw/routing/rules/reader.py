@@ -24,6 +24,7 @@ from smartgw.routing.rules.document import (
     UpstreamUrl,
     UrlUpstream,
     parse_glob,
+    path_group,
 )
 from smartgw.routing.rules.form import (
     RESERVED_VARIABLES,
@@ -34,10 +35,10 @@ from smartgw.routing.rules.form import (
 )
 from smartgw.routing.rules.networks import MAX_NETWORKS
 from smartgw.routing.rules.paths import PathPattern, has_dots, segments_of
-from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.plugin_entry import PluginEntry, check_policy_name
 from smartgw.routing.rules.regex import MAX_REGEXES, Regex
 from smartgw_hosts.http.syntax import is_token, normalize_header_name
-from smartgw_hosts.protocol.ids import MAX_APP_ID_BYTES, check_app_id
+from smartgw_hosts.protocol.ids import MAX_APP_ID_BYTES, MAX_PATH_LENGTH, check_app_id, check_path
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header, read_pinned_key
 
 MAX_URLS: Final = 100
@@ -70,9 +71,10 @@ def read_upstream(form: FieldReader, label: Callable[[str], str]) -> Upstream | 
     if "hosts" in form:
         selector = form.form("hosts")
         texts = [selector.text(name, _MAX_PATTERN, "*") for name in ("version", "region")]
+        group = _path_group(selector)
         selector.end()
         version, region = [None if text == "*" else parse_glob(text) for text in texts]
-        found = HostSubset(version, region)
+        found = HostSubset(version, region, group=group)
     elif "app" in form:
         try:
             found = AppUpstream(check_app_id(form.text("app", MAX_APP_ID_BYTES)))
@@ -84,6 +86,18 @@ def read_upstream(form: FieldReader, label: Callable[[str], str]) -> Upstream | 
         found = _urls(form, label)
     form.end()
     return found
+
+
+def _path_group(selector: FieldReader) -> str:
+    path = selector.text("path", MAX_PATH_LENGTH, "")
+    policy = selector.text("policy", _MAX_PATTERN, "")
+    if not path and not policy:
+        return ""
+    try:
+        return path_group(check_path(path), policy and check_policy_name(policy))
+    except ValueError as error:
+        selector.refuse("", f"has an invalid path or policy, which {error}")
+        return ""
 
 
 def _urls(form: FieldReader, label: Callable[[str], str]) -> UrlUpstream:

@@ -177,7 +177,7 @@ class RouteTable:
         self.others: dict[str, HostSubset] = {}
         for route in rules.routes:
             named = [self.upstreams.get(name) for name, _ in route.to]
-            subset = [upstream for upstream in named if isinstance(upstream, HostSubset)]
+            subset = [each for each in named if isinstance(each, HostSubset) and not each.group]
             if subset and HOSTS in dict(route.to):
                 self.others[route.name] = HostSubset(without=tuple(subset[:MAX_EXCLUDED_UPSTREAMS]))
         self.rows = tuple(ranked_rows(rules.routes))

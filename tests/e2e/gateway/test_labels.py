@@ -114,6 +114,45 @@ def test_wrong_labels_are_reported_until_they_are_fixed(
         wait_until(lambda: not east.host_record("east-2")["label_problems"])
 
 
+def test_paths_have_their_own_containers_and_policies(
+    federation: Federation, app: Upstream
+) -> None:
+    east, west = federation.gateways.values()
+    for name in ("front", "back"):
+        policy = {"plugins": [{"headers": {"request": {"set": {f"X-{name}": "1"}}}}]}
+        assert east.internal(f"/api/v3/policies/{name}?wait=30", "PUT", policy)[0] == 201
+    assert east.internal("/api/v3/apps/site", "PUT", {"owner": "east"})[0] == 201
+    token = join_token(east, apps=["site"])
+
+    def post(path: str) -> int:
+        return west.request(f"site.{BASE_DOMAIN}", path, "POST", body=b"x").status
+
+    with (
+        closing(Upstream(serve)) as api,
+        scripted_agent("east-5", east, token=token) as first,
+        scripted_agent("east-6", east, token=token) as second,
+    ):
+        first.publish(container("web", "site", app, path="/", policy="front"))
+        second.publish(container("api", "site", api, path="/api", policy="back", strip_path=True))
+        wait_until(lambda: post("/api/a") == post("/apiary") == 200 and api.requests)
+        for upstream, target, stamp in ((api, b"/a", b"x-back"), (app, b"/apiary", b"x-front")):
+            request = upstream.requests[-1]
+            names = {name.lower() for name, _ in request.headers}
+            assert (request.raw_target, names & {b"x-back", b"x-front"}) == (target, {stamp})
+
+        unguarded = {
+            "routes": [{"name": "all", "to": "api"}],
+            "upstreams": {"api": {"hosts": {"path": "/api", "policy": "back"}}},
+        }
+        assert "require policy back" in str(
+            east.internal("/api/v3/apps/site/rules", "PUT", unguarded)
+        )
+
+        second.publish()
+        wait_until(lambda: east.state("east-6.api--back") == "unhealthy")
+        assert (post("/api/a"), post("/")) == (503, 200)
+
+
 @pytest.mark.slow
 def test_a_hostname_moves_when_no_gateway_sees_its_old_label(
     federation: Federation, app: Upstream

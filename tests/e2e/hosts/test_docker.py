@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 import pytest
 
@@ -30,6 +31,48 @@ SHOP = {"app": "shop"}
 COMPOSE_FILE = REPO / "infra/docker/compose.yaml"
 WORKERS = 2
 TIMEOUT = 120.0
+PATHS_FILE = """
+services:
+  shop:
+    hostname: web
+    labels:
+      smartgw.hostnames: www.shop.example
+  api:
+    image: nginx:alpine
+    hostname: api
+    command: [sh, -c, "httpd -p 81 -h / && exec /app"]
+    labels:
+      smartgw.app: shop
+      smartgw.port: "80"
+      smartgw.path: /api
+      smartgw.strip-path: "true"
+      smartgw.admin.port: "81"
+      smartgw.admin.path: /admin
+      smartgw.admin.strip-path: "true"
+      smartgw.admin.policy: office
+  vault:
+    image: smartgw
+    hostname: vault
+    working_dir: /etc
+    healthcheck: { disable: true }
+    volumes: ["./cert.pem:/cert.pem:ro"]
+    entrypoint:
+      - python
+      - -c
+      - |
+        import http.server, ssl
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain("/cert.pem")
+        server = http.server.ThreadingHTTPServer(("", 8443), http.server.SimpleHTTPRequestHandler)
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        server.serve_forever()
+    labels:
+      smartgw.app: shop
+      smartgw.port: "8443"
+      smartgw.https: "true"
+      smartgw.path: /vault
+      smartgw.strip-path: "true"
+"""
 
 
 @dataclass
@@ -63,7 +106,7 @@ class Client:
         self._domain = domain
         self._context = ssl.create_default_context(cadata=root)
 
-    def request(self, app: str, method: str = "GET") -> str:
+    def request(self, app: str, method: str = "GET", path: str = "/") -> str:
         """Return the name of the container that responded, or a text that starts with "error"."""
         hostname = f"{app}.{self._domain}"
         try:
@@ -72,7 +115,7 @@ class Client:
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with plain, closing(http.client.HTTPConnection(hostname)) as connection:
                 connection.sock = self._context.wrap_socket(plain, server_hostname=hostname)
-                connection.request(method, "/" if method == "GET" else "/cgi-bin/write")
+                connection.request(method, path if method == "GET" else "/cgi-bin/write")
                 response = connection.getresponse()
                 body = response.read().decode().strip()
         except (OSError, http.client.HTTPException) as error:
@@ -286,3 +329,46 @@ def test_the_compose_example_serves_two_apps_over_https(compose_engine: Engine) 
     print(engine.run(f"{compose} logs"))  # which also checks them for tracebacks
     engine.run(f"{compose} down && {compose} up -d --wait")
     wait_for_apps()
+
+
+def test_compose_services_share_a_hostname(compose_engine: Engine) -> None:
+    """13.35: paths, policies, several ports and HTTPS, next to the unedited example."""
+    engine = compose_engine
+    compose = install_compose()
+    home = engine.machine.disk / "home"
+    (home / "compose.override.yaml").write_text(PATHS_FILE)
+    (home / "office.toml").write_text('[[plugins]]\nip_filter = { allow = ["192.0.2.0/24"] }')
+    engine.run(
+        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=vault -keyout key.pem -out cert.pem"
+        " && cat key.pem >> cert.pem && chmod 644 cert.pem"
+    )
+    engine.run(f"{compose} up -d")
+    smartgw = f"{compose} exec -T gateway smartgw"
+    get_root = f"{smartgw} certs root www.shop.example || true"
+    wait_until(lambda: "BEGIN" in engine.run(get_root), timeout=TIMEOUT)
+    client = Client(engine, "shop.example", engine.run(get_root))
+
+    def expect(path: str, start: str) -> None:
+        request = partial(client.request, "www", path=path)
+        wait_until(lambda: request().startswith(start), timeout=TIMEOUT, description=request)
+
+    expect("/", "web")
+    expect("/api/", "api")
+    expect("/vault/hostname", "vault")
+    expect("/admin/", "error: GET 503")
+    engine.run(f"{smartgw} policies set office -f - < office.toml")
+    expect("/admin/", "error: GET 403")
+    engine.run(f"sed s,192.0.2.0/24,0.0.0.0/0, office.toml | {smartgw} policies set office -f -")
+    expect("/admin/app", "#!/bin/sh")
+
+    engine.run(f"{compose} rm --stop --force api")
+    expect("/api/", "error: GET 503")
+    assert client.request("www") == "web"
+    (home / "compose.override.yaml").write_text(PATHS_FILE.replace("/api", "/v2"))
+    engine.run(f"{compose} up -d api")
+    expect("/v2/", "api")
+    expect("/api/", "error: GET 404")
+
+    engine.run(f"{compose} rm --stop --force api && {smartgw} apps rules delete shop --yes")
+    expect("/vault/hostname", "vault")
+    expect("/v2/", "error: GET 404")

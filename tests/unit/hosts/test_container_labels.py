@@ -3,11 +3,11 @@
 import pytest
 
 from smartgw_hosts.containers.labels import NETWORK_LABEL, LabelError, Labels, parse_labels
-from smartgw_hosts.containers.model import Container
+from smartgw_hosts.containers.model import BackendTls, Container
 
 
 def test_all_labels_reach_the_container() -> None:
-    labels = parse_labels(
+    (labels,) = parse_labels(
         {
             "smartgw.app": "shop",
             "smartgw.port": "3000",
@@ -22,7 +22,6 @@ def test_all_labels_reach_the_container() -> None:
             "other": "",
         }
     )
-    assert labels is not None
     assert (labels.port, labels.network) == (3000, "backend")
     assert labels.container(name="a", address=("10.0.0.1", 1), source="s") == Container(
         name="a",
@@ -40,8 +39,8 @@ def test_all_labels_reach_the_container() -> None:
 
 
 def test_only_the_app_is_required() -> None:
-    assert parse_labels({"io.smartgw.builder": "x"}) is None
-    assert parse_labels({"smartgw.app": "a", "smartgw.port": "http"}) == Labels("a", port="http")
+    assert parse_labels({"io.smartgw.builder": "x"}) == []
+    assert parse_labels({"smartgw.app": "a", "smartgw.port": "http"}) == [Labels("a", port="http")]
     with pytest.raises(LabelError, match=r"smartgw\.app is missing"):
         parse_labels({"smartgw.port": "80"})
 
@@ -90,3 +89,55 @@ def test_an_unknown_label_is_never_ignored(label: str, advice: str) -> None:
     with pytest.raises(LabelError) as raised:
         parse_labels({label: "x"}, unsupported=[NETWORK_LABEL])
     assert advice in str(raised.value)
+
+
+def shop(text: str) -> dict[str, str]:
+    """Return the labels for a text such as "port=80 path=/api"."""
+    pairs = (item.split("=") for item in f"app=shop {text}".split())
+    return {f"smartgw.{name}": value for name, value in pairs}
+
+
+def test_groups_and_paths() -> None:
+    parsed = parse_labels(shop("path=/a/,/b policy=staff ui.app=admin ui.port=81 ui.https=true"))
+    assert parsed == [
+        Labels("shop", path="/a", policy="staff"),
+        Labels("shop", path="/b", policy="staff"),
+        Labels("admin", port=81, policy="staff", tls=BackendTls(), group="ui"),
+    ]
+    assert len({labels.suffix for labels in parsed}) == 3
+    assert parse_labels(shop("path=/hooks ui.path=/ ui.policy=staff"))
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        *((f"path={path}", "a prefix") for path in ("", "a", "/a/..", "/a//b", "/{a}", "/%61")),
+        ("strip-path=true", "add smartgw.path"),
+        ("ui.port=81", "set smartgw.ui.app"),
+        ("ui.path=/admin ui.policy=staff", "without policy staff"),
+        ("path=/a strip-path=true ui.path=/admin ui.policy=staff", "without policy staff"),
+    ],
+)
+def test_unsafe_paths_are_rejected(text: str, message: str) -> None:
+    with pytest.raises(LabelError, match=message):
+        parse_labels(shop(text))
+
+
+@pytest.mark.parametrize(
+    ("label", "value", "translation"),
+    [
+        ("routers.a.rule", "Host(`a.test`) || Host(`b.test`)", "hostnames=a.test,b.test"),
+        ("routers.a.rule", "Host(`a.test`) && PathPrefix(`/api/`)", "path=/api"),
+        ("middlewares.a.stripPrefix.prefixes", "/api", "path=/api strip-path=true"),
+        ("services.a.loadbalancer.server.scheme", "https", "https=true"),
+        ("services.a.loadbalancer.server.port", "81", "ui.app=ui ui.port=81"),
+        ("routers.a.rule", "Host(`a.test`) && ClientIP(`10.0.0.0/8`)", "ignore-other-proxies=true"),
+        ("routers.a.entrypoints", "lan", "ignore-other-proxies=true"),
+        ("middlewares.a.ratelimit.average", "5", "ignore-other-proxies=true"),
+    ],
+)
+def test_traefik_labels_must_be_translated(label: str, value: str, translation: str) -> None:
+    labels = shop("hostnames=a.test") | {f"traefik.http.{label}": value}
+    with pytest.raises(LabelError, match="another proxy"):
+        parse_labels(labels)
+    assert parse_labels(labels | shop(translation))

@@ -199,6 +199,6 @@ def test_another_proxys_guard_needs_consent(labels: dict[str, str]) -> None:
     assert inventory(details(labels=labels | {"smartgw.ignore-other-proxies": "true"})).containers
 
 
-def test_another_proxys_routing_labels_are_ignored() -> None:
-    labels = {"traefik.http.routers.auth.rule": "Host(`a.test`)", ROUTER: "zip@docker", **COMPRESS}
+def test_another_proxys_harmless_labels_are_ignored() -> None:
+    labels = {"traefik.http.routers.auth.tls": "true", ROUTER: "zip@docker", **COMPRESS}
     assert inventory(details(labels=labels)).containers

@@ -38,8 +38,7 @@ def service(
 ) -> Service:
     metadata = {"namespace": namespace, "name": "api", "uid": "1", "labels": labels}
     item = {"metadata": {**metadata, "annotations": annotations}, "spec": {"ports": [HTTP], **spec}}
-    parsed = parse_service(item, Namespaces(grants, of_tenants=of_tenants))
-    assert parsed is not None
+    (parsed,) = parse_service(item, Namespaces(grants, of_tenants=of_tenants))
     return parsed
 
 
@@ -71,7 +70,17 @@ def pod_names(inventory: Inventory) -> list[str]:
 
 def test_a_service_without_our_labels_is_ignored() -> None:
     metadata = {"namespace": "a", "name": "b", "uid": "1", "labels": {"app": "b"}}
-    assert parse_service({"metadata": metadata, "spec": {}}, Namespaces()) is None
+    assert parse_service({"metadata": metadata, "spec": {}}, Namespaces()) == []
+
+
+def test_a_service_can_serve_several_ports() -> None:
+    labels = {**API, "smartgw.port": "http", "smartgw.m.port": "metrics", "smartgw.m.path": "/m"}
+    metadata = {"namespace": "prod", "name": "api", "uid": "1", "annotations": labels}
+    spec = {"ports": [HTTP, {"name": "metrics", "port": 90}]}
+    services = parse_service({"metadata": metadata, "spec": spec}, Namespaces())
+    main, metrics = PodSelector("n1").select(services, [endpoint_slice(pod("a"))], 0).containers
+    assert (main.address[1], metrics.address[1], metrics.path) == (8080, 9091, "/m")
+    assert main.name != metrics.name
 
 
 def test_only_ready_pods_of_this_node_and_namespace_are_served() -> None:

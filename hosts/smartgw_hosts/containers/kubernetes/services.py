@@ -82,19 +82,23 @@ class EndpointSlice:
     pod_addresses: tuple[str, ...]
 
 
-def parse_service(item: Mapping[str, Any], namespaces: Namespaces) -> Service | None:
-    """Parse a Service object, or return None if it has no `smartgw.*` label or annotation."""
+def parse_service(item: Mapping[str, Any], namespaces: Namespaces) -> list[Service]:
+    """Parse a Service object into one item for each port and path in its labels."""
     metadata = item["metadata"]
     spec = item["spec"]
     service = Service(namespace=metadata["namespace"], name=metadata["name"], uid=metadata["uid"])
     try:
-        labels = parse_labels(_merge_annotations(metadata), unsupported=[NETWORK_LABEL])
-        if labels is None:
-            return None
-        app = namespaces.app_id(service.namespace, labels.app)
-        port = _choose_port(spec, labels.port)
+        parsed = parse_labels(_merge_annotations(metadata), unsupported=[NETWORK_LABEL])
+        return [_with_labels(service, spec, labels, namespaces) for labels in parsed]
     except LabelError as error:
-        return replace(service, problems=(str(error),))
+        return [replace(service, problems=(str(error),))]
+
+
+def _with_labels(
+    service: Service, spec: Mapping[str, Any], labels: Labels, namespaces: Namespaces
+) -> Service:
+    app = namespaces.app_id(service.namespace, labels.app)
+    port = _choose_port(spec, labels.port)
     hostnames = tuple(
         name for name in labels.hostnames if namespaces.allows_hostname(service.namespace, name)
     )
@@ -342,6 +346,8 @@ def _pods(service: Service, slices: Sequence[EndpointSlice]) -> dict[str, tuple[
     suffix = f"/{service.namespace}/{service.name}"
     if service.backend_port is not None:
         suffix += f":{service.backend_port}"
+    elif service.labels is not None:
+        suffix += service.labels.suffix
     for part in sorted(slices, key=lambda part: part.family == service.family):
         if port := part.ports.get(service.port_name):
             for endpoint in part.endpoints:

@@ -106,13 +106,13 @@ class KubernetesSource:
         self._rejected = problems
         self._problems_changed.set()
 
-    def _parse_service(self, item: Object) -> tuple[Service | None, ServiceSpec]:
+    def _parse_service(self, item: Object) -> tuple[list[Service], ServiceSpec]:
         return parse_service(item, self._namespaces), parse_spec(item)
 
     def _wanted_services(self) -> list[Service]:
         """Return the labeled Services and the ports that the controller lists."""
         objects = self._services.objects
-        services = [labeled for labeled, _ in objects.values() if labeled]
+        services = [service for labeled, _ in objects.values() for service in labeled]
         for backends in self._backends.objects.values() if self._backends else ():
             specs = {key: spec for key, (_, spec) in objects.items()}
             services += backend_services(backends, specs)

@@ -85,7 +85,8 @@ class HostDetail(HostSummary):
     key: str = Field(examples=["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"])
     weight: int = Field(examples=[100])
     deployment: str = Field(
-        examples=[""], description="The only model deployment that a container serves, or empty."
+        examples=[""],
+        description="The only model deployment, or path and policy, that a container serves.",
     )
     http2: bool = Field(description="Whether the host uses HTTP/2.")
     boot: int = Field(examples=[1])

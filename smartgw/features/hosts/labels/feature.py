@@ -20,6 +20,7 @@ from smartgw.control.feature import Feature
 from smartgw.control.health.heartbeat import MAX_UNUSED_HOSTNAMES
 from smartgw.features.apps.records import app_key
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.labels.paths import PathPlanner, RulesUpdate
 from smartgw.features.hosts.labels.plan import (
     Agent,
     Plan,
@@ -81,6 +82,8 @@ class LabelsFeature(Feature):
         self._inputs: tuple[Sequence[Agent], Policy] | None = None
         self._state: ConfigState | None = None
         self._plan = Plan()
+        self._paths = PathPlanner()
+        self._rules: Mapping[str, RulesUpdate] = {}
         self._timers = UnusedHostnames()
         self._failures: dict[Write, tuple[str, float]] = {}
         self._writer: asyncio.Task[None] | None = None
@@ -107,9 +110,11 @@ class LabelsFeature(Feature):
             self._state = state
             self._inputs = agents, policy
             self._plan = plan_labels(agents, state, policy)
+            self._rules = self._paths.plan(agents, state, self._plan)
         due = self._timers.due(self._plan, state, policy, now)
         self.unused = sorted(due, key=lambda held: held.hostname)[:MAX_UNUSED_HOSTNAMES]
-        writes = self._plan.to_claim
+        writes = {("", app_id): update.request for app_id, update in self._rules.items()}
+        writes |= self._plan.to_claim
         store = self.context.store
         if store is None:
             message = "cannot be registered through a remote gateway"
@@ -128,6 +133,7 @@ class LabelsFeature(Feature):
                 agent_id=agent_id,
                 token=self._tunnels.token_of(agent_id),
                 containers=tuple(self._hosts.containers(agent_id).values()),
+                granted=self._hosts.agents[agent_id].granted,
                 refused={
                     app_id: refusal.message(app_id)
                     for host_id in self._hosts.containers(agent_id)
@@ -155,9 +161,8 @@ class LabelsFeature(Feature):
         }
         for (hostname, app_id), (message, _) in self._failures.items():
             request = writes[hostname, app_id]
-            problems[request.agent_id].append(
-                ContainerProblem(request.source, f"smartgw.hostnames: {message}")
-            )
+            text = f"smartgw.{'hostnames' if hostname else 'path'}: {message}"
+            problems[request.agent_id].append(ContainerProblem(request.source, text))
         for agent_id, rejected in problems.items():
             self._hosts.reject(agent_id, [*self._policy_problems(agent_id), *rejected])
 
@@ -184,7 +189,10 @@ class LabelsFeature(Feature):
             for hostname, app_id in islice(ready, _WRITES_PER_ROUND):
                 request = writes[hostname, app_id]
                 with self._recording_failure((hostname, app_id)):
-                    await self._claim(store, hostname, app_id, request)
+                    if hostname:
+                        await self._claim(store, hostname, app_id, request)
+                    else:
+                        await self._write_rules(store, app_id)
         except Exception:  # the next round must still run
             _log.exception("failed to apply container labels; retrying shortly")
 
@@ -195,7 +203,7 @@ class LabelsFeature(Feature):
         except (ChangeRefused, NameTaken, Conflict) as error:
             self._failures[write] = str(error), time.monotonic() + _RETRY_SECONDS
         except StateUnavailable as error:
-            message = f"{write[0]} cannot be registered yet: {error}"
+            message = f"{write[0] or 'the path'} cannot be registered yet: {error}"
             self._failures[write] = message, time.monotonic() + _RETRY_SECONDS
         else:
             self._failures.pop(write, None)
@@ -210,6 +218,11 @@ class LabelsFeature(Feature):
         )
         if (await store.commit(plan)).change:
             _log.info("agent %s added %s to app %a", request.agent_id, hostname, app_id)
+
+    async def _write_rules(self, store: StateStore, app_id: str) -> None:
+        update = self._rules.get(app_id)
+        if update is not None and (await store.commit(update.change)).change:
+            _log.info("labels changed the paths of app %a", app_id)
 
     async def _release(self, store: StateStore, policy: Policy) -> None:
         siblings = self._tunnels.siblings

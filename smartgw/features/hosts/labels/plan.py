@@ -1,6 +1,6 @@
 """Decides what container labels require of the shared state.
 
-Containers are not part of the shared state, so a write is needed only for a new hostname.
+Containers are not part of the shared state, so a write is needed only for a new hostname or path.
 """
 
 from collections import Counter, defaultdict
@@ -35,7 +35,7 @@ APP_STOPPED_SECONDS: Final = 300.0
 """How long a hostname is kept when its app has no containers, as during a restart."""
 
 Write = tuple[str, str]
-"""A hostname and its app."""
+"""A hostname and its app. An empty hostname stands for the rules of the app's paths."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +47,13 @@ class Agent:
     containers: Sequence[ContainerEntry]
     refused: Mapping[str, str] = field(default_factory=dict)
     """Why the agent does not serve an app, by app ID."""
+    granted: tuple[str, ...] = ()
+    """The app patterns of the agent's enrollment."""
+
+    @property
+    def grantor(self) -> str:
+        """The ID of the agent's token, or else of the agent."""
+        return self.agent_id if self.token is None else self.token.token_id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,7 +70,7 @@ class Policy:
 
 
 class Request(NamedTuple):
-    """A container that needs a write. `grantor` is its agent's token ID, or else the agent's ID."""
+    """A container that needs a write."""
 
     agent_id: str
     grantor: str
@@ -141,7 +148,6 @@ def _plan_agent(
         apps.setdefault(container.app, container.source)
         for name in container.hostnames:
             hostnames.setdefault((name, container.app), container.source)
-    grantor = agent.agent_id if agent.token is None else agent.token.token_id
     problems = [
         ContainerProblem(source, f"smartgw.app: {agent.refused[app_id]}")
         for app_id, source in apps.items()
@@ -170,7 +176,7 @@ def _plan_agent(
         if error := error or _hostname_error(hostname, app_id, agent.token, state, policy):
             problems.append(ContainerProblem(source, f"smartgw.hostnames: {error}"))
         elif app_id not in agent.refused:
-            request = Request(agent.agent_id, grantor, source)
+            request = Request(agent.agent_id, agent.grantor, source)
             plan.hostnames.add((hostname, app_id))
             held = state.get(hostname_key(hostname, app_id), LabeledHostname)
             if held is None or policy.cluster not in held.clusters:

@@ -88,7 +88,7 @@ _TEXTS: Final = {
         "Check that smartgw host is running. For each host's reason: smartgw hosts",
     ),
     "no_matching_hosts": (
-        'No healthy host of "{app}"{where} has the required version, region or deployment.',
+        'No healthy host of "{app}"{where} has the required version, region, path or deployment.',
         "Start a matching host, or change the rules. For details: smartgw explain {quoted}",
     ),
     "some_hosts_down": (
@@ -315,8 +315,11 @@ def _in_clusters(
 
 
 def _matches(group: UpstreamGroup, target: Hosts, *, is_deployed: bool) -> bool:
+    if target.subset.group:
+        if group.deployment != target.subset.group:
+            return False
     # A model server's own status counts the hosts of all its deployments.
-    if group.deployment not in ("", target.deployment) and (target.deployment or not is_deployed):
+    elif group.deployment not in ("", target.deployment) and (target.deployment or not is_deployed):
         return False
     patterns = (target.subset.version, group.version), (target.subset.region, group.region)
     return all(glob is None or glob_matches(glob, value.encode()) for glob, value in patterns)

@@ -1,0 +1,96 @@
+"""Finds the Traefik and Caddy labels whose effect a container's own labels do not reproduce.
+
+Any label that is not known to be harmless counts, because it may restrict access.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from smartgw_hosts.containers.labels import Labels
+
+_FOREIGN: Final = re.compile(r"traefik\.|caddy(?:_\d+)?(?:\.|$)")
+_NAMED: Final = re.compile(r"traefik\.http\.(routers|services|middlewares)\.([^.]+)\.(.+)")
+_HARMLESS: Final = re.compile(
+    r"traefik\.(?:enable|docker\.network)"
+    r"|routers\.(?:tls|tls\.certresolver|tls\.domains.*|observability\..*)"
+    r"|middlewares\.(?:compress|redirectscheme|retry)(?:\..*)?"
+    r"|services\.loadbalancer\.healthcheck\.(?:interval|timeout)"
+    r"|caddy\.encode"
+)
+_PUBLIC_ENTRY_POINT: Final = re.compile(r"https?|web(?:[-_]?secured?)?")
+_MATCHER: Final = re.compile(r"(Host|PathPrefix)\(([^()]*)\)")
+_SIMPLE_RULE: Final = re.compile(
+    r"Host(?:\|\|Host)*"
+    r"|\(?(?:Host|\(Host(?:\|\|Host)*\))(?:&&(?:PathPrefix|\(PathPrefix(?:\|\|PathPrefix)*\)))?\)?"
+)
+"""A rule, without its arguments, that matches any of some prefixes on any of some hostnames."""
+_CADDY_UPSTREAMS: Final = re.compile(r"\{\{ *upstreams(?: +(\d+))? *\}\}")
+
+
+def find_untranslated(labels: Mapping[str, str], ours: Sequence["Labels"]) -> str | None:
+    """Return the name of another proxy's label that would be lost, or None."""
+    defined = {(named[1], named[2]) for label in labels if (named := _NAMED.match(label.lower()))}
+    # Middlewares go last, because the consent that they need would also hide a forgotten path.
+    for label in sorted(labels, key=lambda label: ("middlewares" in label, label)):
+        if _FOREIGN.match(label.lower()):
+            option = re.sub(r"^caddy_\d+", "caddy", _NAMED.sub(r"\1.\3", label.lower()))
+            if not _is_translated(option, labels[label], ours, defined):
+                return label
+    return None
+
+
+def _is_translated(
+    option: str, value: str, ours: Sequence["Labels"], defined: set[tuple[str, str]]
+) -> bool:
+    """Check one label. `option` is its name without that of a router, service or middleware."""
+    names = [name.removesuffix("@docker") for name in _items(value.lower())]
+    match option:
+        case "routers.rule":
+            is_translated = _serves_rule(value, ours)
+        case "routers.entrypoints":
+            is_translated = all(map(_PUBLIC_ENTRY_POINT.fullmatch, names))
+        case "routers.service":
+            is_translated = not any("@" in name for name in names)
+        case "routers.middlewares" | "middlewares.chain.middlewares":
+            is_translated = all(("middlewares", name) in defined for name in names)
+        case "middlewares.stripprefix.prefixes":
+            stripped = {each.path for each in ours if each.strip_path}
+            is_translated = {path.rstrip("/") for path in _items(value)} <= stripped
+        case "services.loadbalancer.server.port":
+            is_translated = any(str(each.port) == value for each in ours)
+        case "services.loadbalancer.server.scheme":
+            schemes = ("https" if each.tls else "h2c" if each.http2 else "http" for each in ours)
+            is_translated = value in schemes
+        case "services.loadbalancer.healthcheck.path":
+            is_translated = any(each.health_path == value for each in ours)
+        case "services.loadbalancer.passhostheader":
+            is_translated = names == ["true"] or any(each.host_header for each in ours)
+        case "caddy":
+            is_translated = all(_serves(name, "/", ours) for name in names)
+        case "caddy.reverse_proxy" if upstreams := _CADDY_UPSTREAMS.fullmatch(value):
+            is_translated = any(str(each.port) == (upstreams[1] or "80") for each in ours)
+        case _:
+            is_translated = bool(_HARMLESS.fullmatch(option))
+    return is_translated
+
+
+def _serves_rule(rule: str, ours: Sequence["Labels"]) -> bool:
+    if not _SIMPLE_RULE.fullmatch("".join(_MATCHER.sub(r"\1", rule).split())):
+        return False
+    arguments: dict[str, list[str]] = {"Host": [], "PathPrefix": []}
+    for matcher, text in _MATCHER.findall(rule):
+        arguments[matcher] += _items(text)
+    hostnames = {name.lower() for name in arguments["Host"]}
+    paths = set(arguments["PathPrefix"]) or {"/"}
+    return all(_serves(hostname, path, ours) for hostname in hostnames for path in paths)
+
+
+def _serves(hostname: str, path: str, ours: Sequence["Labels"]) -> bool:
+    apps = {each.app for each in ours if hostname in each.hostnames}
+    return any(each.app in apps and each.path.rstrip("/") == path.rstrip("/") for each in ours)
+
+
+def _items(text: str) -> list[str]:
+    return re.findall(r'[^\s,`"]+', text)

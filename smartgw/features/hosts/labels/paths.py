@@ -1,0 +1,213 @@
+"""Decides how `smartgw.path` labels change the rules of apps.
+
+A route outlives its containers, so that its requests never go to the containers of another path.
+Safety does not depend on when a route is stored, because a container with a path gets requests only
+from an upstream that names both its path and its policy.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Set
+from dataclasses import dataclass, field
+from typing import Final
+
+from smartgw.features.apps.deleted import CONTROLLER_PREFIXES
+from smartgw.features.apps.expansion import host_selectors
+from smartgw.features.apps.labeled_paths import LabeledPath, read_paths, write_paths
+from smartgw.features.apps.queries import create_policy_command, get_app, get_rules
+from smartgw.features.apps.records import (
+    App,
+    Policy,
+    RulesHead,
+    injects_secrets,
+    policy_key,
+    rules_key,
+)
+from smartgw.features.hosts.labels.plan import Agent, Plan, Request
+from smartgw.features.hosts.labels.records import LABELED_HOSTNAMES, LabeledHostname
+from smartgw.routing.grants import host_grant
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw_hosts.tunnel.inventory import ContainerProblem
+
+MAX_PATHS: Final = 50
+"""The number of labeled paths per app. Their rules fit in one record."""
+
+_Wanted = Mapping[LabeledPath, Set[Request]]
+"""The containers of an app by their path, which is empty for those without the label."""
+
+
+@dataclass(frozen=True, slots=True)
+class RulesUpdate:
+    """New rules for an app, and a container to which a failure is reported."""
+
+    app: App
+    old: bytes | None
+    new: bytes | None
+    request: Request
+
+    def change(self, state: ConfigState) -> StateChange:
+        """Return the change, which is empty if the app or its rules have changed meanwhile."""
+        app_id = self.app.app_id
+        if get_app(state, app_id) != self.app or get_rules(state, app_id) != self.old:
+            return {}
+        return {rules_key(app_id): None if self.new is None else RulesHead(app_id, self.new)}
+
+
+@dataclass(slots=True)
+class PathPlanner:
+    """Remembers who last requested each route, to tell a removed label from a stopped container."""
+
+    _requesters: dict[str, _Wanted] = field(default_factory=dict)
+
+    def plan(
+        self, agents: Iterable[Agent], state: ConfigState, plan: Plan
+    ) -> dict[str, RulesUpdate]:
+        """Return the rules to write by app ID, and add the rejected labels to `plan.problems`."""
+        by_id = {agent.agent_id: agent for agent in agents}
+        apps = {entry.app for agent in by_id.values() for entry in agent.containers if entry.path}
+        apps.update(self._requesters)
+        if not apps:
+            return {}
+        wanted = _wanted_paths(by_id.values(), apps, state)
+        hostnames = _labeled_hostnames(state, plan)
+        updates = {}
+        for app_id in apps:
+            app = get_app(state, app_id)
+            old = get_rules(state, app_id)
+            stored = read_paths(old)
+            dropped = self._find_dropped(app_id, stored or (), wanted[app_id])
+            if app is None:
+                continue
+            if stored is None:
+                errors = _unrouted(old, wanted[app_id])
+            else:
+                paths = {route.path: route for route in stored}
+                routes = _Routes(state, app, hostnames[app_id].union(app.hostnames), paths, dropped)
+                errors = routes.update(wanted[app_id], by_id)
+                if (new := write_paths(paths.values())) != old:
+                    request = min(wanted[app_id][max(wanted[app_id])])
+                    updates[app_id] = RulesUpdate(app, old, new, request)
+            for request, error in errors:
+                problem = ContainerProblem(request.source, f"smartgw.path: {error}")
+                plan.problems.setdefault(request.agent_id, []).append(problem)
+        return updates
+
+    def _find_dropped(
+        self, app_id: str, stored: Iterable[LabeledPath], wanted: _Wanted
+    ) -> set[LabeledPath]:
+        """Return the stored routes whose last containers now run with other labels."""
+        running = set[Request]().union(*wanted.values())
+        before = self._requesters.pop(app_id, {})
+        requesters = {route: wanted.get(route) or before.get(route, set()) for route in stored}
+        if requesters:
+            self._requesters[app_id] = requesters
+        return {route for route in requesters.keys() - wanted if requesters[route] & running}
+
+
+@dataclass(slots=True)
+class _Routes:
+    """The next routes of an app. A label never removes or replaces the policy of a path."""
+
+    state: ConfigState
+    app: App
+    hostnames: Set[str]
+    paths: dict[str, LabeledPath]
+    dropped: Set[LabeledPath]
+
+    def update(self, wanted: _Wanted, agents: Mapping[str, Agent]) -> list[tuple[Request, str]]:
+        """Apply the labels, and return the containers that get no requests, with the reasons."""
+        wanted_paths = {route.path for route in wanted}
+        for route in self.dropped:
+            if not route.policy and route.path not in wanted_paths:
+                del self.paths[route.path]
+        # Longer paths go first, because containers without a path depend on the outcome for /.
+        return [
+            (request, error)
+            for route in sorted(wanted, reverse=True)
+            for request in sorted(wanted[route])
+            if (error := self._add(route, agents[request.agent_id]))
+        ]
+
+    def _add(self, route: LabeledPath, agent: Agent) -> str:
+        """Add a route, or return why that is not possible."""
+        reset = f"or rebuild the routes with: smartgw apps rules delete {self.app.app_id}"
+        if not route.path:
+            return f"/ has its own containers; add the label, {reset}" if "/" in self.paths else ""
+        held = self.paths.get(route.path)
+        if held == route:
+            return ""
+        if error := self._permission_error(agent):
+            return error
+        if held is None:
+            if len(self.paths) >= MAX_PATHS:
+                return f"an app has at most {MAX_PATHS} labeled paths; use another app, {reset}"
+        elif held.policy not in ("", route.policy):
+            return f"{route.path} has policy {held.policy}; set smartgw.policy to that, {reset}"
+        elif held.policy == route.policy and held not in self.dropped:
+            return f"{route.path} keeps its earlier smartgw.strip-path; change the label, {reset}"
+        error = self._policy_error(route.policy)
+        # Without the policy, the route reserves the path but does not select the container.
+        self.paths[route.path] = (held or LabeledPath(route.path)) if error else route
+        return error
+
+    def _permission_error(self, agent: Agent) -> str:
+        app = self.app
+        if app.app_id.startswith(CONTROLLER_PREFIXES) or (app.access and app.access.catalog):
+            return f"{app.app_id} is a model catalog or belongs to an Ingress; use another app"
+        for hostname in sorted(self.hostnames):
+            if agent.token is None or not agent.token.allows_hostname(hostname):
+                return (
+                    f"the app is also served at {hostname}, which the agent's join token does not "
+                    f"allow; invite the agent again with --hostname {hostname}"
+                )
+        return ""
+
+    def _policy_error(self, name: str) -> str:
+        if name in ("", self.app.policy):
+            return ""
+        tenant = self.app.effective_tenant
+        policy = self.state.get(policy_key(tenant, name), Policy)
+        if policy is None:
+            return f"policy {name} does not exist; run: {create_policy_command(tenant, name)}"
+        if injects_secrets(policy.plugins):
+            return f"policy {name} passes secrets to its apps; choose another policy"
+        return ""
+
+
+def _wanted_paths(
+    agents: Iterable[Agent], apps: Set[str], state: ConfigState
+) -> Mapping[str, _Wanted]:
+    wanted: dict[str, dict[LabeledPath, set[Request]]] = {app_id: {} for app_id in apps}
+    for agent in agents:
+        grant = host_grant(agent.granted)
+        for entry in agent.containers:
+            app = get_app(state, entry.app) if entry.app in apps else None
+            if app is not None and grant.covers(app.app_id, app.effective_tenant):
+                route = LabeledPath(entry.path, entry.policy, entry.strip_path)
+                request = Request(agent.agent_id, agent.grantor, entry.source)
+                wanted[entry.app].setdefault(route, set()).add(request)
+    return wanted
+
+
+def _labeled_hostnames(state: ConfigState, plan: Plan) -> defaultdict[str, set[str]]:
+    """Return the hostnames that labels hold or are about to claim, by app ID."""
+    hostnames = defaultdict[str, set[str]](set)
+    for held in state.listed_records(LABELED_HOSTNAMES, LabeledHostname):
+        hostnames[held.app_id].add(held.hostname)
+    for hostname, app_id in plan.hostnames:
+        hostnames[app_id].add(hostname)
+    return hostnames
+
+
+def _unrouted(document: bytes | None, wanted: _Wanted) -> list[tuple[Request, str]]:
+    """Return the containers with a path that the operator's own rules do not select."""
+    selected = {(hosts.get("path"), hosts.get("policy", "")) for hosts in host_selectors(document)}
+    errors = []
+    for route, requests in wanted.items():
+        if route.path and (route.path, route.policy) not in selected:
+            policy = route.policy and f', policy = "{route.policy}"'
+            error = (
+                "the app has its own rules, which labels never change; add a route to an upstream "
+                f'with hosts = {{ path = "{route.path}"{policy} }}'
+            )
+            errors += [(request, error) for request in sorted(requests)]
+    return errors
