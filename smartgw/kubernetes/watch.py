@@ -3,11 +3,12 @@
 import asyncio
 import re
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from smartgw.kubernetes.objects import KINDS, Key, Manifest, Objects, Observed, parse
+from smartgw.kubernetes.objects import GATEWAY_GROUP, KINDS, Key, Manifest, Objects, Observed, parse
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client, Resource
 from smartgw_hosts.containers.kubernetes.mirror import Mirror
 
@@ -22,6 +23,10 @@ _QUERIES: Final = {
         "labelSelector": "endpointslice.kubernetes.io/managed-by!=endpointslice-controller.k8s.io"
     },
 }
+_ALPHA_TLS_POLICIES: Final = replace(
+    RESOURCES["BackendTLSPolicy"], api_version=f"{GATEWAY_GROUP}/v1alpha3"
+)
+"""The only version before Gateway API 1.4. Ignoring these policies would mean sending plaintext."""
 _CONCURRENT_READS: Final = 8
 _OBJECT_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 
@@ -34,12 +39,12 @@ class Watch:
         self._mirrors = {
             kind: Mirror(
                 resource,
-                parse=partial(parse, kind),
+                parse=partial(parse, resource.kind),
                 on_change=on_change,
                 query=_QUERIES.get(kind),
                 optional=resource.api_version.startswith("gateway."),
             )
-            for kind, resource in RESOURCES.items()
+            for kind, resource in {"alpha": _ALPHA_TLS_POLICIES, **RESOURCES}.items()
             if kind != "ConfigMap"
         }
         self._named: dict[str, dict[Key, Manifest | None]] = {"Secret": {}, "ConfigMap": {}}

@@ -15,7 +15,7 @@ from smartgw.kubernetes.importer.nginx import (
     merge_settings,
     read_controllers,
 )
-from smartgw.kubernetes.importer.stand_ins import named_policies, with_stand_ins
+from smartgw.kubernetes.importer.stand_ins import named_policies, with_stand_in_cas, with_stand_ins
 from smartgw.kubernetes.importer.values import (
     class_owners,
     class_values,
@@ -86,6 +86,7 @@ def _check(items: list[Item]) -> tuple[Findings, dict[str, Any]]:
         for item in native
         if item.source.kind != "Secret" or "sops" not in item.document
     )
+    objects = with_stand_in_cas(objects)
     controllers = read_controllers(items, objects, findings)
     settings = merge_settings(controllers, findings)
     owners = class_owners(controllers, objects, findings)
@@ -155,7 +156,8 @@ def _record(translation: Translation, policy: Policy, findings: Findings) -> Non
         is_problem = not verdict.ok and verdict.type in ("Accepted", "ResolvedRefs", "Warning")
         if is_problem or verdict.type == "PartiallyInvalid":
             reason = None if verdict.type == "Warning" else verdict.reason
-            prefix = f"listener {verdict.scope}: " if isinstance(verdict.scope, str) else ""
+            is_listener = verdict.source.kind == "Gateway" and verdict.scope
+            prefix = f"listener {verdict.scope}: " if is_listener else ""
             is_list = verdict.source.kind == "Ingress"
             for message in verdict.message.split(SEPARATOR) if is_list else [verdict.message]:
                 findings.add(verdict.source, prefix + message, reason)

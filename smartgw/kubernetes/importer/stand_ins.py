@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import cache
 from time import time
 
+from smartgw.kubernetes.backend_tls import ca_config_maps
 from smartgw.kubernetes.foreign_policies import gateway_parents
 from smartgw.kubernetes.importer.findings import Findings
 from smartgw.kubernetes.model import CONTROLLER_NAME, Source
@@ -47,6 +48,15 @@ def with_stand_ins(objects: Objects, findings: Findings) -> Objects:
         services={**services, **objects.services},
         secrets={**secrets, **objects.secrets},
     )
+
+
+def with_stand_in_cas(objects: Objects) -> Objects:
+    """Add the CAs of BackendTLSPolicies, which are usually generated in the cluster."""
+    cas = {
+        key: Manifest(Source("ConfigMap", *key), {}, data={"ca.crt": _certificate()["tls.crt"]})
+        for key in ca_config_maps(objects)
+    }
+    return replace(objects, config_maps={**cas, **objects.config_maps})
 
 
 def backend_ports(route: Manifest) -> Iterator[tuple[Key, int | None]]:

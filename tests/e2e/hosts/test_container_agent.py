@@ -1,22 +1,25 @@
 """13.32: the container agent serves the containers of a scripted source through two workers."""
 
 import logging
+import ssl
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from pathlib import Path
 
 import h2.events
 import pytest
 
 from smartgw_hosts.containers import pool
-from smartgw_hosts.containers.model import LabelProblem
+from smartgw_hosts.containers.model import BackendTls, LabelProblem
 from smartgw_hosts.sidecar import upstream as sidecar_upstream
 from tests.support.container_agent import ScriptedAgent, container, scripted_agent
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.http2_hosts import Http2HostConnection
 from tests.support.servers import WAIT_TIMEOUT, Nats
+from tests.support.tls import write_certificate
 from tests.support.upstreams import (
     HANDSHAKE,
     Connection,
@@ -268,6 +271,33 @@ def test_an_http2_container_is_served_and_disconnected_after_removal(
     assert connections
     agent.publish()
     wait_until(lambda: not connections)
+
+
+def test_http2_over_tls_with_another_host_header(
+    gateway: Gateway, agent: ScriptedAgent, app: str, upstream: NewUpstream, tmp_path: Path
+) -> None:
+    files = write_certificate(tmp_path)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files["certificate"], files["key"])
+    context.set_alpn_protocols(["http/1.1", "h2"])
+    seen: set[object] = set()
+
+    def script(connection: Connection) -> None:
+        with context.wrap_socket(connection.socket, server_side=True) as secured:
+            connection.socket = secured
+            seen.add(secured.selected_alpn_protocol())
+            host = Http2HostConnection(connection, {})
+            while True:
+                for event in host.events():
+                    if isinstance(event, h2.events.RequestReceived):
+                        seen.update(event.headers)
+                    elif isinstance(event, h2.events.StreamEnded):
+                        host.respond(event.stream_id)
+
+    server = upstream(script)
+    agent.serve(container("grpc", app, server, http2=True, tls=BackendTls(), host_header="api"))
+    wait_served(gateway, app, agent)
+    assert seen >= {"h2", (b":scheme", b"https"), (b":authority", b"api")}
 
 
 def test_problems_affect_only_their_container_and_are_logged_once(

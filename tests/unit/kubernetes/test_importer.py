@@ -281,3 +281,10 @@ def test_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
         error = capsys.readouterr().err
         assert "not valid YAML" in error
         assert "hidden" not in error
+
+
+def test_the_ca_of_a_tls_policy_is_assumed_to_exist() -> None:
+    validation = {"hostname": "nas", "caCertificateRefs": [{"kind": "ConfigMap", "name": "ca"}]}
+    spec = {"targetRefs": [{"kind": "Service", "name": "app"}], "validation": validation}
+    texts, _ = check(gateway(), route(), item("BackendTLSPolicy", "tls", spec))
+    assert all(text.startswith("served") for text in texts.values()), texts
