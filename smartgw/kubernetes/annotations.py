@@ -338,7 +338,7 @@ class _Reader:
         if (root := self._take("app-root", url_template)) and root != "/":
             options.app_root = self._plugin("app-root", {"redirect": {"to": root}})
         target = self._unread.get("rewrite-target", "")
-        options.regex = bool(self._take("use-regex", _flag) or target)
+        options.regex = bool(self._take("use-regex", _flag) or _ABSOLUTE_TARGET.fullmatch(target))
         if not _ABSOLUTE_TARGET.fullmatch(target):
             options.rewrite_target = self._take("rewrite-target", str) or None
         elif (url := self._take("rewrite-target", url_template)) and not options.redirect:
@@ -490,13 +490,13 @@ class _Reader:
             self._options.protected = True
 
 
-def checked_plugin(entry: Mapping[str, Any]) -> str:
+def checked_plugin(entry: Mapping[str, Any], variables: frozenset[str] = frozenset()) -> str:
     """Encode a plugin entry. Raises ValueError if the gateway would refuse it."""
     encoded = plugin(entry)
     if find_secret_references(encoded.encode()):
         raise ValueError('must not contain "secret:", which refers to the secrets of the gateway')
     try:
-        read_plugin(entry, "")
+        read_plugin(entry, "", variables)
     except RulesRefused as error:
         fault = error.faults[0]
         # The rest of the pointer may contain a user name from a Secret.

@@ -300,6 +300,11 @@ def _upstream(target: Backend | int, upstreams: Json) -> str:
     return name
 
 
+def upstream_name(backend: Backend) -> str:
+    """Return the name that a backend has in rules documents."""
+    return _upstream(backend, {})
+
+
 def _match(match: Match) -> Json:
     first = ["{service}"] if match.any_first_segment else []
     pattern = "/" + "/".join(first + _segments(match)) + ("{more}" if match.longer_segment else "")

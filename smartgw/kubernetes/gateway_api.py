@@ -49,6 +49,7 @@ SUPPORTED_FEATURES: Final = (
     "HTTPRoute308RedirectStatusCode",
     "HTTPRouteBackendProtocolH2C",
     "HTTPRouteBackendProtocolWebSocket",
+    "HTTPRouteBackendRequestHeaderModification",
     "HTTPRouteDestinationPortMatching",
     "HTTPRouteMethodMatching",
     "HTTPRouteNamedRouteRule",

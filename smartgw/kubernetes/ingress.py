@@ -26,7 +26,13 @@ from smartgw.kubernetes.backends import BackendResolver
 from smartgw.kubernetes.compiler import rejection
 from smartgw.kubernetes.ingress_aliases import CHALLENGE_PATH, REDIRECT_TO, expand_aliases
 from smartgw.kubernetes.ingress_classes import Classes, class_listener, class_ports
-from smartgw.kubernetes.ingress_paths import ROOT_ONLY_IN_NGINX, Path, read_path
+from smartgw.kubernetes.ingress_paths import (
+    Path,
+    literal_path,
+    literal_start,
+    refused_path,
+    regex_path,
+)
 from smartgw.kubernetes.limits import MAX_NAMED_SECRETS
 from smartgw.kubernetes.model import (
     ANY_HOSTNAME,
@@ -47,6 +53,7 @@ from smartgw.kubernetes.model import (
 from smartgw.kubernetes.objects import Fields, Key, Manifest, Objects
 from smartgw.kubernetes.references import Invalid, check_policy, policy_name
 from smartgw.kubernetes.snippets import PROXY_HEADERS
+from smartgw.routing.rules.regex import MAX_REGEXES, Regex
 from smartgw_hosts.protocol.ids import safe_repr
 
 SEPARATOR: Final = ". "
@@ -145,6 +152,12 @@ class _Entry:
         return "" if self.item is None else self.item.get("path") or "/"
 
     @property
+    def target(self) -> str | None:
+        """The rewrite target, which ingress-nginx ignores if it equals the path."""
+        target = self.ingress.options.rewrite_target
+        return None if target == self.text else target
+
+    @property
     def place(self) -> _Place:
         """Equal for entries that compete for the same requests."""
         return self.hostname, self.match, self.path is _DEFAULT_PATH
@@ -158,7 +171,9 @@ class _Entry:
         if gives_way:
             length = len(self.match.path)
         seniority = self.ingress.manifest.source.seniority
-        return -length, self.match.path, not self.match.exact, gives_way, seniority, self.index
+        # Among paths of equal length, ingress-nginx uses reverse alphabetical order.
+        reverse = [-ord(character) for character in self.match.path]
+        return -length, reverse, not self.match.exact, gives_way, seniority, self.index
 
 
 def _served_ingresses(objects: Objects, classes: Classes, *, offline: bool) -> list[Manifest]:
@@ -267,10 +282,7 @@ class _Translator:
             self._add_certificates(ingress)
             for entry in ingress.entries:
                 self._entries.setdefault(entry.hostname, []).append(entry)
-        for entries in self._entries.values():
-            if any(entry.ingress.options.regex for entry in entries):
-                _widen_guards(entries)
-                _prefer_longer_guards(entries)
+        _translate_paths(self._ingresses)
         self._drop_duplicates()
         for ingress in primaries:
             self._keep_certificates(ingress)
@@ -343,7 +355,8 @@ class _Translator:
                 url = f"{{scheme}}://{rule[REDIRECT_TO]}{{path}}{{query}}"
                 ingress.redirects[hostname] = plugin({"redirect": {"to": url, "status": 308}})
             for path_index, item in enumerate((rule.get("http") or {}).get("paths") or ()):
-                path = _path(ingress, item, regex=ingress.options.regex)
+                path_type = item.get("pathType") or "ImplementationSpecific"
+                path = literal_path(item.get("path") or "/", path_type)
                 backend = self._backend(ingress, item["backend"])
                 index = rule_index, path_index
                 ingress.entries.append(_Entry(ingress, hostname, index, path, backend, item))
@@ -489,10 +502,10 @@ class _Translator:
                     kept.append(entry)
                 elif winner.ingress is not entry.ingress:
                     owner = winner.ingress.manifest.source
-                    why = "older" if winner.path.length == entry.path.length else "guarded"
-                    message = f"{hostname}{entry.match.path} belongs to the {why} {owner}"
+                    message = f"{hostname}{entry.match.path} belongs to the older {owner}"
                     losers.setdefault(entry.ingress, []).append(message)
             self._entries[hostname] = kept
+            _warn_about_hidden_guards(kept[:MAX_REGEXES])
         for ingress, messages in losers.items():
             if ingress.options.protected or len(messages) == len(ingress.entries):
                 ingress.rejections += [("Conflicted", message) for message in messages]
@@ -653,71 +666,50 @@ class _Translator:
         return [entry]
 
 
-def _path(ingress: _Ingress, item: Fields, *, regex: bool, widen_exact: bool = False) -> Path:
-    """Translate a path, and reject its Ingress if it is not supported."""
-    path = read_path(
-        item.get("path") or "",
-        item.get("pathType") or "ImplementationSpecific",
-        regex=regex,
-        target=ingress.options.rewrite_target,
-        widen_exact=widen_exact,
-    )
-    if path.error is not None:
-        ingress.rejections.append(("UnsupportedPath", path.error))
-    return path
+def _translate_paths(ingresses: list[_Ingress]) -> None:
+    """Read paths as regular expressions where ingress-nginx does, and reject unsupported paths.
 
-
-def _widen_guards(entries: list[_Entry]) -> None:
-    """Make the guards of a hostname cover what they cover in ingress-nginx.
-
-    There, one Ingress with regular expressions turns every path of the hostname into one, even an
-    exact path. Open paths stay as written, because widening them would take requests from guards.
+    There, one Ingress with `use-regex` or a rewrite affects every path of its hostname.
     """
-    guarded = [entry for entry in entries if entry.ingress.options.protected]
-    prefixes = {entry.match.path.rstrip("/") for entry in guarded if not entry.match.exact}
-    for entry in guarded:
-        if entry.item is not None:
-            is_covered = entry.match.path.rstrip("/") in prefixes
-            entry.path = _path(entry.ingress, entry.item, regex=True, widen_exact=not is_covered)
+    entries = [entry for ingress in ingresses for entry in ingress.entries if entry.item]
+    primaries = [entry for entry in entries if not is_canary(entry.ingress.manifest)]
+    hostnames = {each.hostname for each in primaries if each.ingress.options.regex or each.target}
+    prefixes = {(each.hostname, each.text) for each in primaries if not each.match.exact}
+    for entry in entries:
+        ingress = entry.ingress
+        if entry.hostname in hostnames:
+            text = entry.text
+            # Otherwise, the two paths would be equal, and one of them could lose its guards.
+            if entry.match.exact and (entry.hostname, text) in prefixes:
+                ingress.warnings.append(
+                    f"{safe_repr(text)} stays exact, because it is also a prefix"
+                )
+                text += "$"
+            entry.path = regex_path(text, entry.target)
+        elif not entry.match.exact and any(character in entry.text for character in "*([|"):
+            reason = f"looks like a regular expression, but is literal without {PREFIX}use-regex"
+            if ingress.options.protected:
+                entry.path = refused_path(entry.text, reason)
+            else:
+                ingress.warnings.append(f"the path {safe_repr(entry.text)} {reason}")
+        if entry.path.error is not None:
+            ingress.rejections.append(("UnsupportedPath", entry.path.error))
 
 
-def _prefer_longer_guards(entries: list[_Entry]) -> None:
-    """Keep paths from taking requests from a guard that ingress-nginx prefers.
-
-    With regular expressions, ingress-nginx tries the longest text first, so `/api(/|$)(.*)` gets
-    the requests for `/api/v1`.
-    """
-
-    def precedence(entry: _Entry) -> tuple[int, str]:
-        return len(entry.text), entry.text
-
-    guards: dict[str, _Entry] = {}
-    for entry in sorted(entries, key=precedence, reverse=True):
-        if entry.item is None or entry.path.approximate:
+def _warn_about_hidden_guards(entries: list[_Entry]) -> None:
+    """Report open expressions that take requests from a guard although they are less specific."""
+    starts = {each: literal_start(each.text) for each in entries if each.ingress.options.protected}
+    for entry in entries:
+        if starts.pop(entry, None) or not starts or entry.match.regex is None:
             continue
-        path = entry.match.path.lower().rstrip("/") + "/"
-        prefixes = (path[: end + 1] for end, character in enumerate(path) if character == "/")
-        guard = max(filter(None, map(guards.get, prefixes)), key=precedence, default=None)
-        if guard is not None and guard.text != entry.text and guard.ingress is not entry.ingress:
-            _give_way(entry, guard)
-        is_prefix = not entry.match.exact and entry.text != ROOT_ONLY_IN_NGINX
-        if entry.ingress.options.protected and is_prefix:
-            guards.setdefault(path, entry)
-
-
-def _give_way(entry: _Entry, guard: _Entry) -> None:
-    """Rank an open path last, and close one that has other guards, since both sets must hold."""
-    own, required = entry.ingress.options, guard.ingress.options
-    message = (
-        f"{entry.hostname}{entry.text} is ignored, because the guarded path {guard.text} of "
-        f"{guard.ingress.manifest.source} is longer; to exempt it, end it with (/|$)(.*)"
-    )
-    has_guards = {*required.guards} <= {*own.guards} and required.login in (None, own.login)
-    if not own.protected:
-        entry.path = replace(entry.path, length=0)
-        entry.ingress.warnings.append(message)
-    elif guard.ingress.rejections or not has_guards:
-        entry.ingress.rejections.append(("Conflicted", message))
+        regex = Regex(entry.match.regex)
+        own_length = len(literal_start(entry.text))
+        for guard, start in starts.items():
+            if len(start) >= own_length and regex.matches(start.encode()):
+                guard.ingress.warnings.append(
+                    f"{entry.hostname}{start} is not guarded, because the path {entry.text} of "
+                    f"{entry.ingress.manifest.source} comes first; make the guarded path longer"
+                )
 
 
 def _limit_size(ingress: _Ingress) -> None:
@@ -812,6 +804,8 @@ def _canary_rules(
 
 
 def _serves(match: Match, path: str) -> bool:
+    if match.regex is not None:
+        return Regex(match.regex).matches(path.encode())
     return path == match.path or (not match.exact and path.startswith(f"{match.path.rstrip('/')}/"))
 
 

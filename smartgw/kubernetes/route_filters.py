@@ -16,6 +16,12 @@ _HEADER_FILTERS: Final = {
     "RequestHeaderModifier": ("requestHeaderModifier", "request"),
     "ResponseHeaderModifier": ("responseHeaderModifier", "response"),
 }
+_CORS_HEADERS: Final = {
+    "allowOrigins": "Access-Control-Allow-Origin",
+    "allowMethods": "Access-Control-Allow-Methods",
+    "allowHeaders": "Access-Control-Allow-Headers",
+    "exposeHeaders": "Access-Control-Expose-Headers",
+}
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _DURATION_PART: Final = re.compile(r"([0-9]+)(ms|h|m|s)")
 _MILLISECONDS: Final = {"h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
@@ -32,19 +38,46 @@ def plugins_of(rule: Fields, port: Port) -> tuple[str, ...]:
     for entry in rule.get("filters") or ():
         kind = entry["type"]
         if kind in _HEADER_FILTERS:
-            field, direction = _HEADER_FILTERS[kind]
-            if changes := _header_changes(entry[field]):
-                entries.append({"headers": {direction: changes}})
+            entries.append({"headers": _header_settings(entry)})
+        elif kind == "CORS":
+            entries.append(_cors(entry["cors"]))
         elif kind == "RequestRedirect":
             final.append(_redirect(entry["requestRedirect"], rule, port))
         elif kind == "URLRewrite":
             final.append(_rewrite(entry["urlRewrite"], rule))
+        elif kind == "ExternalAuth":
+            raise unsupported("ExternalAuth is not supported; use a policy with forward_auth")
         elif kind != "ExtensionRef":  # see References.policies
             raise unsupported(f"the filter {kind} is not supported")
     if len(final) > 1:
         raise Invalid("IncompatibleFilters", "a rule can have only one redirect or rewrite")
     # A redirect ends the request, so it comes last, where header filters still apply to it.
     return tuple(plugin(entry) for entry in entries + final)
+
+
+def backend_plugins(by_upstream: dict[str, list[Fields]]) -> tuple[str, ...]:
+    """Return the plugins for the filters of a rule's backendRefs. Raises Invalid."""
+    return tuple(
+        plugin({"headers": _header_settings(entry) | {"upstream": upstream}})
+        for upstream, filters in by_upstream.items()
+        for entry in filters
+    )
+
+
+def preflight(rule: Fields) -> tuple[str, ...]:
+    """Return the plugins that answer CORS preflights, if the rule has a CORS filter."""
+    for entry in rule.get("filters") or ():
+        if entry["type"] == "CORS":
+            return plugin(_cors(entry["cors"])), plugin({"respond": {"status": 204}})
+    return ()
+
+
+def _cors(cors: Fields) -> Fields:
+    if cors.get("allowOrigins") != ["*"] or cors.get("allowCredentials"):
+        raise unsupported("a CORS filter can only allow the origin * without credentials")
+    headers = {name: ", ".join(cors[key]) for key, name in _CORS_HEADERS.items() if cors.get(key)}
+    headers["Access-Control-Max-Age"] = str(cors.get("maxAge", 5))
+    return {"headers": {"response": {"set": headers}}}
 
 
 def first_values(entries: list[Fields] | None, *, ignore_case: bool) -> list[Fields]:
@@ -55,7 +88,13 @@ def first_values(entries: list[Fields] | None, *, ignore_case: bool) -> list[Fie
     return list(first.values())
 
 
-def _header_changes(modifier: Fields) -> dict[str, Any]:
+def _header_settings(entry: Fields) -> dict[str, Any]:
+    if entry["type"] not in _HEADER_FILTERS:
+        raise unsupported(
+            f"a backendRef cannot have the filter {entry['type']}; move it to the rule"
+        )
+    field, direction = _HEADER_FILTERS[entry["type"]]
+    modifier = entry[field]
     changes: dict[str, Any] = {}
     for action in ("set", "add"):
         for header in first_values(modifier.get(action), ignore_case=True):
@@ -72,7 +111,7 @@ def _header_changes(modifier: Fields) -> dict[str, Any]:
         if name in seen:
             raise unsupported(f"a filter has more than one action for header {name}")
         seen.add(name)
-    return changes
+    return {direction: changes}
 
 
 def _redirect(redirect: Fields, rule: Fields, port: Port) -> Fields:

@@ -3,14 +3,24 @@
 import math
 import re
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import Final
 
+from smartgw.kubernetes.compiler import upstream_name
+from smartgw.kubernetes.ingress_paths import literal_start
 from smartgw.kubernetes.model import Backend, Match, Port, Rule, Source, Target, plugin
 from smartgw.kubernetes.objects import Fields, Manifest
 from smartgw.kubernetes.references import Invalid, References
-from smartgw.kubernetes.route_filters import first_values, plugins_of, unsupported
+from smartgw.kubernetes.route_filters import (
+    backend_plugins,
+    first_values,
+    plugins_of,
+    preflight,
+    unsupported,
+)
 from smartgw.routing.rules.reader import MAX_WEIGHT
+from smartgw.routing.rules.regex import Regex
 
 Rank = tuple[int, ...]
 """Orders the matches for one hostname. The lowest rank has precedence."""
@@ -19,7 +29,7 @@ _RULE_FIELDS: Final = frozenset(("name", "matches", "filters", "backendRefs", "t
 _MATCH_FIELDS: Final = frozenset(("path", "method", "headers", "queryParams"))
 _GUARD_FILTERS: Final = ("ExtensionRef", "ExternalAuth")
 _UNPROXIED_METHODS: Final = ("CONNECT", "TRACE")
-_LITERAL_SEGMENTS: Final = re.compile(r"\^?((?:/[A-Za-z0-9_~-]+)+)(?:/(?![?*{])|\$?\Z)")
+_PATH_RANKS: Final = {"Exact": -1, "RegularExpression": 0, "PathPrefix": 1}
 
 
 @dataclass(slots=True)
@@ -46,6 +56,8 @@ class _RankedMatch:
     match: Match
     rank: Rank
     error: str = ""
+    guard_rank: Rank = ()
+    """The rank of an unsupported path expression, which only a guard keeps."""
 
 
 def translate_rules(route: Manifest, references: References, port: Port) -> RouteRules:
@@ -59,10 +71,13 @@ def translate_rules(route: Manifest, references: References, port: Port) -> Rout
             read_match = _http_match if source.kind == "HTTPRoute" else _grpc_match
             matches = [read_match(match) for match in rule.get("matches") or [{}]]
             policies = _policies(route, rule, references, result.unresolved)
-            targets = _targets(source, rule, references, policies, result.unresolved)
+            targets, header_plugins = _targets(
+                source, rule, references, policies, result.unresolved
+            )
             _check_supported(rule, matches)
             guards = tuple(plugin({"policy": name}) for name in policies)
-            plugins = guards + plugins_of(rule, port)
+            plugins = guards + plugins_of(rule, port) + header_plugins
+            preflight_plugins = preflight(rule)
         except Invalid as error:
             result.invalid[position] = error
         except (AttributeError, LookupError, TypeError, ValueError) as error:
@@ -71,11 +86,22 @@ def translate_rules(route: Manifest, references: References, port: Port) -> Rout
         else:
             for number, entry in enumerate(matches):
                 served = Rule(source, (position, number), entry.match, targets, plugins)
+                if preflight_plugins:
+                    match = _preflight_match(entry.match)
+                    answered = replace(served, match=match, targets=(), plugins=preflight_plugins)
+                    result.ranked.append(((*entry.rank, 0), answered))
                 result.ranked.append(((*entry.rank, 0), served))
             continue
         result.ranked += _closed(route, position, rule, matches, references)
     result.has_valid_rule = not rules or len(result.invalid) < len(rules)
     return result
+
+
+def _preflight_match(match: Match) -> Match:
+    """Return the match for a rule's CORS preflights, which lack the actual request's headers."""
+    method = ("headers", "Access-Control-Request-Method", match.method or ".+")
+    query = (condition for condition in match.value_regexes if condition[0] == "query")
+    return replace(match, method="OPTIONS", headers=(), value_regexes=(method, *query))
 
 
 def _policies(
@@ -103,7 +129,8 @@ def _closed(
     references: References,
 ) -> list[tuple[Rank, Rule]]:
     """Return rules that keep an invalid rule's requests away from broader rules."""
-    filters = [entry.get("type") for entry in rule.get("filters") or ()]
+    parts = (rule, *(rule.get("backendRefs") or ()))
+    filters = [entry.get("type") for part in parts for entry in part.get("filters") or ()]
     is_guard = not rule.get("backendRefs") or any(kind in _GUARD_FILTERS for kind in filters)
     is_guard = is_guard or _needs_policy(route, rule, references)
     closed = []
@@ -113,7 +140,7 @@ def _closed(
         rank = (*entry.rank, 0)
         if entry.error and is_guard:
             # The original may have outranked any other match for the same path.
-            rank = entry.rank[:2]
+            rank = entry.guard_rank or entry.rank[:2]
         elif entry.error:
             # The broadened match yields to an equal valid one, so that an unsupported header
             # pattern in a canary rule does not take down the main rule.
@@ -128,8 +155,6 @@ def _check_supported(rule: Fields, matches: list[_RankedMatch]) -> None:
     for entry in matches:
         if entry.error:
             raise unsupported(entry.error)
-    if any(reference.get("filters") for reference in rule.get("backendRefs") or ()):
-        raise unsupported("filters of a backendRef are not supported; move them to the rule")
 
 
 def _http_match(match: Fields) -> _RankedMatch:
@@ -140,11 +165,14 @@ def _http_match(match: Fields) -> _RankedMatch:
     headers = first_values(match.get("headers"), ignore_case=True)
     query = first_values(match.get("queryParams"), ignore_case=False)
     error = _match_error(match, headers + query)
+    guard_rank: Rank = ()
     if path_type == "PathPrefix":
         value = value.rstrip("/") or "/"
-    elif path_type != "Exact":
-        error = f"the path match type {path_type} is not supported"
-        value = _literal_prefix(value)
+    elif path_type != "Exact" and (problem := _type_error("the path", path_type, value)):
+        error = problem
+        guard_rank = (_PATH_RANKS["RegularExpression"], -len(value))
+        path_type = "PathPrefix"
+        value = literal_start(value).rpartition("/")[0] or "/"
     if method in _UNPROXIED_METHODS:
         error = f"the method {method} is not supported"
     result = Match(
@@ -153,15 +181,17 @@ def _http_match(match: Fields) -> _RankedMatch:
         method=method,
         headers=_exact_values(headers),
         query=_exact_values(query),
+        regex=value if path_type == "RegularExpression" else None,
+        value_regexes=() if error else _regexes("headers", headers) + _regexes("query", query),
     )
     rank = (
-        0 if result.exact else 1,
+        _PATH_RANKS[path_type],
         -len(value.rstrip("/")),
         0 if method is None else -1,
-        -len(result.headers),
-        -len(result.query),
+        -len(result.headers if error else headers),
+        -len(result.query if error else query),
     )
-    return _RankedMatch(result, rank, error)
+    return _RankedMatch(result, rank, error, guard_rank)
 
 
 def _grpc_match(match: Fields) -> _RankedMatch:
@@ -181,8 +211,9 @@ def _grpc_match(match: Fields) -> _RankedMatch:
         exact=bool(method),
         headers=_exact_values(headers),
         any_first_segment=bool(method) and not service,
+        value_regexes=() if error else _regexes("headers", headers),
     )
-    rank = (1, -len(service), -len(method), -len(result.headers), 0)
+    rank = (1, -len(service), -len(method), -len(result.headers if error else headers), 0)
     return _RankedMatch(result, rank, error)
 
 
@@ -190,8 +221,20 @@ def _match_error(match: Fields, criteria: list[Fields]) -> str:
     if unknown := sorted(match.keys() - _MATCH_FIELDS):
         return f"the match field {unknown[0]} is not supported"
     for entry in criteria:
-        if entry.get("type", "Exact") != "Exact":
-            return f"the match type {entry['type']} for {entry['name']} is not supported"
+        if error := _type_error(entry["name"], entry.get("type", "Exact"), entry["value"]):
+            return error
+    return ""
+
+
+@lru_cache(maxsize=4_096)  # every change translates all routes again
+def _type_error(subject: str, match_type: str, value: str) -> str:
+    if match_type == "RegularExpression":
+        try:
+            Regex(value)
+        except ValueError as error:
+            return f"the match for {subject} {error}"
+    elif match_type != "Exact":
+        return f"the match type {match_type} for {subject} is not supported"
     return ""
 
 
@@ -203,11 +246,12 @@ def _exact_values(criteria: list[Fields]) -> tuple[tuple[str, str], ...]:
     )
 
 
-def _literal_prefix(expression: str) -> str:
-    """Return a path prefix that contains every path that a regular expression matches."""
-    outside_groups = re.sub(r"\([^()\\\[]*\)", "", expression)
-    found = None if "|" in outside_groups else _LITERAL_SEGMENTS.match(expression)
-    return "/" if found is None else found[1]
+def _regexes(kind: str, criteria: list[Fields]) -> tuple[tuple[str, str, str], ...]:
+    return tuple(
+        (kind, entry["name"], entry["value"])
+        for entry in criteria
+        if entry.get("type") == "RegularExpression"
+    )
 
 
 def _targets(
@@ -216,24 +260,35 @@ def _targets(
     references: References,
     policies: list[str],
     unresolved: list[Invalid],
-) -> tuple[Target, ...]:
-    """Return a rule's backends. An invalid backend keeps its weight and responds with an error."""
+) -> tuple[tuple[Target, ...], tuple[str, ...]]:
+    """Return a rule's backends, and the plugins for their filters.
+
+    An invalid backend keeps its weight and responds with an error.
+    """
     # gRPC clients see 503 as UNAVAILABLE, which the specification requires.
     failure = 500 if source.kind == "HTTPRoute" else 503
     filters = [entry["type"] for entry in rule.get("filters") or ()]
     weights: Counter[Backend | int] = Counter()
+    by_upstream: dict[str, list[Fields]] = {}
     for reference in rule.get("backendRefs") or ():
+        weight = reference.get("weight", 1)
         try:
-            weights[references.backend(source, reference, policies)] += reference.get("weight", 1)
+            backend = references.backend(source, reference, policies)
         except Invalid as error:
             unresolved.append(error)
-            weights[failure] += reference.get("weight", 1)
+            weights[failure] += weight
+            continue
+        weights[backend] += weight
+        own = reference.get("filters") or []
+        if weight and by_upstream.setdefault(upstream_name(backend), own) != own:
+            raise unsupported(f"the backendRefs for {backend.service} must have the same filters")
     if "RequestRedirect" in filters:
-        return ()
+        return (), ()
     if not weights.total():
-        return ((failure, 1),)
+        return ((failure, 1),), ()
     # Adding up the weights of equal targets can exceed the maximum.
     divisor = math.ceil(max(weights.values()) / MAX_WEIGHT)
-    return tuple(
+    targets = (
         (target, math.ceil(weight / divisor)) for target, weight in weights.items() if weight
     )
+    return tuple(targets), backend_plugins(by_upstream)

@@ -46,6 +46,9 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
     """
     match, vhost = routed.found, exchange.vhost
     assert vhost is not None
+    if routed.scheme is not None:
+        # After the plugins, so that a tenant cannot mislead a login service.
+        exchange.forwarding = [_with_scheme(line, routed.scheme) for line in exchange.forwarding]
     if match is None:
         routed.fallbacks = [HOSTS]
     else:
@@ -59,6 +62,8 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
         routed.target = target_of(exchange, routed)
         if len(route.to) == 1:
             routed.fallbacks = [route.to[0][0]]
+        elif routed.upstream:
+            routed.fallbacks = [routed.upstream]  # a plugin has selected it
         elif route.splits_requests:
             routed.fallbacks = [*upstreams_at(route.to, random.getrandbits(POINT_BITS))]
         else:
@@ -73,6 +78,13 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
     # Reserved paths must never reach a host, even as the result of a rewrite.
     reserved = routed.target is not None and is_reserved(routed.target)
     return Reason.RESERVED_PATH if reserved else None
+
+
+def _with_scheme(line: bytes, scheme: bytes) -> bytes:
+    """Replace the scheme at the end of a header line that the gateway has generated."""
+    if line.startswith((b"X-Forwarded-Proto:", b"Forwarded:")):
+        return line.rpartition(b"http")[0] + scheme
+    return line
 
 
 def _apply_statuses(routed: Routed, statuses: dict[str, int]) -> None:

@@ -27,10 +27,7 @@ _ALTERNATIVES: Final = {
         'it already contains the client address; for another header, set "X-Real-IP" = "{client}"'
     ),
     b"x-forwarded-host": "it already contains the hostname that the client requested",
-    b"x-forwarded-proto": (
-        "it already contains the client's scheme; behind a load balancer that terminates TLS, add "
-        "the load balancer to proxy.trusted_proxies"
-    ),
+    b"x-forwarded-proto": "it already contains the client's scheme, or `set` it to http or https",
     b"connection": "WebSockets work without a rule",
     b"upgrade": "WebSockets work without a rule, and proxy.upgrades allows other protocols",
     b"x-request-id": "to copy it to another header, use the placeholder {request_id}",

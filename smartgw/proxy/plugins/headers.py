@@ -1,5 +1,6 @@
 """The `headers` plugin, which modifies request and response headers."""
 
+import random
 from collections.abc import Container
 from typing import TYPE_CHECKING, Final
 
@@ -20,6 +21,7 @@ from smartgw.proxy.plugins.header_syntax import (
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation, PluginSettings
 from smartgw.routing.rules.form import FieldReader, format_value
 from smartgw.routing.rules.routed import PluginResponse, Routed
+from smartgw.routing.rules.weights import POINT_BITS, upstreams_at
 from smartgw_hosts.http.syntax import LINE_BYTES, normalize_header_name
 
 if TYPE_CHECKING:
@@ -88,7 +90,8 @@ class HeaderRules:
 
     Attributes:
         public_cors: The section sets `Access-Control-Allow-Origin: *`.
-        is_empty: The section changes nothing.
+        scheme: The value that the section sets for `X-Forwarded-Proto`, or None.
+        is_empty: The section changes nothing else.
     """
 
     def __init__(self, settings: PluginSettings, reader: FieldReader, is_request: bool) -> None:
@@ -98,9 +101,13 @@ class HeaderRules:
         )
         removed = reader.texts("remove", _MAX_HEADERS)
         to_set = reader.form("set")
+        self.scheme: bytes | None = None
         self.public_cors: bool = not is_request and _allows_every_origin(to_set)
         setting = self._read(
-            settings, to_set, _reserved_with_public_cors if self.public_cors else is_reserved
+            settings,
+            to_set,
+            _reserved_with_public_cors if self.public_cors else is_reserved,
+            sets_scheme=is_request and settings.name == "headers",
         )
         self._added = setting + self._read(settings, reader.form("add"), is_reserved)
         self._defaults = self._read(settings, reader.form("default"), is_reserved)
@@ -150,13 +157,20 @@ class HeaderRules:
         return replacements
 
     def _read(
-        self, settings: PluginSettings, reader: FieldReader, is_reserved: IsReserved
+        self,
+        settings: PluginSettings,
+        reader: FieldReader,
+        is_reserved: IsReserved,
+        sets_scheme: bool = False,
     ) -> list[tuple[bytes, HeaderTemplate]]:
         """Return the normalized name and the template of each header in a table."""
         headers: list[tuple[bytes, HeaderTemplate]] = []
         for name in reader:
             pointer = reader.pointer_of(name)
             text = reader.text(name, _MAX_VALUE)
+            if sets_scheme and name.lower() == "x-forwarded-proto" and text in ("http", "https"):
+                self.scheme = text.encode()
+                continue
             secret = ""
             if self._is_request:
                 revealed = settings.resolve_secret(text)
@@ -216,6 +230,7 @@ class HeadersPlugin(Plugin):
     def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._request = HeaderRules(settings, settings.form("request"), is_request=True)
+        self.upstream = settings.text("upstream", _MAX_VALUE, "")
         response = settings.form("response")
         self._statuses = _read_statuses(response)
         self._response = HeaderRules(settings, response, is_request=False)
@@ -224,6 +239,10 @@ class HeadersPlugin(Plugin):
             response.refuse("status", "has no effect; it only limits the changes in `response`")
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+        if self.upstream and self.upstream != _select_upstream(routed):
+            return None
+        if self._request.scheme is not None:
+            routed.scheme = self._request.scheme
         if not self._request.is_empty:
             changes = self._request.changes(exchange, routed, exchange.request.lines)
             change_request(exchange, routed, changes)
@@ -232,6 +251,8 @@ class HeadersPlugin(Plugin):
     def response(
         self, exchange: "Exchange", routed: Routed, response: PluginResponse
     ) -> PluginOperation | None:
+        if self.upstream and self.upstream != routed.upstream:
+            return None
         applies = not self._statuses or response.status in self._statuses
         if applies:
             changes = self._response.changes(exchange, routed, response.lines)
@@ -239,6 +260,14 @@ class HeadersPlugin(Plugin):
         if applies and self._response.public_cors:
             routed.public_cors = True
         return None
+
+
+def _select_upstream(routed: Routed) -> str:
+    """Select the upstream early, and without fallbacks, which would get another one's headers."""
+    assert routed.found is not None
+    if not routed.upstream:
+        routed.upstream = upstreams_at(routed.found.route.to, random.getrandbits(POINT_BITS))[0]
+    return routed.upstream
 
 
 def change_response(routed: Routed, response: PluginResponse, changes: HeaderChanges) -> None:

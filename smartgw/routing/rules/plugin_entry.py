@@ -26,12 +26,14 @@ class PluginEntry:
         guard: whether the plugin can reject a request.
         signs_in: whether the plugin needs the visitor's session.
         rewrites: whether the plugin can change the request path.
+        upstream: the only upstream whose requests the plugin applies to, or empty.
         advice: a warning about a setting that is valid but probably unintended, or empty.
     """
 
     guard: bool = False
     signs_in: bool = False
     rewrites: bool = False
+    upstream: str = ""
     advice: str = ""
 
     def __init__(self, name: str, text: str) -> None:

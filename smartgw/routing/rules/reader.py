@@ -36,7 +36,7 @@ from smartgw.routing.rules.form import (
 from smartgw.routing.rules.networks import MAX_NETWORKS
 from smartgw.routing.rules.paths import PathPattern, has_dots, segments_of
 from smartgw.routing.rules.plugin_entry import PluginEntry, check_policy_name
-from smartgw.routing.rules.regex import MAX_REGEXES, Regex
+from smartgw.routing.rules.regex import MAX_LENGTH, MAX_REGEXES, Regex
 from smartgw_hosts.http.syntax import is_token, normalize_header_name
 from smartgw_hosts.protocol.ids import MAX_APP_ID_BYTES, MAX_PATH_LENGTH, check_app_id, check_path
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header, read_pinned_key
@@ -251,15 +251,22 @@ def read_rules(value: object, readers: Readers) -> Rules:
 
 
 def read_plugins(
-    form: FieldReader, read: ReadPlugin, variables: frozenset[str] = frozenset(), minimum: int = 0
+    form: FieldReader,
+    read: ReadPlugin,
+    variables: frozenset[str] = frozenset(),
+    minimum: int = 0,
+    upstreams: Collection[str] = (),
 ) -> tuple[PluginEntry, ...]:
-    """Parse the `plugins` field."""
+    """Parse the `plugins` field. A plugin may be limited to one of `upstreams`."""
     found: list[PluginEntry] = []
     for pointer, entry in form.entries("plugins", MAX_PLUGINS, minimum):
         try:
             found.append(read(entry, pointer, variables))
         except RulesRefused as error:
             form.errors += error.faults
+            continue
+        if found[-1].upstream and found[-1].upstream not in upstreams:
+            form.add_error(pointer, 'upstream must be in `to` of a route with split = "requests"')
     return tuple(found)
 
 
@@ -287,15 +294,20 @@ class _RouteReader:
             if field_name in form:
                 form.value(field_name)
                 form.refuse(field_name, f'belongs in match; use match: [{{"{field_name}": ...}}]')
+        to = self._to(form)
+        splits_requests = _split(form) == "requests"
+        upstreams = dict(to) if splits_requests or len(to) == 1 else {}
         route = Route(
             name=name if isinstance(name, str) else "",
             matches=tuple(matches) or (_MATCH_ALL,),
             priority=form.number("priority", -MAX_PRIORITY, MAX_PRIORITY, 0),
-            to=self._to(form),
+            to=to,
             strip_path=form.flag("strip_path"),
             preserve_host=preserve if "preserve_host" in form else None,
-            plugins=read_plugins(form, self._readers.plugin, frozenset.intersection(*variables), 1),
-            splits_requests=_split(form) == "requests",
+            plugins=read_plugins(
+                form, self._readers.plugin, frozenset.intersection(*variables), 1, upstreams
+            ),
+            splits_requests=splits_requests,
         )
         if route.strip_path and any(match.path.regex for match in matches):
             form.refuse("strip_path", "cannot be used with regex; rewrite to a group, such as /{1}")
@@ -339,10 +351,12 @@ class _RouteReader:
 
     def _regex(self, form: FieldReader) -> Regex | None:
         """Parse the `regex` field. Equal expressions are compiled and counted once."""
-        text = form.text("regex", MAX_BYTES)
+        text = form.text("regex", MAX_LENGTH, "")
+        if text != form.value("regex"):
+            return None  # absent, or already reported
         if text not in self._regexes:
             if len(self._regexes) < MAX_REGEXES:
-                self._regexes[text] = _option(form, "regex", Regex, MAX_BYTES)
+                self._regexes[text] = _option(form, "regex", Regex)
             else:
                 form.refuse("regex", f"exceeds {MAX_REGEXES} expressions per app; combine some")
         return self._regexes.get(text)
@@ -356,8 +370,7 @@ class _RouteReader:
             text = form.text(kind, MAX_BYTES, "")
             if text or form.value(kind) == "":
                 path = read_pattern(form, kind, text)
-        form.text("regex", MAX_BYTES, "")
-        if not isinstance(form.value("regex"), str) or (regex := self._regex(form)) is None:
+        if (regex := self._regex(form)) is None:
             return path
         for name in sorted(RESERVED_VARIABLES & regex.groups.keys()):
             form.refuse("regex", f"{{{name}}} is a reserved variable; choose another name")

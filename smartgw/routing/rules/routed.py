@@ -157,6 +157,7 @@ class Routed:
         target: the rewritten target, or None if it is unchanged. It may be empty, because a URL
             upstream prepends its own path.
         received: the request head as the client sent it, None if no plugin has changed it.
+        scheme: the scheme to report to the host instead of the client's, or None.
         timeout: the response header timeout in seconds, None for the app's setting.
         max_body_bytes: the maximum size of the request body, None for no limit.
         added: header lines that plugins add to the response, regardless of its source.
@@ -200,6 +201,7 @@ class Routed:
         "plugins",
         "public_cors",
         "received",
+        "scheme",
         "target",
         "timeout",
         "upstream",
@@ -218,6 +220,7 @@ class Routed:
         self.caller: bytes | None = None
         self.target: bytes | None = None
         self.received: RequestHead | None = None
+        self.scheme: bytes | None = None
         self.timeout: int | None = None
         self.max_body_bytes: int | None = None
         self.added: list[bytes] = []

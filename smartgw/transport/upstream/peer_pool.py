@@ -134,9 +134,10 @@ class PeerHandshake(ForwardSigner):
         remaining_ms = int((exchange.response_deadline - now) * 1000)
         self._counter += 1
         exchange.track_attempts().peer_url = self._url
+        scheme = None if exchange.routed is None else exchange.routed.scheme
         token = signer.seal(
             kind,
-            exchange.downstream.client_address.caller_scheme(request),
+            scheme or exchange.downstream.client_address.caller_scheme(request),
             epoch,
             exchange.client,
             target.app_id,

@@ -266,7 +266,7 @@ def test_a_regular_expression_widens_every_guard_of_its_hostname(controller: Con
         ingress("admin", {"/admin": "web"}, ALLOWLIST, host=hostname),
     )
     wait_until(lambda: controller.status(hostname, "/wp-login") == 403)
-    expected = {"/wp-login.php": 403, "/admin.php": 403, "/WP-Login.php": 400, "/about": 503}
+    expected = {"/wp-login.php": 403, "/admin.php": 403, "/WP-Login.php": 403, "/about": 503}
     assert {path: controller.status(hostname, path) for path in expected} == expected
 
 

@@ -79,6 +79,30 @@ def test_a_path_never_sends_the_browser_to_another_site(plugged: PluginGateway) 
     assert answer.header("location") == "//cdn.example//evil.example"
 
 
+def test_captures_cannot_inject_anything(plugged: PluginGateway) -> None:
+    headers = {"headers": {"response": {"set": {"Content-Location": "/{to}"}}}}
+    plugins = [headers, {"redirect": {"to": "/{1}"}}]
+    match = {"regex": "/go/(?P<to>.*)"}
+    host = plugged.app({"routes": [{"name": "go", "match": [match], "plugins": plugins}]})
+    answer = get(plugged, host, "/go//evil.example%0D%0AX:1")
+    assert answer.header("location") == "/evil.example%0D%0AX:1"
+    assert not answer.header("content-location").startswith("//")
+    assert not answer.header("x")
+
+
+def test_headers_for_one_upstream(plugged: PluginGateway) -> None:
+    changes = {"set": {"X-Track": "hosts"}}
+    plugin = {"headers": {"upstream": "hosts", "request": changes, "response": changes}}
+    split = route("/", plugin, to={"hosts": 1, "gone": 1}, split="requests")
+    host = plugged.app({"routes": [split], "upstreams": {"gone": {"status": 410}}})
+    answers = [get(plugged, host) for _ in range(40)]
+    assert {(each.status, each.header("x-track")) for each in answers} == {
+        (200, "hosts"),
+        (410, ""),
+    }
+    assert all(received(each)["x-track"] == "hosts" for each in answers if each.status == 200)
+
+
 def test_placeholders_stay_within_the_head_limits(plugged: PluginGateway) -> None:
     host = plugged.app([{"headers": {"request": {"set": {"X-Long": "{path}" * 8}}}}])
     assert get(plugged, host).status == 200

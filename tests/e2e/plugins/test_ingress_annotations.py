@@ -270,6 +270,10 @@ def test_rewrites_and_redirects(site: Site) -> None:
     site.add({"/old(/|$)(.*)": "api"}, {"rewrite-target": "/v1/$2"}, **regex)
     site.add({"/health": "api"}, {"rewrite-target": "/status"})
     site.add({"/": "web"}, {"rewrite-target": "/", "app-root": "/home"})
+    site.add({"/swap/([^/]+)/(.*)": "api"}, {"rewrite-target": "/$2/$1$3"}, **regex)
+    site.add({"/find/(.*)": "api"}, {"rewrite-target": "/index.php?q=$1"}, **regex)
+    site.add({"/static(.*)": "api"}, {"rewrite-target": "/assets/$1"}, **regex)
+    site.add({"/away(.*)": "api"}, {"rewrite-target": "https://new.example$1"}, **regex)
     moved = {"permanent-redirect": "https://new.example$request_uri"}
     site.add({"/moved": "web"}, {**moved, "permanent-redirect-code": "308"})
     site.serve()
@@ -278,15 +282,21 @@ def test_rewrites_and_redirects(site: Site) -> None:
         "/api/": "/",
         "/api/a%2Fb/c?x=1": "/a%2Fb/c?x=1",
         "/apix": "/apix",
+        "/API/A%0D%0Ab%3F%23%20%25": "/A%0D%0Ab%3F%23%20%25",
+        "/swap/a/b/c": "/b/c/a",
+        "/find/a&admin=1?x=1": "/index.php?q=a%26admin%3D1&x=1",
         "/old": "/v1/",
         "/old/a": "/v1/a",
         "/health/deep?x": "/status?x",
         "/home/a": "/home/a",
     }
     assert {sent: site.echo(sent)["target"] for sent in targets} == targets
+    for traversal in ("/static../keys", "/static%2E%2E%2Fkeys", "/static%252e./keys"):
+        assert site.get(traversal).status == 400
     assert site.echo("/api/a")["headers"]["x-forwarded-prefix"] == "/api"
     for target, status, location in (
         ("/", 302, "/home"),
+        ("/away@evil.example?a", 302, "https://new.example/@evil.example?a"),
         ("/moved/a?b=1", 308, "https://new.example/moved/a?b=1"),
     ):
         response = site.get(target)
@@ -318,9 +328,9 @@ def test_rejected_guards_close_their_paths(site: Site) -> None:
     site.add({"/": "web", "/app": "web"}, {})
     site.add({"/admin": "web"}, {"configuration-snippet": "deny 192.0.2.1;"})
     site.add({"/staff": "web"}, {**BASIC_AUTH, "auth-secret": "missing"})
-    site.add({"/app/(keys|tokens)": "web"}, {**BASIC_AUTH, "use-regex": "true"})
+    site.add({"/app/(?=keys|tokens)": "web"}, {**BASIC_AUTH, "use-regex": "true"})
     site.serve()
     for path in ("/admin/a", "/staff", "/app/keys"):
         assert site.get(path, PASSWORD).status == 503
-    assert site.get("/ADMIN").status == 400
+    assert site.get("/ADMIN").status == 503
     assert site.get("/other").status == 200

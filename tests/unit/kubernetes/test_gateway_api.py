@@ -164,7 +164,8 @@ def test_a_service_that_agents_cannot_serve_is_unresolved(spec: Object, reason: 
         ({"retry": {"attempts": 2}}, "retry"),
         ({"sessionPersistence": {}}, "sessionPersistence"),
         ({"timeouts": {"request": "2h"}}, "timeout"),
-        ({"to": [{"name": "a", "port": 8080, **header_filter(remove=["a"])}]}, "backendRef"),
+        ({"to": [{"name": "a", "port": 8080, "filters": [{"type": "CORS"}]}]}, "backendRef"),
+        ({"filters": [{"type": "CORS", "cors": {"allowOrigins": ["https://a.test"]}}]}, "CORS"),
         (header_filter(set=[{"name": "A", "value": "Bearer secret:key"}]), "secret:NAME"),
         (header_filter(remove=["X-*"]), "x-*"),
         (header_filter(remove=["a"], add=[{"name": "A", "value": "1"}]), "more than one action"),
@@ -184,7 +185,7 @@ def test_an_unsupported_rule_is_named_and_closed(rule: Object, named: str) -> No
     ("expression", "prefix"),
     [
         ("/admin/.*", "/admin"),
-        ("^/admin/users$", "/admin/users"),
+        ("^/admin/users$", "/admin"),
         ("/api/v[0-9]+/x", "/api"),
         ("/api/(a|b)", "/api"),
         ("/api/admin/?x", "/api"),
@@ -192,13 +193,15 @@ def test_an_unsupported_rule_is_named_and_closed(rule: Object, named: str) -> No
         ("/api/x|/admin", "/"),
         ("/api/[(]|/admin[)]", "/"),
         (r"/api/\(|/admin\)", "/"),
+        ("/api/[](]|/admin", "/"),
+        ("/api/[[:alpha:](]|/admin", "/"),
         ("(?i)/admin/x", "/"),
     ],
 )
-def test_a_regular_expression_closes_every_path_that_it_matches(
+def test_an_unsupported_expression_closes_every_path_that_it_matches(
     expression: str, prefix: str
 ) -> None:
-    match = {"path": {"type": "RegularExpression", "value": expression}}
+    match = {"path": {"type": "RegularExpression", "value": expression + "(?!x)"}}
     cluster = Cluster(gateway(), route("r", {"match": match, "to": "a"}))
     assert cluster.rules()[0].match == Match(prefix)
 
@@ -212,7 +215,7 @@ def test_a_regular_expression_closes_every_path_that_it_matches(
     ],
 )
 def test_a_broadened_match_outranks_a_valid_one_only_as_a_guard(rule: Object, first: str) -> None:
-    match = {"headers": [{"type": "RegularExpression", "name": "a", "value": ".*"}]}
+    match = {"headers": [{"type": "RegularExpression", "name": "a", "value": "(?!x)"}]}
     pattern = route("pattern", {"match": match, **rule})
     plain = route("plain", {"to": "a"})
     assert Cluster(gateway(), pattern, plain).routes()[0] == first

@@ -8,11 +8,11 @@ import pytest
 from smartgw.kubernetes import limits
 from smartgw.kubernetes.compiler import compile_site, rejection
 from smartgw.kubernetes.ingress import missing_secrets, translate_ingresses
-from smartgw.kubernetes.ingress_paths import read_path
 from smartgw.kubernetes.ingress_status import IngressStatuses
 from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, IngressClass, Outcome, Policy, Site
 from smartgw.kubernetes.objects import Objects, parse
 from smartgw.proxy import app_rules
+from smartgw.routing.rules.regex import MAX_REGEXES
 from smartgw.routing.rules.table import FoundRoute, RouteTable
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from tests.support.kubernetes.ingresses import (
@@ -29,6 +29,7 @@ from tests.support.kubernetes.ingresses import (
 
 POLICY = Policy(classes={CLASS_NAME: IngressClass(address="shared")}, tenants={"rival": "rival"})
 GUARD = {"allowlist-source-range": "192.0.2.0/24"}
+REGEX = {"use-regex": "true"}
 BASIC = {"auth-type": "basic", "auth-secret": "users"}
 TLS = [{"hosts": [HOST], "secretName": "tls"}]
 CHALLENGE = "/.well-known/acme-challenge/token"
@@ -283,7 +284,7 @@ def test_hostname_of_another_tenant_or_namespace() -> None:
         ({"backend-protocol": "FCGI"}, "GRPC or GRPCS"),
         ({"enable-cors": "true", "cors-allow-origin": "https://*.example"}, "wildcard"),
         ({"permanent-redirect": "https://a.example", "permanent-redirect-code": "200"}, "status"),
-        ({"rewrite-target": "/$1"}, "rewrite-target"),
+        ({"rewrite-target": "/$arg_a"}, "rewrite-target"),
         ({"canary": "yes"}, '"true" or "false"'),
     ],
 )
@@ -323,27 +324,19 @@ def test_options_of_sites_and_backends() -> None:
 
 
 @pytest.mark.parametrize(
-    ("pattern", "closed"),
-    [
-        ("/api/v[0-9]+/admin", "/api"),
-        ("/api/(a|b)", "/api"),
-        ("/api/admin?", "/api"),
-        ("/api/?admin", "/"),
-        ("/api/a|/other", "/"),
-        (r"/api/\(|/other\)", "/"),
-        ("/api/../admin", "/api"),
-    ],
+    ("pattern", "annotations"),
+    [("/api/(?!public)", REGEX), ("/api/)(b", REGEX), ("/api/.*", GUARD), ("/api/../x", {})],
 )
-def test_regular_expression_closes_everything_it_may_match(pattern: str, closed: str) -> None:
-    path = read_path(pattern, "ImplementationSpecific", regex=False, target=None)
-    assert path.error
-    assert path.match.path == closed
+def test_a_refused_path_closes_everything_it_may_match(pattern: str, annotations: Any) -> None:
+    result = Result(ingress("open", {"/": "a"}), ingress("bad", {pattern: "b"}, annotations))
+    assert result.problem("bad").startswith("UnsupportedPath")
+    assert [result.serves(path) for path in ("/api/x", "/API/x", "/x")] == [503, 503, "a"]
 
 
 @pytest.mark.parametrize(("annotations", "served"), [({}, "a"), (GUARD, 503)])
 def test_only_a_guarded_expression_displaces_others(annotations: Any, served: str | int) -> None:
     result = Result(
-        ingress("regex", {"/(admin|internal)": "b"}, annotations),
+        ingress("regex", {"/(?!public)": "b"}, annotations | REGEX),
         ingress("open", {"/": "a", "/admin/x": "a"}),
     )
     assert result.problem("regex").startswith("UnsupportedPath")
@@ -416,14 +409,35 @@ def test_a_bounded_number_of_tls_secrets_is_read_by_name() -> None:
     assert missing_secrets(objects, POLICY) == expected
 
 
-def test_regular_expressions_never_take_requests_from_a_guard() -> None:
+def test_one_ingress_turns_every_path_of_its_hostname_into_an_expression() -> None:
     result = Result(
         ingress("guarded", {"/": "a"}, GUARD),
         ingress("limited", {"/": "b"}, {"limit-rps": "5"}, path_type="Exact"),
         ingress("open", {"/public": "b"}),
         ingress("regex", {"/docs/.*": "c"}, {"use-regex": "true"}),
     )
-    assert [result.serves(path) for path in ("/", "/x", "/public-keys")] == ["b", "a", "a"]
+    assert [result.serves(path) for path in ("/", "/x", "/Public-keys")] == ["b", "a", "b"]
+
+
+def test_paths_stay_literal_if_the_rewrite_target_equals_the_path() -> None:
+    result = Result(
+        ingress("same", {"/": "a"}, {"rewrite-target": "/"}), ingress("x", {"/x.*": "b"})
+    )
+    assert result.serves("/xy") == "a"
+    assert "is literal" in result.problem("x", "Warning")
+
+
+def test_a_canary_follows_the_expressions_of_its_primary() -> None:
+    canary = ingress("canary", {"/v[0-9]": "b"}, {"canary": "true", "canary-weight": "100"})
+    assert Result(ingress("primary", {"/v[0-9]": "a"}, REGEX), canary).serves("/v1") == "b"
+
+
+def test_the_newest_ingress_with_too_many_expressions_is_rejected() -> None:
+    many = {f"/{number}": "b" for number in range(MAX_REGEXES)}
+    result = Result(ingress("old", {"/old": "a"}, REGEX), ingress("new", many))
+    desired = compile_site(result.site, POLICY)
+    assert [source.name for source in desired.failures] == ["new"]
+    app_rules.read(desired.rules)
 
 
 def test_another_tenants_regular_expression_widens_nothing() -> None:
@@ -480,10 +494,11 @@ def test_only_a_misspelled_annotation_gets_a_suggestion(name: str, fix: str) -> 
         ("/api(/|$)(.*)", "/apiary", "/apiary", False),
         ("/()(.*)", "/oauth2", "/oauth2", False),
         ("/(/|$)(.*)", "/oauth2", "/oauth2", False),
-        ("/api/v1", "/api(/|$)(.*)", "/api/v1", True),
+        ("/api/v1", "/api(/|$)(.*)", "/api/v1", False),
+        ("/a|/admin", "/", "/x/admin", True),
     ],
 )
-def test_a_guarded_pattern_beats_the_open_paths_that_it_beats_in_nginx(
+def test_the_longest_expression_wins_as_in_nginx(
     guarded: str, open_path: str, path: str, is_guarded: bool
 ) -> None:
     result = Result(
@@ -491,19 +506,7 @@ def test_a_guarded_pattern_beats_the_open_paths_that_it_beats_in_nginx(
         ingress("guarded", {guarded: "b"}, GUARD | {"use-regex": "true"}),
     )
     assert result.serves(path) == ("b" if is_guarded else "a")
-    is_ignored = is_guarded and len(open_path) < len(guarded)
-    assert ("is ignored" in result.problem("open", "Warning")) == is_ignored
-
-
-@pytest.mark.parametrize(("guards", "outcome"), [({}, 503), (GUARD, "a")])
-def test_a_weaker_guard_does_not_replace_that_of_a_longer_pattern(
-    guards: dict[str, str], outcome: str | int
-) -> None:
-    result = Result(
-        ingress("limited", {"/api/v1": "a"}, guards | {"limit-rps": "5"}),
-        ingress("guarded", {"/api(/|$)(.*)": "b"}, GUARD | {"use-regex": "true"}),
-    )
-    assert result.serves("/api/v1") == outcome
+    assert ("is not guarded" in result.problem("guarded", "Warning")) == (guarded == "/api/v1")
 
 
 def test_a_namespace_over_its_limit_keeps_its_guarded_paths_closed(

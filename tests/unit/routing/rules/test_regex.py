@@ -86,10 +86,12 @@ def test_values_match_in_full() -> None:
     [
         ([route("a", "/(?!x)")], "no lookarounds"),
         ([route("a", r"/\pL")], "Unicode class"),
-        ([route("a", "/" + "a" * 1_024)], "longer than"),
+        ([route("a", "/" + "a" * 1_024)], "1,?024"),
         ([route("a", "/(?:ab){600}")], "too complex"),
         ([route("a", "/" + "(a)" * 17)], "capture groups"),
         ([route("a", r"\.php$")], "whole path"),
+        ([{"name": "a", "match": [{"query": {"a": {"regex": None}}}]}], "a/regex"),
+        ([route("a", "/a", plugins=[{"headers": {"upstream": "b"}}])], "must be in `to`"),
         ([route("a", "api")], "whole path"),
         ([route("a", "/(?P<host>.*)")], "reserved"),
         ([route("a", "/a", strip_path=True)], "rewrite to a group"),
