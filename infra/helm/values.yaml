@@ -137,6 +137,19 @@ metrics:
     # A Secret whose key `token` is a read-only API token. It enables the per-app metrics.
     tokenSecret: ""
 
+# Forms one installation with releases in other Kubernetes clusters. See "Run gateways in each
+# cluster" in docs/features/ingress.md.
+multicluster:
+  # Gives each gateway its own load balancer, through which the other clusters reach it.
+  enabled: false
+  # In every release but the first, a Secret whose key `token` is from `smartgw invite gateway`.
+  tokenSecret: ""
+  service:
+    # Required: the networks that the other clusters' connections come from.
+    loadBalancerSourceRanges: []
+    loadBalancerClass: ""
+    annotations: {}
+
 # Keeps other pods away from every port that is not meant for clients.
 networkPolicy:
   enabled: true

@@ -19,6 +19,7 @@ CHART_MANAGED_SETTINGS: Final = {
     "state": ("dir",),
 }
 """Settings that the chart manages itself, listed by section."""
+_MULTICLUSTER_SERVICE_KEYS: Final = ("annotations", "loadBalancerClass", "loadBalancerSourceRanges")
 _ANNOTATION_KEYS: Final = ("title", "description", "examples", "default")
 _BOUNDS: Final = {"gt": "exclusiveMinimum", "ge": "minimum", "le": "maximum"}
 """After a validator, pydantic emits its own keywords for these bounds, which Helm would ignore."""
@@ -126,6 +127,13 @@ def schema() -> str:
         "service": _closed(service),
         "metrics": _closed({"serviceMonitor": _closed(service_monitor)}),
         "hostNetwork": {"type": "boolean"},  # so that the chart can explain what to use instead
+        "multicluster": _closed(
+            {
+                "enabled": {"type": "boolean"},
+                "tokenSecret": {"type": "string"},
+                "service": _closed({key: service[key] for key in _MULTICLUSTER_SERVICE_KEYS}),
+            }
+        ),
         "hostPort": _closed({"enabled": {"type": "boolean"}}),
         "storageClass": {"type": "string"},
         "image": {"type": "string", "minLength": 1},

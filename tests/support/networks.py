@@ -71,7 +71,10 @@ class Network:
 
     def machine(self, *addresses: str) -> Machine:
         """Add a machine with these addresses."""
-        new_machine = Machine()
+        return self.connect(Machine(), *addresses)
+
+    def connect(self, new_machine: Machine, *addresses: str) -> Machine:
+        """Give an existing machine the interface eth0 with these addresses."""
         port = f"to-{addresses[0].rpartition('.')[2]}"
         with self._bridge.inside():
             _ip(f"link add {port} type veth peer name eth0 netns {new_machine.path}")

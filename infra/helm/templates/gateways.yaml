@@ -37,6 +37,9 @@
 {{- /* The gateways would not start with another domain or cluster, so stop before replacing them. */}}
 {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
 {{- if and $embedded $installed (dig "status" "readyReplicas" 0 $installed) }}
+  {{- if and .Values.multicluster.tokenSecret (not (has "--join-file=/join/token" (first $installed.spec.template.spec.containers).args)) }}
+    {{- fail "This release already belongs to an installation. Set multicluster.tokenSecret only in a new release." }}
+  {{- end }}
   {{- $fixed := dict "--domain" .Values.domain "--cluster" $settings.cluster }}
   {{- range (first $installed.spec.template.spec.containers).args }}
     {{- $option := splitn "=" 2 . }}
@@ -100,9 +103,15 @@ spec:
             - --cluster={{ $settings.cluster }}
             - --id=$(SMARTGW_GATEWAY)
             # The pod keeps its name, but not its IP address.
-            - --address=$(SMARTGW_GATEWAY).{{ include "smartgw.gateways" . }}
+            - --address=$(POD_NAME).{{ include "smartgw.gateways" . }}
             - --token-store=secret:{{ .Release.Name }}
             - --auto-join
+            {{- if .Values.multicluster.enabled }}
+            - --peer-service=$(POD_NAME)
+            {{- end }}
+            {{- if .Values.multicluster.tokenSecret }}
+            - --join-file=/join/token
+            {{- end }}
             {{- range $key, $text := $shared }}
             - {{ printf "--set=%s=%s" $key $text | quote }}
             {{- end }}
@@ -125,8 +134,11 @@ spec:
           args: [serve, --json]
           {{- end }}
           env:
-            - name: SMARTGW_GATEWAY
+            - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            # Pods in different clusters can have the same name, but machines cannot.
+            - name: SMARTGW_GATEWAY
+              value: {{ if and $embedded (ne $settings.cluster "main") }}{{ $settings.cluster }}-{{ end }}$(POD_NAME)
             - { name: SMARTGW_LISTEN__HTTP, value: "0.0.0.0:80{{ if $ipv6 }},[::]:80{{ end }}" }
             {{- if or $embedded .Values.https }}
             - { name: SMARTGW_LISTEN__HTTPS, value: "0.0.0.0:443{{ if $ipv6 }},[::]:443{{ end }}" }
@@ -185,6 +197,9 @@ spec:
           volumeMounts:
             - { name: state, mountPath: /var/lib/smartgw }
             - { name: scratch, mountPath: /tmp }
+            {{- if .Values.multicluster.tokenSecret }}
+            - { name: join, mountPath: /join, readOnly: true }
+            {{- end }}
             {{- if .Values.keys }}
             - { name: keys, mountPath: /keys, readOnly: true }
             {{- end }}
@@ -194,6 +209,11 @@ spec:
       volumes:
         - name: scratch
           emptyDir: { medium: Memory, sizeLimit: 64Mi }
+        {{- with .Values.multicluster.tokenSecret }}
+        # Optional, so that the Secret can be deleted once its token has been used.
+        - name: join
+          secret: { secretName: {{ quote . }}, optional: true }
+        {{- end }}
         {{- if not .Values.disk }}
         - name: state
           emptyDir: {}

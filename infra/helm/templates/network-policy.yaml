@@ -45,6 +45,10 @@ spec:
             matchLabels:
               kubernetes.io/metadata.name: {{ required "Set metrics.serviceMonitor.prometheusNamespace, so that the NetworkPolicy admits Prometheus." .Values.metrics.serviceMonitor.prometheusNamespace | quote }}
     {{- end }}
+    {{- if .Values.multicluster.enabled }}
+    # NATS, for other clusters. Their load balancers filter by source, and may then replace it.
+    - ports: [{ port: 4222 }, { port: 6222 }]
+    {{- end }}
     # All other ports, such as those of NATS, Valkey and the internal listener.
     - from:
         - podSelector:

@@ -31,6 +31,10 @@ rules:
       - {{ $.Release.Name }}-{{ . }}
       {{- end }}
     verbs: [get, patch]
+  {{- if .Values.multicluster.enabled }}
+  # Each gateway looks up the address of its load balancer.
+  - { apiGroups: [""], resources: [services], verbs: [get] }
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -1,6 +1,6 @@
 """API endpoints for the records of an installation."""
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
@@ -62,6 +62,7 @@ class ProgressReport(Model):
 
     version: str = Field(max_length=64, examples=["1.0.0"])
     address: _Address | None = Field(default=None, examples=["10.0.0.2"])
+    load_balancer: _Address | Literal[""] = Field(default="", examples=["192.0.2.3"])
     public_address: _Address | None = Field(default=None, examples=["192.0.2.2"])
     public_ipv6: Annotated[str, AfterValidator(check_ipv6)] | None = Field(
         default=None, examples=["2001:db8::2"]

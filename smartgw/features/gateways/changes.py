@@ -65,7 +65,7 @@ def check_record(machine: Machine) -> None:
     storing the removal of the record.
     """
     check_cluster_id(machine.cluster)
-    for text in (machine.address, machine.public_address):
+    for text in (machine.address, machine.external_address, machine.public_address):
         try:
             check_address(text)
         except ValueError:
@@ -89,7 +89,7 @@ def check_record(machine: Machine) -> None:
 
 
 def check_vacancy(membership: Membership, machine_id: str, address: str, ports: Ports) -> None:
-    """Check that the installation can accept a new machine with this ID and address."""
+    """Check that the installation can accept a new machine with this ID and external address."""
     for other in membership.machines:
         fix = f"If that machine is gone, run on a gateway: smartgw gateways remove {other.id}"
         if other.id == machine_id:
@@ -98,7 +98,7 @@ def check_vacancy(membership: Membership, machine_id: str, address: str, ports: 
                 f"{other.address}. Choose another name with --id. {fix}"
             )
             raise ChangeRefused("duplicate_machine", message)
-        if other.address == address and {*astuple(other.ports)} & {*astuple(ports)}:
+        if other.external_address == address and {*astuple(other.ports)} & {*astuple(ports)}:
             message = (
                 f'The address {address} belongs to the machine "{other.id}". Pass this '
                 f"machine's own address with --address. {fix}"
@@ -162,9 +162,12 @@ def is_abandoned(machine: Machine, now: float) -> bool:
     return machine.state == "joining" and now - machine.joined_at > JOIN_TIMEOUT_SECONDS
 
 
-def machine_ports(machine: Machine) -> tuple[int, ...]:
-    """Return the ports of a machine that the other machines connect to."""
-    return machine.ports.peers, machine.ports.nats_routes, machine.ports.redis
+def machine_ports(machine: Machine, cluster: str) -> tuple[int, ...]:
+    """Return the ports of a machine that the machines of a cluster must be able to reach."""
+    ports = machine.ports
+    if machine.load_balancer and cluster != machine.cluster:
+        return ports.peers, ports.nats_routes  # only its own cluster uses its Valkey
+    return ports.peers, ports.nats_routes, ports.redis
 
 
 def serving_clusters(membership: Membership, *, without: str | None = None) -> set[str]:

@@ -345,7 +345,7 @@ class GatewaysApi(Endpoints, tag="gateways"):
         running = running_machines(self._context)
         for machine in () if membership is None else membership.machines:
             shown = GatewayMachine(
-                address=machine.address,
+                address=machine.external_address,
                 public_address=machine.public_address,
                 public_ipv6=machine.public_ipv6 or None,
                 state=machine.state,

@@ -80,7 +80,7 @@ class InstallationAccess:
         if machine is None or (cluster := membership.cluster(machine.cluster)) is None:
             raise ApiError(409, "conflict", "no machine is active yet; see `smartgw gateways`")
         return Invitation(
-            url=parse_address(f"https://{format_authority(machine.address, machine.ports.peers)}"),
+            url=parse_address(_url((machine.external_address, machine.ports.peers))),
             pins=tuple(map(PublicKey.parse, cluster.keys)),
             hostname=membership.installation.api_hostname,
             token=secret,

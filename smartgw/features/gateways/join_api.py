@@ -293,12 +293,14 @@ class JoinApi(Endpoints, tag="gateways"):
         return token
 
     async def _check_reachable(self, machine: Machine, probe: str) -> None:
-        ports = changes.machine_ports(machine)
-        answers = await asyncio.gather(*(_greets(machine.address, port, probe) for port in ports))
+        cluster = self._context.settings.cluster
+        address = machine.address_from(cluster)
+        ports = changes.machine_ports(machine, cluster)
+        answers = await asyncio.gather(*(_greets(address, port, probe) for port in ports))
         if closed := [str(port) for port, ok in zip(ports, answers, strict=True) if not ok]:
             message = (
                 f'The gateway "{self._context.settings.gateway}" cannot connect back to this '
-                f"machine at {machine.address} (TCP {', '.join(closed)}). Open the ports in the "
+                f"machine at {address} (TCP {', '.join(closed)}). Open the ports in the "
                 "firewall, or pass the address at which other gateways reach it with --address."
             )
             raise ChangeRefused("machine_unreachable", message)
@@ -363,7 +365,7 @@ def _check(token: EnrollmentToken, membership: Membership, machine: Machine) -> 
     changes.check_token(token, machine, time.time())
     if _is_admitted(membership, machine):
         return False
-    changes.check_vacancy(membership, machine.id, machine.address, machine.ports)
+    changes.check_vacancy(membership, machine.id, machine.external_address, machine.ports)
     check_not_switching(membership)
     return True
 

@@ -129,6 +129,7 @@ class Machine:
     Attributes:
         id: The ID of the machine, its gateway and its NATS server.
         address: The IP address or DNS name at which other machines reach it.
+        load_balancer: The address at which other clusters reach it instead, or empty.
         public_address: The IP address at which clients reach it, or else the same as `address`.
         public_ipv6: The IPv6 address at which clients also reach it, or empty.
         other_keys: While `keys` are rotated, first their successors and then their predecessors.
@@ -141,6 +142,7 @@ class Machine:
     id: Id
     cluster: Id
     address: str
+    load_balancer: Annotated[str, OPTIONAL] = ""
     public_address: str
     public_ipv6: Annotated[str, OPTIONAL] = ""
     ports: Annotated[Ports, _PORTS]
@@ -158,6 +160,15 @@ class Machine:
         if self.public_ipv6 in ("", self.public_address):
             return (self.public_address,)
         return self.public_address, self.public_ipv6
+
+    @property
+    def external_address(self) -> str:
+        """The address at which the machines of other clusters reach this machine."""
+        return self.load_balancer or self.address
+
+    def address_from(self, cluster: str) -> str:
+        """Return the address at which the machines of a cluster reach this machine."""
+        return self.address if cluster == self.cluster else self.external_address
 
     def host_url(self, address: str) -> str:
         """Return the URL that hosts dial, given one of the machine's addresses."""

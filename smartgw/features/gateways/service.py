@@ -95,6 +95,7 @@ def with_report(
     version: str,
     *,
     address: str | None,
+    load_balancer: str,
     public_address: str | None,
     public_ipv6: str | None,
 ) -> Machine:
@@ -104,6 +105,7 @@ def with_report(
         progress=tuple(sorted(progress.items())),
         version=version,
         address=address or machine.address,
+        load_balancer=load_balancer,
         public_address=public_address or machine.public_address,
         public_ipv6=machine.public_ipv6 if public_ipv6 is None else public_ipv6,
     )

@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from importlib.metadata import version
 from pathlib import Path
 from socket import create_connection
@@ -82,6 +83,7 @@ def join_installation(
     invitation: Invitation,
     *,
     overrides: Tables | None = None,
+    load_balancer: str = "",
 ) -> Machine:
     """Get this machine admitted and save its files, without starting it. Raises CommandError."""
     gateway = PinnedGateway(
@@ -92,7 +94,7 @@ def join_installation(
     )
     try:
         return _resume(args, directory, gateway) or _after_rotation(
-            lambda: _join(args, directory, gateway, invitation, overrides)
+            lambda: _join(args, directory, gateway, invitation, overrides, load_balancer)
         )
     except OSError as error:
         raise CommandError(f"{error.filename or directory.root}: {error.strerror}") from None
@@ -163,9 +165,10 @@ def _join(
     gateway: PinnedGateway,
     invitation: Invitation,
     overrides: Tables | None,
+    load_balancer: str,
 ) -> Machine:
     """Check both sides, get admitted, and save everything that the supervisor needs."""
-    plan = setup.plan_machine(args)
+    plan = replace(setup.plan_machine(args), load_balancer=load_balancer)
     for warning in check_machine(directory, plan, as_service=not args.foreground):
         print_error("smartgw join", f"warning: {warning}")
     membership, issuing_cluster = _check(args, directory, plan, gateway, invitation)
@@ -178,7 +181,7 @@ def _join(
     # Only the machines of a cluster have its key.
     neighbors = [machine for machine in membership.active if machine.cluster == cluster]
     if neighbors and cluster != issuing_cluster:
-        gateway = PinnedGateway.of(membership, neighbors[0])
+        gateway = PinnedGateway.of(membership, neighbors[0], cluster)
 
     machine = setup.prepare_machine(directory, plan, cluster=cluster, state="joining")
     remove_file(directory.left)
@@ -224,6 +227,7 @@ def _check(
         id=plan.id,
         cluster=args.cluster or "",
         address=plan.address,
+        load_balancer=plan.load_balancer,
         public_address=plan.public_address,
         public_ipv6=plan.public_ipv6,
         ports=plan.ports,
@@ -232,13 +236,13 @@ def _check(
         joined_at=time.time(),
         version=version("smart-gateway"),
     )
-    with answering_probes(candidate.address, machine_ports(candidate)) as probe:
+    with answering_probes(candidate.address, machine_ports(candidate, candidate.cluster)) as probe:
         body = _request(args, invitation, MACHINE_CODEC.dump(candidate))
         answer = gateway.post("/api/v3/join/check", {**body, "probe": probe})
     membership = Membership.from_json(answer["membership"])
     for other in membership.active:
         if other.id != plan.id:
-            _check_reachable(other)
+            _check_reachable(other, args.cluster or answer["cluster"])
     return membership, answer["cluster"]
 
 
@@ -254,16 +258,17 @@ def _request(
     }
 
 
-def _check_reachable(other: Machine) -> None:
+def _check_reachable(other: Machine, own_cluster: str) -> None:
+    address = other.address_from(own_cluster)
     # Its Redis port is closed until its cluster has a second machine, and its route port until the
     # installation has. A refused connection still shows that no firewall drops the packets.
-    for port in machine_ports(other):
+    for port in machine_ports(other, own_cluster):
         try:
-            create_connection((other.address, port), CONNECT_TIMEOUT).close()
+            create_connection((address, port), CONNECT_TIMEOUT).close()
         except OSError as error:
             if port == other.ports.peers or not isinstance(error, ConnectionRefusedError):
                 raise Unreachable(
-                    f'cannot reach the machine "{other.id}" at {other.address}, TCP port {port} '
+                    f'cannot reach the machine "{other.id}" at {address}, TCP port {port} '
                     f"({error.strerror or error}). Open the port in its firewall, or if the "
                     "machine is gone for good, run on a gateway: smartgw gateways remove "
                     f"{other.id}"

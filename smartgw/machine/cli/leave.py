@@ -126,7 +126,11 @@ def _is_gone(directory: MachineDirectory, membership: Membership, machine: Machi
         return True
     # The supervisor saves newer memberships, whose cluster keys may have been rotated.
     _, latest = directory.load() or (None, membership)
-    others = [PinnedGateway.of(latest, other) for other in latest.active if other.id != machine.id]
+    others = [
+        PinnedGateway.of(latest, other, machine.cluster)
+        for other in latest.active
+        if other.id != machine.id
+    ]
     for gateway in others:
         with suppress(CommandError):
             if state := gateway.state_of(machine):

@@ -104,7 +104,7 @@ def _continue_alone(
 ) -> None:
     """Have the local supervisor drop all other machines, which NATS cannot decide without them."""
     for machine in dead:
-        if not args.force and PinnedGateway.of(membership, machine).is_up():
+        if not args.force and PinnedGateway.of(membership, machine, survivor.cluster).is_up():
             raise CommandError(
                 f'"{machine.id}" still responds, so continuing without it would split the '
                 "installation in two. Shut it down first, or add --force."

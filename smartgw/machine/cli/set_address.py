@@ -104,7 +104,9 @@ def check_conflicts(membership: Membership, machine: Machine) -> None:
                 f"{other.id} cannot reach the loopback address {machine.address}; pass another "
                 "address from `ip address`"
             )
-        if other.address == machine.address and {*astuple(other.ports)} & {*astuple(machine.ports)}:
+        if other.address_from(machine.cluster) == machine.address and {*astuple(other.ports)} & {
+            *astuple(machine.ports)
+        }:
             raise CommandError(
                 f"{machine.address} is the address of {other.id}; if that machine has a new "
                 f"address too, add --peer {other.id}=ADDRESS"
@@ -145,7 +147,7 @@ def _doubts(
         if not is_known and not answers_at(membership, new, public):
             yield f"this gateway does not answer at {public}, and *.{domain} does not point there"
     for peer in peers:
-        if not PinnedGateway.of(membership, peer).is_up():
+        if not PinnedGateway.of(membership, peer, new.cluster).is_up():
             yield f"{peer.id} does not answer at {peer.address}, TCP port {peer.ports.peers}"
 
 
@@ -154,7 +156,11 @@ def _obstacle(directory: MachineDirectory, membership: Membership, new: Machine)
     if read_status(directory) is None:
         return "The addresses are saved, and take effect when this machine starts."
     # A machine that has moved answers on its peer port, but not yet on its NATS port.
-    absent = [other.id for other in membership.active if other.id != new.id and not _is_up(other)]
+    absent = [
+        other.id
+        for other in membership.active
+        if other.id != new.id and not _is_up(other, new.cluster)
+    ]
     if 2 * len(absent) < len(membership.active):
         return None
     return (
@@ -164,9 +170,10 @@ def _obstacle(directory: MachineDirectory, membership: Membership, new: Machine)
     )
 
 
-def _is_up(machine: Machine) -> bool:
+def _is_up(machine: Machine, own_cluster: str) -> bool:
+    address = machine.address_from(own_cluster)
     try:
-        socket.create_connection((machine.address, machine.ports.nats), CONNECT_TIMEOUT).close()
+        socket.create_connection((address, machine.ports.nats), CONNECT_TIMEOUT).close()
     except OSError:
         return False
     return True

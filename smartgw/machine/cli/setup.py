@@ -91,6 +91,7 @@ def prepare_machine(
         id=plan.id,
         cluster=cluster,
         address=plan.address,
+        load_balancer=plan.load_balancer,
         public_address=plan.public_address,
         public_ipv6=plan.public_ipv6,
         ports=plan.ports,

@@ -46,6 +46,8 @@ def run(args: argparse.Namespace) -> int:
         args.usage_error("--controller-token needs --token-store")
     if args.controller_tenant and not args.controller_token:
         args.usage_error("--controller-tenant needs --controller-token")
+    if (args.peer_service or args.join_file) and not args.auto_join:
+        args.usage_error("--peer-service and --join-file need --auto-join")
     if args.auto_join and args.restore is not None:
         args.usage_error("--auto-join cannot be used with --restore")
     if args.app:
@@ -157,6 +159,8 @@ COMMAND = Command(
             help=argparse.SUPPRESS,
         ),
         argument("--auto-join", action="store_true", help=argparse.SUPPRESS),
+        argument("--peer-service", metavar="NAME", help=argparse.SUPPRESS),
+        argument("--join-file", metavar="FILE", type=Path, help=argparse.SUPPRESS),
         FOREGROUND,
         *MACHINE_OPTIONS,
         JSON,

@@ -63,10 +63,11 @@ def initialize(args: argparse.Namespace) -> int:
     set_options = parse_set_options(args)
     with reporting_write_errors(directory):
         is_new = directory.load() is None
+        adds_cluster = False
         if is_new and sharing is not None and sharing.auto_join:
-            container.join_unless_first(args, directory, sharing.store)
+            adds_cluster = container.join_unless_first(args, directory, sharing.store)
         machine_id, membership = directory.load() or set_up(args, directory, source)
-        if is_new:
+        if is_new and not adds_cluster:  # a new cluster has yet to apply its options
             shared_settings.remember(directory, set_options)
     installation = membership.installation
     machine = directory.with_addresses(membership).machine(machine_id)
@@ -81,6 +82,11 @@ def initialize(args: argparse.Namespace) -> int:
     recovery.check_repeat(directory, installation, source)
     # A container repeats its first command forever, so later changes must not count as conflicts.
     initial = read_initial_settings(directory)
+    if initial and args.join_file:
+        raise CommandError(
+            "this machine has created its own installation, so it cannot join another; "
+            "remove the token, or delete the machine's volume with all its data"
+        )
     reject_changes(
         directory,
         {

@@ -16,7 +16,7 @@ def render_cluster_list(membership: Membership) -> str:
     entries = []
     for cluster in membership.clusters:
         gateways = [
-            f"https://{format_authority(machine.address, machine.ports.peers)}"
+            f"https://{format_authority(machine.external_address, machine.ports.peers)}"
             for machine in membership.active
             if machine.cluster == cluster.id
         ]

@@ -4,13 +4,16 @@ import asyncio
 import secrets
 import sys
 import time
+from abc import ABC, abstractmethod
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final
 
 from smartgw.base.permissions import DEFAULT_TENANT, TENANT_HEADER
 from smartgw.client.client import ApiClient, ApiEndpoint, Unreachable
 from smartgw.control.api.models import parse_unix_time
 from smartgw.features.apps.holders import SERVED_LABEL
+from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.membership import MEMBERSHIP_PATH
 from smartgw.features.hosts.tokens import (
@@ -22,8 +25,9 @@ from smartgw.features.hosts.tokens import (
 from smartgw.machine.supervisor import controller_token
 from smartgw.machine.supervisor.services import GATEWAY
 from smartgw.machine.supervisor.steps import LocalMachine
-from smartgw.machine.supervisor.token_store import REQUESTED, TokenSharing
+from smartgw.machine.supervisor.token_store import REQUESTED, TokenSharing, load_balancer_address
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.protocol.addresses import format_authority, parse_address
 from smartgw_hosts.protocol.identity import PublicKey
 
 AGENT_TOKEN_PREFIX: Final = "managed-"
@@ -33,14 +37,8 @@ GATEWAY_TOKEN_SECONDS: Final = 300
 _MAX_ECHO_BYTES: Final = 1 << 20
 
 
-class TokenStoreStep:
-    """Keeps the tokens in the token store valid, and answers requests to join.
-
-    Only the oldest machine does this. The work runs in the background, so that a slow store does
-    not delay the other steps.
-    """
-
-    name = "token store"
+class _BackgroundStep(ABC):
+    """Syncs in the background, so that a slow Kubernetes API does not delay the other steps."""
 
     def __init__(self) -> None:
         self._task: asyncio.Task[None] | None = None
@@ -53,7 +51,7 @@ class TokenStoreStep:
             self._task = None
         if self._task is None and time.monotonic() >= self._due:
             sharing = TokenSharing.load(machine.directory)
-            if sharing is not None and machine.membership.active[:1] == (machine.record,):
+            if sharing is not None:
                 self._task = asyncio.create_task(self._sync(machine, sharing))
             else:
                 self._error = None
@@ -65,7 +63,37 @@ class TokenStoreStep:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
+    @abstractmethod
+    async def _sync(self, machine: LocalMachine, sharing: TokenSharing) -> None: ...
+
+
+class LoadBalancerStep(_BackgroundStep):
+    """Follows the address at which other clusters reach this machine."""
+
+    name = "load balancer"
+
     async def _sync(self, machine: LocalMachine, sharing: TokenSharing) -> None:
+        self._due = time.monotonic() + SYNC_SECONDS
+        record = machine.record
+        address = await load_balancer_address(sharing.peer_service) if sharing.peer_service else ""
+        if address != record.load_balancer:
+            changed = replace(record, load_balancer=address)
+            machine.directory.set_addresses(changed, recorded=record.address)
+
+
+class TokenStoreStep(_BackgroundStep):
+    """Keeps the tokens in the token store valid, and answers requests to join.
+
+    Each cluster has its own store, which the cluster's oldest machine maintains.
+    """
+
+    name = "token store"
+
+    async def _sync(self, machine: LocalMachine, sharing: TokenSharing) -> None:
+        record = machine.record
+        neighbors = [each for each in machine.membership.active if each.cluster == record.cluster]
+        if neighbors[:1] != [record]:
+            return
         # An outdated copy of the state could lack the token, which would look like a revocation.
         if not await asyncio.to_thread(_is_live, machine.api):
             return
@@ -78,7 +106,10 @@ class TokenStoreStep:
         if sharing.auto_join and await store.read("gateway") == REQUESTED:
             body = {"role": "gateway", "ttl_seconds": GATEWAY_TOKEN_SECONDS}
             created = await asyncio.to_thread(ApiClient(machine.api).post, JOIN_TOKENS_PATH, body)
-            await store.write("gateway", created["join"])
+            # A pod often cannot reach the load balancers of its own cluster.
+            url = parse_address(f"https://{format_authority(record.address, record.ports.peers)}")
+            invitation = replace(Invitation.find(created["join"]), url=url)
+            await store.write("gateway", invitation.encode())
         api_token = await store.read("controller") if sharing.controller else None
         renewed = await asyncio.to_thread(_renew_controller_token, machine, sharing, api_token)
         if renewed is not None:

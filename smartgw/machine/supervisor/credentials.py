@@ -18,7 +18,7 @@ def write_credentials(
     Raises OSError or KeyFileError.
     """
     keys = load_keys(directory)
-    addresses = (record.address, record.public_address, "127.0.0.1", "::1")
+    addresses = (record.address, record.external_address, record.public_address, "127.0.0.1", "::1")
     credentials = gateway_credentials(keys, membership.installation, record)
     write_if_changed(directory.tls_roots, membership.tls_roots)
     write_if_changed(directory.tls_key, keys.tls_key)

@@ -21,7 +21,7 @@ from smartgw.machine.supervisor import native, upgrade
 from smartgw.machine.supervisor.address_change import AddressFollower
 from smartgw.machine.supervisor.backup_step import BackupKeyStep
 from smartgw.machine.supervisor.cluster_list import ClusterListStep
-from smartgw.machine.supervisor.container import LogEchoStep, TokenStoreStep
+from smartgw.machine.supervisor.container import LoadBalancerStep, LogEchoStep, TokenStoreStep
 from smartgw.machine.supervisor.credentials import CredentialsStep
 from smartgw.machine.supervisor.local_hosts import LocalHostsStep
 from smartgw.machine.supervisor.nats.step import NatsStep
@@ -48,6 +48,7 @@ STEPS: Final[Sequence[Callable[[], Step]]] = (
     RotationStep,
     BackupKeyStep,
     LocalHostsStep,
+    LoadBalancerStep,
     TokenStoreStep,
     LogEchoStep,
 )

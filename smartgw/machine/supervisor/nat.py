@@ -73,7 +73,9 @@ def answers_at(membership: Membership, machine: Machine, address: str) -> bool:
     """Return whether an address leads to a machine's own gateway, and not to another one."""
     # A firewall may hide the peer port at a public address.
     gateway = replace(
-        PinnedGateway.of(membership, machine), address=address, port=machine.ports.https
+        PinnedGateway.of(membership, machine, machine.cluster),
+        address=address,
+        port=machine.ports.https,
     )
     body = {"id": machine.id, "key": machine.keys.box}
     try:

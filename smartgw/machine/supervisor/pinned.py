@@ -43,12 +43,13 @@ class PinnedGateway:
     hostname: str
 
     @classmethod
-    def of(cls, membership: Membership, machine: Machine) -> "PinnedGateway":
-        """Return the gateway of a machine."""
+    def of(cls, membership: Membership, machine: Machine, own_cluster: str) -> "PinnedGateway":
+        """Return the gateway of a machine, as the machines of `own_cluster` reach it."""
         cluster = membership.cluster(machine.cluster)
         pins = tuple(map(PublicKey.parse, () if cluster is None else cluster.keys))
         hostname = membership.installation.api_hostname
-        return cls(address=machine.address, port=machine.ports.peers, pins=pins, hostname=hostname)
+        address = machine.address_from(own_cluster)
+        return cls(address=address, port=machine.ports.peers, pins=pins, hostname=hostname)
 
     def is_up(self) -> bool:
         """Return whether the gateway responds, even if only with an error."""

@@ -11,6 +11,7 @@ class MachinePlan:
 
     id: str
     address: str
+    load_balancer: str = ""
     public_address: str
     public_ipv6: str = ""
     ports: Ports = field(default_factory=Ports)

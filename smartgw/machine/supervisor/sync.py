@@ -153,6 +153,7 @@ class MembershipSync:
         """Publish changes of the progress and of the addresses in use. Raises CommandError."""
         addresses = {
             "address": in_use.address,
+            "load_balancer": in_use.load_balancer,
             "public_address": in_use.public_address,
             "public_ipv6": in_use.public_ipv6,
         }

@@ -3,11 +3,13 @@
 import base64
 import json
 import os
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Final, Literal, Protocol
+from typing import Any, Final, Literal, Protocol
 
 from smartgw.client.errors import CommandError
+from smartgw.features.gateways.addresses import check_address
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import write_if_changed
 from smartgw_hosts.files import write_atomic
@@ -65,21 +67,39 @@ class SecretStore:
 
     async def _request(self, slot: Slot, patch: dict[str, object] | None) -> dict[str, str]:
         """Read or patch a Secret, and return its data."""
-        # Imported lazily, because other supervisors need no HTTP client library.
-        from smartgw_hosts.containers.kubernetes import client, credentials
+        secret = await _request_object("Secret", f"{self.name}-{slot}", patch)
+        return dict(secret.get("data") or {})
 
-        name = f"{self.name}-{slot}"
-        try:
-            namespace = (credentials.SERVICE_ACCOUNT / "namespace").read_text()
-            path = client.Resource("v1", "Secret", "secrets").path(namespace, name)
-            async with client.Client(credentials.load_credentials()) as api:
-                secret = await api.request("GET" if patch is None else "PATCH", path, patch)
-                return dict(secret.get("data") or {})
-        except (client.ApiError, credentials.CredentialsError, OSError) as error:
-            raise CommandError(
-                f"cannot use the Secret {name} ({error}); it must exist, and the pod's service "
-                "account needs permission to get and patch it"
-            ) from None
+
+async def load_balancer_address(service: str) -> str:
+    """Return the address of a Kubernetes Service's load balancer. Raises CommandError."""
+    status = (await _request_object("Service", service)).get("status", {})
+    for entry in status.get("loadBalancer", {}).get("ingress", ()):
+        with suppress(ValueError):
+            return check_address(entry.get("ip") or entry.get("hostname", ""))
+    raise CommandError(
+        f"the Service {service} has no load balancer yet; see `kubectl describe service {service}`"
+    )
+
+
+async def _request_object(
+    kind: str, name: str, patch: dict[str, object] | None = None
+) -> dict[str, Any]:
+    """Read or patch a Kubernetes object in the pod's namespace. Raises CommandError."""
+    # Imported lazily, because other supervisors need no HTTP client library.
+    from smartgw_hosts.containers.kubernetes import client, credentials
+
+    method = "GET" if patch is None else "PATCH"
+    try:
+        namespace = (credentials.SERVICE_ACCOUNT / "namespace").read_text()
+        path = client.Resource("v1", kind, f"{kind.lower()}s").path(namespace, name)
+        async with client.Client(credentials.load_credentials()) as api:
+            return dict(await api.request(method, path, patch))
+    except (client.ApiError, credentials.CredentialsError, OSError) as error:
+        raise CommandError(
+            f"cannot use the {kind} {name} ({error}); it must exist, and the pod's service "
+            f"account needs permission to {method.lower()} it"
+        ) from None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,6 +113,7 @@ class TokenSharing:
         auto_join: Whether a machine that requests a gateway token gets one.
         controller: Whether the store has an API token for `smartgw controller`.
         controller_tenants: The tenants that this token acts for, besides the default tenant.
+        peer_service: The Kubernetes Service through which other clusters reach this machine.
     """
 
     location: str
@@ -101,6 +122,7 @@ class TokenSharing:
     auto_join: bool
     controller: bool = False
     controller_tenants: list[str] = field(default_factory=list)
+    peer_service: str | None = None
 
     @property
     def store(self) -> TokenStore:

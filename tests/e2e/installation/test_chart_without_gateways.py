@@ -5,8 +5,6 @@ service accounts, and each cluster's application is a process that an EndpointSl
 """
 
 import json
-import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -20,8 +18,7 @@ from typing import Any
 import pytest
 import yaml
 
-from smartgw.cli.config import load_config
-from tests.support.gateway import seed_file, wait_until
+from tests.support.gateway import wait_until
 from tests.support.installation import InstalledMachine
 from tests.support.internet import can_create_namespaces
 from tests.support.kubernetes import echo
@@ -32,7 +29,6 @@ from tests.support.kubernetes.node import NODE_NAME, kubernetes_folder
 from tests.support.kubernetes.objects import namespace, service
 from tests.support.kubernetes.stack import crd_folder, install_crds
 from tests.support.markdown import blocks
-from tests.support.nats_keys import make_key
 from tests.support.networks import Machine
 from tests.support.paths import REPO
 from tests.support.raw_http import Downstream, InvalidResponse
@@ -254,29 +250,19 @@ def test_the_documented_values_connect_to_other_gateways() -> None:
     assert "smartgw.svc" not in str(objects)
 
 
-def test_the_documented_values_for_an_external_nats_are_valid_settings(tmp_path: Path) -> None:
-    names = (
-        "agent.tokenSecret",
-        "controller.tokenSecret",
-        "controller.endpoint",
-        "controller.enabled",
-    )
-    objects = render({name: VALUES[name] for name in names}, file=documented_values("# eu-1.yaml"))
-    (gateways,) = (item for item in objects if item["kind"] == "StatefulSet")
-    for folder in ("keys", "files", "var/lib/smartgw"):
-        (tmp_path / folder).mkdir(parents=True)
-    make_key(tmp_path / "keys/bus.seed")
-    for name in ("cluster", "encryption"):
-        seed_file(tmp_path / f"keys/{name}.seed", name)
-    shutil.copy(REPO / "infra/clusters/clusters.json", tmp_path / "files")
-    variables = {
-        item["name"]: re.sub("^/", f"{tmp_path}/", item["value"])
-        for item in gateways["spec"]["template"]["spec"]["containers"][0]["env"]
-        if "value" in item
+def test_the_documented_values_for_a_second_release_are_all_required() -> None:
+    file = documented_values("# west.yaml")
+    services = {
+        item["metadata"]["name"] for item in render({}, file=file) if item["kind"] == "Service"
     }
-    settings = load_config(None, variables)
-    assert settings.cluster == "eu-1"
-    assert settings.listen.pool
+    assert services >= {"smartgw-0", "smartgw-1", "smartgw-2"}
+    for name in (
+        "multicluster.enabled",
+        "multicluster.service.loadBalancerSourceRanges",
+        "settings.cluster",
+    ):
+        with pytest.raises(ValueError, match=name):
+            render({name: "null"}, file=file)
 
 
 @pytest.mark.parametrize(

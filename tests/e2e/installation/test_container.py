@@ -92,3 +92,27 @@ def test_only_changed_set_options_are_applied(tmp_path: Path) -> None:
         values = restart("limits.headers=50", "timeouts.keepalive=30", "acme.directories=[]")
         assert values == [6000, 60, 30, []]
         assert restart("limits.headers=70") == [6000, 70, 75, ["local"]]
+
+
+def test_a_second_cluster_has_its_own_tokens_and_applies_its_options(tmp_path: Path) -> None:
+    """18.46, 18.47: only a new machine with the right domain uses `--join-file`."""
+    store = tmp_path / "tokens"
+    store.mkdir()
+    token = tmp_path / "join"
+    options = (f"--token-store={store}", "--auto-join", f"--join-file={token}")
+    with (
+        InstalledMachine(tmp_path, "east-0") as east,
+        InstalledMachine(tmp_path, "west-0") as west,
+    ):
+        east.init()
+        token.write_text(east.invite())
+        mistyped = west.spawn("init", "--domain=other.test", *options, *west.options)
+        wait_until(lambda: "use the same domain" in mistyped.errors)
+        west.stop()
+
+        west.init(*options, "--cluster=west", "--controller-token", "--set=limits.headers=50")
+        wait_until((store / "controller").exists, timeout=120)
+        assert read_token(store).cluster == "west"
+        settings = east.api.get("/api/v3/settings")["settings"]
+        assert {item["key"]: item["value"] for item in settings}["limits.headers"] == 50
+        assert "cannot join another" in east.run("init", "--domain=apps.test", *options)[2]

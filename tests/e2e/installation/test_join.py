@@ -67,7 +67,7 @@ def check(text: str, first: InstalledMachine, **changes: Any) -> None:
         "machine": MACHINE_CODEC.dump(machine),
         "probe": "0" * 32,
     }
-    gateway = PinnedGateway.of(first.membership, first.membership.machines[0])
+    gateway = PinnedGateway.of(first.membership, first.membership.machines[0], "main")
     gateway.post("/api/v3/join/check", body | changes)
 
 

@@ -91,6 +91,7 @@ def configuration(gateways: dict[str, Any]) -> Settings:
     """Load the settings from a StatefulSet's environment variables. Raises ConfigError."""
     (container,) = gateways["spec"]["template"]["spec"]["containers"]
     found = {entry["name"]: entry["value"] for entry in container["env"] if "value" in entry}
+    found["SMARTGW_GATEWAY"] = found["SMARTGW_GATEWAY"].replace("$(POD_NAME)", "smartgw-0")
     with tempfile.TemporaryDirectory() as folder:
         for name in ("files", "keys", "var/lib/smartgw"):
             Path(folder, name).mkdir(parents=True)

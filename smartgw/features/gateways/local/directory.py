@@ -255,6 +255,7 @@ class MachineDirectory:
         """Have the supervisor use a machine's addresses, although its record says `recorded`."""
         addresses = {
             "address": machine.address,
+            "load_balancer": machine.load_balancer,
             "public_address": machine.public_address,
             "public_ipv6": machine.public_ipv6,
         }

@@ -103,14 +103,15 @@ async def fetch_notices(membership: Membership, local: Machine) -> dict[str, Not
         # Anyone may have taken over the address, so every kind of response must be survivable.
         with suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
             async with asyncio.timeout(QUERY_SECONDS):
-                body = await _post(peer, installation.api_hostname, json.dumps(query).encode())
+                address = (peer.address_from(local.cluster), peer.ports.peers)
+                body = await _post(address, installation.api_hostname, json.dumps(query).encode())
             responses[peer.id] = _NOTICES.validate_python(json.loads(body)["notices"])
 
     await asyncio.gather(*(fetch(peer) for peer in membership.trusted if peer.id != local.id))
     return responses
 
 
-async def _post(peer: Machine, hostname: str, query: bytes) -> bytes:
+async def _post(address: tuple[str, int], hostname: str, query: bytes) -> bytes:
     """Send a query and return the response body. Raises OSError or ValueError.
 
     aiohttp would add 8 MiB to the supervisor for this one request, and `http.client` has no
@@ -128,7 +129,7 @@ async def _post(peer: Machine, hostname: str, query: bytes) -> bytes:
         "Content-Type: application/json\r\n"
         f"Content-Length: {len(query)}\r\n\r\n"
     )
-    reader, writer = await asyncio.open_connection(peer.address, peer.ports.peers, ssl=tls)
+    reader, writer = await asyncio.open_connection(*address, ssl=tls)
     try:
         writer.write(head.encode() + query)
         length = _CONTENT_LENGTH.search(await reader.readuntil(b"\r\n\r\n"))

@@ -47,7 +47,7 @@ class NatsAdmin:
         installation = machine.membership.installation
         self._server = server_name(target)
         is_local = target.id == machine.record.id
-        address = machine.local_address if is_local else target.address
+        address = machine.local_address if is_local else target.address_from(machine.record.cluster)
         self._client = NatsClient(
             [f"tls://{format_authority(address, target.ports.nats)}"],
             name=f"smartgw {machine.record.id} supervisor",

@@ -74,8 +74,9 @@ class NatsServer:
 
     def _endpoint(self, target: Machine) -> tuple[str, str]:
         """Return a server's name and address. A change of either needs a new connection."""
-        is_local = target.id == self.machine.record.id
-        return server_name(target), self.machine.local_address if is_local else target.address
+        if target.id == self.machine.record.id:
+            return server_name(target), self.machine.local_address
+        return server_name(target), target.address_from(self.machine.record.cluster)
 
 
 def is_address_current(machine: LocalMachine) -> bool:
