@@ -401,7 +401,7 @@ class Explanation:
                 "plugins": plugins,
             }
             self._recorder.step("route", f"{route.name}, by match {number} of {len(route.matches)}")
-            for name, value in routed.found.variables.items():
+            for name, value in route_match.variables.items():
                 self._recorder.step("variable", f"{{{name}}} is {value.decode(errors='replace')!r}")
             if route.splits_requests and len(route.to) > 1:
                 self._recorder.step("split", f"{target_text(route)}; one random choice follows")

@@ -67,7 +67,7 @@ DOES_IO = _patterns("""
     smartgw.proxy.auth: filter token_cache
     smartgw.proxy.limits: budget_counters deferred filter redis_connection redis_discovery
         shared_counters shared_table
-    smartgw.proxy.plugins: basic_auth headers login_services rate_limit runner
+    smartgw.proxy.plugins: basic_auth login_services rate_limit runner
     smartgw.proxy.plugins.python: interpreter process
     smartgw.settings: core keys load values
     smartgw.state: disk_cache keyvalue lease nats_connection predecessor service store tenant_queue

@@ -1,6 +1,5 @@
 """The `headers` plugin, which modifies request and response headers."""
 
-import random
 from collections.abc import Container
 from typing import TYPE_CHECKING, Final
 
@@ -21,7 +20,7 @@ from smartgw.proxy.plugins.header_syntax import (
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation, PluginSettings
 from smartgw.routing.rules.form import FieldReader, format_value
 from smartgw.routing.rules.routed import PluginResponse, Routed
-from smartgw.routing.rules.weights import POINT_BITS, upstreams_at
+from smartgw.routing.rules.weights import upstreams_of
 from smartgw_hosts.http.syntax import LINE_BYTES, normalize_header_name
 
 if TYPE_CHECKING:
@@ -239,7 +238,7 @@ class HeadersPlugin(Plugin):
             response.refuse("status", "has no effect; it only limits the changes in `response`")
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
-        if self.upstream and self.upstream != _select_upstream(routed):
+        if self.upstream and self.upstream != _select_upstream(routed, exchange.request_id):
             return None
         if self._request.scheme is not None:
             routed.scheme = self._request.scheme
@@ -262,11 +261,12 @@ class HeadersPlugin(Plugin):
         return None
 
 
-def _select_upstream(routed: Routed) -> str:
+def _select_upstream(routed: Routed, request_id: bytes) -> str:
     """Select the upstream early, and without fallbacks, which would get another one's headers."""
     assert routed.found is not None
     if not routed.upstream:
-        routed.upstream = upstreams_at(routed.found.route.to, random.getrandbits(POINT_BITS))[0]
+        route = routed.found.route
+        routed.upstream = upstreams_of(route.to, "", route.name, request_id.hex())[0]
     return routed.upstream
 
 

@@ -342,8 +342,9 @@ def _is_exempt(
     If `/docs/.*` is an exception to a guard on `/`, it must be able to serve `/docs/`.
     """
     candidates = lookup.candidates(index, (*path, b"") if path[-1] else path[:-1])
-    is_covered = any(guard in ends.get(guard.host, ()) for ends in candidates)
-    return is_covered and lookup.first(candidates) is row
+    rows = [each for ends in candidates for each in ends.get(guard.host, [])]
+    lookup.values.spend(len(rows))
+    return guard in rows and lookup.first(candidates) is row
 
 
 def _rewrites(route: Route) -> bool:

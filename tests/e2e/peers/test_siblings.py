@@ -111,15 +111,17 @@ def test_the_rate_limit_of_a_tenants_app_is_charged_once(site: Site) -> None:
 def test_a_route_reaches_another_app_and_runs_its_plugins_once(site: Site) -> None:
     with site.host() as host:
         front = site.federation.app("c1")
+        changes = {"add": {"X-Seen": "once"}, "set": {"X-Forwarded-Proto": "https"}}
         rules = {
             "routes": [{"name": "all", "to": "back"}],
             "upstreams": {"back": {"app": host.app}},
-            "plugins": [{"headers": {"request": {"add": {"X-Seen": "once"}}}}],
+            "plugins": [{"headers": {"request": changes}}],
         }
         site.put(f"apps/{front}/rules", rules)
         hostname = site.federation.hostname(front)
         wait_until(lambda: site.entry.request(hostname, "/", "POST", body=b"x").status == 200)
         assert host.upstream.requests[-1].header_values("x-seen") == [b"once"]
+        assert host.upstream.requests[-1].header_values("x-forwarded-proto") == [b"https"]
 
 
 def test_a_model_call_is_charged_once(site: Site) -> None:
