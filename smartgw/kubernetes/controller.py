@@ -24,7 +24,7 @@ from smartgw.kubernetes.translation import translate
 from smartgw.kubernetes.watch import Watch
 from smartgw_hosts.backoff import Backoff
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client
-from smartgw_hosts.containers.kubernetes.external import ExternalNames
+from smartgw_hosts.containers.kubernetes.external_names import ExternalNames
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import wait_at_most
 

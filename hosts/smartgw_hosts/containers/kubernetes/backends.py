@@ -6,9 +6,9 @@ list under the key `cas`.
 """
 
 import json
-import logging
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
@@ -21,9 +21,6 @@ from smartgw_hosts.containers.kubernetes.services import (
 )
 from smartgw_hosts.containers.labels import Labels
 from smartgw_hosts.containers.model import BackendTls
-from smartgw_hosts.protocol.ids import safe_repr
-
-logger = logging.getLogger(__name__)
 
 BACKEND_ID: Final = re.compile(r"svc\.([a-z0-9-]+)\.([a-z0-9-]+)\.([0-9]{1,5})(?:\.([0-9a-f]+))?")
 _SPEC_FIELDS: Final = ("type", "externalName", "clusterIPs", "ipFamilies", "ports")
@@ -63,32 +60,22 @@ def encode_backends(backends: Backends) -> dict[str, str]:
 
 
 def parse_backends(item: Mapping[str, Any]) -> Backends:
-    """Parse the controller's ConfigMap. An invalid line does not affect the other lines."""
+    """Parse the ConfigMap. A damaged line is skipped, so the controller writes it again."""
     data = item.get("data") or {}
     try:
         cas = json.loads(data.get("cas", ""))
     except ValueError:
         cas = []
     backends = {}
-    invalid = []
     for line in data.get("backends", "").splitlines():
         app, _, text = line.partition(" ")
-        try:
+        with suppress(LookupError, TypeError, ValueError):
             fields = json.loads(text)
             if "tls" in fields:
                 tls = fields["tls"]
                 tls |= {"ca": cas[tls["ca"]], "alt_names": tuple(map(tuple, tls["alt_names"]))}
                 fields["tls"] = BackendTls(**tls)
             backends[app] = Connection(**fields)
-        except (LookupError, TypeError, ValueError):
-            invalid.append(line)
-    if invalid:
-        logger.warning(
-            "ignoring %d of the lines in ConfigMap %s, such as %s; only the controller may edit it",
-            len(invalid),
-            item["metadata"]["name"],
-            safe_repr(invalid[0]),
-        )
     return backends
 
 

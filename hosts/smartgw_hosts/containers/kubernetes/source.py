@@ -22,7 +22,8 @@ from smartgw_hosts.containers.kubernetes.client import (
     Object,
 )
 from smartgw_hosts.containers.kubernetes.credentials import Credentials
-from smartgw_hosts.containers.kubernetes.external import ExternalNames, Networks
+from smartgw_hosts.containers.kubernetes.external import Networks
+from smartgw_hosts.containers.kubernetes.external_names import ExternalNames
 from smartgw_hosts.containers.kubernetes.mirror import Key, Mirror
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from smartgw_hosts.containers.kubernetes.services import (

@@ -1,0 +1,54 @@
+"""Looks up the addresses of ExternalName Services."""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+from smartgw_hosts.resolver import FRESH_SECONDS, CachingResolver, is_address
+from smartgw_hosts.tasks import wait_at_most
+
+_LOOKUP_TIMEOUT: Final = 2.0
+
+
+class ExternalNames:
+    """Resolves the targets of ExternalName Services in the background.
+
+    Attributes:
+        addresses: the result for each name that has been looked up, which is empty if it failed.
+    """
+
+    def __init__(self) -> None:
+        self.addresses: dict[str, tuple[str, ...]] = {}
+        self._names: frozenset[str] = frozenset()
+        self._names_changed = asyncio.Event()
+        self._resolver = CachingResolver()
+
+    @property
+    def complete(self) -> bool:
+        """Whether every name has been looked up."""
+        return self._names <= self.addresses.keys()
+
+    def follow(self, names: Iterable[str]) -> None:
+        """Replace the names to resolve."""
+        self._names = frozenset(names)
+        if not self.complete:
+            self._names_changed.set()
+
+    async def run(self, on_change: Callable[[], None]) -> None:
+        """Keep `addresses` current until canceled."""
+        while True:
+            await wait_at_most(self._names_changed, FRESH_SECONDS)
+            self._names_changed.clear()
+            addresses = dict(await asyncio.gather(*map(self._resolve, self._names)))
+            if addresses != self.addresses:
+                self.addresses = addresses
+                on_change()
+
+    async def _resolve(self, name: str) -> tuple[str, tuple[str, ...]]:
+        # With a pod's search domains, a namespace named "com" could take over example.com.
+        absolute = name if is_address(name) else name.removesuffix(".") + "."
+        with suppress(OSError):
+            async with asyncio.timeout(_LOOKUP_TIMEOUT):
+                return name, tuple(sorted(await self._resolver.resolve(absolute)))
+        return name, ()
