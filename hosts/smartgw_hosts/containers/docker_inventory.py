@@ -8,8 +8,8 @@ from ipaddress import ip_address
 from itertools import chain
 from typing import Any, Final, Self
 
-from smartgw_hosts.containers.labels import NETWORK_LABEL, PREFIX, LabelError, Labels, parse_labels
-from smartgw_hosts.containers.model import Container, Inventory, LabelProblem
+from smartgw_hosts.containers.labels import NETWORK_LABEL, PREFIX, LabelError, parse_labels
+from smartgw_hosts.containers.model import Container, Inventory, LabelProblem, Labels
 from smartgw_hosts.protocol.ids import safe_repr
 
 STOP_TIMEOUT: Final = 600.0

@@ -5,10 +5,9 @@ Any label that is not known to be harmless counts, because it may restrict acces
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from smartgw_hosts.containers.labels import Labels
+from smartgw_hosts.containers.model import Labels
 
 _FOREIGN: Final = re.compile(r"traefik\.|caddy(?:_\d+)?(?:\.|$)")
 _NAMED: Final = re.compile(r"traefik\.http\.(routers|services|middlewares)\.([^.]+)\.(.+)")
@@ -29,7 +28,7 @@ _SIMPLE_RULE: Final = re.compile(
 _CADDY_UPSTREAMS: Final = re.compile(r"\{\{ *upstreams(?: +(\d+))? *\}\}")
 
 
-def find_untranslated(labels: Mapping[str, str], ours: Sequence["Labels"]) -> str | None:
+def find_untranslated(labels: Mapping[str, str], ours: Sequence[Labels]) -> str | None:
     """Return the name of another proxy's label that would be lost, or None."""
     defined = {(named[1], named[2]) for label in labels if (named := _NAMED.match(label.lower()))}
     # Middlewares go last, because the consent that they need would also hide a forgotten path.
@@ -42,7 +41,7 @@ def find_untranslated(labels: Mapping[str, str], ours: Sequence["Labels"]) -> st
 
 
 def _is_translated(
-    option: str, value: str, ours: Sequence["Labels"], defined: set[tuple[str, str]]
+    option: str, value: str, ours: Sequence[Labels], defined: set[tuple[str, str]]
 ) -> bool:
     """Check one label. `option` is its name without that of a router, service or middleware."""
     names = [name.removesuffix("@docker") for name in _items(value.lower())]
@@ -76,7 +75,7 @@ def _is_translated(
     return is_translated
 
 
-def _serves_rule(rule: str, ours: Sequence["Labels"]) -> bool:
+def _serves_rule(rule: str, ours: Sequence[Labels]) -> bool:
     if not _SIMPLE_RULE.fullmatch("".join(_MATCHER.sub(r"\1", rule).split())):
         return False
     arguments: dict[str, list[str]] = {"Host": [], "PathPrefix": []}
@@ -87,7 +86,7 @@ def _serves_rule(rule: str, ours: Sequence["Labels"]) -> bool:
     return all(_serves(hostname, path, ours) for hostname in hostnames for path in paths)
 
 
-def _serves(hostname: str, path: str, ours: Sequence["Labels"]) -> bool:
+def _serves(hostname: str, path: str, ours: Sequence[Labels]) -> bool:
     apps = {each.app for each in ours if hostname in each.hostnames}
     return any(each.app in apps and each.path.rstrip("/") == path.rstrip("/") for each in ours)
 

@@ -3,12 +3,11 @@
 import difflib
 import re
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
 from itertools import permutations
 from typing import Any, Final
 
 from smartgw_hosts.containers.foreign_labels import find_untranslated
-from smartgw_hosts.containers.model import BackendTls, Container
+from smartgw_hosts.containers.model import BackendTls, Labels
 from smartgw_hosts.protocol.ids import ID_PATTERN, check_path, is_dns_label, safe_repr
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header
@@ -30,62 +29,6 @@ _PORT_NAME: Final = re.compile(r"(?=.*[a-z])[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?
 
 class LabelError(ValueError):
     """A label is wrong. The text names the label and is safe to log."""
-
-
-@dataclass(frozen=True, slots=True)
-class Labels:
-    """The labels for one port and path. `Container` describes most of the attributes.
-
-    Attributes:
-        port: a number, a Kubernetes port name, or None if the source must choose.
-        network: the Docker network on which to reach the container, or None.
-        http2: None if the label is absent, so that the source can apply its own default.
-        group: the NAME in `smartgw.NAME.port`, or empty.
-    """
-
-    app: str
-    port: int | str | None = None
-    network: str | None = None
-    version: str = ""
-    weight: int = 100
-    http2: bool | None = None
-    tls: BackendTls | None = None
-    health_path: str | None = None
-    host_header: str | None = None
-    hostnames: tuple[str, ...] = ()
-    deployment: str = ""
-    policy: str = ""
-    path: str = ""
-    strip_path: bool = False
-    group: str = ""
-
-    @property
-    def suffix(self) -> str:
-        """Distinguishes the names of the hosts that one container or pod provides."""
-        return (self.group and f"/{self.group}") + (self.path and f":{self.path}")
-
-    def container(
-        self, *, name: str, address: tuple[str, int], source: str, region: str = ""
-    ) -> Container:
-        """Return the container that these labels describe at `address`."""
-        return Container(
-            name=name,
-            app=self.app,
-            address=address,
-            source=source,
-            version=self.version,
-            weight=self.weight,
-            region=region,
-            http2=bool(self.http2),
-            tls=self.tls,
-            health_path=self.health_path,
-            host_header=self.host_header,
-            hostnames=self.hostnames,
-            deployment=self.deployment,
-            policy=self.policy,
-            path=self.path,
-            strip_path=self.strip_path,
-        )
 
 
 def parse_labels(labels: Mapping[str, str], *, unsupported: Collection[str] = ()) -> list[Labels]:

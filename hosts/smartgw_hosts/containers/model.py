@@ -61,6 +61,62 @@ class Container:
 
 
 @dataclass(frozen=True, slots=True)
+class Labels:
+    """The labels for one port and path. `Container` describes most of the attributes.
+
+    Attributes:
+        port: a number, a Kubernetes port name, or None if the source must choose.
+        network: the Docker network on which to reach the container, or None.
+        http2: None if the label is absent, so that the source can apply its own default.
+        group: the NAME in `smartgw.NAME.port`, or empty.
+    """
+
+    app: str
+    port: int | str | None = None
+    network: str | None = None
+    version: str = ""
+    weight: int = 100
+    http2: bool | None = None
+    tls: BackendTls | None = None
+    health_path: str | None = None
+    host_header: str | None = None
+    hostnames: tuple[str, ...] = ()
+    deployment: str = ""
+    policy: str = ""
+    path: str = ""
+    strip_path: bool = False
+    group: str = ""
+
+    @property
+    def suffix(self) -> str:
+        """Distinguishes the names of the hosts that one container or pod provides."""
+        return (self.group and f"/{self.group}") + (self.path and f":{self.path}")
+
+    def container(
+        self, *, name: str, address: tuple[str, int], source: str, region: str = ""
+    ) -> Container:
+        """Return the container that these labels describe at `address`."""
+        return Container(
+            name=name,
+            app=self.app,
+            address=address,
+            source=source,
+            version=self.version,
+            weight=self.weight,
+            region=region,
+            http2=bool(self.http2),
+            tls=self.tls,
+            health_path=self.health_path,
+            host_header=self.host_header,
+            hostnames=self.hostnames,
+            deployment=self.deployment,
+            policy=self.policy,
+            path=self.path,
+            strip_path=self.strip_path,
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class LabelProblem:
     """Why a labeled container or Service is not served, or not served as its labels ask.
 

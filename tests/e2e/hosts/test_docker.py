@@ -337,7 +337,6 @@ def test_compose_services_share_a_hostname(compose_engine: Engine) -> None:
     compose = install_compose()
     home = engine.machine.disk / "home"
     (home / "compose.override.yaml").write_text(PATHS_FILE)
-    (home / "office.toml").write_text('[[plugins]]\nip_filter = { allow = ["192.0.2.0/24"] }')
     engine.run(
         "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=vault -keyout key.pem -out cert.pem"
         " && cat key.pem >> cert.pem && chmod 644 cert.pem"
@@ -352,13 +351,17 @@ def test_compose_services_share_a_hostname(compose_engine: Engine) -> None:
         request = partial(client.request, "www", path=path)
         wait_until(lambda: request().startswith(start), timeout=TIMEOUT, description=request)
 
+    def allow_office(network: str) -> None:
+        policy = json.dumps({"plugins": [{"ip_filter": {"allow": [network]}}]})
+        engine.run(f"echo '{policy}' | {smartgw} policies set office -f -")
+
     expect("/", "web")
     expect("/api/", "api")
     expect("/vault/hostname", "vault")
     expect("/admin/", "error: GET 503")
-    engine.run(f"{smartgw} policies set office -f - < office.toml")
+    allow_office("192.0.2.0/24")
     expect("/admin/", "error: GET 403")
-    engine.run(f"sed s,192.0.2.0/24,0.0.0.0/0, office.toml | {smartgw} policies set office -f -")
+    allow_office("0.0.0.0/0")
     expect("/admin/app", "#!/bin/sh")
 
     engine.run(f"{compose} rm --stop --force api")
@@ -369,6 +372,6 @@ def test_compose_services_share_a_hostname(compose_engine: Engine) -> None:
     expect("/v2/", "api")
     expect("/api/", "error: GET 404")
 
-    engine.run(f"{compose} rm --stop --force api && {smartgw} apps rules delete shop --yes")
+    engine.run(f"{compose} rm --stop --force api && {smartgw} apps rules delete shop")
     expect("/vault/hostname", "vault")
     expect("/v2/", "error: GET 404")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from smartgw_hosts.containers.labels import NETWORK_LABEL, LabelError, Labels, parse_labels
-from smartgw_hosts.containers.model import BackendTls, Container
+from smartgw_hosts.containers.labels import NETWORK_LABEL, LabelError, parse_labels
+from smartgw_hosts.containers.model import BackendTls, Container, Labels
 
 
 def test_all_labels_reach_the_container() -> None:

@@ -19,8 +19,7 @@ from smartgw_hosts.containers.kubernetes.services import (
     tcp_ports,
     with_app_protocol,
 )
-from smartgw_hosts.containers.labels import Labels
-from smartgw_hosts.containers.model import BackendTls
+from smartgw_hosts.containers.model import BackendTls, Labels
 
 BACKEND_ID: Final = re.compile(r"svc\.([a-z0-9-]+)\.([a-z0-9-]+)\.([0-9]{1,5})(?:\.([0-9a-f]+))?")
 _SPEC_FIELDS: Final = ("type", "externalName", "clusterIPs", "ipFamilies", "ports")

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from smartgw_hosts.containers.kubernetes.external import Networks, refusal
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
-from smartgw_hosts.containers.labels import NETWORK_LABEL, PREFIX, LabelError, Labels, parse_labels
-from smartgw_hosts.containers.model import BackendTls, Container, Inventory, LabelProblem
+from smartgw_hosts.containers.labels import NETWORK_LABEL, PREFIX, LabelError, parse_labels
+from smartgw_hosts.containers.model import BackendTls, Container, Inventory, LabelProblem, Labels
 from smartgw_hosts.protocol.ids import safe_repr
 
 HANDOFF_SECONDS: Final = 2.0
