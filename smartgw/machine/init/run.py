@@ -75,9 +75,10 @@ def initialize(args: argparse.Namespace) -> int:
         raise CommandError(
             f"this machine has left its installation; delete {directory.root} to start over"
         )
+    added_domain = None
     if installation.domain == NO_DOMAIN and args.domain not in (None, NO_DOMAIN):
         # Machines keep using the placeholder among themselves, so the real domain is added to it.
-        set_options = shared_settings.with_domains(set_options, (args.domain, NO_DOMAIN))
+        added_domain = args.domain
         args.domain = NO_DOMAIN
     recovery.check_repeat(directory, installation, source)
     # A container repeats its first command forever, so later changes must not count as conflicts.
@@ -118,6 +119,8 @@ def initialize(args: argparse.Namespace) -> int:
         )
         with reporting_write_errors(directory):
             shared_settings.apply_changes(client, directory, set_options, defaults=defaults)
+            if added_domain is not None:
+                shared_settings.add_domain(client, added_domain, _current_settings(api))
             for app in args.app or ():
                 sites += apps.connect_app(client, directory, machine, app)
         if systemd.is_installed(directory):

@@ -6,7 +6,7 @@ therefore takes effect, while a restart never undoes `smartgw config set`.
 
 import json
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final
 
 from smartgw.client.client import ApiClient
@@ -23,11 +23,14 @@ def remember(directory: MachineDirectory, values: Mapping[str, Any]) -> None:
     write_atomic(directory.set_options, json.dumps(values))
 
 
-def with_domains(values: Mapping[str, Any], domains: Sequence[str]) -> dict[str, Any]:
-    """Return the values with these base domains and their API hostnames listed first."""
-    names = {"base_domains": domains, "hostnames": [f"api.{domain}" for domain in domains]}
-    merged = {key: list(dict.fromkeys((*names[key], *values.get(key, ())))) for key in names}
-    return {**values, **merged}
+def add_domain(api: ApiClient, domain: str, current: Mapping[str, Any]) -> None:
+    """Prepend a base domain and its API hostname, unless they are listed. Raises CommandError."""
+    names = {"base_domains": domain, "hostnames": f"api.{domain}"}
+    changes = {
+        key: [name, *current[key]] for key, name in names.items() if name not in current[key]
+    }
+    if changes:
+        _store(api, {"settings": changes, "note": "smartgw init --domain"})
 
 
 def apply_changes(

@@ -1,10 +1,12 @@
 """`smartgw init --token-store`, the command for a gateway in a container (contract 18.45)."""
 
+import signal
 import stat
 from pathlib import Path
 
 import pytest
 
+from smartgw.features.gateways.records import NO_DOMAIN
 from smartgw_hosts.joining.token import JoinToken
 from tests.support.gateway import wait_until
 from tests.support.installation import InstalledMachine
@@ -116,3 +118,16 @@ def test_a_second_cluster_has_its_own_tokens_and_applies_its_options(tmp_path: P
         settings = east.api.get("/api/v3/settings")["settings"]
         assert {item["key"]: item["value"] for item in settings}["limits.headers"] == 50
         assert "cannot join another" in east.run("init", "--domain=apps.test", *options)[2]
+
+
+def test_a_domain_is_added_to_the_placeholder_without_removing_others(tmp_path: Path) -> None:
+    with InstalledMachine(tmp_path) as machine:
+        machine.init(f"--domain={NO_DOMAIN}")
+        assert machine.run("config", "set", f"base_domains={NO_DOMAIN},other.test")[0] == 0
+        for _ in range(2):
+            machine.stop(signal.SIGINT)
+            machine.init("--domain=added.test")
+            settings = machine.api.get("/api/v3/settings")["settings"]
+            values = {item["key"]: item["value"] for item in settings}
+            assert values["base_domains"] == ["added.test", NO_DOMAIN, "other.test"]
+            assert values["hostnames"] == ["api.added.test", f"api.{NO_DOMAIN}"]
