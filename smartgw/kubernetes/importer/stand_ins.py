@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache
-from time import time
 
 from smartgw.kubernetes.backend_tls import ca_config_maps
 from smartgw.kubernetes.foreign_policies import gateway_parents
@@ -119,5 +118,5 @@ def _secrets(gateway: Manifest) -> Iterator[Manifest]:
 @cache
 def _certificate() -> dict[str, bytes]:
     hostname = "stand-in.example"
-    chain, key = new_local_ca(hostname, hostname, time()).sign([hostname], time())
+    chain, key = new_local_ca(hostname, hostname, now=0).sign([hostname], now=0)
     return {"tls.crt": chain, "tls.key": key}

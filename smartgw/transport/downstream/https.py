@@ -26,9 +26,6 @@ class HttpsServer:
     Args:
         name: the named listener that the connections belong to, or empty for `listen.https`.
         host_context: the TLS context with the cluster's key, or None if hosts cannot pin one.
-
-    Attributes:
-        hsts: the Strict-Transport-Security max-age in seconds, or None.
     """
 
     def __init__(
@@ -38,7 +35,6 @@ class HttpsServer:
         name: bytes = b"",
         host_context: ssl.SSLContext | None = None,
     ) -> None:
-        self.hsts: int | None = None
         self._certificates = certificates
         self._handshakes = handshakes
         self._name = name
@@ -86,7 +82,7 @@ class HttpsServer:
             connection.client_address.peer_port = tls.certificate is None
             connection.client_address.tunnels_only = tls.certificate is None
             connection.client_address.accepts_peers = False
-            connection.client_address.hsts = self.hsts
+            connection.client_address.hsts = listener.hsts
             connection.client_address.listener = self._name
             return connection
 

@@ -89,6 +89,8 @@ class Listener(Timing):
         self.peer_bounds = bounds_for_peers(bounds)
         self.token_verifier = ForwardVerifier(loop, handler.counters, self.release_address)
         self.forwarded = ForwardedHeaders(settings.cluster, ())
+        self.hsts: int | None = None
+        """The Strict-Transport-Security max-age of all HTTPS ports, in seconds."""
         self.retiring = False
         """Whether every response has `Connection: close`."""
         self.relays: set[Relay] = set()

@@ -38,7 +38,7 @@ def ports() -> range:
 @pytest.fixture(scope="module")
 def platform(ports: range, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Platform]:
     """Two workers, and a default app with its own host on the listeners `red` and `blue`."""
-    _, https = https_settings(tmp_path_factory.mktemp("listeners"), redirect=True)
+    _, https = https_settings(tmp_path_factory.mktemp("listeners"), redirect=True, hsts_max_age=600)
     with run_platform(
         hostnames=[API_HOSTNAME],
         listen={**https["listen"], "pool": pool_of(ports)},  # type: ignore[dict-item]
@@ -168,6 +168,7 @@ def test_the_most_specific_certificate_of_the_listener_is_served(
     assert served_certificate(ports[1], SHOP) is None
 
     with connect_tls(ports[0], "a.example.test") as client:
+        assert get(client, "a.example.test").header("strict-transport-security") == "max-age=600"
         assert get(client, "b.c.example.test").header("x-app") == "red"
         assert get(client, "other.test").status == 421
     with Http2Client(platform.gateway, SHOP, ports[0]) as http2:

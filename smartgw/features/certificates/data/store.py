@@ -54,8 +54,9 @@ class Https(Extension):
         self._apply_file_certificates()
         self._task: asyncio.Task[None] | None = None
         identity = plane.listeners.identity
+        self._listener = plane.listeners.server
         self._server = HttpsServer(
-            Handshakes(plane.listeners.server),
+            Handshakes(self._listener),
             self._certificates,
             host_context=None
             if identity is None
@@ -86,7 +87,7 @@ class Https(Extension):
         certs = settings.section(CertsConfig)
         port = certs.redirect_port or int(settings.listen.https[0].rpartition(":")[2])
         self._rules.configure(redirect=certs.redirect, port=port)
-        self._server.hsts = certs.hsts_max_age
+        self._listener.hsts = certs.hsts_max_age
         self._certificates.base_domain = settings.base_domain
         self._files = certs.files
 
