@@ -33,6 +33,7 @@ from smartgw.proxy.plugins.registry import read_plugin
 from smartgw.proxy.plugins.scrypt import MAX_BCRYPT_COST, is_hash
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.reader import MAX_WEIGHT
+from smartgw.routing.rules.regex import Regex
 from smartgw_hosts.containers.model import BackendTls
 from smartgw_hosts.http.syntax import is_token
 from smartgw_hosts.protocol.ids import safe_repr
@@ -79,6 +80,7 @@ class Canary:
 
     header: str | None
     header_value: str | None
+    header_regex: str | None
     cookie: str | None
     weight: int
     total: int
@@ -463,12 +465,10 @@ class _Reader:
         total = self._take("canary-weight-total", _number) or 100
         if total > MAX_WEIGHT:
             self._reject("canary-weight-total", f"must be at most {MAX_WEIGHT}")
-        if self._take("canary-by-header-pattern", str):
-            message = "not supported; use canary-by-header-value"
-            self._reject("canary-by-header-pattern", message, UNSUPPORTED)
         self._options.canary = Canary(
             header=self._take("canary-by-header", _token),
             header_value=self._take("canary-by-header-value", _literal) or None,
+            header_regex=self._take("canary-by-header-pattern", _search_regex),
             cookie=self._take("canary-by-cookie", _token),
             weight=min(self._take("canary-weight", _number) or 0, total),
             total=total,
@@ -543,6 +543,11 @@ def _literal(text: str) -> str:
     if re.search(r"[^ -~]|[${}\\]", text):
         raise ValueError(f"{safe_repr(text)} must be plain text without variables")
     return text
+
+
+def _search_regex(text: str) -> str | None:
+    """Convert an expression that nginx searches for into one that matches the whole value."""
+    return Regex(f".*(?:{Regex(text).text}).*").text if text else None
 
 
 def _items(text: str) -> list[str]:

@@ -737,9 +737,8 @@ def _add_bare_host(ingress: _Ingress, hostname: str, rule_index: int) -> None:
 
 def _redirects_to_https(ingress: _Ingress, *, tls: bool) -> bool:
     options = ingress.options
-    return (options.force_ssl_redirect or (tls and options.ssl_redirect)) and not _is_solver(
-        ingress
-    )
+    is_requested = options.force_ssl_redirect or (tls and options.ssl_redirect)
+    return is_requested and not _is_solver(ingress)
 
 
 def _server_snippet_rules(ingress: _Ingress, entries: list[_Entry]) -> Iterator[Rule]:
@@ -788,7 +787,11 @@ def _canary_rules(
 ) -> Iterator[Rule]:
     """Split a rule by header, then by cookie, then by weight. Every part keeps the plugins."""
     choices = {"always": alternative, "never": primary}
-    if canary.header is not None:
+    if canary.header and canary.header_regex and canary.header_value is None:
+        condition = "headers", canary.header, canary.header_regex
+        match = replace(rule.match, value_regexes=(condition,))
+        yield replace(rule, match=match, targets=((alternative, 1),))
+    elif canary.header is not None:
         values = choices if canary.header_value is None else {canary.header_value: alternative}
         for value, backend in values.items():
             match = replace(rule.match, headers=((canary.header, value),))

@@ -86,10 +86,10 @@ class Location:
         if self.modifier == "=":
             return [Match(self.path, exact=True)]
         if self.modifier.startswith("~"):
-            flags = "(?is)" if self.modifier == "~*" else "(?s)"
+            flags = "(?i)" if self.modifier == "~*" else ""
             return [Match(regex=f"{flags}.*(?:{self.path}).*")]
         if self.path.endswith("/"):
-            return [Match(self.path, regex=f"(?s){re.escape(self.path)}.*")]
+            return [Match(self.path, regex=f"{re.escape(self.path)}.*")]
         return [Match(self.path, longer_segment=True), Match(self.path)]
 
 

@@ -66,7 +66,7 @@ _REJECTED: Final = {
     "enable-(modsecurity|owasp-core-rules)|modsecurity-snippet|lua-resty-waf.*": (
         "put a web application firewall in front of the gateways, and remove it"
     ),
-    "stream-snippet|proxy-cookie-(domain|path)|proxy-ssl-.*|upstream-vhost": (
+    "stream-snippet|proxy-cookie-(domain|path)": (
         "remove it if the Ingress works and is safe without it"
     ),
 }

@@ -25,6 +25,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "error": {"403": "<h1>No"},
     "forward_auth": {"url": "http://127.0.0.1:1/"},
     "headers": {"request": {"remove": ["Authorization"]}},
+    "https_redirect": {},
     "ip_filter": {"deny": ["127.0.0.0/8"]},
     "python": {"file": "fail.py"},
     "rate_limit": {"requests": 2, "window": 3600},

@@ -238,7 +238,7 @@ def test_auth_snippet_method_and_variables(site: Site) -> None:
             "x-auth-request-redirect": "/a",
             "x-real-ip": "127.0.0.1",
             "x-role": "staff",
-            "x_role": None,
+            "x_role": "",
         }
         assert {name: sent.header(name) for name in expected} == expected
         headers = site.echo("/", "Cookie: session=1", "X-User: root", "X-Real-IP: ::2")["headers"]

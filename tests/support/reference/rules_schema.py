@@ -41,6 +41,7 @@ _BY_HAND: Mapping[str, Schema] = {
     "Route.split": _STRING | {"enum": ["callers", "requests"]},
     "Route.plugins": {"items": _ref("Plugin")},
     **{f"RouteMatch.{name}": _CRITERIA for name in ("headers", "cookies", "query")},
+    "ForwardAuthPlugin.headers": _map(True),
     "BasicAuthPlugin.users": _map(_STRING),
     **{
         f"HeadersPlugin.{message}.{action}": _map(_STRING)

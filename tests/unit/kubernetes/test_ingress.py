@@ -157,6 +157,13 @@ def test_possible_guards_are_not_dropped(name: str, value: str) -> None:
     assert result.serves("/") == 503
 
 
+def test_canary_by_header_pattern() -> None:
+    canary = {"canary": "true", "canary-by-header": "Team", "canary-by-header-pattern": "qa|^dev"}
+    result = Result(ingress("primary", {"/": "a"}), ingress("canary", {"/": "b"}, canary))
+    teams = (b"eu-qa-1", b"dev-2", b"no-dev")
+    assert [result.serves("/", b"Team: " + team) for team in teams] == ["b", "b", "a"]
+
+
 def test_aliases_take_nothing_from_others() -> None:
     alias = "alias.example"
     own = ingress("own", {"/": "a"}, {"server-alias": alias})
@@ -349,7 +356,7 @@ def test_rejected_canary_leaves_the_primary_unchanged() -> None:
     result = Result(
         ingress("orphan", {"/": "b", "/new": "b"}, canary),
         ingress("guarded", {"/": "b"}, {**canary, **GUARD}),
-        ingress("pattern", {"/": "b"}, {**canary, "canary-by-header-pattern": "a.*"}),
+        ingress("pattern", {"/": "b"}, {**canary, "canary-by-header-pattern": "("}),
         ingress("missing", {"/": "missing"}, canary),
         primary,
     )

@@ -25,6 +25,7 @@ VALID_ENTRIES: list[dict[str, Any]] = [
     {"basic_auth": {"users": {"anna": HASH}}},
     {"forward_auth": {"url": "https://[::1]:9/verify?rd=https://a.example/"}},
     {"compress": {}},
+    {"https_redirect": {}},
     {"sign_in": {"emails": ["ann@example.com"], "groups": ["staff"], "exempt": ["/hooks"]}},
     {"require_caller": {"ids": ["k3v9x0q2m7ab"], "groups": ["staff"]}},
     {"error": {"503": "{}"}},
