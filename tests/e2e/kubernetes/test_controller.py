@@ -282,7 +282,7 @@ def test_a_controller_that_cannot_list_a_kind_deletes_nothing(stack: Stack) -> N
 
 
 def test_bad_objects_are_reported_and_block_nothing(stack: Stack) -> None:
-    snippet = {"nginx.ingress.kubernetes.io/configuration-snippet": "deny all;"}
+    snippet = {"nginx.ingress.kubernetes.io/configuration-snippet": "access_by_lua_file check.lua;"}
     quota = {
         "kind": "ResourceQuota",
         "metadata": {"namespace": RELEASE, "name": "full"},

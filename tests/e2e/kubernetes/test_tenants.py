@@ -227,6 +227,8 @@ def test_a_class_is_served_only_at_its_own_address(controller: Controller) -> No
     assert b"wiki.example" in (controller.certificate("wiki.example", https) or b"")
     assert b"default.example" in (controller.certificate("admin.example", https) or b"")
 
+    # A gateway that has just started responds to unknown hostnames with 503.
+    wait_until(lambda: controller.status("unknown.example") == 404)
     key = f"wiki.example@{bindings[0]['listener']}"
     tricks = ("wiki.example", f"wiki.example:{http}", key, key.replace("@", "%40"))
     for name in (*tricks, f"site.{key}.{DOMAIN}", f"svc.shop.web.80.{DOMAIN}"):
