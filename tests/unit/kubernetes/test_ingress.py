@@ -363,7 +363,7 @@ def test_rejected_canary_leaves_the_primary_unchanged() -> None:
     assert result.site == Result(primary).site
     assert result.problem("orphan").startswith("NoPrimary")
     assert "set it there" in result.problem("guarded")
-    assert "canary-by-header-value" in result.problem("pattern")
+    assert "regular expression" in result.problem("pattern")
 
 
 def test_canary_with_a_header_value() -> None:
