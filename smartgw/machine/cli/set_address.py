@@ -104,9 +104,8 @@ def check_conflicts(membership: Membership, machine: Machine) -> None:
                 f"{other.id} cannot reach the loopback address {machine.address}; pass another "
                 "address from `ip address`"
             )
-        if other.address_from(machine.cluster) == machine.address and {*astuple(other.ports)} & {
-            *astuple(machine.ports)
-        }:
+        shared_ports = {*astuple(other.ports)} & {*astuple(machine.ports)}
+        if other.address_from(machine.cluster) == machine.address and shared_ports:
             raise CommandError(
                 f"{machine.address} is the address of {other.id}; if that machine has a new "
                 f"address too, add --peer {other.id}=ADDRESS"

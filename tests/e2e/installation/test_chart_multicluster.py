@@ -172,7 +172,9 @@ def test_a_running_release_cannot_join_another_installation(main: Cluster) -> No
 
 
 def test_the_first_release_can_be_retired(main: Cluster, west: Cluster) -> None:
-    west.smartgw("apps move shop--prod --to west")
+    # The move is rejected until the agent has reconnected to the restarted gateways.
+    move = "kubectl exec gw-0 -- smartgw apps move shop--prod --to west"
+    west.wait_for_output(move, "now owned by west")
     for index in reversed(range(REPLICAS)):
         main.node.kubectl(f"scale statefulset gw --replicas {index}")
         main.node.kubectl(f"wait --for delete pod/gw-{index} --timeout {TIMEOUT}s")

@@ -52,6 +52,7 @@ ADMIN_TOKEN = "admin"
 _BOOT = f"""\
 set -e
 # Without a fixed MAC address, the bridge may take that of a new pod, which cuts off the other pods.
+# A pod that polls the API server can keep the old address for minutes, and has no DNS meanwhile.
 ip link add cni0 address 02:00:00:00:00:01 type bridge
 ip address add {NODE_ADDRESS}/24 dev cni0
 ip link set cni0 up
