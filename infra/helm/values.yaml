@@ -11,6 +11,8 @@ domain: ""
 
 # The image for all pods. Build it from infra/docker/Dockerfile, and push it to your registry.
 image: localhost/smartgw:0.1.0
+# Always, IfNotPresent or Never. By default, Kubernetes decides based on the tag.
+imagePullPolicy: ""
 # Pull secrets for that registry, such as [{ name: registry }].
 imagePullSecrets: []
 # The number of gateways. Use 3 for redundancy and for upgrades without downtime.
@@ -115,6 +117,7 @@ service:
   # Fixed node ports for http, https, peers and dns, such as { http: 30080, https: 30443 }.
   nodePorts: {}
 # Also opens the Service's ports on each gateway's node, for clusters without a load balancer.
+# Then set service.type to ClusterIP, and list the nodes' addresses in controller.addresses.
 hostPort:
   enabled: false
 # Port 443, for clients and for hosts outside Kubernetes.

@@ -147,11 +147,13 @@ def changes(current: Manifest, desired: Fields) -> dict[str, Any] | None:
 
 
 def addresses_of(service: Observed | None) -> tuple[str, ...]:
-    """Return a Service's load balancer addresses, or its cluster IPs if it has another type."""
+    """Return a Service's addresses: its load balancer's, or else its external or cluster IPs."""
     if service is None:
         return ()
     spec = service.manifest.spec
+    external_ips = tuple(spec.get("externalIPs") or ())
     if spec.get("type") != "LoadBalancer":
-        return tuple(ip for ip in spec.get("clusterIPs") or () if ip != "None")
+        return external_ips or tuple(ip for ip in spec.get("clusterIPs") or () if ip != "None")
     entries = (service.status.get("loadBalancer") or {}).get("ingress") or ()
-    return tuple(filter(None, (entry.get("ip") or entry.get("hostname") for entry in entries)))
+    assigned = (entry.get("ip") or entry.get("hostname") for entry in entries)
+    return tuple(filter(None, assigned)) or external_ips

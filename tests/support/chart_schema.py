@@ -48,9 +48,8 @@ def schema() -> str:
             del section["properties"][field_name]
     del settings["required"]  # the chart derives these settings from `domain`
     strings = {"type": "array", "items": {"type": "string", "minLength": 1}}
-    resources = _closed(
-        {kind: _closed({"cpu": _QUANTITY, "memory": _QUANTITY}) for kind in ("requests", "limits")}
-    )
+    quantities = _closed(dict.fromkeys(("cpu", "memory", "ephemeral-storage"), _QUANTITY))
+    resources = _closed({"requests": quantities, "limits": quantities})
     objects = {"type": "array", "items": {"type": "object"}}
     string_map = {"type": "object", "additionalProperties": {"type": "string"}}
     pod = {
@@ -137,6 +136,7 @@ def schema() -> str:
         "hostPort": _closed({"enabled": {"type": "boolean"}}),
         "storageClass": {"type": "string"},
         "image": {"type": "string", "minLength": 1},
+        "imagePullPolicy": {"enum": ["", "Always", "IfNotPresent", "Never"]},
         "imagePullSecrets": {"type": "array", "items": _closed({"name": {"type": "string"}})},
         "replicas": {"type": "integer", "minimum": 1},
         "settings": settings,

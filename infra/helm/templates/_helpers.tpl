@@ -50,6 +50,13 @@
 {{- end }}
 {{- end }}
 
+{{- define "smartgw.image" -}}
+image: {{ .Values.image }}
+{{- with .Values.imagePullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
+{{- end }}
+
 {{- define "smartgw.containerSecurity" -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true

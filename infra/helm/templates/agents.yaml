@@ -35,7 +35,7 @@ spec:
       terminationGracePeriodSeconds: 315
       containers:
         - name: agent
-          image: {{ .Values.image }}
+          {{- include "smartgw.image" . | nindent 10 }}
           args:
             - host
             - kubernetes

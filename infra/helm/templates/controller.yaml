@@ -24,7 +24,7 @@ spec:
       serviceAccountName: {{ $name }}
       containers:
         - name: controller
-          image: {{ .Values.image }}
+          {{- include "smartgw.image" . | nindent 10 }}
           args:
             - controller
             - --service={{ .Release.Namespace }}/{{ .Release.Name }}
@@ -34,8 +34,10 @@ spec:
             - --pin-file=/pins/token
             {{- end }}
             - --token-file=/token/token
-            {{- with $values.name }}
-            - {{ printf "--name=%s" . | quote }}
+            {{- if $values.name }}
+            - {{ printf "--name=%s" $values.name | quote }}
+            {{- else if $values.addresses }}
+            - --name={{ (include "smartgw.settings" . | fromJson).cluster }}
             {{- end }}
             {{- range $values.addresses }}
             - {{ printf "--address=%s" . | quote }}

@@ -78,7 +78,7 @@ spec:
       initContainers:
         # Copies the keys, because mounted Secrets are group-readable, which the gateway rejects.
         - name: keys
-          image: {{ .Values.image }}
+          {{- include "smartgw.image" . | nindent 10 }}
           command: [python, -c]
           args:
             - |
@@ -94,7 +94,7 @@ spec:
       {{- end }}
       containers:
         - name: gateway
-          image: {{ .Values.image }}
+          {{- include "smartgw.image" . | nindent 10 }}
           {{- if $embedded }}
           # The first start creates or joins the installation, and later starts only run it.
           args:

@@ -50,7 +50,7 @@ ALL: Final[dict[str, Any]] = {
 }
 COMMON_VALUES: Final = {
     **{"https": False, "peers": False},
-    "resources": {"requests": {"cpu": 1}},
+    "resources": {"requests": {"cpu": 1, "ephemeral-storage": "1Gi"}},
     "service": {"loadBalancerSourceRanges": ["10.0.0.0/8"], "nodePorts": {"http": 30080}},
     "global": {"of": "a chart around this one"},
 }
@@ -181,7 +181,7 @@ def test_each_workload_has_its_own_pod_values() -> None:
             "extraEnvs": [{"name": "OF", "value": name}],
         }
 
-    values = ALL | pod_values("StatefulSet")
+    values = ALL | pod_values("StatefulSet") | {"imagePullPolicy": "Always"}
     values["agent"] = ALL["agent"] | pod_values("DaemonSet")
     values["controller"] = ALL["controller"] | pod_values("Deployment")
     objects = {entry["kind"]: entry for entry in rendered(FOLDER, 3, values)}
@@ -199,6 +199,14 @@ def test_each_workload_has_its_own_pod_values() -> None:
         assert pod["securityContext"]["runAsNonRoot"]
         assert "runAsUser" not in pod["securityContext"]
         assert {"name": "OF", "value": kind} in pod["containers"][0]["env"]
+        assert pod["containers"][0]["imagePullPolicy"] == "Always"
+
+
+def test_the_controller_keeps_its_name_when_it_publishes_other_addresses() -> None:
+    controller = ALL["controller"] | {"addresses": ["192.0.2.7"]}
+    objects = rendered(FOLDER, 1, ALL | {"controller": controller})
+    (deployment,) = (entry for entry in objects if entry["kind"] == "Deployment")
+    assert "--name=eu-1" in deployment["spec"]["template"]["spec"]["containers"][0]["args"]
 
 
 def test_host_ports_and_ipv6_apply_only_to_the_ports_for_clients() -> None:
@@ -231,6 +239,9 @@ def test_prometheus_may_reach_the_port_of_the_service_monitor() -> None:
     ("values", "fix"),
     [
         ({"domain": ""}, "controller.enabled=true"),
+        ({"settings": None}, "settings has no value"),
+        ({"service": {"labels": None}}, "service.labels has no value"),
+        ({"service": {"nodePorts": {"dns": 30053}}}, "dns=true"),
         ({"hostNetwork": True}, "hostPort.enabled=true"),
         ({"metrics": {"serviceMonitor": {"enabled": True}}}, "prometheusNamespace"),
         ({"podLabels": {"app.kubernetes.io/name": "other"}}, "from podLabels"),

@@ -125,3 +125,10 @@ def test_addresses(kind: str, entries: list[object], expected: tuple[str, ...]) 
         "status": {"loadBalancer": {"ingress": entries}},
     }
     assert addresses_of(parse("Service", service)) == expected
+
+
+@pytest.mark.parametrize("kind", ["ClusterIP", "NodePort", "LoadBalancer"])
+def test_external_ips_are_published_without_a_load_balancer(kind: str) -> None:
+    spec = {"type": kind, "clusterIPs": ["10.96.0.7"], "externalIPs": ["192.0.2.7"]}
+    service = {"metadata": {"name": "edge"}, "spec": spec}
+    assert addresses_of(parse("Service", service)) == ("192.0.2.7",)

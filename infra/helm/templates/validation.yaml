@@ -1,4 +1,22 @@
-{{- /* Rejects values that are missing, or that would have no effect. Renders no object. */}}
+{{- /*
+Rejects values that are missing, or that would have no effect. Renders no object.
+Helm renders this file first, because it goes through the templates in reverse alphabetical order.
+*/}}
+{{- /* A key with nothing after it is null, which makes Helm delete the default too. */}}
+{{- range $path := list
+  "image" "gateways" "agent" "settings" "hostPort" "multicluster" "multicluster.service" "networkPolicy"
+  "controller" "controller.classes" "controller.tenants"
+  "service" "service.type" "service.labels" "service.ipFamilyPolicy" "service.nodePorts"
+  "metrics" "metrics.serviceMonitor" "metrics.serviceMonitor.additionalLabels"
+}}
+  {{- $value := $.Values }}
+  {{- range splitList "." $path }}
+    {{- if not (hasKey $value .) }}
+      {{- fail (printf "%s has no value. Set it, or remove its line to use the default." $path) }}
+    {{- end }}
+    {{- $value = get $value . }}
+  {{- end }}
+{{- end }}
 {{- $controller := .Values.controller }}
 {{- $guide := "See docs/features/ingress.md#several-clusters." }}
 {{- if .Values.gateways.enabled }}
@@ -12,8 +30,10 @@
   {{- else if and $controller.enabled (not (and $controller.tokenSecret $controller.endpoint .Values.agent.tokenSecret .Values.peers)) }}
     {{- fail (printf "With settings.nats.servers, the controller needs controller.tokenSecret, controller.endpoint, agent.tokenSecret and peers=true. %s" $guide) }}
   {{- end }}
-  {{- if and $controller.addresses (not $controller.name) }}
-    {{- fail "controller.name is required with controller.addresses." }}
+  {{- range list "https" "peers" "dns" }}
+    {{- if and (hasKey $.Values.service.nodePorts .) (not (get $.Values .)) }}
+      {{- fail (printf "service.nodePorts.%s needs %s=true." . .) }}
+    {{- end }}
   {{- end }}
 {{- else }}
   {{- range list "domain" "settings" "keys" "files" }}
