@@ -16,8 +16,9 @@ from smartgw.base.hostnames import canonical_origin
 from smartgw.base.secrets import find_secret_references
 from smartgw.kubernetes.backend_tls import read_ca, server_name
 from smartgw.kubernetes.model import BackendOptions, plugin
-from smartgw.kubernetes.objects import Key, Manifest
+from smartgw.kubernetes.objects import OBJECT_NAME, Key, Manifest
 from smartgw.kubernetes.snippets import (
+    HOST_VARIABLES,
     Location,
     Snippet,
     header_changes,
@@ -44,9 +45,12 @@ UNSUPPORTED: Final = "UnsupportedAnnotation"
 INVALID: Final = "InvalidAnnotation"
 
 _GUARDS: Final = re.compile(r"auth-(type|secret|url)|.*-source-range|limit-rp[sm]|.*-snippet")
+_RESTRICTS: Final = re.compile(
+    r"\b(deny\s|internal\s*;|return\s+[45]|auth_|limit_|ssl_verify_client|access_by_|modsecurity)"
+)
+"""The nginx directives that refuse requests."""
 _ABSOLUTE_TARGET: Final = re.compile(r"(https?|\$scheme)://(?!.*\$\{?[0-9])[^?]*\??")
 """A `rewrite-target` that redirects, and has neither capture groups nor a query."""
-_SECRET_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 _SIZE_UNITS: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _EVERY_ADDRESS: Final = frozenset(("0.0.0.0/0", "::/0"))
 _WEBSOCKET_IDLE_SECONDS: Final = 600
@@ -100,6 +104,7 @@ class Options:
         public_cors: the plugin that allows every origin.
         ssl_redirect: whether plain HTTP is redirected if the hostname has a `tls` entry.
         protected: whether any annotation may restrict access, including the rejected ones.
+        hostname_guard: a rejected annotation that also guards the hostname's other Ingresses.
     """
 
     notes: list[Note] = field(default_factory=list)
@@ -120,6 +125,7 @@ class Options:
     backend: BackendOptions = field(default_factory=BackendOptions)
     canary: Canary | None = None
     protected: bool = False
+    hostname_guard: str | None = None
 
 
 def read_annotations(
@@ -195,7 +201,16 @@ class _Reader:
         self._backend()
         self._canary()
         self._report_unread()
+        self._hostname_guard()
         return self._options
+
+    def _hostname_guard(self) -> None:
+        rejected = {note.annotation for note in self._options.notes if note.reason}
+        snippet = PREFIX + "server-snippet"
+        if PREFIX + "auth-tls-secret" in rejected:
+            self._options.hostname_guard = "auth-tls-secret"
+        elif snippet in rejected and _RESTRICTS.search(self._ingress.annotations[snippet]):
+            self._options.hostname_guard = "server-snippet"
 
     def _take(self, name: str, parse: Callable[[str], _T], reason: str = INVALID) -> _T | None:
         """Return an annotation's parsed value, or None if it is absent or invalid."""
@@ -453,7 +468,7 @@ class _Reader:
             raise ValueError(f"Secret {key[1]} {error}") from None
 
     def _host_header(self, text: str) -> str | None:
-        if text in ("", "$host", "$http_host", "$best_http_host"):
+        if not text or text in HOST_VARIABLES:
             return None
         text = text.replace("$namespace", self._ingress.source.namespace)
         read_host_header(text.replace("$service_name", "service"))
@@ -584,7 +599,7 @@ def _auth_url(text: str) -> str:
 def _secret_key(ingress: Manifest, reference: str) -> Key:
     namespace = ingress.source.namespace
     name = reference.removeprefix(f"{namespace}/")
-    if not _SECRET_NAME.fullmatch(name):
+    if not OBJECT_NAME.fullmatch(name):
         raise ValueError(f"must name a Secret in the namespace {namespace}")
     return namespace, name
 

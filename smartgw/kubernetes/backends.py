@@ -1,7 +1,7 @@
 """Turns references to Services into backends, for both Ingresses and routes."""
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterable
 from dataclasses import replace
 from hashlib import sha256
 from typing import Final
@@ -29,6 +29,7 @@ class BackendResolver:
         self._policy = policy
         self._tls_policies = TlsPolicies(objects)
         self._charged: set[tuple[str, str]] = set()
+        self._checked: dict[Hashable, Invalid | None] = {}
         self._bytes = Counter[str]()
         self._slices = defaultdict[Key, list[Manifest]](list)
         for (namespace, _), part in objects.endpoint_slices.items():
@@ -46,7 +47,8 @@ class BackendResolver:
                 options = replace(options, tls=required, ca_source=str(service.source))
             service, number, target = self._find(other, target[1], policies)
             required = self._tls_policies.of(other, number)
-        self._check_addresses(service, target[0] if target else "")
+        external_name = target[0] if target else ""
+        self._check_once(service.key, lambda: self._check_addresses(service, external_name))
         host_header = options.host_header and options.host_header.replace("$service_name", key[1])
         backend = Backend(
             namespace=service.source.namespace,
@@ -69,11 +71,22 @@ class BackendResolver:
         service = self._objects.services.get(key)
         if service is None:
             raise Invalid("BackendNotFound", f"Service {'/'.join(key)} does not exist")
-        check_service_policy(service, policies)
+        self._check_once((key, *policies), lambda: check_service_policy(service, policies))
         port = find_port(service.spec, wanted)
         if port is None:
             raise Invalid("BackendNotFound", f"{service.source} has no TCP port {wanted}")
         return service, port["port"], external_target(service.spec, port)
+
+    def _check_once(self, key: Hashable, check: Callable[[], None]) -> None:
+        """Reuse the result of a check, because thousands of paths can share one large Service."""
+        if key not in self._checked:
+            try:
+                check()
+                self._checked[key] = None
+            except Invalid as error:
+                self._checked[key] = error
+        if failure := self._checked[key]:
+            raise Invalid(failure.reason, failure.message)
 
     def _check_alias(self, alias: Manifest, key: Key) -> None:
         """Keep an ExternalName from exposing another namespace's Service (CVE-2021-25740)."""

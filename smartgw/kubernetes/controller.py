@@ -190,8 +190,11 @@ class Leader:
         named_secrets = await self._watch.named("Secret", named, reread=resync)
         config_maps = await self._watch.named("ConfigMap", ca_config_maps(objects), reread=resync)
         if policy.external_networks:
-            targets = (service.spec.get("externalName") for service in objects.services.values())
-            self._names.follow(filter(None, targets))
+            self._names.follow(
+                (namespace, target)
+                for (namespace, _), service in objects.services.items()
+                if (target := service.spec.get("externalName"))
+            )
         objects = replace(
             objects,
             secrets={**objects.secrets, **named_secrets},
@@ -201,7 +204,8 @@ class Leader:
 
         previous = self._translation
         if (objects, policy) != self._input:
-            self._translation = translate(objects, policy)
+            # A long translation must not keep the Lease from being renewed.
+            self._translation = await asyncio.to_thread(translate, objects, policy)
             self._tls_policies = TlsPolicies(objects)
             self._input = (objects, policy)
         translation = self._translation

@@ -18,6 +18,7 @@ from smartgw.kubernetes.gateways import (
     listener_for,
     read_gateway,
 )
+from smartgw.kubernetes.limits import Budget
 from smartgw.kubernetes.model import (
     ANY_HOSTNAME,
     ListenerSummary,
@@ -83,6 +84,7 @@ class _Translator:
         self._objects = objects
         self._policy = policy
         self._references = References(objects, policy, BackendResolver(objects, policy).resolve)
+        self._budget = Budget()
         self._gateways: dict[Key, Gateway] = {}
         self._verdicts: list[Verdict] = []
         self._hostname_tenants = dict(policy.site_tenants)
@@ -153,7 +155,10 @@ class _Translator:
             hostnames = {}
         # A route that attaches nowhere still reports whether its references are valid.
         ports = [listener.port for listener in hostnames] or [Port(gateway.source, 80, "", False)]
-        by_port = {port: translate_rules(route, self._references, port) for port in set(ports)}
+        by_port = {
+            port: translate_rules(route, self._references, port, self._budget)
+            for port in set(ports)
+        }
         rules = by_port[ports[0]]
         for listener, names in hostnames.items():
             attachment = _Attachment(source, by_port[listener.port])

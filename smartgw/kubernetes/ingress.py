@@ -14,6 +14,7 @@ from smartgw.features.certificates.supplied.checks import check_certificate, che
 from smartgw.kubernetes.annotations import (
     INVALID,
     PREFIX,
+    UNSUPPORTED,
     Canary,
     Note,
     Options,
@@ -24,6 +25,7 @@ from smartgw.kubernetes.annotations import (
 )
 from smartgw.kubernetes.backends import BackendResolver
 from smartgw.kubernetes.compiler import rejection
+from smartgw.kubernetes.gateways import covering_hostnames
 from smartgw.kubernetes.ingress_aliases import CHALLENGE_PATH, REDIRECT_TO, expand_aliases
 from smartgw.kubernetes.ingress_classes import Classes, class_listener, class_ports
 from smartgw.kubernetes.ingress_paths import (
@@ -33,7 +35,7 @@ from smartgw.kubernetes.ingress_paths import (
     refused_path,
     regex_path,
 )
-from smartgw.kubernetes.limits import MAX_NAMED_SECRETS
+from smartgw.kubernetes.limits import MAX_NAMED_SECRETS, MAX_RULES, TOO_MANY_REGEXES, Budget
 from smartgw.kubernetes.model import (
     ANY_HOSTNAME,
     DEFAULT_TENANT,
@@ -53,7 +55,7 @@ from smartgw.kubernetes.model import (
 from smartgw.kubernetes.objects import Fields, Key, Manifest, Objects
 from smartgw.kubernetes.references import Invalid, check_policy, policy_name
 from smartgw.kubernetes.snippets import PROXY_HEADERS
-from smartgw.routing.rules.regex import MAX_REGEXES, Regex
+from smartgw.routing.rules.regex import MAX_LENGTH, MAX_REGEXES, Regex
 from smartgw_hosts.protocol.ids import safe_repr
 
 SEPARATOR: Final = ". "
@@ -70,6 +72,7 @@ _MAX_NAMED_CERTIFICATES: Final = 8
 """How many of an Ingress's TLS Secrets may be read by name, which takes a request each."""
 _ROOT: Final = Match(path="/", exact=True)
 _DEFAULT_PATH: Final = Path(((Match(), None),), length=0)
+_EVERY_PATH: Final = replace(_DEFAULT_PATH, length=MAX_LENGTH + 1, approximate=True)
 _PREFLIGHT: Final = plugin({"respond": {"status": 204}})
 _HTTPS_REDIRECT: Final = plugin({"https_redirect": {}})
 _PROXY_HEADERS: Final = plugin({"headers": {"request": {"set": PROXY_HEADERS}}})
@@ -129,7 +132,7 @@ class _Ingress:
             yield Verdict(source, None, "Warning", ok=False, reason="Ignored", message=message)
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(eq=False)
 class _Entry:
     """A path of an Ingress on one hostname, or its default backend."""
 
@@ -150,6 +153,10 @@ class _Entry:
     def text(self) -> str:
         """The path as written, or "" for a default backend."""
         return "" if self.item is None else self.item.get("path") or "/"
+
+    @cached_property
+    def start(self) -> str:
+        return literal_start(self.text)
 
     @property
     def target(self) -> str | None:
@@ -221,6 +228,7 @@ def translate_ingresses(objects: Objects, policy: Policy, *, offline: bool = Fal
         groups.setdefault(classes.owner(classes.name_of(ingress)), []).append(ingress)
     translation = Translation()
     backends = BackendResolver(objects, policy)
+    budget = Budget()
     translators = []
     for owner, manifests in groups.items():
         sources = [manifest.source for manifest in manifests]
@@ -232,7 +240,7 @@ def translate_ingresses(objects: Objects, policy: Policy, *, offline: bool = Fal
             verdicts = tuple(rejection(source, NO_ADDRESS, message) for source in sources)
             translation += Translation(verdicts=verdicts)
             continue
-        translator = _Translator(objects, policy, classes, backends, owner, offline=offline)
+        translator = _Translator(objects, policy, classes, backends, budget, owner, offline=offline)
         translator.read(manifests)
         translators.append(translator)
         if owner is not None:
@@ -253,6 +261,7 @@ class _Translator:
         policy: Policy,
         classes: Classes,
         backends: BackendResolver,
+        budget: Budget,
         owner: Source | None,
         *,
         offline: bool,
@@ -264,6 +273,7 @@ class _Translator:
         self._policy = policy
         self._offline = offline
         self._backends = backends
+        self._budget = budget
         self._tenants = {**policy.site_tenants, ANY_HOSTNAME: DEFAULT_TENANT}
         self._entries: dict[str, list[_Entry]] = {}
         """The entries of each hostname, in order of precedence."""
@@ -282,7 +292,9 @@ class _Translator:
             self._add_certificates(ingress)
             for entry in ingress.entries:
                 self._entries.setdefault(entry.hostname, []).append(entry)
-        _translate_paths(self._ingresses)
+        _translate_paths(self._ingresses, self._budget)
+        for entries in self._entries.values():
+            _reject_unguarded(entries)
         self._drop_duplicates()
         for ingress in primaries:
             self._keep_certificates(ingress)
@@ -298,6 +310,8 @@ class _Translator:
                 self._attach_canary(ingress)
             else:
                 self._resolve_login(ingress)
+        for entries in self._entries.values():
+            _warn_about_hidden_guards(entries[:MAX_REGEXES], self._budget)
         sites = tuple(map(self._site, sorted(self._entries)))
         return Translation(
             sites=sites,
@@ -321,7 +335,6 @@ class _Translator:
         ingress.add_notes(ingress.options.notes)
         self._read_policy(ingress)
         try:
-            _limit_size(ingress)
             self._read_paths(ingress)
             self._read_tls(ingress)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
@@ -347,9 +360,16 @@ class _Translator:
             ingress.rejections.append(("Invalid", "needs spec.rules or spec.defaultBackend"))
             return
         rules = spec.get("rules") or [{}]
+        if excess := _size_error(ingress, rules, self._budget):
+            ingress.rejections.append(("TooManyRules", excess))
+            ingress.options.protected |= bool(ingress.options.locations)
+            ingress.options.locations = []
         for rule_index, rule in enumerate(rules):
             hostname = rule.get("host") or ANY_HOSTNAME
             if not self._claim(ingress, hostname):
+                continue
+            if excess:
+                ingress.entries.append(_Entry(ingress, hostname, (0, 0), _EVERY_PATH, _UNAVAILABLE))
                 continue
             if REDIRECT_TO in rule:
                 url = f"{{scheme}}://{rule[REDIRECT_TO]}{{path}}{{query}}"
@@ -461,8 +481,14 @@ class _Translator:
             if secret is None and self._offline:
                 continue
             # The shared address also serves other classes and apps, so it has no catch-all.
-            name = hostname if self._owner is None else ANY_HOSTNAME
-            source = self._owner or ingress.manifest.source
+            # Elsewhere, any namespace's wildcard certificate would take precedence over one.
+            shadowing = self._certificates.keys() & covering_hostnames(hostname)
+            if self._owner is None or shadowing - {ANY_HOSTNAME}:
+                name = hostname
+                source = ingress.manifest.source
+            else:
+                name = ANY_HOSTNAME
+                source = self._owner
             try:
                 self._certificates[name] = _certificate(source, secret, name, self._listener)
             except ValueError as error:
@@ -505,7 +531,6 @@ class _Translator:
                     message = f"{hostname}{entry.match.path} belongs to the older {owner}"
                     losers.setdefault(entry.ingress, []).append(message)
             self._entries[hostname] = kept
-            _warn_about_hidden_guards(kept[:MAX_REGEXES])
         for ingress, messages in losers.items():
             if ingress.options.protected or len(messages) == len(ingress.entries):
                 ingress.rejections += [("Conflicted", message) for message in messages]
@@ -556,7 +581,7 @@ class _Translator:
                 raise ValueError(f"{host} is served by another namespace; {_USE_SERVICE}")
             return url
         path = parts.path or "/"
-        entry = next((entry for entry in entries if _serves(entry.match, path)), None)
+        entry = next((each for each in entries if _serves(each, path, ingress, self._budget)), None)
         if entry is None or entry not in trusted or not _is_transparent(entry):
             raise ValueError(
                 f"no Ingress of this namespace passes {host}{path} to a Service without guards or "
@@ -666,7 +691,7 @@ class _Translator:
         return [entry]
 
 
-def _translate_paths(ingresses: list[_Ingress]) -> None:
+def _translate_paths(ingresses: list[_Ingress], budget: Budget) -> None:
     """Read paths as regular expressions where ingress-nginx does, and reject unsupported paths.
 
     There, one Ingress with `use-regex` or a rewrite affects every path of its hostname.
@@ -685,7 +710,10 @@ def _translate_paths(ingresses: list[_Ingress]) -> None:
                     f"{safe_repr(text)} stays exact, because it is also a prefix"
                 )
                 text += "$"
-            entry.path = regex_path(text, entry.target)
+            if budget.take_regex(ingress.manifest.source.namespace, (text, entry.target)):
+                entry.path = regex_path(text, entry.target)
+            else:
+                entry.path = refused_path(text, TOO_MANY_REGEXES)
         elif not entry.match.exact and any(character in entry.text for character in "*([|"):
             reason = f"looks like a regular expression, but is literal without {PREFIX}use-regex"
             if ingress.options.protected:
@@ -696,38 +724,59 @@ def _translate_paths(ingresses: list[_Ingress]) -> None:
             ingress.rejections.append(("UnsupportedPath", entry.path.error))
 
 
-def _warn_about_hidden_guards(entries: list[_Entry]) -> None:
+def _reject_unguarded(entries: list[_Entry]) -> None:
+    """Reject all Ingresses of a hostname if one has an unsupported guard for the whole hostname."""
+    ingresses = dict.fromkeys(entry.ingress for entry in entries)
+    owner = next((each for each in ingresses if each.options.hostname_guard), None)
+    if owner is None:
+        return
+    message = (
+        f"{owner.options.hostname_guard} of {owner.manifest.source} is not supported, and guards "
+        f"all of {entries[0].hostname}; fix that Ingress"
+    )
+    for ingress in ingresses:
+        if not ingress.options.hostname_guard and not _is_solver(ingress):
+            ingress.rejections.append((UNSUPPORTED, message))
+
+
+def _warn_about_hidden_guards(entries: list[_Entry], budget: Budget) -> None:
     """Report open expressions that take requests from a guard although they are less specific."""
-    starts = {each: literal_start(each.text) for each in entries if each.ingress.options.protected}
+    starts = {each: each.start for each in entries if each.ingress.options.protected}
     for entry in entries:
         if starts.pop(entry, None) or not starts or entry.match.regex is None:
             continue
-        regex = Regex(entry.match.regex)
-        own_length = len(literal_start(entry.text))
+        own_length = len(entry.start)
         for guard, start in starts.items():
-            if len(start) >= own_length and regex.matches(start.encode()):
+            try:
+                hides = len(start) >= own_length and _serves(entry, start, guard.ingress, budget)
+            except ValueError as error:
+                guard.ingress.warnings.append(f"other paths may hide its guards: {error}")
+                return
+            if hides:
                 guard.ingress.warnings.append(
                     f"{entry.hostname}{start} is not guarded, because the path {entry.text} of "
                     f"{entry.ingress.manifest.source} comes first; make the guarded path longer"
                 )
 
 
-def _limit_size(ingress: _Ingress) -> None:
-    """Reject an Ingress that would stall the controller, because each path repeats its plugins."""
+def _size_error(ingress: _Ingress, rules: list[Fields], budget: Budget) -> str:
+    """Return why translating the paths of an Ingress would stall the controller, or ""."""
     manifest = ingress.manifest
-    rules = manifest.spec.get("rules") or ()
     paths = sum(len((rule.get("http") or {}).get("paths") or ()) or 1 for rule in rules)
+    paths += len(rules) * len(ingress.options.locations)
     size = sum(len(value) for key, value in manifest.annotations.items() if key.startswith(PREFIX))
     if paths * size > _MAX_EXPANDED_BYTES:
-        message = f"{paths} paths with {size} bytes of annotations are too much; split the Ingress"
-        ingress.rejections.append(("TooManyRules", message))
-        ingress.options.rewrite_target = None
+        return f"{paths} paths with {size} bytes of annotations are too much; split the Ingress"
+    if not budget.take_paths(manifest.source.namespace, paths):
+        return f"a namespace can have at most {MAX_RULES:,} paths; move some to another namespace"
+    return ""
 
 
 def _add_bare_host(ingress: _Ingress, hostname: str, rule_index: int) -> None:
     """Serve a rule without paths, if the annotations answer its requests."""
     options = ingress.options
-    if hostname in ingress.redirects or options.redirect or options.app_root or options.locations:
+    answers = options.redirect or options.app_root or options.locations or options.hostname_guard
+    if (answers or hostname in ingress.redirects) and not is_canary(ingress.manifest):
         ingress.entries.append(
             _Entry(ingress, hostname, (rule_index, 0), _DEFAULT_PATH, _NOT_FOUND)
         )
@@ -806,9 +855,20 @@ def _canary_rules(
     yield replace(rule, targets=tuple(targets))
 
 
-def _serves(match: Match, path: str) -> bool:
+@lru_cache(maxsize=4_096)
+def _regex_matches(regex: str, path: str) -> bool:
+    return Regex(regex).matches(path.encode())
+
+
+def _serves(entry: _Entry, path: str, payer: _Ingress, budget: Budget) -> bool:
+    """Return whether an entry matches a path. Raises ValueError if `payer` has no budget left."""
+    match = entry.match
     if match.regex is not None:
-        return Regex(match.regex).matches(path.encode())
+        if not path.lower().startswith(entry.start.lower()):
+            return False
+        if not budget.take_regex(payer.manifest.source.namespace, (match.regex, path)):
+            raise ValueError(f"checking {entry.hostname} {TOO_MANY_REGEXES}")
+        return _regex_matches(match.regex, path)
     return path == match.path or (not match.exact and path.startswith(f"{match.path.rstrip('/')}/"))
 
 
@@ -820,13 +880,9 @@ def _is_transparent(entry: _Entry) -> bool:
     return is_served and not options.protected and not rewrites
 
 
-def _is_challenge(match: Match) -> bool:
-    return match.path.startswith(CHALLENGE_PATH)
-
-
 def _is_solver(ingress: _Ingress) -> bool:
     """Return whether an Ingress only answers ACME challenges, so it must not change its site."""
-    return all(_is_challenge(entry.match) for entry in ingress.entries)
+    return all(entry.match.path.startswith(CHALLENGE_PATH) for entry in ingress.entries)
 
 
 def _common_origins(hostname: str, ingresses: list[_Ingress]) -> tuple[str, ...]:

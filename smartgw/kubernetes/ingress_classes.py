@@ -1,6 +1,5 @@
 """Decides which Ingress classes are served, at which address, and with which defaults."""
 
-import re
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
@@ -11,15 +10,20 @@ from smartgw.kubernetes.annotations import PREFIX, is_canary
 from smartgw.kubernetes.gateways import listener_name
 from smartgw.kubernetes.load_balancers import is_reserved_key
 from smartgw.kubernetes.model import IngressClass, Policy, Port, ServiceOptions, Source
-from smartgw.kubernetes.objects import Manifest, Objects
+from smartgw.kubernetes.objects import OBJECT_NAME, Manifest, Objects
 
 CHART_CLASS: Final = "smartgw"
 
-_CLASS_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 _CLASS_ANNOTATION: Final = "kubernetes.io/ingress.class"
 _DEFAULT_CLASS_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
 _SOLVER_LABEL: Final = "acme.cert-manager.io/http01-solver"
 _ALLOWLISTS: Final = ("allowlist-source-range", "whitelist-source-range")
+_CUMULATIVE: Final = {
+    "configuration-snippet": "\n",
+    "server-snippet": "\n",
+    "denylist-source-range": ",",
+}
+"""The defaults that an Ingress adds to, and their separators."""
 _BASIC_AUTH: Final = ("auth-type", "auth-secret", "auth-secret-type", "auth-realm")
 
 
@@ -69,6 +73,10 @@ class Classes:
         if own.get(PREFIX + "auth-url", "").strip() or global_auth in ("false", "f", "0"):
             overridden.update(filter(_is_external_auth, defaults))
         inherited = {PREFIX + name: defaults[name] for name in defaults if name not in overridden}
+        # An Ingress that sets a header must not thereby drop the class's `deny`.
+        for name, separator in _CUMULATIVE.items():
+            if name in overridden:
+                inherited[PREFIX + name] = defaults[name] + separator + own[PREFIX + name]
         return replace(ingress, annotations=own | inherited)
 
 
@@ -77,7 +85,7 @@ def read_classes(arguments: Iterable[str]) -> dict[str, IngressClass]:
     classes = {}
     for argument in arguments:
         name, _, text = argument.partition("=")
-        if name in classes or not _CLASS_NAME.fullmatch(name):
+        if name in classes or not OBJECT_NAME.fullmatch(name):
             raise ValueError(f"{name!r} must be the name of an IngressClass, and appear only once")
         try:
             classes[name] = IngressClass.model_validate_json(text or "{}")

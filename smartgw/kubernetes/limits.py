@@ -1,6 +1,7 @@
 """Limits what one namespace takes of the resources that all namespaces share."""
 
 from collections import Counter, defaultdict
+from collections.abc import Hashable
 from dataclasses import replace
 from typing import Final
 
@@ -13,6 +14,32 @@ MAX_BACKENDS: Final = 1_000
 MAX_CERTIFICATES: Final = 500
 MAX_NAMED_SECRETS: Final = 200
 """Secrets that are not watched take a request each. Those of newer Ingresses count as missing."""
+MAX_NAMESPACE_REGEXES: Final = 1_000
+TOO_MANY_REGEXES: Final = (
+    f"exceeds the limit of {MAX_NAMESPACE_REGEXES:,} regular expressions per namespace; move some "
+    "objects to another namespace"
+)
+
+
+class Budget:
+    """Limits each namespace's share of a translation before the work is done."""
+
+    def __init__(self) -> None:
+        self._paths = Counter[str]()
+        self._regexes = defaultdict[str, set[Hashable]](set)
+
+    def take_paths(self, namespace: str, count: int) -> bool:
+        if self._paths[namespace] + count > MAX_RULES:
+            return False
+        self._paths[namespace] += count
+        return True
+
+    def take_regex(self, namespace: str, key: Hashable) -> bool:
+        """Return whether an expression may be compiled. The caller caches the result by `key`."""
+        taken = self._regexes[namespace]
+        if len(taken) < MAX_NAMESPACE_REGEXES:
+            taken.add(key)
+        return key in taken
 
 
 def within_limits(translation: Translation) -> tuple[Translation, list[Verdict]]:

@@ -1,6 +1,7 @@
 """The Kubernetes objects that the controller reads, reduced to the fields that it needs."""
 
 import base64
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
@@ -12,6 +13,7 @@ Key = tuple[str, str]
 
 Fields = Mapping[str, Any]
 
+OBJECT_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 GATEWAY_GROUP: Final = "gateway.networking.k8s.io"
 
 

@@ -3,12 +3,14 @@
 import math
 import re
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Final
 
 from smartgw.kubernetes.compiler import upstream_name
 from smartgw.kubernetes.ingress_paths import literal_start
+from smartgw.kubernetes.limits import TOO_MANY_REGEXES, Budget
 from smartgw.kubernetes.model import Backend, Match, Port, Rule, Source, Target, plugin
 from smartgw.kubernetes.objects import Fields, Manifest
 from smartgw.kubernetes.references import Invalid, References
@@ -60,7 +62,9 @@ class _RankedMatch:
     """The rank of an unsupported path expression, which only a guard keeps."""
 
 
-def translate_rules(route: Manifest, references: References, port: Port) -> RouteRules:
+def translate_rules(
+    route: Manifest, references: References, port: Port, budget: Budget
+) -> RouteRules:
     """Translate a route's rules for a port, which determines the default port of redirects."""
     source = route.source
     result = RouteRules()
@@ -69,7 +73,11 @@ def translate_rules(route: Manifest, references: References, port: Port) -> Rout
         matches = [_RankedMatch(Match(), rank=(1, 0, 0, 0, 0))]
         try:
             read_match = _http_match if source.kind == "HTTPRoute" else _grpc_match
-            matches = [read_match(match) for match in rule.get("matches") or [{}]]
+            if all(budget.take_regex(source.namespace, each) for each in _expressions(rule)):
+                matches = [read_match(match) for match in rule.get("matches") or [{}]]
+            else:
+                excess = f"the rule {TOO_MANY_REGEXES}"
+                matches = [replace(matches[0], error=excess, guard_rank=(_PATH_RANKS["Exact"],))]
             policies = _policies(route, rule, references, result.unresolved)
             targets, header_plugins = _targets(
                 source, rule, references, policies, result.unresolved
@@ -95,6 +103,15 @@ def translate_rules(route: Manifest, references: References, port: Port) -> Rout
         result.ranked += _closed(route, position, rule, matches, references)
     result.has_valid_rule = not rules or len(result.invalid) < len(rules)
     return result
+
+
+def _expressions(rule: Fields) -> Iterator[tuple[str | None, str | None]]:
+    """Yield the header or parameter name and the text of each regular expression in a rule."""
+    for match in rule.get("matches") or ():
+        values = (*(match.get("headers") or ()), *(match.get("queryParams") or ()))
+        for entry in (match.get("path") or {}, *values):
+            if entry.get("type") == "RegularExpression":
+                yield entry.get("name"), entry.get("value")
 
 
 def _preflight_match(match: Match) -> Match:

@@ -44,9 +44,9 @@ _PLACEHOLDERS: Final = {
     "req_id": "{request_id}",
     "request_id": "{request_id}",
 }
-_HOST: Final = ("$host", "$http_host", "$best_http_host")
+HOST_VARIABLES: Final = ("$host", "$http_host", "$best_http_host")
 _ALWAYS_SENT: Final = {
-    "X-Forwarded-Host": _HOST,
+    "X-Forwarded-Host": HOST_VARIABLES,
     "X-Forwarded-For": ("$remote_addr", "$proxy_add_x_forwarded_for"),
     "X-Forwarded-Proto": ("$scheme", "$pass_access_scheme"),
     "X-Request-Id": ("$req_id", "$request_id"),
@@ -140,7 +140,7 @@ def url_template(text: str) -> str:
 
 def header_template(text: str) -> str:
     """Replace the nginx variables in a header value with placeholders."""
-    parts = _VARIABLE.split(re.sub(r"\s*\n\s*", " ", text.strip()))
+    parts = _VARIABLE.split(" ".join(filter(None, map(str.strip, text.split("\n")))))
     parts[::2] = map(escape_placeholders, parts[::2])
     parts[1::2] = map(_placeholder, parts[1::2])
     return "".join(parts)
@@ -173,7 +173,7 @@ def read_configuration_snippet(text: str) -> Snippet:
             case ["proxy_set_header" | "grpc_set_header", name, value, ";"]:
                 if from_login.get(value) == f"$upstream_http_{name.lower().replace('-', '_')}":
                     snippet.copied.append(name)
-                elif name.title() != "Host" or value not in _HOST:
+                elif name.title() != "Host" or value not in HOST_VARIABLES:
                     _set_request_header(snippet, name, value)
             case ["more_set_input_headers", *lines, ";"]:
                 for name, value in _header_lines(lines):

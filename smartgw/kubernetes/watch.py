@@ -1,14 +1,22 @@
 """Keeps a local copy of every Kubernetes object that the controller reads."""
 
 import asyncio
-import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from smartgw.kubernetes.objects import GATEWAY_GROUP, KINDS, Key, Manifest, Objects, Observed, parse
+from smartgw.kubernetes.objects import (
+    GATEWAY_GROUP,
+    KINDS,
+    OBJECT_NAME,
+    Key,
+    Manifest,
+    Objects,
+    Observed,
+    parse,
+)
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client, Resource
 from smartgw_hosts.containers.kubernetes.mirror import Mirror
 
@@ -28,7 +36,6 @@ _ALPHA_TLS_POLICIES: Final = replace(
 )
 """The only version before Gateway API 1.4. Ignoring these policies would mean sending plaintext."""
 _CONCURRENT_READS: Final = 8
-_OBJECT_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 
 
 class Watch:
@@ -89,7 +96,7 @@ class Watch:
 
     async def _read(self, kind: str, key: Key) -> Manifest | None:
         # The name comes from an annotation, and must not lead to another path.
-        if not all(map(_OBJECT_NAME.fullmatch, key)):
+        if not all(map(OBJECT_NAME.fullmatch, key)):
             return None
         try:
             item = await self._client.request("GET", RESOURCES[kind].path(*key))

@@ -6,7 +6,6 @@ from ipaddress import ip_network
 from itertools import pairwise
 from typing import Any, Final
 
-from smartgw.kubernetes.annotations import PREFIX
 from smartgw.kubernetes.importer.findings import GUARD_LOST, Findings
 from smartgw.kubernetes.importer.items import Item
 from smartgw.kubernetes.importer.nginx_options import CLASS_ANNOTATIONS, GUARDS, difference, is_true
@@ -63,7 +62,6 @@ class Controller:
         }
         self._unread = _arguments(container, self.source.namespace)
         self._lost_guards: list[str] = []
-        self._blocks_networks = False
         self._is_behind_proxy = False
 
     def read(self, objects: Objects) -> None:
@@ -79,8 +77,6 @@ class Controller:
     def lost_guards(self, ingress: Manifest) -> Iterator[str]:
         """Yield what protects an Ingress today, but would not with the new values."""
         yield from self._lost_guards
-        if self._blocks_networks and PREFIX + "denylist-source-range" in ingress.annotations:
-            yield "block-cidrs, which its own denylist-source-range would replace"
         names = (*ingress.annotations, *self.values["annotations"])
         filters_clients = any(name.endswith("-source-range") for name in names)
         if filters_clients and self._is_behind_proxy and _TRUSTED_PROXIES not in self.settings:
@@ -129,7 +125,6 @@ class Controller:
         for name in sorted(filter(CLASS_ANNOTATIONS.fullmatch, self._unread)):
             annotations[name.removeprefix("global-")] = self._unread.pop(name)
         if blocked := self._unread.pop("block-cidrs", ""):
-            self._blocks_networks = True
             denied = annotations.get("denylist-source-range")
             annotations["denylist-source-range"] = f"{denied},{blocked}" if denied else blocked
         self.values["annotations"] = annotations

@@ -9,6 +9,7 @@ import pytest
 from smartgw.base.hostnames import is_hostname
 from smartgw_hosts.containers.kubernetes.backends import (
     backend_services,
+    exposed_ports,
     parse_backends,
     parse_spec,
 )
@@ -298,3 +299,17 @@ def test_labels_are_refused_in_a_tenants_namespace(grants: list[str]) -> None:
     assert refused.labels is None
     assert "with an Ingress" in refused.problems[0]
     assert service(grants=grants, of_tenants=["staging"]).labels is not None
+
+
+@pytest.mark.parametrize(("port", "is_served"), [(80, False), (30080, False), (8123, True)])
+def test_an_external_name_cannot_lead_to_an_internal_class(port: int, is_served: bool) -> None:
+    internal = {
+        "metadata": {"uid": "1"},
+        "spec": {"ports": [{"port": 80, "nodePort": 30080}]},
+        "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.8"}]}},
+    }
+    selector = PodSelector("n1", [ip_network("192.0.2.0/24")])
+    selector.resolved = {"lan.test": ["192.0.2.8"]}
+    selector.gateway_ports = set(exposed_ports(parse_spec(internal)))
+    external = service(type="ExternalName", externalName="lan.test", ports=[{"port": port}])
+    assert bool(selector.select([external], [], 0).containers) is is_served

@@ -116,7 +116,6 @@ def test_each_controller_becomes_a_class() -> None:
         ({"enable-modsecurity": True}, "GuardLost"),
         ({"server-snippet": "deny all;"}, "GuardLost"),
         ({"block-user-agents": "curl"}, "GuardLost"),
-        ({"block-cidrs": "192.0.2.0/24"}, "GuardLost"),
         ({"use-forwarded-headers": True, "proxy-real-ip-cidr": "0.0.0.0/0"}, "GuardLost"),
         ({"whitelist-source-range": "office"}, "InvalidAnnotation"),
     ],

@@ -267,8 +267,7 @@ def test_hostname_of_another_tenant_or_namespace() -> None:
 @pytest.mark.parametrize(
     ("annotations", "message"),
     [
-        ({"server-snippet": "deny all;"}, "'deny' is not supported"),
-        ({"auth-tls-secret": "shop/ca"}, "auth-tls-secret: not supported"),
+        ({"configuration-snippet": "deny ::1;"}, "'deny' is not supported"),
         ({"whitelist-source-ranges": "10.0.0.0/8"}, "whitelist-source-ranges: not supported"),
         ({"satisfy": "any", **GUARD, **BASIC}, "satisfy: not supported"),
         ({"ingress.kubernetes.io/auth-type": "basic"}, "another controller"),
@@ -519,12 +518,12 @@ def test_the_longest_expression_wins_as_in_nginx(
 def test_a_namespace_over_its_limit_keeps_its_guarded_paths_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "MAX_RULES", 1)
     result = Result(
         ingress("open", {"/": "a"}, namespace="rival"),
         ingress("guarded", {"/admin": "b", "/staff": "b"}, GUARD),
         policy=replace(POLICY, tenants={}),
     )
+    monkeypatch.setattr(limits, "MAX_RULES", 1)
     (result.sites[HOST],) = limits.within_limits(result.translation)[0].sites
     assert result.serves("/admin") == 503
     assert result.serves("/") == "a"

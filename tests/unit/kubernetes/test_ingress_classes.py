@@ -92,6 +92,27 @@ def test_default_annotations(own: dict[str, str], inherited: dict[str, str]) -> 
     assert {key.removeprefix(PREFIX): value for key, value in added} == inherited
 
 
+def test_an_ingress_adds_to_the_blocks_of_its_class() -> None:
+    defaults = {"server-snippet": "location /.git { deny all; }", "denylist-source-range": "::1"}
+    own = {"server-snippet": "gzip on;", "denylist-source-range": "::2"}
+    (site,) = translated(policy_with(annotations=defaults), ingress("a", {"/": "web"}, own)).sites
+    assert site.rules[0].match.path == "/.git"
+    assert '["::1/128","::2/128"]' in site.rules[-1].plugins[0]
+
+
+def test_a_wildcard_certificate_does_not_displace_the_default_certificate() -> None:
+    translation = translated(
+        policy_with(defaultCertificate="shop/default"),
+        tls_secret("default", "a.corp.test"),
+        tls_secret("all", "*.corp.test", "rival"),
+        ingress(
+            "all", {"/": "web"}, host="*.corp.test", namespace="rival", tls=[{"secretName": "all"}]
+        ),
+        ingress("wiki", {"/": "web"}, host="a.corp.test"),
+    )
+    assert ("a.corp.test",) in [each.hostnames for each in translation.certificates]
+
+
 def test_a_solver_is_exempt_from_a_login_that_another_class_serves() -> None:
     solver = ingress("solver", {"/.well-known/acme-challenge/token": "web"})
     solver["metadata"]["labels"] = {"acme.cert-manager.io/http01-solver": "true"}

@@ -184,7 +184,6 @@ def test_a_reserved_hostname_serves_logins_for_its_tenant() -> None:
 def test_a_namespace_over_a_limit_loses_only_its_newest_hostname(
     limit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, limit, 1)
     items = []
     for namespace, name in (("rival", "old"), ("rival", "new"), ("hr", "pay")):
         host = f"{name}.test"
@@ -193,7 +192,9 @@ def test_a_namespace_over_a_limit_loses_only_its_newest_hostname(
             service(name, namespace),
             certificate(name, host, namespace),
         ]
-    result, excess = limits.within_limits(translate(Objects.from_items(items), POLICY))
+    translation = translate(Objects.from_items(items), POLICY)
+    monkeypatch.setattr(limits, limit, 1)
+    result, excess = limits.within_limits(translation)
     routed = {rule.source.name for site in result.sites for rule in site.rules if rule.targets}
     assert routed & {each.source.name for each in result.certificates} == {"old", "pay"}
     assert [verdict.source.name for verdict in excess] == ["new"]
@@ -208,3 +209,58 @@ def test_a_namespace_cannot_keep_the_controller_reading_secrets() -> None:
     keys = missing_secrets(Objects.from_items(items), POLICY)
     assert ("hr", "n0") in keys
     assert len(keys) == limits.MAX_NAMED_SECRETS + 1
+
+
+def test_a_canary_without_paths_does_not_stop_the_translation() -> None:
+    items = [
+        ingress(canary, {}, {"app-root": "/a", "canary": canary}, rules=[{"host": "a.test"}])
+        for canary in ("false", "true")
+    ]
+    assert translate(Objects.from_items(items), POLICY).sites
+
+
+@pytest.mark.parametrize("limit", ["MAX_RULES", "MAX_NAMESPACE_REGEXES"])
+def test_excess_paths_are_closed_without_being_compiled(
+    limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, limit, 1)
+    items = [
+        ingress("open", {"/": "web"}, {"use-regex": "true"}, namespace="rival"),
+        ingress("guarded", {"/a[0-9]": "web"}, {"limit-rps": "1"}, namespace="rival"),
+        ingress("pay", {"/b+": "web"}, {"use-regex": "true"}, namespace="hr", host="a.test"),
+    ]
+    other, site = translate(Objects.from_items([*COMMON, *items]), POLICY).sites
+    assert other.rules[0].targets
+    assert not site.rules[0].targets
+    assert "[0-9]" not in str(site)
+
+
+def test_a_guard_with_excess_expressions_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MAX_NAMESPACE_REGEXES", 0)
+    rules = [
+        {"backendRefs": [{"name": "web", "port": 80}]},
+        {"matches": [{"path": {"type": "RegularExpression", "value": "/a+"}}]},
+    ]
+    parents = [{"namespace": "shared", "name": "main"}]
+    route = manifest("HTTPRoute", "rival", "a", parentRefs=parents, rules=rules)
+    (site,) = translate(Objects.from_items([*COMMON, route]), POLICY).sites
+    assert (site.rules[0].match.regex, site.rules[0].targets) == (None, ())
+
+
+@pytest.mark.parametrize("paths", [{}, {"/a": "web"}])
+@pytest.mark.parametrize(
+    ("annotations", "is_served"),
+    [
+        ({"server-snippet": "location /admin { allow 10.0.0.0/8; deny all; }"}, False),
+        ({"auth-tls-secret": "shop/ca"}, False),
+        ({"server-snippet": "sub_filter a b;"}, True),
+    ],
+)
+def test_an_unsupported_guard_for_a_hostname_closes_its_other_ingresses(
+    annotations: dict[str, str], is_served: bool, paths: dict[str, str]
+) -> None:
+    guard = ingress("guard", paths, annotations, host="a.test")
+    guard["spec"]["rules"].append({"host": "a.test"})
+    items = [service("web"), ingress("open", {"/": "web"}, host="a.test"), guard]
+    (site,) = translate(Objects.from_items(items), POLICY).sites
+    assert any(rule.targets for rule in site.rules) is is_served

@@ -44,6 +44,7 @@ class ServiceSpec:
 
     uid: str
     spec: Mapping[str, Any]
+    load_balancer_ips: tuple[str, ...]
 
 
 def encode_backends(backends: Backends) -> dict[str, str]:
@@ -81,7 +82,18 @@ def parse_backends(item: Mapping[str, Any]) -> Backends:
 def parse_spec(item: Mapping[str, Any]) -> ServiceSpec:
     """Parse any Service object."""
     spec = {name: value for name, value in item["spec"].items() if name in _SPEC_FIELDS}
-    return ServiceSpec(item["metadata"]["uid"], spec)
+    entries = item.get("status", {}).get("loadBalancer", {}).get("ingress") or ()
+    addresses = tuple(entry["ip"] for entry in entries if "ip" in entry)
+    return ServiceSpec(item["metadata"]["uid"], spec, addresses)
+
+
+def exposed_ports(service: ServiceSpec) -> Iterator[tuple[str, int]]:
+    """Yield a Service's addresses and ports outside the cluster. A node port has no address."""
+    for port in tcp_ports(service.spec):
+        for address in service.load_balancer_ips:
+            yield address, port["port"]
+        if "nodePort" in port:
+            yield "", port["nodePort"]
 
 
 def find_port(spec: Mapping[str, Any], wanted: int | str) -> Mapping[str, Any] | None:

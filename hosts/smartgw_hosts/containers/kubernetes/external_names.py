@@ -9,6 +9,7 @@ from smartgw_hosts.resolver import FRESH_SECONDS, CachingResolver, is_address
 from smartgw_hosts.tasks import wait_at_most
 
 _LOOKUP_TIMEOUT: Final = 2.0
+_NAMES_PER_NAMESPACE: Final = 256
 
 
 class ExternalNames:
@@ -20,17 +21,17 @@ class ExternalNames:
 
     def __init__(self) -> None:
         self.addresses: dict[str, tuple[str, ...]] = {}
-        self._names: frozenset[str] = frozenset()
+        self._names: frozenset[tuple[str, str]] = frozenset()
         self._names_changed = asyncio.Event()
-        self._resolver = CachingResolver()
+        self._resolver = CachingResolver(names_per_owner=_NAMES_PER_NAMESPACE)
 
     @property
     def complete(self) -> bool:
         """Whether every name has been looked up."""
-        return self._names <= self.addresses.keys()
+        return all(name in self.addresses for _, name in self._names)
 
-    def follow(self, names: Iterable[str]) -> None:
-        """Replace the names to resolve."""
+    def follow(self, names: Iterable[tuple[str, str]]) -> None:
+        """Replace the namespaces and names to resolve. Each namespace gets a share of lookups."""
         self._names = frozenset(names)
         if not self.complete:
             self._names_changed.set()
@@ -40,15 +41,17 @@ class ExternalNames:
         while True:
             await wait_at_most(self._names_changed, FRESH_SECONDS)
             self._names_changed.clear()
-            addresses = dict(await asyncio.gather(*map(self._resolve, self._names)))
+            results = await asyncio.gather(*(self._resolve(*each) for each in self._names))
+            # Failures sort first, so that they never replace another namespace's result.
+            addresses = dict(sorted(results))
             if addresses != self.addresses:
                 self.addresses = addresses
                 on_change()
 
-    async def _resolve(self, name: str) -> tuple[str, tuple[str, ...]]:
+    async def _resolve(self, namespace: str, name: str) -> tuple[str, tuple[str, ...]]:
         # With a pod's search domains, a namespace named "com" could take over example.com.
         absolute = name if is_address(name) else name.removesuffix(".") + "."
         with suppress(OSError):
             async with asyncio.timeout(_LOOKUP_TIMEOUT):
-                return name, tuple(sorted(await self._resolver.resolve(absolute)))
+                return name, tuple(sorted(await self._resolver.resolve(absolute, namespace)))
         return name, ()

@@ -220,6 +220,7 @@ class PodSelector:
     Attributes:
         resolved: the addresses of the targets of ExternalName Services, set by the caller.
         cluster_ips: the namespace of each Service's address, set by the caller.
+        gateway_ports: the `exposed_ports` in the agents' namespace, set by the caller.
         handing_off: whether the last inventory had a terminating pod, so that time may change it.
     """
 
@@ -228,6 +229,7 @@ class PodSelector:
     ) -> None:
         self.resolved: Mapping[str, Sequence[str]] = {}
         self.cluster_ips: Mapping[str, str] = {}
+        self.gateway_ports: set[tuple[str, int]] = set()
         self._networks = networks
         self._agents = agents
         self.handing_off = False
@@ -327,6 +329,9 @@ class PodSelector:
             return [], [
                 f"{hostname} leads to another namespace's pod or Service; route to it there"
             ]
+        # Otherwise, a public Ingress could lead to the load balancer of an internal class.
+        if any((each, port) in self.gateway_ports for each in ("", *addresses)):
+            return [], [f"{hostname}:{port} leads back to the gateways; route to the backend"]
         part = EndpointSlice(
             namespace=service.namespace,
             service=service.name,

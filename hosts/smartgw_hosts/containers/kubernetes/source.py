@@ -10,6 +10,7 @@ from smartgw_hosts.containers.kubernetes.backends import (
     Backends,
     ServiceSpec,
     backend_services,
+    exposed_ports,
     parse_backends,
     parse_spec,
 )
@@ -70,6 +71,7 @@ class KubernetesSource:
         self._problems_changed = asyncio.Event()
         self._networks = networks
         self._selector = PodSelector(node, networks, agents or ("", ""))
+        self._own_namespace = agents[0] if agents else ""
         self._names = ExternalNames()
         self._backends: Mirror[Backends] | None = None
         if backends is not None:
@@ -132,7 +134,9 @@ class KubernetesSource:
             started = time.monotonic()
             services = self._wanted_services()
             if self._networks:
-                self._names.follow(each.external[0] for each in services if each.external)
+                self._names.follow(
+                    (each.namespace, each.external[0]) for each in services if each.external
+                )
                 if self._inventory is None and not self._names.complete:
                     continue
                 selector.resolved = self._names.addresses
@@ -140,6 +144,12 @@ class KubernetesSource:
                     address: namespace
                     for (namespace, _), (_, service) in self._services.objects.items()
                     for address in service.spec.get("clusterIPs", ())
+                }
+                selector.gateway_ports = {
+                    port
+                    for (namespace, _), (_, service) in self._services.objects.items()
+                    if namespace == self._own_namespace
+                    for port in exposed_ports(service)
                 }
             inventory = selector.select(services, self._slices.objects.values(), now=started)
             if inventory != self._inventory:
