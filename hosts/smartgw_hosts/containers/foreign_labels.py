@@ -4,10 +4,12 @@ Any label that is not known to be harmless counts, because it may restrict acces
 """
 
 import re
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final
 
 from smartgw_hosts.containers.model import Labels
+from smartgw_hosts.protocol.ids import safe_repr
 
 _FOREIGN: Final = re.compile(r"traefik\.|caddy(?:_\d+)?(?:\.|$)")
 _NAMED: Final = re.compile(r"traefik\.http\.(routers|services|middlewares)\.([^.]+)\.(.+)")
@@ -28,16 +30,24 @@ _SIMPLE_RULE: Final = re.compile(
 _CADDY_UPSTREAMS: Final = re.compile(r"\{\{ *upstreams(?: +(\d+))? *\}\}")
 
 
-def find_untranslated(labels: Mapping[str, str], ours: Sequence[Labels]) -> str | None:
-    """Return the name of another proxy's label that would be lost, or None."""
+def find_untranslated(labels: Mapping[str, str], ours: Sequence[Labels]) -> list[str]:
+    """Describe everything in other proxies' labels that would be lost, without their values."""
     defined = {(named[1], named[2]) for label in labels if (named := _NAMED.match(label.lower()))}
-    # Middlewares go last, because the consent that they need would also hide a forgotten path.
-    for label in sorted(labels, key=lambda label: ("middlewares" in label, label)):
+    lost = []
+    options = defaultdict[str, set[str]](set)
+    # Middlewares go first, because they hold most guards and a long list gets truncated.
+    for label in sorted(labels, key=lambda label: ("middlewares" not in label, label)):
         if _FOREIGN.match(label.lower()):
             option = re.sub(r"^caddy_\d+", "caddy", _NAMED.sub(r"\1.\3", label.lower()))
+            options[option].update(_items(labels[label].lower()))
             if not _is_translated(option, labels[label], ours, defined):
-                return label
-    return None
+                lost.append(safe_repr(label))
+    is_routed = bool(defined) or "true" in options["traefik.enable"]
+    if is_routed and not options["routers.rule"] and not any(each.hostnames for each in ours):
+        lost.append("Traefik's defaultRule (set smartgw.hostnames)")
+    if options["routers.entrypoints"] in ({"http"}, {"web"}):
+        lost.append("plain HTTP without a redirect (run: smartgw apps set APP --plain-http yes)")
+    return lost
 
 
 def _is_translated(

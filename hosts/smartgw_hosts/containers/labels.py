@@ -21,7 +21,9 @@ MAX_TARGETS: Final = 16
 """The number of ports and paths that one container or Service can serve."""
 
 _GROUPED: Final = re.compile(r"smartgw\.([a-z0-9-]{1,32})\.([^.]+)")
-_INHERITED: Final = ("app", "port", "network", "policy")
+_INHERITED: Final = ("app", "network", "policy", "version", "weight")
+_PORT_OPTIONS: Final = ("port", "https", "http2", "health_path", "host_header")
+_MAX_LISTED: Final = 20
 _CONSENT_LABEL: Final = "smartgw.ignore-other-proxies"
 _NUMBER: Final = re.compile(r"[0-9]{1,9}")
 _PORT_NAME: Final = re.compile(r"(?=.*[a-z])[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
@@ -62,16 +64,24 @@ def parse_labels(labels: Mapping[str, str], *, unsupported: Collection[str] = ()
     if "app" not in main:
         raise LabelError(f"label {APP_LABEL} is missing; set it to the id of the app to serve")
     has_consent = main.pop("ignore_other_proxies", False)
-    inherited = {name: main[name] for name in _INHERITED if name in main}
-    parsed = [each for name in sorted(groups) for each in _by_path(name, inherited | groups[name])]
+    parsed = [
+        each for name in sorted(groups) for each in _by_path(name, _inherit(main, groups[name]))
+    ]
     _check_combination(parsed)
-    if not has_consent and (foreign := find_untranslated(labels, parsed)):
+    if not has_consent and (lost := find_untranslated(labels, parsed)):
+        # The consent covers all of them, so the message must not stop at the first.
         raise LabelError(
-            f"label {safe_repr(foreign)} may route or restrict requests in another proxy, but has "
-            f"no effect here; add the equivalent {PREFIX}* label, or replace it with "
-            f"{POLICY_LABEL} or rules and then add {_CONSENT_LABEL}=true"
+            f"the labels of another proxy have no effect here; add the equivalent {PREFIX}* "
+            f"labels, or use {POLICY_LABEL} or rules and then add {_CONSENT_LABEL}=true; "
+            f"{len(lost)} to replace: {', '.join(lost[:_MAX_LISTED])}"
         )
     return parsed
+
+
+def _inherit(main: dict[str, Any], group: dict[str, Any]) -> dict[str, Any]:
+    has_same_port = group.get("port") in (None, main.get("port"))
+    names = _INHERITED + _PORT_OPTIONS if has_same_port else _INHERITED
+    return {name: main[name] for name in names if name in main} | group
 
 
 def _by_path(group: str, values: dict[str, Any]) -> list[Labels]:

@@ -72,6 +72,8 @@ services:
       smartgw.https: "true"
       smartgw.path: /vault
       smartgw.strip-path: "true"
+  login:
+    image: nginx:alpine
 """
 
 
@@ -351,17 +353,19 @@ def test_compose_services_share_a_hostname(compose_engine: Engine) -> None:
         request = partial(client.request, "www", path=path)
         wait_until(lambda: request().startswith(start), timeout=TIMEOUT, description=request)
 
-    def allow_office(network: str) -> None:
-        policy = json.dumps({"plugins": [{"ip_filter": {"allow": [network]}}]})
+    def set_office(**plugin: object) -> None:
+        policy = json.dumps({"plugins": [plugin]})
         engine.run(f"echo '{policy}' | {smartgw} policies set office -f -")
 
     expect("/", "web")
     expect("/api/", "api")
     expect("/vault/hostname", "vault")
     expect("/admin/", "error: GET 503")
-    allow_office("192.0.2.0/24")
+    set_office(ip_filter={"allow": ["192.0.2.0/24"]})
     expect("/admin/", "error: GET 403")
-    allow_office("0.0.0.0/0")
+    set_office(forward_auth={"url": "http://login/"})
+    expect("/admin/", "error: GET 503")
+    engine.run("docker network connect --alias login smartgw_gateway smartgw-login-1")
     expect("/admin/app", "#!/bin/sh")
 
     engine.run(f"{compose} rm --stop --force api")

@@ -201,4 +201,5 @@ def test_another_proxys_guard_needs_consent(labels: dict[str, str]) -> None:
 
 def test_another_proxys_harmless_labels_are_ignored() -> None:
     labels = {"traefik.http.routers.auth.tls": "true", ROUTER: "zip@docker", **COMPRESS}
+    labels["smartgw.hostnames"] = "shop.example"
     assert inventory(details(labels=labels)).containers

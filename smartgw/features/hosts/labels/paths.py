@@ -6,8 +6,9 @@ from an upstream that names both its path and its policy.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field
+from functools import cache, partial
 from typing import Final
 
 from smartgw.features.apps.deleted import CONTROLLER_PREFIXES
@@ -22,6 +23,7 @@ from smartgw.features.apps.records import (
     policy_key,
     rules_key,
 )
+from smartgw.features.domains.records import DOMAINS, DomainClaim
 from smartgw.features.hosts.labels.plan import Agent, Plan, Request
 from smartgw.features.hosts.labels.records import LABELED_HOSTNAMES, LabeledHostname
 from smartgw.routing.grants import host_grant
@@ -69,6 +71,7 @@ class PathPlanner:
             return {}
         wanted = _wanted_paths(by_id.values(), apps, state)
         hostnames = _labeled_hostnames(state, plan)
+        domains = cache(partial(_custom_domains, state))  # needed only when a path changes
         updates = {}
         for app_id in apps:
             app = get_app(state, app_id)
@@ -81,7 +84,8 @@ class PathPlanner:
                 errors = _unrouted(old, wanted[app_id])
             else:
                 paths = {route.path: route for route in stored}
-                routes = _Routes(state, app, hostnames[app_id].union(app.hostnames), paths, dropped)
+                names = hostnames[app_id].union(app.hostnames)
+                routes = _Routes(state, app, names, domains, paths, dropped)
                 errors = routes.update(wanted[app_id], by_id)
                 if (new := write_paths(paths.values())) != old:
                     request = min(wanted[app_id][max(wanted[app_id])])
@@ -91,16 +95,18 @@ class PathPlanner:
                 plan.problems.setdefault(request.agent_id, []).append(problem)
         return updates
 
-    def _find_dropped(
-        self, app_id: str, stored: Iterable[LabeledPath], wanted: _Wanted
-    ) -> set[LabeledPath]:
-        """Return the stored routes whose last containers now run with other labels."""
+    def _find_dropped(self, app_id: str, stored: Iterable[LabeledPath], wanted: _Wanted) -> _Wanted:
+        """Return the containers that now run with other labels, by the route they left unused."""
         running = set[Request]().union(*wanted.values())
         before = self._requesters.pop(app_id, {})
         requesters = {route: wanted.get(route) or before.get(route, set()) for route in stored}
         if requesters:
             self._requesters[app_id] = requesters
-        return {route for route in requesters.keys() - wanted if requesters[route] & running}
+        return {
+            route: relabeled
+            for route in requesters.keys() - wanted
+            if (relabeled := requesters[route] & running)
+        }
 
 
 @dataclass(slots=True)
@@ -110,14 +116,17 @@ class _Routes:
     state: ConfigState
     app: App
     hostnames: Set[str]
+    domains: Callable[[], Mapping[str, Set[str]]]
     paths: dict[str, LabeledPath]
-    dropped: Set[LabeledPath]
+    dropped: _Wanted
 
     def update(self, wanted: _Wanted, agents: Mapping[str, Agent]) -> list[tuple[Request, str]]:
         """Apply the labels, and return the containers that get no requests, with the reasons."""
         wanted_paths = {route.path for route in wanted}
-        for route in self.dropped:
-            if not route.policy and route.path not in wanted_paths:
+        for route, requests in self.dropped.items():
+            if route.policy or route.path in wanted_paths:
+                continue
+            if not all(self._permission_error(agents[each.agent_id]) for each in requests):
                 del self.paths[route.path]
         # Longer paths go first, because containers without a path depend on the outcome for /.
         return [
@@ -153,7 +162,7 @@ class _Routes:
         app = self.app
         if app.app_id.startswith(CONTROLLER_PREFIXES) or (app.access and app.access.catalog):
             return f"{app.app_id} is a model catalog or belongs to an Ingress; use another app"
-        for hostname in sorted(self.hostnames):
+        for hostname in sorted({*self.hostnames, *self.domains().get(app.app_id, ())}):
             if agent.token is None or not agent.token.allows_hostname(hostname):
                 return (
                     f"the app is also served at {hostname}, which the agent's join token does not "
@@ -196,6 +205,14 @@ def _labeled_hostnames(state: ConfigState, plan: Plan) -> defaultdict[str, set[s
     for hostname, app_id in plan.hostnames:
         hostnames[app_id].add(hostname)
     return hostnames
+
+
+def _custom_domains(state: ConfigState) -> Mapping[str, Set[str]]:
+    """Return the custom domains that are being served, by app ID."""
+    domains = defaultdict[str, set[str]](set)
+    for claim in state.listed_records(DOMAINS, DomainClaim):
+        domains[claim.app_id].update(claim.claims)
+    return domains
 
 
 def _unrouted(document: bytes | None, wanted: _Wanted) -> list[tuple[Request, str]]:

@@ -217,6 +217,11 @@ def _hostname_error(
 ) -> str:
     """Return why an agent's container cannot have a hostname, or ""."""
     if policy.reserved.has_hostname(hostname):
+        if policy.reserved.is_apex(hostname):
+            return (
+                f"a label cannot claim a base domain; run: smartgw apps set {app_id} "
+                f"--hostnames {hostname}"
+            )
         return (
             f"{hostname} is a name of the gateway or below a base domain; to choose the app's "
             "subdomain, change smartgw.app"

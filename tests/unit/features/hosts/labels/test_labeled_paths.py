@@ -9,6 +9,8 @@ import pytest
 from smartgw.features.apps.labeled_paths import LabeledPath, read_paths, write_paths
 from smartgw.features.apps.queries import get_rules, is_unconfigured, policy_problem
 from smartgw.features.apps.records import REGISTERED_BY, App, Policy, RulesHead, app_key, rules_key
+from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.records import DomainClaim, domain_key
 from smartgw.features.hosts.labels.paths import MAX_PATHS, PathPlanner
 from smartgw.features.hosts.labels.plan import Agent, Plan
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -98,6 +100,17 @@ def test_the_token_must_cover_the_app_and_its_hostnames(app: App) -> None:
     site = Site(app)
     site.run(entry("api", "/api"))
     assert site.paths == []
+
+
+def test_paths_of_a_custom_domain_outside_the_token_cannot_be_added_or_removed() -> None:
+    site = Site()
+    site.run(entry("api", "/api"))
+    claim = DomainClaim(
+        "a.example.com", "shop", "", ClaimState.ACTIVE, mapped=True, since=0, requested_at=0
+    )
+    site.write({domain_key(claim.domain, "shop"): claim})
+    assert "--hostname a.example.com" in site.run(entry("api", "/login"))
+    assert site.paths == [LabeledPath("/api")]
 
 
 def test_the_largest_rules_are_valid_and_fit_in_a_record() -> None:
