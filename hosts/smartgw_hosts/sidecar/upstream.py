@@ -621,7 +621,7 @@ class AppPool:
         self.port = port
         self.provider = provider
         self.tls = None if provider is None else provider.tls
-        self._server_name = host
+        self._server_name: str | None = None
         self._http2 = http2
         self._has_health_check = provider is not None and provider.check is not None
         if provider is not None and provider.address.socket and not system.HAS_UNIX_SOCKETS:
@@ -700,7 +700,7 @@ class AppPool:
             loop = asyncio.get_running_loop()
             return await loop.create_unix_connection(factory, provider.address.socket)
         transport, protocol = await self._resolver.connect(
-            factory, self.host, self.port, self.tls, self._server_name
+            factory, self.host, self.port, self.tls, self._server_name or self.host
         )
         if provider is not None and self.tls is not None and provider.pinned_keys:
             tls = None if transport.is_closing() else transport.get_extra_info("ssl_object")

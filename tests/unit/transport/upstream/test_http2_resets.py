@@ -130,7 +130,7 @@ def test_a_reset_waits_for_no_stream_that_has_ended() -> None:
 def test_sidecar_switches_connections_after_many_resets() -> None:
     """13.10: later requests use a new connection to the app."""
     wire = Wire()
-    wire.client = session = AppSession(Mock(), wire.flushes, wire.loop)
+    wire.client = session = AppSession(Mock(pseudo_headers={}), wire.flushes, wire.loop)
     session.connection_made(wire.transport)
     wire.exchange_data()
     while session.has_room:
