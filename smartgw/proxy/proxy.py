@@ -411,8 +411,11 @@ class Proxy(ExchangeHandler):
         """Remove the Domain of a cookie that browsers would send to another tenant's app."""
         if line.lower().find(b"domain") < 0:
             return line
-        tenant = "" if exchange.vhost is None else exchange.vhost.tenant
-        is_shared = partial(self.targets.snapshot.covers_other_tenants, tenant)
+        vhost = exchange.vhost
+        snapshot = self.targets.snapshot
+        is_shared = partial(snapshot.covers_other_tenants, "" if vhost is None else vhost.tenant)
+        if vhost is not None and vhost.policy.wide_cookies and not snapshot.parents.tenant_labels:
+            return headers.without_wide_domain(line, (), is_shared)
         return headers.without_wide_domain(line, self.targets.base_domains, is_shared)
 
     def _encode_first_chunk(

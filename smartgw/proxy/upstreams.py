@@ -70,6 +70,8 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
             caller, routed.caller = split_identity(exchange, vhost)
             routed.fallbacks = [*upstreams_of(route.to, vhost.app_id, route.name, caller)]
         rules = vhost.policy.rules
+        if rules is not None and routed.target is not None:
+            routed.target = rules.safe_rewrite(exchange.request.target, routed.target)
         if rules is not None and rules.statuses is not None:
             _apply_statuses(routed, rules.statuses)
         if len(routed.fallbacks) > 1:

@@ -9,9 +9,14 @@ class ParentDomains:
     """The number of hostnames below each domain, in total and by tenant.
 
     An empty tenant name means the default tenant.
+
+    Attributes:
+        tenant_labels: the number of apps outside the default tenant that have a label, and
+            therefore a hostname below every base domain.
     """
 
     def __init__(self) -> None:
+        self.tenant_labels = 0
         self._total: dict[bytes, int] = {}
         self._by_tenant: dict[str, dict[bytes, int]] = {}
 

@@ -106,6 +106,7 @@ class AppPolicy:
         moving_to: the target of the move in progress, or None.
         https_only: plain HTTP is redirected even while there is no valid certificate.
         named_policy: the name of the app's policy, whose plugins are part of `rules`.
+        wide_cookies: the app's cookies may cover a base domain that no other tenant uses.
     """
 
     state: AppState = AppState.ACTIVE
@@ -125,6 +126,7 @@ class AppPolicy:
     moving_to: str | None = None
     https_only: bool = False
     named_policy: str | None = None
+    wide_cookies: bool = False
 
     @property
     def placement(self) -> Placement | None:

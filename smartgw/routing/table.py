@@ -395,6 +395,7 @@ class RoutingTable:
         tenant = "" if update is None else update.tenant
         if old_tenant != tenant:
             self._move(draft, app_id, old_tenant, tenant)
+        self.snapshot.parents.tenant_labels += _has_tenant_label(update) - _has_tenant_label(before)
         labels: set[bytes] = set()
         old_hostnames = () if before is None else before.hostnames
         new_hostnames = () if update is None else update.hostnames
@@ -537,6 +538,10 @@ class RoutingTable:
 def _first_exact(keys: Iterable[bytes]) -> bytes:
     """Return the first hostname that is not a wildcard, or empty if there is none."""
     return next((key.partition(b"@")[0] for key in keys if key[:1] not in b".*"), b"")
+
+
+def _has_tenant_label(app: AppUpdate | None) -> bool:
+    return app is not None and app.label is not None and app.tenant not in ("", DEFAULT_TENANT)
 
 
 def _affected_apps(before: Placement, after: Placement) -> frozenset[str]:

@@ -39,7 +39,7 @@ from smartgw.features.apps.access_policy import (
     read_access_policy,
     write_access_policy,
 )
-from smartgw.features.apps.holders import SITE_PREFIX
+from smartgw.features.apps.holders import SITE_PREFIX, is_controller_app
 from smartgw.routing.access_policy import (
     LLM_IDLE_TIMEOUT,
     LLM_RESPONSE_TIMEOUT,
@@ -399,9 +399,8 @@ class App:
         has_overrides = self.origins or self.cors_passthrough or self.limit or response or idle
         has_options = self.sticky is not None or self.plain_http or self.access is not None
         is_site = self.app_id.startswith(SITE_PREFIX)
-        # The Kubernetes controller turns off `plain_http` only if an object asks for TLS.
-        https_only = is_site and not self.plain_http
-        has_options = has_options or self.has_placement or https_only or self.policy is not None
+        in_kubernetes = is_controller_app(self.app_id)
+        has_options = has_options or self.has_placement or in_kubernetes or self.policy is not None
         if self.state is AppState.ACTIVE and not has_overrides and not has_options:
             return DEFAULT_POLICY
         origins = frozenset(origin.encode() for origin in self.origins)
@@ -421,8 +420,11 @@ class App:
             owner=self.owner,
             owner_epoch=self.owner_epoch,
             moving_to=self.moving_to,
-            https_only=https_only,
+            # The Kubernetes controller turns off `plain_http` only if an object asks for TLS.
+            https_only=is_site and not self.plain_http,
             named_policy=self.policy,
+            # Backends need it too, because a forwarded request names only its backend.
+            wide_cookies=in_kubernetes and self.effective_tenant == DEFAULT_TENANT,
         )
 
 

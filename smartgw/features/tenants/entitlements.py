@@ -311,7 +311,7 @@ def _rules_cost(app_id: str, document: bytes) -> Account:
     cost: Account = Counter(_Reference(app_id, name) for name in find_secret_references(document))
     cost[Quota.STORED_BYTES] = len(document)
     cost[Quota.RULES_BYTES] = len(document)
-    if b'"check"' not in document and b'"rate_limit"' not in document:
+    if not any(name in document for name in (b'"check"', b'"rate_limit"', b'"regex"')):
         return cost
     try:
         rules = json.loads(document)
@@ -321,12 +321,23 @@ def _rules_cost(app_id: str, document: bytes) -> Account:
         )
         limits = {json.dumps(entry): entry["rate_limit"] for entry in _limit_entries(rules)}
         windows = [_Window(int(settings["window"])) for settings in limits.values()]
+        regexes = set(_regexes(rules))
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return cost  # gateways never load unreadable rules
     cost[Quota.CHECKED_URLS] = checked
     cost[Quota.LIMIT_ENTRIES] = len(limits)
+    cost[Quota.REGEXES] = len(regexes)
     cost.update(windows)
     return cost
+
+
+def _regexes(rules: dict[str, Any]) -> Iterator[str]:
+    for route in rules.get("routes") or ():
+        for match in route.get("match") or ():
+            tables = [match.get(name) or {} for name in ("headers", "cookies", "query")]
+            for owner in (match, *(value for table in tables for value in table.values())):
+                if isinstance(owner, dict) and "regex" in owner:
+                    yield owner["regex"]
 
 
 def _limit_entries(rules: dict[str, Any]) -> Iterator[dict[str, Any]]:

@@ -27,6 +27,7 @@ class Quota(StrEnum):
     CHECKED_URLS = "checked_urls"
     LIMIT_ENTRIES = "limit_entries"
     LIMIT_WINDOWS = "limit_windows"
+    REGEXES = "regexes"
     WRITE_BYTES = "write_bytes"
     WRITES_PER_MINUTE = "writes_per_minute"
     WRITE_BYTES_PER_MINUTE = "write_bytes_per_minute"
@@ -106,6 +107,10 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
         "distinct `rate_limit` window lengths",
         "Reuse a window length",
         protects_traffic=True,
+    ),
+    # Even a short expression can occupy over 100 KiB in every worker.
+    Quota.REGEXES: QuotaSpec(
+        500, "regular expressions in routes", "Match by path or prefix", protects_traffic=True
     ),
     Quota.WRITE_BYTES: QuotaSpec(1 << 20, "bytes in a single API write", "Split the change"),
     Quota.WRITES_PER_MINUTE: QuotaSpec(600, "API writes per minute", "Retry later"),

@@ -12,6 +12,7 @@ from typing import Any, Final
 from smartgw.client.client import ApiClient
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local.directory import MachineDirectory
+from smartgw.features.gateways.records import NO_DOMAIN
 from smartgw_hosts.files import write_atomic
 
 _ATTEMPTS: Final = 15
@@ -24,11 +25,17 @@ def remember(directory: MachineDirectory, values: Mapping[str, Any]) -> None:
 
 
 def add_domain(api: ApiClient, domain: str, current: Mapping[str, Any]) -> None:
-    """Prepend a base domain and its API hostname, unless they are listed. Raises CommandError."""
-    names = {"base_domains": domain, "hostnames": f"api.{domain}"}
-    changes = {
-        key: [name, *current[key]] for key, name in names.items() if name not in current[key]
-    }
+    """Add a base domain and its API hostname, unless they are listed. Raises CommandError.
+
+    They go just before the placeholder, so that a domain that another cluster has added remains
+    the first, which URLs and tokens use.
+    """
+    changes = {}
+    for key, prefix in (("base_domains", ""), ("hostnames", "api.")):
+        names = list(current[key])
+        if prefix + domain not in names:
+            names.insert(names.index(prefix + NO_DOMAIN), prefix + domain)
+            changes[key] = names
     if changes:
         _store(api, {"settings": changes, "note": "smartgw init --domain"})
 

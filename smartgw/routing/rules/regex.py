@@ -81,7 +81,7 @@ def _compile(text: str) -> Any:
     if re.search(r"\\[pP]", text):
         raise ValueError(r"has a Unicode class (\p); use [^/] or list the characters")
     # RE2 expands repetitions before it checks its memory limit.
-    if sum(map(int, re.findall(r"([0-9]+),?\}", text))) > _MAX_INSTRUCTIONS:
+    if sum(map(int, re.findall(r"[{,]([0-9]+),?\}", text))) > _MAX_INSTRUCTIONS:
         raise ValueError(_TOO_COMPLEX)
     options = re2.Options()
     options.encoding = re2.Options.Encoding.LATIN1

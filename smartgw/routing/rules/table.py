@@ -244,6 +244,18 @@ class RouteTable:
             return RouteMiss(Reason.HEADERS_TOO_LARGE)
         return found
 
+    def safe_rewrite(self, received: bytes, rewritten: bytes) -> bytes:
+        """Merge the slashes that a client has moved to the start of a rewritten target.
+
+        Without its prefix, `/app//x/admin` is `//x/admin`, which some hosts read as `/admin`
+        (RFC 3986 4.2). That would avoid a guard on `/app/admin`.
+        """
+        if self._guarded and rewritten[:2] in (b"//", b"/\\"):
+            path = received.partition(b"?")[0]
+            if b"//" in path or b"\\" in path:
+                return b"/" + rewritten.lstrip(b"/\\")
+        return rewritten
+
     def _recheck(
         self, found: FoundRoute | RouteMiss, path: bytes, lookup: _RouteLookup, reason: Reason
     ) -> FoundRoute | RouteMiss:

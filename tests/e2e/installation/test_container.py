@@ -19,6 +19,10 @@ def read_token(store: Path) -> JoinToken:
     return JoinToken.parse((store / "agent").read_text())
 
 
+def read_settings(machine: InstalledMachine) -> dict[str, object]:
+    return {item["key"]: item["value"] for item in machine.api.get("/api/v3/settings")["settings"]}
+
+
 def test_the_agent_token_stays_valid(tmp_path: Path) -> None:
     """18.45, 18.46: it survives a restart, and follows new patterns, new keys and a revocation."""
     store = tmp_path / "tokens"
@@ -85,8 +89,7 @@ def test_only_changed_set_options_are_applied(tmp_path: Path) -> None:
         def restart(*pairs: str) -> list[object]:
             machine.stop()
             machine.init(*options, *(f"--set={pair}" for pair in pairs))
-            settings = machine.api.get("/api/v3/settings")["settings"]
-            values = {item["key"]: item["value"] for item in settings}
+            values = read_settings(machine)
             return [values[key] for key in keys]
 
         assert restart("rate_limits.requests=10", "limits.headers=50") == [10, 50, 75, ["local"]]
@@ -115,8 +118,7 @@ def test_a_second_cluster_has_its_own_tokens_and_applies_its_options(tmp_path: P
         west.init(*options, "--cluster=west", "--controller-token", "--set=limits.headers=50")
         wait_until((store / "controller").exists, timeout=120)
         assert read_token(store).cluster == "west"
-        settings = east.api.get("/api/v3/settings")["settings"]
-        assert {item["key"]: item["value"] for item in settings}["limits.headers"] == 50
+        assert read_settings(east)["limits.headers"] == 50
         assert "cannot join another" in east.run("init", "--domain=apps.test", *options)[2]
 
 
@@ -127,7 +129,32 @@ def test_a_domain_is_added_to_the_placeholder_without_removing_others(tmp_path: 
         for _ in range(2):
             machine.stop(signal.SIGINT)
             machine.init("--domain=added.test")
-            settings = machine.api.get("/api/v3/settings")["settings"]
-            values = {item["key"]: item["value"] for item in settings}
+            values = read_settings(machine)
             assert values["base_domains"] == ["added.test", NO_DOMAIN, "other.test"]
             assert values["hostnames"] == ["api.added.test", f"api.{NO_DOMAIN}"]
+
+
+def test_clusters_join_without_a_domain_and_keep_the_first_one_added(tmp_path: Path) -> None:
+    """18.47: a second cluster's different domain is served too, but does not become the default."""
+    store = tmp_path / "tokens"
+    store.mkdir()
+    token = tmp_path / "join"
+    options = (f"--token-store={store}", "--auto-join", f"--join-file={token}", "--cluster=west")
+    with (
+        InstalledMachine(tmp_path, "east-0") as east,
+        InstalledMachine(tmp_path, "west-0") as west,
+    ):
+        east.init(f"--domain={NO_DOMAIN}")
+        token.write_text(east.invite())
+        west.init(f"--domain={NO_DOMAIN}", *options)
+        wait_until((store / "agent").exists, timeout=120)
+        assert read_token(store).cluster == "west"
+        assert west.membership.installation.id == east.membership.installation.id
+
+        east.stop(signal.SIGINT)
+        east.init("--domain=first.test")
+        west.stop(signal.SIGINT)
+        west.init("--domain=second.test", *options)
+        domains = ["first.test", "second.test", NO_DOMAIN]
+        assert read_settings(west)["base_domains"] == domains
+        assert read_settings(west)["hostnames"] == [f"api.{domain}" for domain in domains]

@@ -26,7 +26,7 @@ from tests.support.dns.system_resolver import (
     can_replace_resolver,
     name_server_address,
 )
-from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.kubernetes.ingresses import (
     CLASS_NAME,
     Object,
@@ -61,7 +61,8 @@ def _echo(name: str) -> Any:
             request = connection.request()
             headers = {key.decode().lower(): value.decode() for key, value in request.headers}
             echo = {"service": name, "target": request.raw_target.decode(), "headers": headers}
-            connection.reply(json.dumps(echo).encode(), "200 OK")
+            cookies = [f"Set-Cookie: {headers['x-cookie']}"] if "x-cookie" in headers else []
+            connection.reply(json.dumps(echo).encode(), "200 OK", *cookies)
 
     return reply
 
@@ -136,6 +137,34 @@ class Site:
 @pytest.fixture
 def site(gateway: Gateway) -> Site:
     return Site(gateway)
+
+
+def test_a_cookie_covers_the_base_domain_until_another_tenant_uses_it(site: Site) -> None:
+    """3.5: login servers such as Authelia share their session with the whole domain."""
+    site.add({"/": "web"}, {})
+    site.serve()
+    cookie = f"session=1; Domain={BASE_DOMAIN}"
+
+    def received() -> object:
+        return site.get("/", f"X-Cookie: {cookie}").header("set-cookie")
+
+    assert received() == cookie
+    assert site.gateway.internal("/api/v3/tenants/acme", "PUT", {})[0] == 201
+    assert site.gateway.internal("/api/v3/apps/bank", "PUT", {"tenant": "acme"})[0] == 201
+    wait_until(lambda: received() == "session=1")
+    site.gateway.internal("/api/v3/apps/bank", "DELETE")
+    wait_until(lambda: received() == cookie)
+
+
+def test_a_rewrite_does_not_turn_a_segment_into_a_hostname(site: Site) -> None:
+    """A host that parses `//x/admin` as a URL would serve the guarded `/admin`."""
+    kind = "ImplementationSpecific"
+    site.add({"/app/(.*)": "web"}, {"rewrite-target": "/$1"}, path_type=kind)
+    site.add({"/app/(admin.*)": "web"}, {"rewrite-target": "/$1", **BASIC_AUTH}, path_type=kind)
+    site.serve()
+    assert site.get("/app/admin").status == 401
+    assert site.get("/app//admin").status == 400
+    assert site.echo("/app//x/admin")["target"] == "/x/admin"
 
 
 def test_basic_auth(site: Site) -> None:

@@ -58,6 +58,13 @@ def rate_limited_rules(*entries: tuple[int, int], app_id: str = "shop") -> Recor
     return rules(app_id, routes=[{"name": "all", "plugins": plugins}])
 
 
+def regex_rules(count: int, app_id: str) -> Record:
+    """Return rules with two expressions in each of `count` routes."""
+    matches = [{"regex": f"/{n}", "query": {"a": {"regex": f"{n}"}}} for n in range(count)]
+    routes = [{"name": f"r{n}", "match": [match]} for n, match in enumerate(matches)]
+    return rules(app_id, routes=routes)
+
+
 def secret(size: int, tenant: str = "acme", name: str = "s") -> Secret:
     return Secret(tenant, name, VAULT.seal(name, b"x" * size))
 
@@ -163,6 +170,11 @@ CASES: dict[str, tuple[list[Record], list[Record], str | None]] = {
         "limit_entries",
     ),
     "equal limit entries count once": ([app()], [rate_limited_rules(*[(1, 60)] * 1_001)], None),
+    "regular expressions": (
+        [app(), app("b"), app("c"), regex_rules(100, "b"), regex_rules(100, "c")],
+        [regex_rules(51, "shop")],
+        "regexes",
+    ),
     "window lengths": (
         [app(), app("b"), rate_limited_rules(*((1, n) for n in range(1, 9)), app_id="b")],
         [rate_limited_rules((1, 9))],
