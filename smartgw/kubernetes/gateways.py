@@ -25,7 +25,7 @@ from smartgw_hosts.containers.labels import POLICY_LABEL
 
 ROUTE_KINDS: Final = ("HTTPRoute", "GRPCRoute")
 _PROTOCOLS: Final = ("HTTP", "HTTPS")
-_LOAD_BALANCER_ANNOTATION: Final = re.compile(
+LOAD_BALANCER_ANNOTATION: Final = re.compile(
     r"load-?balancer|metallb|lb-?ipam|kube-vip|service-type|^service\.", re.IGNORECASE
 )
 # Another vendor's parameters may be what keeps a load balancer internal, so they are not ignored.
@@ -157,7 +157,7 @@ def _rejection(manifest: Manifest) -> Invalid | None:
     infrastructure = spec.get("infrastructure") or {}
     # Istio also copies a Gateway's own annotations to its Service.
     not_passed_on = manifest.annotations.keys() - (infrastructure.get("annotations") or {})
-    if keys := ", ".join(sorted(filter(_LOAD_BALANCER_ANNOTATION.search, not_passed_on))):
+    if keys := ", ".join(sorted(filter(LOAD_BALANCER_ANNOTATION.search, not_passed_on))):
         fix = f"move {keys} to spec.infrastructure.annotations"
         return Invalid("Invalid", f"metadata.annotations do not reach the load balancer; {fix}.")
     if infrastructure.get("parametersRef"):

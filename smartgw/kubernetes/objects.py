@@ -14,6 +14,7 @@ Key = tuple[str, str]
 Fields = Mapping[str, Any]
 
 OBJECT_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
+ENVOY_GROUP: Final = "gateway.envoyproxy.io"
 GATEWAY_GROUP: Final = "gateway.networking.k8s.io"
 
 
@@ -29,6 +30,7 @@ class Kind:
 
 
 _GATEWAY_V1: Final = f"{GATEWAY_GROUP}/v1"
+_ENVOY: Final = f"{ENVOY_GROUP}/v1alpha1"
 KINDS: Final = {
     kind.name: kind
     for kind in (
@@ -45,13 +47,11 @@ KINDS: Final = {
             namespaced=False,
         ),
         Kind("Ingress", "networking.k8s.io/v1", "ingresses", "ingresses"),
-        # Routes that Envoy Gateway guards with this kind must not be served without a guard.
-        Kind(
-            "SecurityPolicy",
-            "gateway.envoyproxy.io/v1alpha1",
-            "securitypolicies",
-            "security_policies",
-        ),
+        # Routes that Envoy Gateway guards with these kinds must not be served without a guard.
+        Kind("SecurityPolicy", _ENVOY, "securitypolicies", "security_policies"),
+        Kind("ClientTrafficPolicy", _ENVOY, "clienttrafficpolicies", "client_policies"),
+        Kind("BackendTrafficPolicy", _ENVOY, "backendtrafficpolicies", "backend_policies"),
+        Kind("EnvoyExtensionPolicy", _ENVOY, "envoyextensionpolicies", "extension_policies"),
         Kind("GatewayClass", _GATEWAY_V1, "gatewayclasses", "gateway_classes", namespaced=False),
         Kind("Gateway", _GATEWAY_V1, "gateways", "gateways"),
         Kind("HTTPRoute", _GATEWAY_V1, "httproutes", "http_routes"),
@@ -155,6 +155,9 @@ class Objects:
     ingress_classes: Mapping[Key, Manifest] = field(default_factory=dict)
     ingresses: Mapping[Key, Manifest] = field(default_factory=dict)
     security_policies: Mapping[Key, Manifest] = field(default_factory=dict)
+    client_policies: Mapping[Key, Manifest] = field(default_factory=dict)
+    backend_policies: Mapping[Key, Manifest] = field(default_factory=dict)
+    extension_policies: Mapping[Key, Manifest] = field(default_factory=dict)
     gateway_classes: Mapping[Key, Manifest] = field(default_factory=dict)
     gateways: Mapping[Key, Manifest] = field(default_factory=dict)
     http_routes: Mapping[Key, Manifest] = field(default_factory=dict)

@@ -6,7 +6,7 @@ from difflib import get_close_matches
 from functools import lru_cache
 
 from smartgw.features.certificates.supplied.checks import check_certificate
-from smartgw.kubernetes.foreign_policies import applies_to, gateway_parents, restricts_access
+from smartgw.kubernetes.foreign_policies import applies_to, envoy_guards, gateway_parents
 from smartgw.kubernetes.model import Backend, BackendOptions, Policy, Source
 from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Key, Manifest, Objects
 from smartgw_hosts.containers.labels import POLICY_LABEL
@@ -79,9 +79,9 @@ class References:
         self._resolve_backend = resolve_backend
         self._objects = objects
         self._policy = policy
-        self._security_policies: dict[str, list[Manifest]] = defaultdict(list)
-        for guard in filter(restricts_access, objects.security_policies.values()):
-            self._security_policies[guard.source.namespace].append(guard)
+        self._envoy_guards: dict[str, list[Manifest]] = defaultdict(list)
+        for guard in envoy_guards(objects):
+            self._envoy_guards[guard.source.namespace].append(guard)
         self._grants: dict[str, list[Manifest]] = defaultdict(list)
         for grant in objects.reference_grants.values():
             self._grants[grant.source.namespace].append(grant)
@@ -99,20 +99,22 @@ class References:
         for name in names:
             check_policy(self._policy, route.source.namespace, name)
         if not names:
-            self._check_security_policies(route, rule)
+            self._check_envoy_guards(route, rule)
         return list(dict.fromkeys(names))
 
-    def _check_security_policies(self, route: Manifest, rule: Fields) -> None:
+    def _check_envoy_guards(self, route: Manifest, rule: Fields) -> None:
         """Raise Invalid if Envoy Gateway would guard a rule."""
         # A policy from any other namespace must not be able to take the route down.
         namespaces = {route.source.namespace, *(key[0] for key, _ in gateway_parents(route))}
         for namespace in sorted(namespaces):
-            for guard in self._security_policies.get(namespace, ()):
+            for guard in self._envoy_guards.get(namespace, ()):
                 if applies_to(guard, route, rule, self._objects.gateways):
                     fix = f"set {POLICY_LABEL} to a policy that replaces it"
                     raise Invalid("UnsupportedPolicy", f"{guard.source} is not enforced; {fix}")
 
-    def backend(self, route: Source, reference: Fields, policies: Collection[str]) -> Backend:
+    def backend(
+        self, route: Source, reference: Fields, policies: Collection[str], host_header: str | None
+    ) -> Backend:
         """Resolve a backendRef of a rule with these named policies. Raises Invalid."""
         if (kind := _qualified_kind(reference, default="Service")) != "Service":
             raise Invalid("InvalidKind", f"A backend cannot be a {kind}; refer to a Service.")
@@ -120,7 +122,7 @@ class References:
         label = f"Service {namespace}/{name}"
         if self._policy.tenant(namespace) != self._policy.tenant(route.namespace):
             raise Invalid("RefNotPermitted", f"{label} belongs to another tenant.")
-        options = BackendOptions(http2=route.kind == "GRPCRoute")
+        options = BackendOptions(http2=route.kind == "GRPCRoute", host_header=host_header)
         return self._resolve_backend((namespace, name), reference.get("port", 0), policies, options)
 
     def certificate(self, gateway: Source, reference: Fields) -> tuple[str, str, tuple[str, ...]]:

@@ -128,9 +128,13 @@ def _redirect(redirect: Fields, rule: Fields, port: Port) -> Fields:
     return {"redirect": {"to": location, "status": redirect.get("statusCode", 302)}}
 
 
+def rewritten_host(rule: Fields) -> str | None:
+    """Return the Host header that a rule's URLRewrite filter sends to the backends."""
+    rewrites = (entry for entry in rule.get("filters") or () if entry["type"] == "URLRewrite")
+    return next((entry["urlRewrite"].get("hostname") for entry in rewrites), None)
+
+
 def _rewrite(rewrite: Fields, rule: Fields) -> Fields:
-    if rewrite.get("hostname"):
-        raise unsupported("the hostname of a URLRewrite filter is not supported")
     return {"rewrite": {"to": _path_template(rewrite.get("path"), rule)}}
 
 

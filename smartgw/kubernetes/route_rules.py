@@ -19,6 +19,7 @@ from smartgw.kubernetes.route_filters import (
     first_values,
     plugins_of,
     preflight,
+    rewritten_host,
     unsupported,
 )
 from smartgw.routing.rules.reader import MAX_WEIGHT
@@ -290,7 +291,7 @@ def _targets(
     for reference in rule.get("backendRefs") or ():
         weight = reference.get("weight", 1)
         try:
-            backend = references.backend(source, reference, policies)
+            backend = references.backend(source, reference, policies, rewritten_host(rule))
         except Invalid as error:
             unresolved.append(error)
             weights[failure] += weight

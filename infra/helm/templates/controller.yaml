@@ -172,7 +172,9 @@ rules:
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [""], resources: [events], verbs: [create] }
   - { apiGroups: [networking.k8s.io], resources: [ingresses, ingressclasses], verbs: [list, watch] }
-  - { apiGroups: [gateway.envoyproxy.io], resources: [securitypolicies], verbs: [list, watch] }
+  - apiGroups: [gateway.envoyproxy.io]
+    resources: [securitypolicies, clienttrafficpolicies, backendtrafficpolicies, envoyextensionpolicies]
+    verbs: [list, watch]
   - { apiGroups: [networking.k8s.io], resources: [ingresses/status], verbs: [patch] }
   - apiGroups: [gateway.networking.k8s.io]
     resources: [gatewayclasses, gateways, httproutes, grpcroutes, referencegrants, backendtlspolicies]

@@ -8,6 +8,7 @@ from typing import Any, Final
 from smartgw.kubernetes.compiler import compile_site
 from smartgw.kubernetes.gateway_api import translate_gateway_api
 from smartgw.kubernetes.importer.findings import Findings
+from smartgw.kubernetes.importer.gateway_classes import check_gateway_classes
 from smartgw.kubernetes.importer.items import ROUTED_KINDS, Item
 from smartgw.kubernetes.importer.nginx import (
     WORKLOADS,
@@ -21,13 +22,14 @@ from smartgw.kubernetes.importer.values import (
     class_values,
     external_networks,
     gateway_values,
+    pool_values,
     valid_classes,
 )
 from smartgw.kubernetes.importer.vendors import check_vendors, lose_guard
 from smartgw.kubernetes.ingress import SEPARATOR, translate_ingresses
 from smartgw.kubernetes.ingress_classes import CHART_CLASS, Classes
 from smartgw.kubernetes.model import DEFAULT_TENANT, Policy, Translation
-from smartgw.kubernetes.objects import Objects
+from smartgw.kubernetes.objects import ENVOY_GROUP, Objects
 
 _LISTED_KINDS: Final = (*ROUTED_KINDS, "Gateway")
 
@@ -79,8 +81,9 @@ def _check_readable(items: list[Item]) -> tuple[Findings, dict[str, Any]]:
 
 def _check(items: list[Item]) -> tuple[Findings, dict[str, Any]]:
     findings = Findings()
+    # `check_vendors` reports Envoy Gateway's policies, which would hide the routes' other problems.
+    native = [item for item in items if item.is_native and item.group != ENVOY_GROUP]
     # The data of a Secret that SOPS has encrypted cannot be checked.
-    native = [item for item in items if item.is_native]
     objects = Objects.of(
         item.manifest
         for item in native
@@ -102,12 +105,18 @@ def _check(items: list[Item]) -> tuple[Findings, dict[str, Any]]:
     )
     _check_ingresses(objects, policy, owners, findings)
     completed = with_stand_ins(objects, findings)
+    check_gateway_classes(items, objects, findings)
     check_vendors(items, completed, findings)
     _check_gateway_api(completed, policy, findings)
     for item in native:
         if item.source.kind in _LISTED_KINDS:
             findings.include(item.source)
-    controller = {"enabled": True, "classes": classes, **allowed}
+    controller = {
+        "enabled": True,
+        "classes": classes,
+        **allowed,
+        **pool_values(objects, len(classes), findings),
+    }
     values: dict[str, Any] = {"controller": controller, "settings": settings}
     if networks:
         values["agent"] = {"externalNetworks": networks}
@@ -138,8 +147,7 @@ def _check_gateway_api(objects: Objects, policy: Policy, findings: Findings) -> 
     routes = [*objects.http_routes.values(), *objects.grpc_routes.values()]
     names = {(DEFAULT_TENANT, name): False for route in routes for name in named_policies(route)}
     policy = replace(policy, named_policies=names)
-    # `check_vendors` reports the SecurityPolicies, which would hide the routes' other problems.
-    translation = translate_gateway_api(replace(objects, security_policies={}), policy)
+    translation = translate_gateway_api(objects, policy)
     _record(translation, policy, findings)
     served = {rule.source for site in translation.sites for rule in site.rules}
     for route in routes:

@@ -32,12 +32,8 @@ def with_stand_ins(objects: Objects, findings: Findings) -> Objects:
         key = "", gateway.spec["gatewayClassName"]
         classes[key] = Manifest(Source("GatewayClass", *key), {"controllerName": CONTROLLER_NAME})
         original = objects.gateway_classes.get(key)
-        if original and original.spec.get("parametersRef"):
-            findings.add(
-                gateway.source,
-                f"would lose the parametersRef of {original.source}; if that keeps the load "
-                "balancer internal, set its annotations in spec.infrastructure",
-            )
+        if original and original.spec.get("controllerName") == CONTROLLER_NAME:
+            classes[key] = original
     secrets = {each.key: each for gateway in gateways.values() for each in _secrets(gateway)}
     return replace(
         objects,

@@ -1,11 +1,11 @@
 """Derives the chart's values from the old controllers and the objects."""
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import ip_network
-from typing import Any
+from typing import Any, Final
 
 from smartgw.base.hostnames import kubernetes_service
 from smartgw.kubernetes.importer.findings import GUARD_LOST, Findings
@@ -16,6 +16,9 @@ from smartgw.kubernetes.ingress_classes import CHART_CLASS, class_of, read_class
 from smartgw.kubernetes.model import IngressClass, Source
 from smartgw.kubernetes.objects import Key, Objects
 from smartgw_hosts.containers.kubernetes.services import SERVICE_NAME_LABEL
+
+_DEFAULT_POOL_SIZE: Final = 32
+_MAX_POOL_SIZE: Final = 200
 
 
 def class_owners(
@@ -97,6 +100,19 @@ def gateway_values(objects: Objects) -> dict[str, list[str]]:
         "gatewayAddresses": addresses,
     }
     return {name: sorted(entries) for name, entries in values.items() if entries}
+
+
+def pool_values(objects: Objects, class_count: int, findings: Findings) -> dict[str, int]:
+    """Return `controller.poolSize`, if the default is too small."""
+    ports = Counter({"": 2 * class_count})
+    for (namespace, _), gateway in objects.gateways.items():
+        ports[namespace] += len({listener["port"] for listener in gateway.spec["listeners"]})
+    # A namespace gets another port only while it has fewer than remain free.
+    size = ports.total() + max(ports.values())
+    if size > _MAX_POOL_SIZE:
+        message = f"the {_MAX_POOL_SIZE} pool ports may not suffice; combine some Gateways"
+        findings.add(Source("GatewayClass", "", CHART_CLASS), message, "PortUnavailable")
+    return {"poolSize": min(size, _MAX_POOL_SIZE)} if size > _DEFAULT_POOL_SIZE else {}
 
 
 def external_networks(items: list[Item], objects: Objects, findings: Findings) -> list[str]:

@@ -2,13 +2,21 @@
 
 import re
 from collections.abc import Iterator
-from typing import Any, Final
+from dataclasses import replace
+from typing import Final
 
-from smartgw.kubernetes.foreign_policies import TARGET_FIELDS, applies_to, gateway_parents, targets
+from smartgw.kubernetes.foreign_policies import (
+    TARGET_FIELDS,
+    applies_to,
+    gateway_parents,
+    nested_fields,
+    restricts_access,
+    targets,
+)
 from smartgw.kubernetes.importer.findings import GUARD_LOST, USE_POLICY, Findings
 from smartgw.kubernetes.importer.items import ROUTED_KINDS, Item
 from smartgw.kubernetes.importer.stand_ins import backend_ports, named_policies
-from smartgw.kubernetes.objects import Manifest, Objects, selects
+from smartgw.kubernetes.objects import ENVOY_GROUP, Manifest, Objects, selects
 
 _VENDORS: Final = re.compile(
     r"(.*\.)?(traefik\.io|containo\.us|(networking|security|extensions)\.istio\.io|konghq\.com"
@@ -21,13 +29,9 @@ _ROUTING: Final = re.compile(
     r"|HTTPProxy|Mapping|Gateway"
 )
 """The kinds that publish something, as opposed to configuring what is published."""
-_GUARD: Final = re.compile(
-    r"auth|jwt|oidc|^iap$|apikey|rbac|waf|(allow|white|deny|black)list|(rate|connection)limit"
-    r"|clientvalidation|accesscontrol|extproc|wasm|^lua$|patch|snippet|plugin|^chain$|^EnvoyFilter$"
-    r"|(?-i:securityPolicy)",
-    re.IGNORECASE,
+_ENTRY_POINT_GUARD: Final = re.compile(
+    r"--entrypoints\.[^.]+\.http\.(middlewares|tls\.options)", re.IGNORECASE
 )
-"""The kinds and fields that restrict access, or that run code which might."""
 _ATTACHMENTS: Final = {
     "konghq.com/plugins": ("KongPlugin", "KongClusterPlugin"),
     "traefik.ingress.kubernetes.io/router.middlewares": ("Middleware",),
@@ -39,9 +43,17 @@ _ATTACHMENTS: Final = {
 
 def check_vendors(items: list[Item], objects: Objects, findings: Findings) -> None:
     """Report each object of another vendor, both by itself and on the routes that it affects."""
+    # Each rule is checked by itself, because a policy in one rule does not protect the others.
     routes = [
-        item.manifest for item in items if item.is_native and item.source.kind in ROUTED_KINDS
+        replace(item.manifest, spec={**item.manifest.spec, "rules": [rule]})
+        for item in items
+        if item.is_native and item.source.kind in ROUTED_KINDS
+        for rule in item.manifest.spec.get("rules") or [{}]
     ]
+    for item in items:
+        for guard in _global_guards(item):
+            message = f"{guard} would no longer guard any route; to replace it, {USE_POLICY}"
+            findings.add(item.source, message, GUARD_LOST)
     for route in routes:
         for owner in (route, *_services(route, objects)):
             if "konghq.com/plugins" in owner.annotations:
@@ -65,7 +77,7 @@ def lose_guard(route: Manifest, guard: str, findings: Findings) -> None:
 
 def _is_foreign(item: Item) -> bool:
     if _VENDORS.fullmatch(item.group):
-        return not item.is_native or item.source.kind == "SecurityPolicy"
+        return not item.is_native or item.group == ENVOY_GROUP
     spec = item.document.get("spec")
     # Autoscalers also have a targetRef.
     is_policy = isinstance(spec, dict) and not TARGET_FIELDS.isdisjoint(spec)
@@ -74,8 +86,8 @@ def _is_foreign(item: Item) -> bool:
 
 def _report_policy(policy: Manifest, routes: list[Manifest], findings: Findings) -> None:
     source = policy.source
-    settings = {name: value for name, value in policy.spec.items() if name not in TARGET_FIELDS}
-    is_guard = any(map(_GUARD.search, (source.kind, *_field_names(settings))))
+    settings = [name for name in policy.spec if name not in TARGET_FIELDS]
+    is_guard = restricts_access(policy)
     label = f"{source} ({', '.join(settings)})" if settings else str(source)
     for route in routes:
         if is_guard:
@@ -83,7 +95,7 @@ def _report_policy(policy: Manifest, routes: list[Manifest], findings: Findings)
         else:
             findings.add(route.source, f"would lose {label}")
     if routes:
-        names = ", ".join(str(route.source) for route in routes)
+        names = ", ".join(dict.fromkeys(str(route.source) for route in routes))
         findings.add(source, f"would no longer apply to {names}; to replace it, {USE_POLICY}")
     elif is_guard and TARGET_FIELDS.intersection(policy.spec):
         findings.add(source, "guards something that is not in the input; add that", GUARD_LOST)
@@ -91,13 +103,16 @@ def _report_policy(policy: Manifest, routes: list[Manifest], findings: Findings)
         findings.add(source, "has no effect on the gateways; check whether you still need it")
 
 
-def _field_names(value: Any) -> Iterator[str]:
-    if isinstance(value, dict):
-        yield from value
-        value = list(value.values())
-    if isinstance(value, list):
-        for each in value:
-            yield from _field_names(each)
+def _global_guards(item: Item) -> Iterator[str]:
+    """Yield the guards that Traefik and Cilium apply to all routes, which do not mention them."""
+    if item.source.kind in ("Deployment", "DaemonSet"):
+        for name, value in nested_fields(item.manifest.spec):
+            if name == "args":
+                yield from filter(_ENTRY_POINT_GUARD.match, map(str, value))
+    elif item.source.kind == "CiliumClusterwideNetworkPolicy":
+        for name, value in nested_fields(item.fields):
+            if name == "endpointSelector" and "reserved:ingress" in str(value):
+                yield "the rule for reserved:ingress"
 
 
 def _services(route: Manifest, objects: Objects) -> list[Manifest]:

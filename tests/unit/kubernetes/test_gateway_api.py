@@ -159,7 +159,6 @@ def test_a_service_that_agents_cannot_serve_is_unresolved(spec: Object, reason: 
     [
         ({"filters": [{"type": "RequestMirror"}]}, "RequestMirror"),
         ({"filters": [{"type": "ExternalAuth"}]}, "ExternalAuth"),
-        ({"filters": [{"type": "URLRewrite", "urlRewrite": {"hostname": "x.test"}}]}, "hostname"),
         ({"filters": [{"type": "RequestRedirect"}]}, "cannot be read"),
         ({"retry": {"attempts": 2}}, "retry"),
         ({"sessionPersistence": {}}, "sessionPersistence"),

@@ -194,6 +194,62 @@ def test_other_vendors_policies_are_named(kind: str, api: str, spec: Object, out
     assert results["HTTPRoute wiki"].startswith("warning")
 
 
+def test_a_policy_in_one_rule_does_not_replace_the_guard_of_another() -> None:
+    wiki = route()
+    reference = {"group": "smartgw.io", "kind": "Policy", "name": "staff"}
+    wiki["spec"]["rules"].append({"filters": [{"type": "ExtensionRef", "extensionRef": reference}]})
+    guard = item("AuthPolicy", "old", {"targetRef": TO_ROUTE}, "a.example/v1")
+    assert check(gateway(), wiki, guard)[0]["HTTPRoute wiki"].startswith("GuardLost")
+
+
+@pytest.mark.parametrize(
+    ("parameters", "expected"),
+    [
+        (None, "GuardLost"),
+        ({"provider": {"envoyService": {"type": "ClusterIP"}}}, "GuardLost"),
+        ({"service": {"loadBalancerSourceRanges": ["10.0.0.0/8"]}}, "GuardLost"),
+        ({"service": {"annotations": {"lost": "yes"}}}, "GuardLost"),
+        ({"service": {"annotations": {"copied": "yes"}, "type": "LoadBalancer"}}, "warning"),
+        ({"mergeGateways": True}, "no longer share an address"),
+    ],
+)
+def test_the_parameters_of_a_gateway_class(parameters: Object | None, expected: str) -> None:
+    reference = {"kind": "EnvoyProxy", "namespace": "web", "name": "old"}
+    results, _ = check(
+        gateway(infrastructure={"annotations": {"copied": "yes"}}),
+        item("GatewayClass", "other", {"parametersRef": reference}),
+        parameters and item("EnvoyProxy", "old", parameters, ENVOY),
+    )
+    assert expected in results["Gateway edge"]
+
+
+def test_an_internal_gateway_must_choose_its_address() -> None:
+    addresses = [{"value": "10.0.0.8"}]
+    status = {"status": {"addresses": addresses}}
+    for internal in (gateway() | status, gateway(gatewayClassName="gke-l7-rilb")):
+        assert check(internal)[0]["Gateway edge"].startswith("GuardLost")
+    assert check(gateway(addresses=addresses) | status)[0]["Gateway edge"].startswith("warning")
+
+
+def test_global_settings_of_traefik_and_cilium_are_named() -> None:
+    pod = {"containers": [{"args": ["--entryPoints.web.http.middlewares=login@file"]}]}
+    selector = {"matchExpressions": [{"key": "reserved:ingress", "operator": "Exists"}]}
+    listener = {"name": "web", "port": 8000, "protocol": "HTTP"}
+    results, _ = check(
+        gateway(gatewayClassName="traefik", listeners=[listener]),
+        item("Deployment", "traefik", {"template": {"spec": pod}}),
+        item("CiliumClusterwideNetworkPolicy", "lan", {"endpointSelector": selector}),
+    )
+    assert "published on port 8000" in results["Gateway edge"]
+    assert results["Deployment traefik"].startswith("GuardLost")
+    assert results["CiliumClusterwideNetworkPolicy lan"].startswith("GuardLost")
+
+
+def test_the_pool_has_room_for_all_gateways() -> None:
+    listeners = [{"name": f"p{port}", "port": port, "protocol": "HTTP"} for port in range(1, 21)]
+    assert check(gateway(listeners=listeners))[1]["controller"]["poolSize"] == 40
+
+
 def test_other_vendors_routes_and_plugins_fail() -> None:
     results, _ = check(
         route(annotations={"konghq.com/plugins": "keys"}),
@@ -226,20 +282,30 @@ def test_other_vendors_routes_and_plugins_fail() -> None:
         ({"targetRef": TO_ROUTE | {"namespace": "web"}}, "attacker", False),
     ],
 )
-def test_the_controller_closes_a_route_until_its_security_policy_is_replaced(
-    target: Object, namespace: str, is_closed: bool
+@pytest.mark.parametrize(
+    ("kind", "spec", "is_guard"),
+    [
+        ("SecurityPolicy", {"oidc": {}}, True),
+        ("ClientTrafficPolicy", {"tls": {"clientValidation": {}}}, True),
+        ("ClientTrafficPolicy", {"tls": {"minVersion": "1.2"}}, False),
+        ("BackendTrafficPolicy", {"rateLimit": {}}, True),
+        ("EnvoyExtensionPolicy", {"wasm": []}, True),
+    ],
+)
+def test_the_controller_closes_a_route_until_its_envoy_guard_is_replaced(
+    target: Object, namespace: str, is_closed: bool, kind: str, spec: Object, is_guard: bool
 ) -> None:
     def is_served(wiki: Object) -> bool:
         items = [
             item("GatewayClass", "other", {"controllerName": CONTROLLER_NAME}),
             item("Service", "app", {"ports": [{"port": 80}]}),
-            item("SecurityPolicy", "old", {"oidc": {}, **target}, namespace=namespace),
+            item(kind, "old", spec | target, namespace=namespace),
         ]
         policy = Policy(named_policies={("default", "staff"): False})
         (site,) = translate(Objects.from_items([*items, gateway(), wiki]), policy).sites
         return bool(site.rules[0].targets)
 
-    assert is_served(route()) is not is_closed
+    assert is_served(route()) is not (is_closed and is_guard)
     assert is_served(route(annotations={"smartgw.policy": "staff"}))
 
 
@@ -285,5 +351,7 @@ def test_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
 def test_the_ca_of_a_tls_policy_is_assumed_to_exist() -> None:
     validation = {"hostname": "nas", "caCertificateRefs": [{"kind": "ConfigMap", "name": "ca"}]}
     spec = {"targetRefs": [{"kind": "Service", "name": "app"}], "validation": validation}
-    texts, _ = check(gateway(), route(), item("BackendTLSPolicy", "tls", spec))
+    texts, _ = check(
+        gateway(gatewayClassName="smartgw"), route(), item("BackendTLSPolicy", "tls", spec)
+    )
     assert all(text.startswith("served") for text in texts.values()), texts
