@@ -485,3 +485,15 @@ def test_the_guide_lists_every_supported_feature() -> None:
     guide = (REPO / "docs/features/ingress.md").read_text()
     assert [name for name in SUPPORTED_FEATURES if f"`{name}`" not in guide] == []
     assert list(SUPPORTED_FEATURES) == sorted(SUPPORTED_FEATURES)
+
+
+def test_a_hostname_rewrite_does_not_affect_other_rules_for_the_service() -> None:
+    rewrite = {"type": "URLRewrite", "urlRewrite": {"hostname": "x.test"}}
+    rules = [{"match": {"prefix": "/x"}, "to": "a", "filters": [rewrite]}, {"to": "a"}]
+    cluster = Cluster(gateway(), route("hosts", *rules))
+    rewritten, plain = (rule.targets[0][0] for rule in cluster.rules())
+    assert isinstance(rewritten, Backend)
+    assert rewritten.host_header == "x.test"
+    assert rewritten.variant
+    assert plain == Backend("home", "a", 8080)
+    assert not compile_site(cluster.sites["*"], cluster.policy).failures

@@ -165,7 +165,8 @@ def test_gateways_of_any_class_get_their_allowlists() -> None:
         infrastructure={"annotations": {"lb.example/pool": "a"}},
     )
     results, values = check(edge, route())
-    assert results == {"Gateway edge": "served", "HTTPRoute wiki": "served"}
+    assert results["Gateway edge"].startswith("warning\nneeds gatewayClassName: smartgw")
+    assert results["HTTPRoute wiki"] == "served"
     assert values["controller"]["gatewayAnnotations"] == ["lb.example/pool"]
     assert values["controller"]["gatewayAddresses"] == ["192.0.2.1/32"]
 
