@@ -22,7 +22,7 @@ HOP_BY_HOP: Final = frozenset(
 RESERVED_HEADER_PREFIXES: Final = (b"x-smartgw-", b"x-failover-cluster")
 """Header name prefixes reserved for the gateway, in both requests and responses."""
 RATE_LIMIT_PREFIXES: Final = (b"x-ratelimit-", b"ratelimit")
-"""Prefixes of the rate limit headers, which apps may not set."""
+"""Prefixes of the rate limit headers, which only apps without a rate limit may set."""
 
 _CONTROL = frozenset(
     (

@@ -49,8 +49,6 @@ _RESTRICTS: Final = re.compile(
     r"\b(deny\s|internal\s*;|return\s+[45]|auth_|limit_|ssl_verify_client|access_by_|modsecurity)"
 )
 """The nginx directives that refuse requests."""
-_ABSOLUTE_TARGET: Final = re.compile(r"(https?|\$scheme)://(?!.*\$\{?[0-9])[^?]*\??")
-"""A `rewrite-target` that redirects, and has neither capture groups nor a query."""
 _SIZE_UNITS: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _EVERY_ADDRESS: Final = frozenset(("0.0.0.0/0", "::/0"))
 _WEBSOCKET_IDLE_SECONDS: Final = 600
@@ -354,15 +352,9 @@ class _Reader:
                 options.redirect = self._plugin(name, entry)
         if (root := self._take("app-root", url_template)) and root != "/":
             options.app_root = self._plugin("app-root", {"redirect": {"to": root}})
-        target = self._unread.get("rewrite-target", "")
-        options.regex = bool(self._take("use-regex", _flag) or _ABSOLUTE_TARGET.fullmatch(target))
-        if not _ABSOLUTE_TARGET.fullmatch(target):
-            options.rewrite_target = self._take("rewrite-target", str) or None
-        elif (url := self._take("rewrite-target", url_template)) and not options.redirect:
-            # nginx appends the query unless the target ends with a question mark.
-            url = url[:-1] if url.endswith("?") else url.removesuffix("{query}") + "{query}"
-            options.redirect = self._plugin("rewrite-target", {"redirect": {"to": url}})
-        if prefix := self._take("x-forwarded-prefix", _literal):
+        options.regex = self._take("use-regex", _flag) is True
+        options.rewrite_target = self._take("rewrite-target", str) or None
+        if options.rewrite_target and (prefix := self._take("x-forwarded-prefix", _literal)):
             entry = {"headers": {"request": {"set": {"X-Forwarded-Prefix": prefix}}}}
             options.plugins.append(self._plugin("x-forwarded-prefix", entry))
 

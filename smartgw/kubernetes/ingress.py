@@ -30,6 +30,7 @@ from smartgw.kubernetes.ingress_aliases import CHALLENGE_PATH, REDIRECT_TO, expa
 from smartgw.kubernetes.ingress_classes import Classes, class_listener, class_ports
 from smartgw.kubernetes.ingress_paths import (
     Path,
+    is_redirect,
     literal_path,
     literal_start,
     refused_path,
@@ -167,7 +168,7 @@ class _Entry:
     @property
     def place(self) -> _Place:
         """Equal for entries that compete for the same requests."""
-        return self.hostname, self.match, self.path is _DEFAULT_PATH
+        return self.hostname, self.match, self.item is None
 
     def rank(self) -> tuple[object, ...]:
         """The sort key for precedence: longest path first, then exact, then oldest."""
@@ -440,8 +441,22 @@ class _Translator:
             if patterns := [name for name in (hostname, wildcard, ANY_HOSTNAME) if name in secrets]:
                 ingress.secrets[hostname] = secrets[patterns[0]]
                 used.update(patterns)
+            elif items and hostname != ANY_HOSTNAME:
+                self._read_unlisted_host(ingress, hostname, items[0].get("secretName") or "")
         for pattern in sorted(secrets.keys() - used):
             ingress.warnings.append(f"tls: no rule has the host {safe_repr(pattern)}")
+
+    def _read_unlisted_host(self, ingress: _Ingress, hostname: str, name: str) -> None:
+        """Serve a hostname that `tls` omits with this Secret or the default, as nginx does."""
+        source = ingress.manifest.source
+        try:
+            _certificate(source, self._objects.secrets.get((source.namespace, name)), hostname)
+        except ValueError:
+            ingress.warnings.append(f"tls: does not list {hostname}; add it with its Secret")
+            if ingress.default_secret is not None:
+                ingress.secrets[hostname] = None
+        else:
+            ingress.secrets[hostname] = name
 
     def _add_certificates(self, ingress: _Ingress) -> None:
         source = ingress.manifest.source
@@ -696,13 +711,20 @@ def _translate_paths(ingresses: list[_Ingress], budget: Budget) -> None:
 
     There, one Ingress with `use-regex` or a rewrite affects every path of its hostname.
     """
-    entries = [entry for ingress in ingresses for entry in ingress.entries if entry.item]
-    primaries = [entry for entry in entries if not is_canary(entry.ingress.manifest)]
+    entries = [
+        entry for ingress in ingresses for entry in ingress.entries if entry.path is not _EVERY_PATH
+    ]
+    primaries = [entry for entry in entries if entry.item and not is_canary(entry.ingress.manifest)]
     hostnames = {each.hostname for each in primaries if each.ingress.options.regex or each.target}
     prefixes = {(each.hostname, each.text) for each in primaries if not each.match.exact}
     for entry in entries:
         ingress = entry.ingress
-        if entry.hostname in hostnames:
+        if entry.item is None:
+            if is_redirect(entry.target):
+                entry.path = replace(regex_path("/", entry.target), length=0)
+            elif entry.target:
+                ingress.warnings.append(f"{PREFIX}rewrite-target: ignored for the defaultBackend")
+        elif entry.hostname in hostnames:
             text = entry.text
             # Otherwise, the two paths would be equal, and one of them could lose its guards.
             if entry.match.exact and (entry.hostname, text) in prefixes:
@@ -775,7 +797,8 @@ def _size_error(ingress: _Ingress, rules: list[Fields], budget: Budget) -> str:
 def _add_bare_host(ingress: _Ingress, hostname: str, rule_index: int) -> None:
     """Serve a rule without paths, if the annotations answer its requests."""
     options = ingress.options
-    answers = options.redirect or options.app_root or options.locations or options.hostname_guard
+    redirects = options.redirect or options.app_root or is_redirect(options.rewrite_target)
+    answers = redirects or options.locations or options.hostname_guard
     if (answers or hostname in ingress.redirects) and not is_canary(ingress.manifest):
         ingress.entries.append(
             _Entry(ingress, hostname, (rule_index, 0), _DEFAULT_PATH, _NOT_FOUND)

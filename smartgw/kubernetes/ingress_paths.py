@@ -8,6 +8,7 @@ from urllib.parse import quote
 
 from smartgw.kubernetes.annotations import PREFIX, checked_plugin
 from smartgw.kubernetes.model import Match
+from smartgw.kubernetes.snippets import url_template
 from smartgw.routing.rules.regex import MAX_LENGTH, Regex
 from smartgw_hosts.protocol.ids import safe_repr
 
@@ -71,6 +72,11 @@ def regex_path(text: str, target: str | None) -> Path:
     return Path(((match, rewrite),), length=len(text))
 
 
+def is_redirect(target: str | None) -> bool:
+    """Return whether a rewrite target is a URL, to which nginx redirects."""
+    return target is not None and target.startswith(("http://", "https://", "$scheme://"))
+
+
 def refused_path(text: str, reason: str) -> Path:
     """Return a path that covers everything that `text` could match as a regular expression."""
     start = literal_start(text)
@@ -101,16 +107,22 @@ def _rewrite(target: str, groups: frozenset[str]) -> str:
     """Return the plugin that does what nginx's `rewrite` does. Raises ValueError."""
     # nginx appends the request's query, unless the target ends with a question mark.
     keeps_query = not target.endswith("?")
-    to = quote(target, safe="/%!$&'()*+,;=:@?")
-    to = re.sub(r"\$([1-9])", lambda found: f"{{{found[1]}}}" if found[1] in groups else "", to)
-    if "$" in to:
-        raise ValueError("can contain only the variables $1 to $9")
-    if to.startswith(("http://", "https://")):
+    parts = re.split(r"\$([1-9])", target)
+    parts[::2] = map(url_template if is_redirect(target) else _path_text, parts[::2])
+    parts[1::2] = [f"{{{group}}}" if group in groups else "" for group in parts[1::2]]
+    to = "".join(parts)
+    if is_redirect(target):
         if keeps_query and "?" in to:
             raise ValueError("a URL with a query cannot keep the request's query; end it with ?")
-        to = to + "{query}" if keeps_query else to[:-1]
+        to = to.removesuffix("{query}") + "{query}" if keeps_query else to[:-1]
         return checked_plugin({"redirect": {"to": to}}, groups)
     if "?" not in to[:-1]:
         return checked_plugin({"rewrite": {"to": to or "/"}}, groups)
     settings = {"to": to.removesuffix("?"), "append_query": keeps_query}
     return checked_plugin({"rewrite": settings}, groups)
+
+
+def _path_text(text: str) -> str:
+    if "$" in text:
+        raise ValueError("can contain only the variables $1 to $9")
+    return quote(text, safe="/%!&'()*+,;=:@?")

@@ -193,6 +193,8 @@ def read_server_snippet(text: str) -> Snippet:
     statements = _statements(text)
     for statement in statements:
         match statement:
+            case ["ssl_verify_client", "off", ";"]:
+                pass
             case ["location", "=" | "^~" | "~" | "~*" as modifier, path, "{"]:
                 snippet.locations.append(Location(modifier, path, _block(snippet, statements)))
             case ["location", path, "{"] if path.startswith("/"):

@@ -40,7 +40,7 @@ _DEPENDENT: Final = (
     r"canary-.*|cors-(allow-(origin|methods|headers|credentials)|expose-headers|max-age)"
     r"|auth-(realm|secret-type|response-headers|signin|signin-redirect-param|method|snippet)"
     r"|auth-request-redirect|(permanent|temporal)-redirect-code|limit-burst-multiplier"
-    r"|limit-rate-after|modsecurity-transaction-id|fastcgi-.*"
+    r"|limit-rate-after|modsecurity-transaction-id|fastcgi-.*|x-forwarded-prefix"
 )
 _IGNORED: Final = {
     _TUNING: "because it only tunes nginx",
@@ -57,7 +57,10 @@ _IGNORED: Final = {
     "use-port-in-redirects|relative-redirects": "so redirects use their URLs as written",
 }
 _REJECTED: Final = {
-    "ssl-passthrough": "the gateway always terminates TLS, so expose the Service separately",
+    "ssl-passthrough": (
+        "the gateway always terminates TLS, so use only backend-protocol: HTTPS, or expose the "
+        "Service separately"
+    ),
     "auth-tls-.*": "client certificates are not verified, so expose the Service separately",
     "satisfy": "every guard must pass, so remove it or keep only one guard",
     "custom-headers": "use more_set_headers in configuration-snippet",

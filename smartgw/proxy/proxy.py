@@ -298,6 +298,7 @@ class Proxy(ExchangeHandler):
         if exchange.call is not None:
             self.router.calls.sanitize(exchange, head)
         if head.marked:
+            self._remove_host_limits(exchange, head)
             self._strip_wide_cookie_domains(exchange, head)
             assert exchange.vhost is not None
             cors.remove(exchange.vhost.policy, head.lines, head.marked)
@@ -305,6 +306,8 @@ class Proxy(ExchangeHandler):
             exchange.response_state = ResponseState.INTERIM
 
     def reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
+        if head.marked:
+            self._remove_host_limits(exchange, head)
         if exchange.call is not None:
             self.router.calls.response(exchange, head, payload, done)
         elif self.router.accept_response(exchange, head):
@@ -402,6 +405,15 @@ class Proxy(ExchangeHandler):
         if view.epoch != exchange.forward_token.epoch or exchange.call is not None:
             add_forward_status(exchange, exchange.forward_token, view, lines)
 
+    def _remove_host_limits(self, exchange: Exchange, head: ResponseHead) -> None:
+        """Remove a host's rate limit headers, unless the gateway has no limit to report."""
+        indexes = headers.rate_limit_indexes(head)
+        if not indexes:
+            return
+        limits = exchange.limits or self.limits.headers_for(exchange)
+        if limits.policy.limit or exchange.call is not None:
+            headers.remove_lines(head, indexes)
+
     def _strip_wide_cookie_domains(self, exchange: Exchange, head: ResponseHead) -> None:
         lines = head.lines
         for index in head.marked:
@@ -494,6 +506,7 @@ class Proxy(ExchangeHandler):
                 "101 without a matching upgrade",
             )
         elif self.router.accept_response(exchange, head):
+            self._remove_host_limits(exchange, head)
             if exchange.call is not None:
                 self.router.calls.sanitize(exchange, head)
             routed = exchange.routed

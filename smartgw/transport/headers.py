@@ -184,41 +184,65 @@ def response_names() -> HeaderClassifier:
     """Return the classifier for response headers from hosts.
 
     Set-Cookie is marked for `without_wide_domain`, and Vary and Access-Control-* for
-    `routing/cors.py`.
+    `routing/cors.py`. Rate limit headers are marked for `rate_limit_indexes`.
     """
     read = {b"x-smartgw-owner": GUARD, b"x-smartgw-answer": ANSWER}
-    return _response_names(read, (*RESERVED_HEADER_PREFIXES, *RATE_LIMIT_PREFIXES))
+    return _response_names(read, marked=RATE_LIMIT_PREFIXES)
 
 
 def peer_response_names() -> HeaderClassifier:
     """Return the classifier for peer response headers. Rate limit headers pass through."""
     # The client needs to know the output cap that the serving cluster applied.
     read = {b"x-smartgw-answer": ANSWER, b"x-smartgw-output-cap": PASS}
-    return _response_names(read, RESERVED_HEADER_PREFIXES, volatile=_VOLATILE_FROM_PEERS)
+    return _response_names(read, volatile=_VOLATILE_FROM_PEERS)
 
 
 def api_response_names() -> HeaderClassifier:
     """Return the classifier for responses from the gateway's API, which sets its own limits."""
-    return _response_names(
-        {b"x-smartgw-caller": CALLER, b"x-smartgw-account": ACCOUNT}, RESERVED_HEADER_PREFIXES
-    )
+    return _response_names({b"x-smartgw-caller": CALLER, b"x-smartgw-account": ACCOUNT})
 
 
 def _response_names(
     read: dict[bytes, int],
-    reserved: tuple[bytes, ...],
+    marked: tuple[bytes, ...] = (),
     volatile: tuple[bytes, ...] = _VOLATILE_IN_RESPONSES,
 ) -> HeaderClassifier:
     def classify(name: bytes) -> int:
         if name in read:
             return read[name]
-        if name in HOP_BY_HOP or name in (b"te", b"x-request-id") or name.startswith(reserved):
+        if (
+            name in HOP_BY_HOP
+            or name in (b"te", b"x-request-id")
+            or name.startswith(RESERVED_HEADER_PREFIXES)
+        ):
             return DROP
-        if name in _MARKED or name.startswith(b"access-control-"):
+        if name in _MARKED or name.startswith((b"access-control-", *marked)):
             return MARK
         return PASS
 
     return HeaderClassifier(classify, volatile=volatile)
+
+
+def rate_limit_indexes(head: ResponseHead) -> list[int]:
+    """Return the indexes of the rate limit headers that a host has set."""
+    # No other marked header starts with one of these letters.
+    return [index for index in head.marked if head.lines[index][0] in b"XxRr"]
+
+
+def remove_lines(head: ResponseHead, indexes: list[int]) -> None:
+    """Remove the lines with these ascending indexes, and keep `head.marked` valid."""
+    for removed in reversed(indexes):
+        del head.lines[removed]
+        head.marked = [
+            index - 1 if index > removed else index for index in head.marked if index != removed
+        ]
+
+
+def make_chunked(head: ResponseHead) -> None:
+    """Remove the length of a response whose body changes while it is streamed."""
+    head.length = CHUNKED
+    lines = enumerate(head.lines)
+    remove_lines(head, [index for index, line in lines if line[:15].lower() == b"content-length:"])
 
 
 def passing_trailers(

@@ -35,6 +35,9 @@ def run(args: argparse.Namespace) -> int:
     rejected = any(each["result"] == "rejected" for each in objects)
     code = print_result(args, result, _lines(objects), failed=rejected)
     if not args.json:
+        if result["differences"]:
+            print("\nDifferences from ingress-nginx for all Ingresses:")
+            print("\n".join(f"  {difference}" for difference in result["differences"]))
         print(f"\n# Values for the Helm chart\n{_values_text(result['values'])}")
     return code
 

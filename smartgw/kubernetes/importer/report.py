@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from smartgw.kubernetes.compiler import compile_site
 from smartgw.kubernetes.gateway_api import translate_gateway_api
+from smartgw.kubernetes.importer.differences import GENERAL_DIFFERENCES, ingress_differences
 from smartgw.kubernetes.importer.findings import Findings
 from smartgw.kubernetes.importer.gateway_classes import check_gateway_classes
 from smartgw.kubernetes.importer.items import ROUTED_KINDS, Item
@@ -22,6 +23,7 @@ from smartgw.kubernetes.importer.values import (
     class_values,
     external_networks,
     gateway_values,
+    login_hostnames,
     pool_values,
     valid_classes,
 )
@@ -30,12 +32,13 @@ from smartgw.kubernetes.ingress import SEPARATOR, translate_ingresses
 from smartgw.kubernetes.ingress_classes import CHART_CLASS, Classes
 from smartgw.kubernetes.model import DEFAULT_TENANT, Policy, Translation
 from smartgw.kubernetes.objects import ENVOY_GROUP, Objects
+from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 
 _LISTED_KINDS: Final = (*ROUTED_KINDS, "Gateway")
 
 
 def report(items: Iterable[Item]) -> dict[str, Any]:
-    """Return the result for each object in `objects`, and the chart's `values`.
+    """Return the result for each object in `objects`, general `differences`, and chart `values`.
 
     Services, Secrets and named policies that are not among the items are assumed to exist.
     """
@@ -50,7 +53,9 @@ def report(items: Iterable[Item]) -> dict[str, Any]:
     for identity in repeated:
         if (source := unique[identity].source) in findings:
             findings.add(source, "is in the input more than once; only the last was checked")
-    return {"objects": findings.results(), "values": values}
+    has_ingresses = any(item.source.kind == "Ingress" for item in unique.values())
+    differences = list(GENERAL_DIFFERENCES) if has_ingresses else []
+    return {"objects": findings.results(), "differences": differences, "values": values}
 
 
 def _check_readable(items: list[Item]) -> tuple[Findings, dict[str, Any]]:
@@ -103,6 +108,9 @@ def _check(items: list[Item]) -> tuple[Findings, dict[str, Any]]:
         gateway_labels=tuple(allowed.get("gatewayLabels", ())),
         gateway_addresses=tuple(allowed.get("gatewayAddresses", ())),
     )
+    reserved = login_hostnames(objects, Classes(objects, policy))
+    grants = [f"{namespace}={','.join(hostnames)}" for namespace, hostnames in reserved.items()]
+    policy = replace(policy, namespaces=Namespaces(grants))
     _check_ingresses(objects, policy, owners, findings)
     completed = with_stand_ins(objects, findings)
     check_gateway_classes(items, objects, findings)
@@ -120,6 +128,8 @@ def _check(items: list[Item]) -> tuple[Findings, dict[str, Any]]:
     values: dict[str, Any] = {"controller": controller, "settings": settings}
     if networks:
         values["agent"] = {"externalNetworks": networks}
+    if reserved:
+        values.setdefault("agent", {})["namespaces"] = reserved
     return findings, values
 
 
@@ -129,6 +139,8 @@ def _check_ingresses(
     _record(translate_ingresses(objects, policy, offline=True), policy, findings)
     classes = Classes(objects, policy)
     for ingress in objects.ingresses.values():
+        for message in ingress_differences(ingress):
+            findings.add(ingress.source, message)
         name = classes.name_of(ingress)
         if name is None:
             findings.add(

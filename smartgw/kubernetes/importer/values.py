@@ -6,13 +6,15 @@ from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import ip_network
 from typing import Any, Final
+from urllib.parse import urlsplit
 
-from smartgw.base.hostnames import kubernetes_service
+from smartgw.base.hostnames import is_hostname, kubernetes_service
+from smartgw.kubernetes.annotations import PREFIX
 from smartgw.kubernetes.importer.findings import GUARD_LOST, Findings
 from smartgw.kubernetes.importer.items import Item
 from smartgw.kubernetes.importer.nginx import Controller
 from smartgw.kubernetes.importer.stand_ins import backend_ports
-from smartgw.kubernetes.ingress_classes import CHART_CLASS, class_of, read_classes
+from smartgw.kubernetes.ingress_classes import CHART_CLASS, Classes, class_of, read_classes
 from smartgw.kubernetes.model import IngressClass, Source
 from smartgw.kubernetes.objects import Key, Objects
 from smartgw_hosts.containers.kubernetes.services import SERVICE_NAME_LABEL
@@ -60,7 +62,8 @@ def class_values(
             Source("IngressClass", "", name),
             "no ingress-nginx controller for this class is in the input, so global authentication, "
             "allowlists, redirects and the default certificate were NOT checked, and the class "
-            "gets no external address; add the controller's workload, Service and ConfigMap",
+            "gets no external address, HSTS or 1 MiB body limit; add the controller's workload, "
+            "Service and ConfigMap",
         )
     for name in defaults:
         if name == defaults[0]:
@@ -80,6 +83,25 @@ def valid_classes(values: Mapping[str, object], findings: Findings) -> dict[str,
         except ValueError as error:
             findings.add(Source("IngressClass", "", name), f"fix the values: {error}", "Invalid")
     return classes
+
+
+def login_hostnames(objects: Objects, classes: Classes) -> dict[str, list[str]]:
+    """Return `agent.namespaces`, which reserves the login services that other namespaces call."""
+    servers = defaultdict[str, set[str]](set)
+    callers = defaultdict[str, set[str]](set)
+    for (namespace, _), ingress in objects.ingresses.items():
+        for rule in ingress.spec.get("rules", ()):
+            servers[rule.get("host", "")].add(namespace)
+        url = classes.with_defaults(ingress).annotations.get(PREFIX + "auth-url", "")
+        with suppress(ValueError):  # The translator reports invalid URLs.
+            parts = urlsplit(url.strip().replace("$scheme", "https"))
+            callers[parts.hostname or ""].add(namespace)
+    reserved: dict[str, list[str]] = {}
+    for hostname in sorted(filter(is_hostname, callers)):
+        if len(servers[hostname]) == 1 and callers[hostname] != servers[hostname]:
+            [namespace] = servers[hostname]
+            reserved.setdefault(namespace, []).append(hostname)
+    return reserved
 
 
 def gateway_values(objects: Objects) -> dict[str, list[str]]:

@@ -43,7 +43,7 @@ def test_the_printed_values_serve_the_existing_ingress() -> None:
         create_existing_objects(cloud)
         output = cloud.run(guide.next("import ingress"))
         report, values = output.split("# Values for the Helm chart")
-        assert report.strip() in guide.text
+        assert report.partition("Differences from")[0].strip() in guide.text
         assert yaml.safe_load(values).items() <= yaml.safe_load(guide.file("smartgw.yaml")).items()
 
         cloud.save(guide, "smartgw.yaml")

@@ -62,7 +62,7 @@ def _echo(name: str) -> Any:
             headers = {key.decode().lower(): value.decode() for key, value in request.headers}
             echo = {"service": name, "target": request.raw_target.decode(), "headers": headers}
             cookies = [f"Set-Cookie: {headers['x-cookie']}"] if "x-cookie" in headers else []
-            connection.reply(json.dumps(echo).encode(), "200 OK", *cookies)
+            connection.reply(json.dumps(echo).encode(), "200 OK", "X-RateLimit-Limit: 7", *cookies)
 
     return reply
 
@@ -302,7 +302,7 @@ def test_rewrites_and_redirects(site: Site) -> None:
     site.add({"/swap/([^/]+)/(.*)": "api"}, {"rewrite-target": "/$2/$1$3"}, **regex)
     site.add({"/find/(.*)": "api"}, {"rewrite-target": "/index.php?q=$1"}, **regex)
     site.add({"/static(.*)": "api"}, {"rewrite-target": "/assets/$1"}, **regex)
-    site.add({"/away(.*)": "api"}, {"rewrite-target": "https://new.example$1"}, **regex)
+    site.add({"/away(.*)": "api"}, {"rewrite-target": "$scheme://new.example$1"}, **regex)
     moved = {"permanent-redirect": "https://new.example$request_uri"}
     site.add({"/moved": "web"}, {**moved, "permanent-redirect-code": "308"})
     site.serve()
@@ -325,11 +325,17 @@ def test_rewrites_and_redirects(site: Site) -> None:
     assert site.echo("/api/a")["headers"]["x-forwarded-prefix"] == "/api"
     for target, status, location in (
         ("/", 302, "/home"),
-        ("/away@evil.example?a", 302, "https://new.example/@evil.example?a"),
+        ("/away@evil.example?a", 302, "http://new.example/@evil.example?a"),
         ("/moved/a?b=1", 308, "https://new.example/moved/a?b=1"),
     ):
         response = site.get(target)
         assert (response.status, response.header("location")) == (status, location)
+
+
+def test_a_backend_reports_its_own_rate_limit(site: Site) -> None:
+    site.add({"/": "web"}, {})
+    site.serve()
+    assert site.get("/").header("x-ratelimit-limit") == "7"
 
 
 def test_limits(site: Site) -> None:

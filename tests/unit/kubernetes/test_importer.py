@@ -356,3 +356,27 @@ def test_the_ca_of_a_tls_policy_is_assumed_to_exist() -> None:
         gateway(gatewayClassName="smartgw"), route(), item("BackendTLSPolicy", "tls", spec)
     )
     assert all(text.startswith("served") for text in texts.values()), texts
+
+
+def test_the_hostname_of_a_shared_login_service_is_reserved() -> None:
+    app = ingress("app", {"auth-url": "https://login.example/api/verify"})
+    login, rival = ingress("login"), ingress("rival")
+    for each in (login, rival):
+        each["metadata"]["namespace"] = each["metadata"]["name"]
+        each["spec"]["rules"][0]["host"] = "login.example"
+    results, values = check(app, login)
+    assert results["Ingress app"] == "served"
+    assert values["agent"] == {"namespaces": {"login": ["login.example"]}}
+    results, values = check(app, login, rival)
+    assert "served by another namespace" in results["Ingress app"]
+    assert "agent" not in values
+
+
+def test_differences_of_accepted_ingresses_are_named() -> None:
+    app = ingress("app", {"limit-rps": "5"})
+    [rule] = app["spec"]["rules"]
+    rule["host"] = "*.a.example"
+    rule["http"]["paths"][0]["path"] = "/docs/"
+    text = str(report(read_items([app])))
+    for difference in ("429", "any depth", "not redirected to /docs/", "%2F", "1 MiB"):
+        assert difference in text

@@ -284,7 +284,7 @@ def test_hostname_of_another_tenant_or_namespace() -> None:
         ({"auth-url": "http://login/$request_uri"}, "only $host"),
         ({"auth-url": "https://$host/admin/auth"}, "without guards"),
         ({"auth-url": "http://login", "auth-method": "TRACE"}, "one of GET"),
-        ({"x-forwarded-prefix": "secret:key"}, "secret:"),
+        ({"rewrite-target": "/", "x-forwarded-prefix": "secret:key"}, "secret:"),
         ({"limit-rps": "-1"}, "whole number"),
         ({"proxy-body-size": "8 MB"}, "must be a size"),
         ({"backend-protocol": "FCGI"}, "GRPC or GRPCS"),
@@ -527,3 +527,20 @@ def test_a_namespace_over_its_limit_keeps_its_guarded_paths_closed(
     (result.sites[HOST],) = limits.within_limits(result.translation)[0].sites
     assert result.serves("/admin") == 503
     assert result.serves("/") == "a"
+
+
+@pytest.mark.parametrize("covered", [True, False])
+def test_a_hostname_that_tls_omits_uses_a_certificate_that_covers_it(covered: bool) -> None:
+    tls = [{"hosts": ["other.example"], "secretName": "tls"}]
+    certificate = tls_secret("tls", HOST if covered else "other.example")
+    result = Result(ingress("web", {"/": "a"}, tls=tls), certificate)
+    assert bool(result.translation.certificates) == covered
+    assert result.site.plain_http != covered
+    assert (f"does not list {HOST}" in result.problem("web", "Warning")) != covered
+
+
+def test_annotations_without_effect_in_ingress_nginx() -> None:
+    annotations = {"server-snippet": "ssl_verify_client off;", "x-forwarded-prefix": "/a"}
+    result = Result(ingress("web", {"/": "a"}, annotations))
+    assert result.serves("/") == "a"
+    assert "X-Forwarded-Prefix" not in str(result.site.rules)

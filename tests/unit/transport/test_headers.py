@@ -97,6 +97,7 @@ def test_filtered_response_headers(name: str) -> None:
     for spelling in spellings(name):
         lines = [b"HTTP/1.1 200 OK", b"X-A: 1", spelling + b": 1", b"X-B: 2"]
         response = parse_response(b"\r\n".join(lines), RESPONSE_NAMES, HeadLimits(), b"GET")
+        headers.remove_lines(response, headers.rate_limit_indexes(response))
         assert response.lines == [b"X-A: 1", b"X-B: 2"]
 
 
@@ -332,3 +333,11 @@ def test_peer_rate_limit_values_are_not_cached() -> None:
     head = b"\r\n".join((b"HTTP/1.1 200 OK", *LIMIT_LINES))
     assert parse_response(head, names, HeadLimits(), b"GET").lines == list(LIMIT_LINES)
     assert list(names.lines) == [b"X-RateLimit-Reset: 60", b'RateLimit-Policy: "app";q=600;w=60']
+
+
+def test_marks_follow_their_lines_when_others_are_removed() -> None:
+    raw = b"HTTP/1.1 200 OK\r\nRateLimit: a\r\nContent-Length: 5\r\nAge: 1\r\nSet-Cookie: a=b"
+    head = parse_response(raw, RESPONSE_NAMES, HeadLimits(), b"GET")
+    headers.remove_lines(head, headers.rate_limit_indexes(head))
+    headers.make_chunked(head)
+    assert (head.lines, head.marked) == ([b"Age: 1", b"Set-Cookie: a=b"], [1])

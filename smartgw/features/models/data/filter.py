@@ -78,7 +78,7 @@ from smartgw.routing.model_catalog import ModelCatalog
 from smartgw.settings.core import Settings
 from smartgw.transport.body_memory import BodyMemory
 from smartgw.transport.exchange import Exchange, FilterAction, ResponseState, Sent
-from smartgw.transport.headers import first_value
+from smartgw.transport.headers import first_value, make_chunked
 from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
 
 _MAX_CACHED_CALLERS: Final = 16_384
@@ -598,20 +598,14 @@ class CallMeter(CallHandler):
             if call_plan is not None and call_plan.adds_cap:
                 head.lines.append(b"X-Smartgw-Output-Cap: %d" % (call_plan.cap or 0))
             if hides and streamed and not done and head.length >= 0:
-                head.length = CHUNKED
-                head.lines = [
-                    line for line in head.lines if _header_name(line) != b"content-length"
-                ]
+                make_chunked(head)
         if exchange.forward is None and call.stored is not None:
             self._responses.sign(exchange, call.stored, head, done=done)
         if call.model_list is not None:
             if head.status >= _REDIRECT or (done and not payload):
                 call.model_list = None
             elif not done and head.length >= 0:
-                head.length = CHUNKED
-                head.lines = [
-                    line for line in head.lines if _header_name(line) != b"content-length"
-                ]
+                make_chunked(head)
         size = len(payload)
         payload = call.feed_response(payload)
         if done:

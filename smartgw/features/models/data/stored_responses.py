@@ -26,9 +26,9 @@ from smartgw.proxy.sticky import host_token
 from smartgw.proxy.targets import Targets
 from smartgw.routing.model_catalog import Deployment, ModelCatalog
 from smartgw.transport.exchange import Exchange
-from smartgw.transport.headers import first_value
+from smartgw.transport.headers import first_value, make_chunked
 from smartgw.transport.upstream.pool import HostPool
-from smartgw_hosts.http.heads import CHUNKED, ResponseHead
+from smartgw_hosts.http.heads import ResponseHead
 
 # Rules may change the start of a path, so only its end identifies the operation.
 _BY_ID: Final = re.compile(rb"/responses/([^/]+)(?:/cancel|/input_items)?\Z")
@@ -151,8 +151,7 @@ class StoredResponses:
         streamed = is_event_stream(first_value(head.lines, b"content-type"))
         stored.rewriter = IdRewriter(replace, streamed=streamed)
         if not done and head.length >= 0:
-            head.length = CHUNKED
-            head.lines = [line for line in head.lines if line[:15].lower() != b"content-length:"]
+            make_chunked(head)
 
     def _answering_host(self, exchange: Exchange) -> Home:
         vhost = exchange.target
