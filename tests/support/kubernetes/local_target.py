@@ -97,7 +97,7 @@ class LocalTarget(Target):
         return self._items[reference]
 
     def endpoint_of(self, service: str) -> Object:
-        return {"targetRef": {"name": split_name(service)[1]}}
+        return {"nodeName": "local", "targetRef": {"name": split_name(service)[1]}}
 
     def gateway_address(self, gateway: Object, port: int) -> tuple[str, int]:
         _, namespace, name = Reference.of(gateway)
