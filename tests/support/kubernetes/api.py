@@ -29,6 +29,7 @@ API_VERSIONS = {
     "IngressClass": "networking.k8s.io/v1",
     "Lease": "coordination.k8s.io/v1",
     "NetworkPolicy": "networking.k8s.io/v1",
+    "PriorityClass": "scheduling.k8s.io/v1",
     "ReferenceGrant": _GATEWAY_API,
     "Role": "rbac.authorization.k8s.io/v1",
     "RoleBinding": "rbac.authorization.k8s.io/v1",
