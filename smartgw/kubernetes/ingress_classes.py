@@ -79,6 +79,12 @@ class Classes:
                 inherited[PREFIX + name] = defaults[name] + separator + own[PREFIX + name]
         return replace(ingress, annotations=own | inherited)
 
+    def combined_annotations(self, ingress: Manifest) -> list[str]:
+        """Return the annotations of an Ingress that are added to a default of its class."""
+        combined = self.with_defaults(ingress).annotations
+        own = {name: ingress.annotations.get(PREFIX + name, "") for name in _CUMULATIVE}
+        return [name for name in own if own[name].strip() and own[name] != combined[PREFIX + name]]
+
 
 def read_classes(arguments: Iterable[str]) -> dict[str, IngressClass]:
     """Parse arguments of the form NAME or NAME=JSON. Raises ValueError."""

@@ -4,6 +4,7 @@
 relay the response, and `refuse` sends an error instead. Every exchange ends in `settle`.
 """
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -63,6 +64,9 @@ _HOST_UNREACHABLE: Final = NO_HOST - {Reason.SATURATED} | {
 }
 """Error reasons indicating that a pinned call's host is unreachable."""
 _PROBE_LINES: Final = (b"Content-Type: application/json", b"Cache-Control: no-store")
+_MAX_COOKIE_WARNINGS: Final = 100
+
+_log = logging.getLogger(__name__)
 
 
 class Proxy(ExchangeHandler):
@@ -104,6 +108,7 @@ class Proxy(ExchangeHandler):
         self._loop = pools.loop
         self._response_names = headers.response_names()
         self._log = log
+        self._warned_of_cookies: set[str] = set()
         self.open_tunnel: Callable[[Exchange], None] = self._refuse_tunnel
         self.answer_probe: Callable[[Exchange], bytes | None] | None = None
         self._date = Date()
@@ -427,8 +432,23 @@ class Proxy(ExchangeHandler):
         snapshot = self.targets.snapshot
         is_shared = partial(snapshot.covers_other_tenants, "" if vhost is None else vhost.tenant)
         if vhost is not None and vhost.policy.wide_cookies and not snapshot.parents.tenant_labels:
-            return headers.without_wide_domain(line, (), is_shared)
-        return headers.without_wide_domain(line, self.targets.base_domains, is_shared)
+            narrowed = headers.without_wide_domain(line, (), is_shared)
+        else:
+            narrowed = headers.without_wide_domain(line, self.targets.base_domains, is_shared)
+        if vhost is not None and narrowed != line:
+            self._warn_of_cookie(vhost.app_id)
+        return narrowed
+
+    def _warn_of_cookie(self, app_id: str) -> None:
+        warned = self._warned_of_cookies
+        if app_id not in warned and len(warned) < _MAX_COOKIE_WARNINGS:
+            warned.add(app_id)
+            _log.warning(
+                "removed the Domain of a cookie from app %a, so other hostnames will not receive "
+                "it; to share a login, give the apps hostnames in a domain that contains neither "
+                "a base domain nor another tenant's hostname, and set the cookie for that domain",
+                app_id,
+            )
 
     def _encode_first_chunk(
         self, exchange: Exchange, encoder: Encoder, head: ResponseHead, payload: bytes, done: bool

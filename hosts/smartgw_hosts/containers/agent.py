@@ -11,7 +11,7 @@ from typing import Final, Unpack
 from smartgw_hosts.containers.model import Container, Inventory, LabelProblem, Source
 from smartgw_hosts.containers.pool import ContainerPool
 from smartgw_hosts.http.writer import FlushQueue
-from smartgw_hosts.protocol.messages import Description
+from smartgw_hosts.protocol.messages import APP_UNHEALTHY, Description
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 from smartgw_hosts.tunnel.agent import TunnelClient, TunnelOptions
@@ -70,6 +70,7 @@ class _Backend:
         old = self.container
         return (
             old.address == container.address
+            and old.starting == container.starting
             and old.http2 == container.http2
             and old.tls == container.tls
             and old.health_path == container.health_path
@@ -78,6 +79,7 @@ class _Backend:
 
     def entry(self, name: str, default_region: str) -> ContainerEntry:
         container = self.container
+        reason = "" if self.connections.up else self.connections.reason
         return ContainerEntry(
             name=name,
             app=container.app,
@@ -91,7 +93,7 @@ class _Backend:
             policy=container.policy,
             path=container.path,
             strip_path=container.strip_path,
-            unready_reason="" if self.connections.up else self.connections.reason,
+            unready_reason=APP_UNHEALTHY if container.starting else reason,
         )
 
     def close(self) -> None:
@@ -275,7 +277,7 @@ class ContainerAgent(TunnelClient):
         down = tuple(
             LabelProblem(backend.container.source, message)
             for backend in self._backends.values()
-            if (message := backend.connections.problem(now))
+            if not backend.container.starting and (message := backend.connections.problem(now))
         )
         if down != self._down:
             self._down = down
@@ -306,7 +308,8 @@ class ContainerAgent(TunnelClient):
     # ---- the tunnels' `Containers` ----
 
     def find(self, name: bytes) -> _Backend | None:
-        return self._backends.get(name)
+        backend = self._backends.get(name)
+        return None if backend is None or backend.container.starting else backend
 
     def on_poll(self, tunnel: TunnelConnection, poll: Poll) -> None:
         self._collect_rejections()

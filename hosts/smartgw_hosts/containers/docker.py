@@ -23,6 +23,7 @@ from smartgw_hosts.containers.docker_inventory import (
     has_labels,
     own_container_id,
 )
+from smartgw_hosts.containers.foreign_labels import find_guarded_entry_points
 from smartgw_hosts.containers.model import Inventory, LabelProblem
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
@@ -34,6 +35,7 @@ _RETRY_DELAY: Final = 1.0
 _REQUEST_TIMEOUT: Final = 10.0
 _CONCURRENT_REQUESTS: Final = 8
 _MAX_EVENT_BYTES: Final = 1 << 20
+_MAX_ENTRY_POINTS: Final = 100
 _DEFAULT_SOCKET: Final = "/var/run/docker.sock"
 _MALFORMED: Final = (ValueError, LookupError, TypeError, AttributeError)
 """What reading an unexpected JSON document raises."""
@@ -89,6 +91,8 @@ class DockerSource:
         """The labeled containers that are running, and the agent's own container, by id."""
         self._signals: dict[str, dict[int, float]] = {}
         """When each container last received each signal."""
+        self._guarded_entry_points: set[str] = set()
+        """Kept when Traefik stops, which must not publish the containers that it guarded."""
         self._stale: set[str] = set()
         self._wake = asyncio.Event()
         self._published: Inventory | None = None
@@ -167,8 +171,11 @@ class DockerSource:
 
     async def _list(self, session: aiohttp.ClientSession) -> None:
         # A label filter would hide the containers whose `smartgw.app` is misspelled.
-        running = await _get(session, "/containers/json")
-        self._stale.update(item["Id"] for item in running if has_labels(item.get("Labels") or {}))
+        for item in await _get(session, "/containers/json?all=true"):
+            labels = item.get("Labels") or {}
+            is_labeled = has_labels(labels) and item.get("State") != "exited"
+            if is_labeled or _is_traefik(item):
+                self._stale.add(item["Id"])
         self._stale.update(self._details)
         if self._own_id:
             self._stale.add(self._own_id)
@@ -196,6 +203,11 @@ class DockerSource:
 
     async def _inspect(self, session: aiohttp.ClientSession, container_id: str) -> None:
         document = await _get(session, f"/containers/{container_id}/json")
+        if document and _is_traefik(document["Config"]):
+            settings = [*(document.get("Args") or ()), *(document["Config"].get("Env") or ())]
+            for name in find_guarded_entry_points(settings):
+                if len(self._guarded_entry_points) < _MAX_ENTRY_POINTS:
+                    self._guarded_entry_points.add(name)
         if document and document["State"]["Running"]:
             mode, _, owner = document["HostConfig"]["NetworkMode"].partition(":")
             network_owner = None
@@ -245,7 +257,11 @@ class DockerSource:
             isolated=own is None and self._isolated,
         )
         inventory = build_inventory(
-            self._details, signals=self._signals, location=location, now=time.time()
+            self._details,
+            signals=self._signals,
+            location=location,
+            now=time.time(),
+            guarded_entry_points=self._guarded_entry_points,
         )
         if inventory != self._published:
             self._published = inventory
@@ -268,6 +284,12 @@ class DockerSource:
             self._last_error = reason
             effect = "" if self._published is None else " (known containers are still served)"
             _log.warning("cannot use the container engine at %s: %s%s", self._url, reason, effect)
+
+
+def _is_traefik(container: Mapping[str, Any]) -> bool:
+    # A listing shows only the image's ID once its tag has moved, but the title remains.
+    title = (container.get("Labels") or {}).get("org.opencontainers.image.title")
+    return title == "Traefik" or "traefik" in container.get("Image", "")
 
 
 def _read_mounts() -> str:

@@ -1,14 +1,21 @@
 """Decides which Docker containers are ready, and at which address the agent reaches each one."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from datetime import datetime
 from ipaddress import ip_address
 from itertools import chain
 from typing import Any, Final, Self
 
-from smartgw_hosts.containers.labels import NETWORK_LABEL, PREFIX, LabelError, parse_labels
+from smartgw_hosts.containers.foreign_labels import uses_traefik
+from smartgw_hosts.containers.labels import (
+    CONSENT_LABEL,
+    NETWORK_LABEL,
+    PREFIX,
+    LabelError,
+    parse_labels,
+)
 from smartgw_hosts.containers.model import Container, Inventory, LabelProblem, Labels
 from smartgw_hosts.protocol.ids import safe_repr
 
@@ -29,6 +36,12 @@ _SIGNALS: Final = {
     "RTMIN+3": 37,
 }
 _HOSTNAME_MOUNT: Final = re.compile(r"/([0-9a-f]{64})/(?:userdata/)?hostname /etc/hostname ")
+_UNCHECKED_TRAEFIK: Final = LabelProblem(
+    source="containers with Traefik labels",
+    message="served without the entry-point settings and routers in Traefik's own configuration, "
+    "such as a global login or headers; replace any with smartgw.policy, and then remove the "
+    f"Traefik labels or add {CONSENT_LABEL}=true",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +63,7 @@ class Details:
     Attributes:
         labels: all labels, or none if the container has no `smartgw.*` label.
         ready: whether the container is not paused and passes its health check, if it has one.
+        starting: whether its health check has no result yet.
         stop_signals: the signals that begin a shutdown. Others, such as SIGHUP, usually reload.
         exposed: the TCP ports that the image or the container declares.
         published: by container port, the machine's addresses and ports that lead to it.
@@ -58,6 +72,7 @@ class Details:
     name: str
     labels: Mapping[str, str] = field(repr=False)
     ready: bool
+    starting: bool
     started_at: float
     stop_signals: frozenset[int]
     host_network: bool
@@ -85,6 +100,7 @@ class Details:
             name=document["Name"].removeprefix("/"),
             labels=labels if has_labels(labels) and not one_off else {},
             ready=state["Status"] == "running" and health not in ("starting", "unhealthy"),
+            starting=health == "starting",
             started_at=datetime.fromisoformat(state["StartedAt"]).timestamp(),
             stop_signals=frozenset({_SIGNALS["KILL"], _signal_number(config.get("StopSignal"))}),
             host_network=network_owner["HostConfig"]["NetworkMode"] == "host",
@@ -132,6 +148,7 @@ def build_inventory(
     signals: Mapping[str, Mapping[int, float]],
     location: AgentLocation,
     now: float,
+    guarded_entry_points: Set[str] = frozenset(),
 ) -> Inventory:
     """Return the containers to serve and the problems with the others.
 
@@ -141,24 +158,33 @@ def build_inventory(
     """
     containers: dict[str, list[Container]] = {}
     problems = []
+    is_unchecked = False
     # A replacement can have its predecessor's name before that is known to be gone, and it wins.
     for container_id, details in sorted(running.items(), key=lambda item: item[1].started_at):
         if _is_stopping(details, signals.get(container_id, {}), now):
             continue
         source = f"container {details.name}"
         try:
-            parsed = parse_labels(details.labels)
-            if parsed and details.ready:
+            parsed = parse_labels(details.labels, guarded_entry_points=guarded_entry_points)
+            if not details.ready:
+                # A path needs its route early, or else the frontend would get its requests.
+                parsed = [labels for labels in parsed if labels.path and details.starting]
+            if parsed:
                 containers[details.name] = [
                     labels.container(
                         name=details.name + labels.suffix,
                         address=_address(details, labels, location),
                         source=source,
+                        starting=details.starting,
                     )
                     for labels in parsed
                 ]
+                has_consent = details.labels.get(CONSENT_LABEL, "").lower() == "true"
+                is_unchecked |= uses_traefik(details.labels) and not has_consent
         except LabelError as error:
             problems.append(LabelProblem(source=source, message=str(error)))
+    if is_unchecked:
+        problems.append(_UNCHECKED_TRAEFIK)
     return Inventory(containers=tuple(chain(*containers.values())), problems=tuple(problems))
 
 

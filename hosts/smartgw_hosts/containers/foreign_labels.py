@@ -5,7 +5,7 @@ Any label that is not known to be harmless counts, because it may restrict acces
 
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Final
 
 from smartgw_hosts.containers.model import Labels
@@ -28,12 +28,32 @@ _SIMPLE_RULE: Final = re.compile(
 )
 """A rule, without its arguments, that matches any of some prefixes on any of some hostnames."""
 _CADDY_UPSTREAMS: Final = re.compile(r"\{\{ *upstreams(?: +(\d+))? *\}\}")
+_ENTRY_POINT_GUARD: Final = re.compile(
+    r"(?:--|\btraefik_)entrypoints[._]([\w-]{1,64})[._]http[._](?:middlewares|tls[._]options)"
+)
 
 
-def find_untranslated(labels: Mapping[str, str], ours: Sequence[Labels]) -> list[str]:
+def find_guarded_entry_points(settings: Iterable[str]) -> set[str]:
+    """Return the entry points with middlewares or TLS options in Traefik's flags and variables."""
+    return {name for text in settings for name in _ENTRY_POINT_GUARD.findall(text.lower())}
+
+
+def uses_traefik(labels: Mapping[str, str]) -> bool:
+    """Return whether the labels ask Traefik to serve a container."""
+    is_disabled = labels.get("traefik.enable", "").lower() == "false"
+    return not is_disabled and any(label.lower().startswith("traefik.") for label in labels)
+
+
+def find_untranslated(
+    labels: Mapping[str, str], ours: Sequence[Labels], guarded_entry_points: Set[str]
+) -> list[str]:
     """Describe everything in other proxies' labels that would be lost, without their values."""
     defined = {(named[1], named[2]) for label in labels if (named := _NAMED.match(label.lower()))}
-    lost = []
+    lost = [
+        f"the middlewares or TLS options of Traefik's entry point {safe_repr(name)}"
+        for name in sorted(guarded_entry_points)
+        if uses_traefik(labels) and _uses_entry_point(name, labels, defined)
+    ]
     options = defaultdict[str, set[str]](set)
     # Middlewares go first, because they hold most guards and a long list gets truncated.
     for label in sorted(labels, key=lambda label: ("middlewares" not in label, label)):
@@ -48,6 +68,17 @@ def find_untranslated(labels: Mapping[str, str], ours: Sequence[Labels]) -> list
     if options["routers.entrypoints"] in ({"http"}, {"web"}):
         lost.append("plain HTTP without a redirect (run: smartgw apps set APP --plain-http yes)")
     return lost
+
+
+def _uses_entry_point(name: str, labels: Mapping[str, str], defined: set[tuple[str, str]]) -> bool:
+    lowered = {label.lower(): value.lower() for label, value in labels.items()}
+    # A router uses all entry points unless it lists some, and so does the implicit router.
+    listed = [
+        lowered.get(f"traefik.http.routers.{router}.entrypoints") or name
+        for kind, router in defined
+        if kind == "routers"
+    ]
+    return not listed or any(name in _items(text) for text in listed)
 
 
 def _is_translated(

@@ -2,7 +2,7 @@
 
 import difflib
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Set
 from itertools import permutations
 from typing import Any, Final
 
@@ -16,6 +16,7 @@ PREFIX: Final = "smartgw."
 APP_LABEL: Final = "smartgw.app"
 NETWORK_LABEL: Final = "smartgw.network"
 POLICY_LABEL: Final = "smartgw.policy"
+CONSENT_LABEL: Final = "smartgw.ignore-other-proxies"
 MAX_HOSTNAMES: Final = 16
 MAX_TARGETS: Final = 16
 """The number of ports and paths that one container or Service can serve."""
@@ -24,7 +25,6 @@ _GROUPED: Final = re.compile(r"smartgw\.([a-z0-9-]{1,32})\.([^.]+)")
 _INHERITED: Final = ("app", "network", "policy", "version", "weight")
 _PORT_OPTIONS: Final = ("port", "https", "http2", "health_path", "host_header")
 _MAX_LISTED: Final = 20
-_CONSENT_LABEL: Final = "smartgw.ignore-other-proxies"
 _NUMBER: Final = re.compile(r"[0-9]{1,9}")
 _PORT_NAME: Final = re.compile(r"(?=.*[a-z])[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 
@@ -33,12 +33,18 @@ class LabelError(ValueError):
     """A label is wrong. The text names the label and is safe to log."""
 
 
-def parse_labels(labels: Mapping[str, str], *, unsupported: Collection[str] = ()) -> list[Labels]:
+def parse_labels(
+    labels: Mapping[str, str],
+    *,
+    unsupported: Collection[str] = (),
+    guarded_entry_points: Set[str] = frozenset(),
+) -> list[Labels]:
     """Parse the `smartgw.*` labels into one item for each group and path.
 
     Args:
         labels: all labels of a container or Service.
         unsupported: labels that mean nothing to this source, such as `NETWORK_LABEL`.
+        guarded_entry_points: the Traefik entry points that may restrict access.
 
     Raises:
         LabelError: if a label is unknown or invalid, if `smartgw.app` is missing, or if another
@@ -51,7 +57,7 @@ def parse_labels(labels: Mapping[str, str], *, unsupported: Collection[str] = ()
             continue
         grouped = _GROUPED.fullmatch(label)
         group, name = (grouped[1], PREFIX + grouped[2]) if grouped else ("", label)
-        if name not in known or (group and name == _CONSENT_LABEL):
+        if name not in known or (group and name == CONSENT_LABEL):
             raise LabelError(f"unknown label {safe_repr(label)}; {_suggest(name, known)}")
         try:
             value = _PARSERS[name](text)
@@ -68,11 +74,11 @@ def parse_labels(labels: Mapping[str, str], *, unsupported: Collection[str] = ()
         each for name in sorted(groups) for each in _by_path(name, _inherit(main, groups[name]))
     ]
     _check_combination(parsed)
-    if not has_consent and (lost := find_untranslated(labels, parsed)):
+    if not has_consent and (lost := find_untranslated(labels, parsed, guarded_entry_points)):
         # The consent covers all of them, so the message must not stop at the first.
         raise LabelError(
             f"the labels of another proxy have no effect here; add the equivalent {PREFIX}* "
-            f"labels, or use {POLICY_LABEL} or rules and then add {_CONSENT_LABEL}=true; "
+            f"labels, or use {POLICY_LABEL} or rules and then add {CONSENT_LABEL}=true; "
             f"{len(lost)} to replace: {', '.join(lost[:_MAX_LISTED])}"
         )
     return parsed
@@ -215,5 +221,5 @@ _PARSERS: Final[Mapping[str, Callable[[str], object]]] = {
     "smartgw.hostnames": _hostnames,
     "smartgw.deployment": _identifier,
     POLICY_LABEL: _identifier,
-    _CONSENT_LABEL: _boolean,
+    CONSENT_LABEL: _boolean,
 }

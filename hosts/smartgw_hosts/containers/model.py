@@ -25,7 +25,7 @@ class BackendTls:
 
 @dataclass(frozen=True, slots=True)
 class Container:
-    """A container or pod that is ready to serve an app.
+    """A container or pod that serves an app.
 
     Attributes:
         name: any text that is stable and unique within one agent. The host id is derived from it.
@@ -40,6 +40,7 @@ class Container:
         policy: the named policy that must guard the container, or empty.
         path: the only path prefix that the container serves, or empty.
         strip_path: whether gateways remove that prefix from requests.
+        starting: whether the container only reserves its path, and gets no requests yet.
     """
 
     name: str
@@ -58,6 +59,7 @@ class Container:
     policy: str = ""
     path: str = ""
     strip_path: bool = False
+    starting: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +95,13 @@ class Labels:
         return (self.group and f"/{self.group}") + (self.path and f":{self.path}")
 
     def container(
-        self, *, name: str, address: tuple[str, int], source: str, region: str = ""
+        self,
+        *,
+        name: str,
+        address: tuple[str, int],
+        source: str,
+        region: str = "",
+        starting: bool = False,
     ) -> Container:
         """Return the container that these labels describe at `address`."""
         return Container(
@@ -113,6 +121,7 @@ class Labels:
             policy=self.policy,
             path=self.path,
             strip_path=self.strip_path,
+            starting=starting,
         )
 
 

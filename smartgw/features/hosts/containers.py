@@ -28,7 +28,7 @@ from smartgw_hosts.tunnel.inventory import (
 
 _UNREADY_DETAILS: Final = {
     APP_UNREACHABLE: "does not accept connections; check its smartgw.port label",
-    APP_UNHEALTHY: "fails its health check; the agent's log has the response status",
+    APP_UNHEALTHY: "is starting or fails its health check; the agent logs any failed response",
     APP_UNRESPONSIVE: "does not respond in time; it may be frozen or overloaded",
 }
 _MAX_REFUSED: Final = 100

@@ -31,6 +31,7 @@ from smartgw.features.apps.deleted import (
     get_marker,
     was_deleted,
 )
+from smartgw.features.apps.labeled_paths import LabeledPath, write_paths
 from smartgw.features.apps.problems import APP_NOT_SERVED
 from smartgw.features.apps.queries import (
     DEPLOYED,
@@ -40,9 +41,10 @@ from smartgw.features.apps.queries import (
     is_tenant_suspended,
     name_holder,
 )
-from smartgw.features.apps.records import REGISTERED_BY, App, app_key
+from smartgw.features.apps.records import REGISTERED_BY, App, RulesHead, app_key, rules_key
 from smartgw.features.hosts.api.pin import PinApi
 from smartgw.features.hosts.dialed import TunneledHosts
+from smartgw.features.hosts.labels.paths import MAX_PATHS
 from smartgw.features.hosts.notices import hosts_of
 from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -401,7 +403,7 @@ class Registrar:
                     new[app_id] = host
                 elif host.policy:
                     await self._attach_policy(store, app_id, host)
-            await self._store(store, await self._records(new))
+            await self._store(store, await self._records(new), self._first_rules(new))
             await asyncio.sleep(len(batch) * _PAUSE_PER_APP)
             self._is_due = True
         with suppress(*_WRITE_ERRORS):  # retried with the next change
@@ -475,24 +477,46 @@ class Registrar:
             apps.append(self._required_policy(host).attach(app) if host.policy else app)
         return apps
 
-    async def _store(self, store: StateStore, apps: Sequence[App]) -> None:
+    def _first_rules(self, batch: Mapping[str, HostRecord]) -> dict[str, RulesHead]:
+        """Reserve the labeled paths of new apps, so that a frontend never gets their requests.
+
+        A path with a policy is unavailable until the labels feature has checked and added it.
+        """
+        agents = {app_id: split_host_id(host.host_id)[0] for app_id, host in batch.items()}
+        paths = defaultdict[str, dict[str, LabeledPath]](dict)
+        for agent_id in self._dialed.agents.keys() & agents.values():
+            for entry in self._dialed.containers(agent_id).values():
+                if entry.path and agents.get(entry.app) == agent_id:
+                    route = LabeledPath(entry.path, strip_path=entry.strip_path)
+                    paths[entry.app][entry.path] = route
+        return {
+            app_id: RulesHead(app_id, document)
+            for app_id, routes in paths.items()
+            if (document := write_paths(islice(routes.values(), MAX_PATHS)))
+        }
+
+    async def _store(
+        self, store: StateStore, apps: Sequence[App], rules: Mapping[str, RulesHead]
+    ) -> None:
         """Store apps in one change, or else one by one, so that a refusal affects only its app."""
         try:
-            self._plan(apps, store.state)  # most refusals need no round trip
-            committed = await store.commit(partial(self._plan, apps))
+            self._plan(apps, rules, store.state)  # most refusals need no round trip
+            committed = await store.commit(partial(self._plan, apps, rules))
         except _WRITE_ERRORS as error:
             for app in apps:
                 if len(apps) == 1 or isinstance(error, StateUnavailable):
                     self._fail(app.app_id, error)
                 else:
-                    await self._store(store, [app])
+                    await self._store(store, [app], rules)
             return
         for app in apps:
             if app_key(app.app_id) in committed.change:
                 pin = "" if app.owner is None else f" and pinned to {app.owner}"
                 _log.info("app %a was registered by %s%s", app.app_id, app.registered_by, pin)
 
-    def _plan(self, apps: Sequence[App], state: ConfigState) -> StateChange:
+    def _plan(
+        self, apps: Sequence[App], rules: Mapping[str, RulesHead], state: ConfigState
+    ) -> StateChange:
         new = [app for app in apps if self._is_new(state, app.app_id)]
         check_limits(state, new)
         for_tenants = [app for app in new if app.effective_tenant != DEFAULT_TENANT]
@@ -502,7 +526,10 @@ class Registrar:
                 raise ChangeRefused("not_allowed", f"tenant {app.tenant} is suspended")
             if app.app_id in enrolled or app.app_id in state.index(DEPLOYED):
                 raise NameTaken(app.app_id, app.app_id)
-        return {app_key(app.app_id): app for app in new}
+        return {
+            **{app_key(app.app_id): app for app in new},
+            **{rules_key(app.app_id): rules[app.app_id] for app in new if app.app_id in rules},
+        }
 
     def _is_new(self, state: ConfigState, app_id: str) -> bool:
         return app_key(app_id) not in state.records and not registration_refusal(

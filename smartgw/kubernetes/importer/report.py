@@ -141,6 +141,12 @@ def _check_ingresses(
     for ingress in objects.ingresses.values():
         for message in ingress_differences(ingress):
             findings.add(ingress.source, message)
+        for annotation in classes.combined_annotations(ingress):
+            findings.add(
+                ingress.source,
+                f"{annotation} adds to the default of its class instead of replacing it; to exempt "
+                "this Ingress, move the default from controller.classes to the other Ingresses",
+            )
         name = classes.name_of(ingress)
         if name is None:
             findings.add(

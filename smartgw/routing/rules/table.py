@@ -113,6 +113,12 @@ class _RouteLookup:
         self.values.spend(_STEP_COST * steps + len(found) * (_STEP_COST + len(self.hosts)))
         return found
 
+    def rows(self, candidates: list[_RowsByHost]) -> list[Row]:
+        """Return the candidate rows for the request's hostname."""
+        rows = [row for ends in candidates for host in self.hosts for row in ends.get(host, [])]
+        self.values.spend(_STEP_COST * len(rows))
+        return rows
+
     def first(self, candidates: list[_RowsByHost]) -> Row | None:
         """Return the highest-precedence candidate row that matches the request."""
         best: Row | None = None
@@ -340,10 +346,34 @@ class RouteTable:
                     continue
                 other = lookup.first(candidates)
                 if other is None or other.guards <= row.guards:
-                    seen.add(candidate_ids)
+                    if index is self.index or other is None or not _has_cased_regex(other):
+                        seen.add(candidate_ids)
+                    elif self._hides_guard(row, variant, lookup, candidates):
+                        return True
                 elif not (index.by_regex and _is_exempt(row, other, lookup, index, path)):
                     return True
         return False
+
+    def _hides_guard(
+        self, row: Row, path: Segments, lookup: _RouteLookup, caseless: list[_RowsByHost]
+    ) -> bool:
+        """Return whether only its case keeps a path from matching a route with additional guards.
+
+        `/[A-Z]+` is no exception to a guard on `/admin`, although it wins when case is ignored.
+        """
+        as_written = set(lookup.rows(lookup.candidates(self.index, path)))
+        hidden: list[_RowsByHost] = [
+            {each.host: [each]}
+            for each in lookup.rows(caseless)
+            if each not in as_written and not each.guards <= row.guards
+        ]
+        lookup.values.spend(len(hidden) * len(lookup.hosts))
+        return lookup.first(hidden) is not None
+
+
+def _has_cased_regex(row: Row) -> bool:
+    regex = row.match.path.regex
+    return regex is not None and regex.caseless is not regex
 
 
 def _is_exempt(

@@ -153,6 +153,21 @@ def test_paths_have_their_own_containers_and_policies(
         assert (post("/api/a"), post("/")) == (503, 200)
 
 
+def test_the_frontend_never_gets_the_requests_of_a_starting_path(
+    federation: Federation, app: Upstream
+) -> None:
+    east = federation.gateways["east"]
+    hostname = f"fresh.{BASE_DOMAIN}"
+    web = container("web", "fresh", app)
+    with scripted_agent("east-9", east, token=join_token(east, apps=["fresh*"])) as agent:
+        agent.publish(web, container("api", "fresh", app, path="/api", starting=True))
+        wait_until(lambda: write(east, hostname) == 200)
+        assert east.request(hostname, "/api").status == 503
+        assert "labels changed the paths of app 'fresh'" not in east.log()
+        agent.publish(web, container("api", "fresh", app, path="/api"))
+        wait_until(lambda: east.request(hostname, "/api").status == 200)
+
+
 @pytest.mark.slow
 def test_a_hostname_moves_when_no_gateway_sees_its_old_label(
     federation: Federation, app: Upstream

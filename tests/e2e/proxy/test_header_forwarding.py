@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Gateway
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.raw_http import RawResponse
 from tests.support.tunnel_hosts import MakeAnyHost, TunneledHost
 from tests.support.upstreams import (
@@ -146,6 +146,7 @@ def test_base_domain_is_removed_from_cookies(
         assert "domain" not in cookie.lower()
     assert cookies[0].startswith("a=1;")
     assert "HttpOnly" in cookies[0]
+    wait_until(lambda: "removed the Domain of a cookie" in gateway.log())
     assert cookies[2] == f"c=3; Path=/; Domain=x.{BASE_DOMAIN}"
 
 

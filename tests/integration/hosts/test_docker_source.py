@@ -168,3 +168,18 @@ async def test_changes_during_an_outage_are_found(
     engine.start_daemon()
     await observer.wait_for("stays")
     assert all(inventory.containers for inventory in observer.history[published:])
+
+
+async def test_a_stopped_traefik_still_shows_its_middlewares(engine: Engine) -> None:
+    title = "--label org.opencontainers.image.title=Traefik"
+    engine.start_container("proxy", {}, f"{title} -e TRAEFIK_ENTRYPOINTS_WEB_HTTP_MIDDLEWARES=a")
+    engine.run("docker stop proxy")
+    engine.start_container("one", {**SHOP, "hostnames": "a.example"}, "--label traefik.enable=true")
+    observer = Observer()
+    task = asyncio.create_task(DockerSource(f"unix://{engine.socket}").run(observer.history.append))
+    try:
+        await observer.wait_for()
+        assert "entry point 'web'" in observer.history[0].problems[0].message
+    finally:
+        await cancel_and_wait(task)
+        engine.remove_containers()

@@ -15,6 +15,7 @@ from smartgw_hosts.containers.docker_inventory import (
     build_inventory,
     own_container_id,
 )
+from smartgw_hosts.containers.foreign_labels import find_guarded_entry_points
 from smartgw_hosts.containers.model import Inventory
 
 STARTED_AT = 1000.0
@@ -203,3 +204,38 @@ def test_another_proxys_harmless_labels_are_ignored() -> None:
     labels = {"traefik.http.routers.auth.tls": "true", ROUTER: "zip@docker", **COMPRESS}
     labels["smartgw.hostnames"] = "shop.example"
     assert inventory(details(labels=labels)).containers
+
+
+def test_a_starting_container_reserves_its_path() -> None:
+    starting = details(labels={"smartgw.path": "/api"}, state={"Health": {"Status": "starting"}})
+    assert [(each.path, each.starting) for each in inventory(starting).containers] == [
+        ("/api", True)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("setting", "is_served"),
+    [
+        ("--entryPoints.websecure.http.middlewares=login@file", False),
+        ("TRAEFIK_ENTRYPOINTS_WEBSECURE_HTTP_MIDDLEWARES=login@file", False),
+        ("--entrypoints.other.http.middlewares=login@file", True),
+        ("--configFile=/traefik.yaml", True),
+    ],
+)
+def test_entry_point_settings_are_not_lost_silently(setting: str, is_served: bool) -> None:
+    def build(labels: Mapping[str, str]) -> Inventory:
+        return build_inventory(
+            {"id": details(labels=labels)},
+            signals={},
+            location=MACHINE,
+            now=STARTED_AT,
+            guarded_entry_points=find_guarded_entry_points([setting]),
+        )
+
+    labels = {"smartgw.hostnames": "a.example", "traefik.http.routers.a.entrypoints": "websecure"}
+    result = build(labels)
+    assert bool(result.containers) == is_served
+    [problem] = result.problems
+    assert ("global login" if is_served else "entry point 'websecure'") in problem.message
+    assert not build(labels | {"smartgw.ignore-other-proxies": "true"}).problems
+    assert not build({}).problems

@@ -380,3 +380,9 @@ def test_differences_of_accepted_ingresses_are_named() -> None:
     text = str(report(read_items([app])))
     for difference in ("429", "any depth", "not redirected to /docs/", "%2F", "1 MiB"):
         assert difference in text
+
+
+@pytest.mark.parametrize("default", [{}, {"denylist-source-range": "10.0.0.0/8"}])
+def test_adding_to_a_class_default_is_reported(default: Object) -> None:
+    results, _ = check(*nginx("a", default), ingress("a", {"denylist-source-range": "10.9.0.0/16"}))
+    assert ("adds to the default of its class" in results["Ingress a"]) == bool(default)

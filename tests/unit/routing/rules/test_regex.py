@@ -75,6 +75,14 @@ def test_an_exception_to_a_guard_covers_only_what_it_names() -> None:
         assert outcome(routes, path) in ("guard", "ambiguous_path")
 
 
+@pytest.mark.parametrize("match", [{"prefix": "/admin"}, {"path": "/aDmin"}, {"regex": "/admin"}])
+def test_an_open_expression_does_not_hide_a_guard_in_another_case(match: dict[str, str]) -> None:
+    routes = [route("open", "/[A-Z]+"), {"name": "guard", "match": [match], "plugins": GUARD}]
+    assert outcome(routes, "/ADMIN") == "ambiguous_path"
+    assert outcome([*routes, {"name": "rest"}], "/Admin") == "ambiguous_path"
+    assert outcome([*routes, {"name": "rest", "plugins": GUARD}], "/OTHER") == "open"
+
+
 def test_values_match_in_full() -> None:
     routes = [{"name": "new", "match": [{"headers": {"build": {"regex": "v[0-9]+"}}}]}]
     assert outcome(routes, "/", b"Build: v12") == "new"
