@@ -10,7 +10,7 @@ from tests.support.kubernetes.node import conda_program, run_node
 from tests.support.kubernetes.node_targets import TraefikTarget
 from tests.support.kubernetes.runner import run_scenario
 from tests.support.kubernetes.scenarios import Scenario, all_scenarios
-from tests.support.kubernetes.stack import crd_folder, install_gateway_api
+from tests.support.kubernetes.stack import crd_folder, install_crds
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -25,7 +25,7 @@ def target() -> Iterator[TraefikTarget]:
         pytest.skip("Traefik needs all CRDs of the standard channel; see docs/internals/testing.md")
     binary = conda_program("traefik", "traefik", "traefik=3.7.1")
     with run_node() as node, node.network.inside(), contextlib.closing(Api(node)) as api:
-        install_gateway_api(api)
+        install_crds(api)
         yield TraefikTarget(api, binary)
 
 

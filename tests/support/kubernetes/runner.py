@@ -219,7 +219,10 @@ class _Run:
 
         self._eventually(partial(backends_of, _CONSECUTIVE_SUCCESSES), request)
         if expected.shares is not None:
-            _check_shares(expected, partial(backends_of, expected.count))
+            check = partial(_check_shares, expected, partial(backends_of, expected.count))
+            # Until the shares are right, the responses may come from the previous scenario's route.
+            self._eventually(check, request)
+            check()
 
     def _check_response(
         self, request: Request, expected: Expected, response: Response
