@@ -128,17 +128,17 @@ class MemoryPressure:
         near_limit: More than half of the limit is in use, so memory is sampled more often.
     """
 
-    __slots__ = ("_limit", "critical", "high", "near_limit")
+    __slots__ = ("critical", "high", "limit", "near_limit")
 
     def __init__(self, limit: int | None) -> None:
         """Set the process's memory limit in bytes, or None for no limit."""
-        self._limit = limit
+        self.limit = limit
         self.high = self.critical = self.near_limit = False
 
-    def update(self, resident: int) -> bool:
-        """Update the levels from the current resident set size, and return `high`."""
-        if self._limit is not None:
-            self.near_limit = resident > self._limit * 0.5
-            self.high = resident > self._limit * (0.80 if self.high else 0.90)
-            self.critical = resident > self._limit * (0.90 if self.critical else 0.95)
+    def update(self, used: int) -> bool:
+        """Update the levels from the bytes in use, and return `high`."""
+        if self.limit is not None:
+            self.near_limit = used > self.limit * 0.5
+            self.high = used > self.limit * (0.80 if self.high else 0.90)
+            self.critical = used > self.limit * (0.90 if self.critical else 0.95)
         return self.high

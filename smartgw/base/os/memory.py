@@ -7,6 +7,7 @@ import gc
 import resource
 import sys
 import time
+from collections.abc import Iterator
 
 from smartgw.base.os import descriptors, resources
 
@@ -152,16 +153,25 @@ def resident() -> int:
 
 def limit() -> int | None:
     """Return the resident size at which the process would run out of memory, or None."""
-    limits = resources.memory_limits()
-    virtual, resident_bytes, _, _, _, data, _ = (
-        count * resource.getpagesize() for count in _pages()
-    )
-    for kind, mapped in ((resource.RLIMIT_AS, virtual), (resource.RLIMIT_DATA, data)):
-        # These limits also count untouched mappings, such as stacks, libraries and reservations.
+    limits = [max(1, resident() + left) for left in _mappable_bytes()]
+    return min(limits + resources.memory_limits(), default=None)
+
+
+def used(limit: int) -> int:
+    """Return how many bytes of `limit` are no longer available.
+
+    This exceeds the resident size if address space runs out first. Address space includes pages
+    that are not resident, such as new thread stacks and pages that the kernel has reclaimed.
+    """
+    return max([resident(), *(limit - left for left in _mappable_bytes())])
+
+
+def _mappable_bytes() -> Iterator[int]:
+    """Yield how many more bytes can be mapped under each resource limit that is set."""
+    for kind, column in ((resource.RLIMIT_AS, 0), (resource.RLIMIT_DATA, 5)):
         value = resource.getrlimit(kind)[0]
         if value != resource.RLIM_INFINITY:
-            limits.append(max(1, value - max(0, mapped - resident_bytes)))
-    return min(limits, default=None)
+            yield value - _pages()[column] * resource.getpagesize()
 
 
 def _pages() -> list[int]:

@@ -324,7 +324,7 @@ class Listener(Timing):
         if has_headroom and len(self.prefaces) + len(self.peer_prefaces) < ACCEPT_BATCH_SIZE:
             self._acceptor.batch_if_queued()
         was_high = pressure.high
-        high = pressure.update(memory.resident())
+        high = pressure.limit is not None and pressure.update(memory.used(pressure.limit))
         if high:
             self._reclaiming.step(self.loop.time())
         self.handler.shedding = pressure.critical

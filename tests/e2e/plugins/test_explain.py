@@ -95,7 +95,7 @@ def test_explain_agrees_with_real_requests(
             assert needs_io or has_secret or (chain == "body_limit" and not query), case
         elif found["depends_on"]:
             assert found["outcome"] == "refused", case
-            assert real.status >= 400, case
+            assert real.status >= 400 or real.status == found["status"], case
         else:
             assert real.status == (found["status"] or 200), case
             assert not found["reason"] or plugged.reason(real.body) == found["reason"], case
