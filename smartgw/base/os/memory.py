@@ -163,7 +163,27 @@ def used(limit: int) -> int:
     This exceeds the resident size if address space runs out first. Address space includes pages
     that are not resident, such as new thread stacks and pages that the kernel has reclaimed.
     """
-    return max([resident(), *(limit - left for left in _mappable_bytes())])
+    return max([resident(), *(limit - left - _free_heap() for left in _mappable_bytes())])
+
+
+class _HeapInfo(ctypes.Structure):
+    """The result of mallinfo(3)."""
+
+    _fields_ = (
+        ("other", ctypes.c_uint * 8),
+        ("fordblks", ctypes.c_uint),
+        ("keepcost", ctypes.c_uint),
+    )
+
+
+def _free_heap() -> int:
+    """Return the freed bytes that glibc keeps mapped for reuse, or 0 with another C library."""
+    try:
+        mallinfo = ctypes.pythonapi.mallinfo
+    except AttributeError:
+        return 0
+    mallinfo.restype = _HeapInfo
+    return int(mallinfo().fordblks)
 
 
 def _mappable_bytes() -> Iterator[int]:

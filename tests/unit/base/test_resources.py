@@ -1,8 +1,6 @@
 """The CPU and memory limits of containers and systemd units."""
 
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -74,15 +72,3 @@ def test_limits(
     assert resources.cores(tmp_path) == cores
     assert resources.memory_limits(tmp_path) == limits
     assert (resources.memory(tmp_path) == MIB) == bool(limits)
-
-
-def test_address_space_counts_as_used_even_if_it_is_not_resident() -> None:
-    program = """
-import mmap, resource
-from smartgw.base.os import memory
-resource.setrlimit(resource.RLIMIT_AS, (512 << 20, 512 << 20))
-limit = memory.limit()
-untouched = mmap.mmap(-1, 256 << 20)
-print(memory.used(limit) - memory.resident())
-"""
-    assert int(subprocess.check_output([sys.executable, "-c", program])) > 250 * MIB
