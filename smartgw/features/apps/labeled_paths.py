@@ -10,6 +10,8 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
+MAX_PATHS: Final = 50
+"""The number of labeled paths per app. Their rules fit in one record."""
 _START: Final = b'{"routes":[{"name":"label-'
 
 

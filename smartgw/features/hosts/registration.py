@@ -31,7 +31,7 @@ from smartgw.features.apps.deleted import (
     get_marker,
     was_deleted,
 )
-from smartgw.features.apps.labeled_paths import LabeledPath, write_paths
+from smartgw.features.apps.labeled_paths import MAX_PATHS, LabeledPath, write_paths
 from smartgw.features.apps.problems import APP_NOT_SERVED
 from smartgw.features.apps.queries import (
     DEPLOYED,
@@ -44,7 +44,6 @@ from smartgw.features.apps.queries import (
 from smartgw.features.apps.records import REGISTERED_BY, App, RulesHead, app_key, rules_key
 from smartgw.features.hosts.api.pin import PinApi
 from smartgw.features.hosts.dialed import TunneledHosts
-from smartgw.features.hosts.labels.paths import MAX_PATHS
 from smartgw.features.hosts.notices import hosts_of
 from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.features.hosts.tokens import EnrollmentToken

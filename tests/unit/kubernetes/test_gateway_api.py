@@ -489,8 +489,8 @@ def test_the_guide_lists_every_supported_feature() -> None:
 
 def test_a_hostname_rewrite_does_not_affect_other_rules_for_the_service() -> None:
     rewrite = {"type": "URLRewrite", "urlRewrite": {"hostname": "x.test"}}
-    rules = [{"match": {"prefix": "/x"}, "to": "a", "filters": [rewrite]}, {"to": "a"}]
-    cluster = Cluster(gateway(), route("hosts", *rules))
+    rule = {"match": {"prefix": "/x"}, "to": "a", "filters": [rewrite]}
+    cluster = Cluster(gateway(), route("hosts", rule, {"to": "a"}))
     rewritten, plain = (rule.targets[0][0] for rule in cluster.rules())
     assert isinstance(rewritten, Backend)
     assert rewritten.host_header == "x.test"

@@ -9,11 +9,10 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import Final
 
 from smartgw.features.apps.deleted import CONTROLLER_PREFIXES
 from smartgw.features.apps.expansion import host_selectors
-from smartgw.features.apps.labeled_paths import LabeledPath, read_paths, write_paths
+from smartgw.features.apps.labeled_paths import MAX_PATHS, LabeledPath, read_paths, write_paths
 from smartgw.features.apps.queries import create_policy_command, get_app, get_rules
 from smartgw.features.apps.records import (
     App,
@@ -29,9 +28,6 @@ from smartgw.features.hosts.labels.records import LABELED_HOSTNAMES, LabeledHost
 from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw_hosts.tunnel.inventory import ContainerProblem
-
-MAX_PATHS: Final = 50
-"""The number of labeled paths per app. Their rules fit in one record."""
 
 _Wanted = Mapping[LabeledPath, Set[Request]]
 """The containers of an app by their path, which is empty for those without the label."""
