@@ -80,9 +80,9 @@ class _Name:
     proven: str = ""
     failed: set[str] = field(default_factory=set)
 
-    def fresh(self, now: float) -> bool:
+    def fresh(self, now: float, lifetime: float) -> bool:
         """Return whether the addresses can be used without another lookup."""
-        return now < self.resolved_at + (RETRY_SECONDS if self.failed else FRESH_SECONDS)
+        return now < self.resolved_at + (RETRY_SECONDS if self.failed else lifetime)
 
     def addresses(self, *, proven: bool) -> tuple[str, ...]:
         """Return the addresses, with recently failed addresses last."""
@@ -116,6 +116,7 @@ class CachingResolver:
 
     An owner is a host or a cluster that chooses names. Without an owner, each name counts
     separately. `names_per_owner` limits an owner's cached names, and its pending lookups.
+    `lifetime` is the number of seconds after which a name is looked up again.
     """
 
     def __init__(
@@ -124,7 +125,9 @@ class CachingResolver:
         lookup: Lookup = system_lookup,
         *,
         names_per_owner: int = MAX_NAMES_PER_OWNER,
+        lifetime: float = FRESH_SECONDS,
     ) -> None:
+        self._lifetime = lifetime
         self._threads = threads
         self._names_per_owner = names_per_owner
         self._lookup = lookup
@@ -151,7 +154,7 @@ class CachingResolver:
             entry = owner_state.names.get(name)
             if entry is None:
                 raise lookup.error or socket.gaierror(socket.EAI_NONAME, "it has no address")
-        elif name not in owner_state.lookups and not entry.fresh(time.monotonic()):
+        elif name not in owner_state.lookups and not entry.fresh(time.monotonic(), self._lifetime):
             # Only the caller that starts the refresh waits, so a DNS outage does not delay the
             # others.
             await asyncio.wait({self._look_up(owner_state, name).done}, timeout=REFRESH_SECONDS)

@@ -306,8 +306,9 @@ class TunnelClient(ABC):
             urls = [parse_address(target), *self._alternates.get(target, ())]
         result = _DialResult()
         async with asyncio.TaskGroup() as group:
-            for _ in range(self._plan.connections(target)):
-                group.create_task(self._try_tunnel(urls, attempt, result))
+            # Each address of a name may be a different gateway, so spread the connections.
+            for offset in range(self._plan.connections(target)):
+                group.create_task(self._try_tunnel(urls, attempt + offset, result))
         # Another of this host's own handshakes may have used up the token.
         if result.token_over and not (self._was_accepted or self._opening):
             self._token_over.set()

@@ -22,7 +22,7 @@ from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.resolver import RETRY_SECONDS, CachingResolver
 from smartgw_hosts.tunnel.handshake import (
     APP_REFUSAL_HEADER,
     APP_URL_HEADER,
@@ -186,7 +186,8 @@ class GatewayDialer:
         self._pins = pins
         self._tls = pinned_tls.host_client_context() if pins.keys else tls
         self._insecure = insecure
-        self._resolver = CachingResolver()
+        # Hosts dial when a gateway is missing, which may have just restarted at a new address.
+        self._resolver = CachingResolver(lifetime=RETRY_SECONDS)
 
     async def connect(
         self, urls: Sequence[Address], attempt: int, errors: dict[Address, OSError]

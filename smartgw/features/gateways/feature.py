@@ -38,6 +38,7 @@ from smartgw.features.gateways.records import KINDS
 from smartgw.features.gateways.rotation.api import RotationApi
 from smartgw.features.gateways.rotation.service import RotationService, stalled_rotations
 from smartgw.features.gateways.service import check_installation_names, membership_of
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.worker import topics
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -68,9 +69,9 @@ class GatewaysFeature(Feature):
         # The supervisor sets this variable for the gateway that it runs.
         root = os.environ.get(DIRECTORY_VARIABLE)
         self._directory = MachineDirectory(Path(root)) if root else None
-        context.feature(TunnelsFeature).service.access = InstallationAccess(
-            context, self._directory
-        )
+        access = InstallationAccess(context, self._directory)
+        context.feature(TunnelsFeature).service.access = access
+        context.feature(HostsFeature).siblings.machine_url = access.peer_url
         self._gateways = GatewaysApi(context)
         self._nats_health = NatsHealth()
         self._membership_of = lru_cache(maxsize=1)(membership_of)

@@ -72,6 +72,12 @@ class InstallationAccess:
             for address in (machine.address, *machine.public_addresses)
         ]
 
+    def peer_url(self) -> str:
+        """Return this machine's URL in the cluster directory, or "" if it is not a member."""
+        membership = self._membership
+        machine = membership and membership.machine(self._context.settings.gateway)
+        return _url((machine.external_address, machine.ports.peers)) if machine else ""
+
     def gateway_invitation(self, secret: str) -> str:
         membership = current_membership(self._context.state)
         # This gateway is the only one that is known to be up.

@@ -129,7 +129,7 @@ class HostsFeature(Feature):
         self._expiry = AppExpiry(context, self._pins, self.known)
         self._cached: Iterable[KnownHost] = ()
         self.monitor = HostMonitor(settings.cluster, context.changes.events)
-        self._siblings = SiblingRoutes(context, self.known, self.dialed)
+        self.siblings = SiblingRoutes(context, self.known, self.dialed)
         self._forged = CounterWindow()
         self._awaiting_notice: set[str] = set()
         self._refusing: set[str] = set()
@@ -247,7 +247,7 @@ class HostsFeature(Feature):
         if missing_heartbeats := self.state.pool.silent_hosts():
             yield Finding(HEARTBEATS_MISSING, {"hosts": summarize_names(missing_heartbeats)})
         yield from self.state.faults()
-        yield from self._siblings.findings()
+        yield from self.siblings.findings()
         if not context.nats_client.connected:
             yield from self.state.outage_faults()
         now = time.monotonic()
@@ -260,7 +260,7 @@ class HostsFeature(Feature):
         discovery = self.known.discovery
         assert discovery is not None, "not loaded"
         self.registrar.tick(now)
-        self._siblings.tick()
+        self.siblings.tick()
         self._expiry.tick(context.feature(AppsFeature).deletions, now)
         self._send_notices()
         if self._refusing and (self._confirmation is None or self._confirmation.done()):
@@ -275,7 +275,7 @@ class HostsFeature(Feature):
             peers=view.failover and bool(view.peers),
             duplicates=discovery.duplicates.confirmed(now),
             catalog_only=context.apps.is_catalog_only,
-            at_sibling=lambda app_id: bool(self._siblings.table.serving(app_id)),
+            at_sibling=lambda app_id: bool(self.siblings.table.serving(app_id)),
         )
         faults = list(self.registrar.findings())
         faults += outdated_findings(self.known.announced(), context.settings.cluster, own_release())

@@ -85,6 +85,27 @@ def test_the_service_monitors_targets_serve_metrics(release: Release) -> None:
         assert [status_of(target, target, path="/metrics") for target in targets] == ["200"] * 3
 
 
+def test_a_gateway_that_no_agent_reaches_forwards_to_a_sibling(release: Release) -> None:
+    node = release.node
+    gateway = release.pods(GATEWAYS)[0]["status"]["podIP"]
+    (agent,) = release.pods("--selector app.kubernetes.io/name=smartgw-agent")
+    in_every_pod = ("ip", "-all", "netns", "exec")
+    rule = ("from", gateway, "to", agent["status"]["podIP"], "blackhole")
+    node.run(*in_every_pod, "ip", "rule", "add", *rule)
+    try:
+        assert "blackhole" in node.run(*in_every_pod, "ip", "rule")
+        with node.network.inside():
+            wait_until(
+                lambda: status_of(gateway, HOSTNAME) == "200",
+                timeout=45,
+                description=lambda: status_of(gateway, HOSTNAME),
+            )
+    finally:
+        node.run(*in_every_pod, "ip", "rule", "delete", *rule)
+    with node.network.inside():
+        wait_until(lambda: status_of(gateway, HOSTNAME, "POST") == "200", timeout=TIMEOUT)
+
+
 def test_a_rolling_restart_of_everything_fails_no_request(release: Release) -> None:
     node = release.node
     address = node.get("service gw")["spec"]["clusterIP"]

@@ -7,13 +7,19 @@ import asyncio
 import socket
 import threading
 from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
 
 import dns.message
 import dns.rrset
 import pytest
 
 from smartgw_hosts import resolver
+from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.resolver import CachingResolver, system_lookup
+from smartgw_hosts.tunnel import dial
+from smartgw_hosts.tunnel.pins import PinnedKeys
 from tests.support.dns.resolvers import Resolver, respond_nxdomain, stub
 
 
@@ -59,17 +65,9 @@ async def _until(names: CachingResolver, *addresses: str) -> None:
             await asyncio.sleep(0.01)
 
 
-def _expire(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make all cached answers expire immediately."""
-    monkeypatch.setattr(resolver, "FRESH_SECONDS", 0.0)
-
-
-async def test_cached_addresses_are_used_during_a_dns_outage(
-    zone: Zone, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_cached_addresses_are_used_during_a_dns_outage(zone: Zone) -> None:
     """2.5: an outage breaks nothing that works, and changes are picked up afterward."""
-    names = CachingResolver(lookup=zone.lookup)
-    _expire(monkeypatch)
+    names = CachingResolver(lookup=zone.lookup, lifetime=0)
     assert await _resolved(names, "app.test") == ("127.0.0.1",)
     zone.outage.set()
     for _ in range(100):
@@ -193,3 +191,24 @@ async def test_a_connection_uses_the_first_address_that_accepts_it(zone: Zone) -
         assert names.cached_addresses("app.test") == ("127.0.0.3", "127.0.0.2")
     with pytest.raises(ConnectionRefusedError):
         await names.connect(asyncio.Protocol, "app.test", port)
+
+
+async def test_a_host_finds_a_gateways_new_address_after_a_second(
+    zone: Zone, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """13.6: a starting gateway waits only briefly, and the old addresses may still answer."""
+    clock = Mock()
+    monkeypatch.setattr(resolver, "time", clock)
+    monkeypatch.setattr(resolver, "REFRESH_SECONDS", 20.0)
+    monkeypatch.setattr(dial, "CachingResolver", partial(CachingResolver, lookup=zone.lookup))
+    dialer = dial.GatewayDialer(PinnedKeys(configured=(), path=tmp_path / "pins"), tls=None)
+    with socket.create_server(("127.0.0.1", 0)) as old:
+        port = old.getsockname()[1]
+        with socket.create_server(("127.0.0.9", port)):
+            for second, address in enumerate(("127.0.0.1", "127.0.0.9")):
+                clock.monotonic.return_value = second
+                zone.addresses["app.test."] = [address]
+                connection = await dialer.connect([parse_address(f"http://app.test:{port}")], 0, {})
+                peer = connection.transport.get_extra_info("peername")
+                connection.abort()
+                assert peer == (address, port)
