@@ -24,6 +24,9 @@ MAX_TEXT: Final = 256
 OUTPUT_TOKEN_RANGE: Final = range(1, 10_000_001)
 """The valid range of a call's output token limit."""
 THOUSANDTHS: Final = 1_000
+BUDGET_SCOPES: Final = ("app", "caller", "day", "month")
+MAX_PERIOD_UNITS: Final = 10**12
+"""The largest daily or monthly budget."""
 
 
 class AppProtocol(StrEnum):
@@ -47,6 +50,26 @@ class IssuerRule:
 
 
 @dataclass(frozen=True, slots=True)
+class BudgetGroup:
+    """Daily and monthly budgets that some of a tenant's API keys share across all apps."""
+
+    tenant: str
+    name: str
+    day: int | None = None
+    month: int | None = None
+
+    @property
+    def id(self) -> str:
+        """The group's unique ID in the installation."""
+        return budget_group_id(self.tenant, self.name)
+
+
+def budget_group_id(tenant: str, name: str) -> str:
+    """Return the `BudgetGroup.id` of a tenant's group."""
+    return f"{tenant}.{name}"
+
+
+@dataclass(frozen=True, slots=True)
 class UnitBudgets:
     """Budget capacities in units. None means that there is no such budget.
 
@@ -54,17 +77,39 @@ class UnitBudgets:
         app: the capacity for all callers together.
         caller: the capacity for each caller.
         day: the capacity for each caller per UTC day.
+        month: the capacity for each caller per UTC calendar month.
+        group: the budgets that the caller shares with other keys. Only `overridden_by` sets it.
         smallest: the smallest of these capacities, or None if there is no budget.
     """
 
     app: int | None = None
     caller: int | None = None
     day: int | None = None
+    month: int | None = None
+    group: BudgetGroup | None = None
     smallest: int | None = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        capacities = [units for units in (self.app, self.caller, self.day) if units is not None]
+        limits = [self.app, self.caller, self.day, self.month]
+        if self.group is not None:
+            limits += [self.group.day, self.group.month]
+        capacities = [units for units in limits if units is not None]
         object.__setattr__(self, "smallest", min(capacities, default=None))
+
+    def overridden_by(
+        self, key: "UnitBudgets | None", group: BudgetGroup | None = None
+    ) -> "UnitBudgets":
+        """Return an app's budgets as they apply to a key with these budgets and this group."""
+        if key is None and group is None:
+            return self
+        own = key or self
+        return UnitBudgets(
+            app=self.app,
+            caller=own.caller or self.caller,
+            day=own.day or self.day,
+            month=own.month or self.month,
+            group=group,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,7 @@ class Consumer:
             knows them.
         models: patterns for the models that a key may request.
         budget: the key's budgets, which override the app's per-caller budgets, or None.
+        budget_group: the `BudgetGroup.id` of the key's group, or empty.
         line: the header line that identifies the caller to the host.
         text: a unique consumer id for logs and counters.
     """
@@ -43,6 +44,7 @@ class Consumer:
     groups: frozenset[str] = frozenset()
     models: tuple[str, ...] = _ALL_MODELS
     budget: UnitBudgets | None = None
+    budget_group: str = ""
     line: bytes = field(init=False, repr=False)
     text: str = field(init=False, repr=False)
 

@@ -15,9 +15,11 @@ from pydantic import Field
 from smartgw.base.codec import validate
 from smartgw.control.api.models import Id, Model
 from smartgw.routing.access_policy import (
+    BUDGET_SCOPES,
     CALLER_KINDS,
     LLM_BUDGETS,
     LLM_MAX_BODY_BYTES,
+    MAX_PERIOD_UNITS,
     MAX_TEXT,
     OPEN_ACCESS,
     OUTPUT_TOKEN_RANGE,
@@ -45,6 +47,7 @@ _MAX_PRICE: Final = 1_000_000
 _MILLIONTHS: Final = 1_000_000
 
 Units = Annotated[int, Field(ge=1, le=1_000_000_000)]
+PeriodUnits = Annotated[int, Field(ge=1, le=MAX_PERIOD_UNITS)]
 _Name = Annotated[str, Field(min_length=1, max_length=MAX_TEXT)]
 _Number = Annotated[float, Field(ge=0, le=_MAX_NUMBER)]
 _Price = Annotated[float, Field(ge=0, le=_MAX_PRICE)]
@@ -67,13 +70,16 @@ class IssuerSubject(Model):
 
 
 class BudgetSpec(Model):
-    """Per-minute token bucket capacities and a daily quota, in units. Null means no limit."""
+    """Per-minute, daily and monthly budgets, in units. Null means no limit."""
 
     app: Units | None = Field(
         default=None, description="Units per minute for all callers combined."
     )
     caller: Units | None = Field(default=None, description="Units per minute for each caller.")
-    day: Units | None = Field(default=None, description="Units per UTC day for each caller.")
+    day: PeriodUnits | None = Field(default=None, description="Units per UTC day for each caller.")
+    month: PeriodUnits | None = Field(
+        default=None, description="Units per UTC calendar month for each caller."
+    )
 
 
 class WeightsSpec(Model):
@@ -302,7 +308,7 @@ def write_access_policy(access: AccessPolicy | None) -> dict[str, Any]:
 
 def write_budget(budget: UnitBudgets) -> dict[str, int | None]:
     """Serialize a budget in the format of `BudgetSpec`."""
-    return {"app": budget.app, "caller": budget.caller, "day": budget.day}
+    return {scope: getattr(budget, scope) for scope in BUDGET_SCOPES}
 
 
 def _parse_llm(spec: LlmSpec | DeploymentLlmSpec) -> dict[str, Any]:

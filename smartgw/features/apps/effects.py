@@ -18,7 +18,7 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.apps.rule_effects import bypass_effect, guard_effects
-from smartgw.routing.access_policy import OPEN_ACCESS, UnitBudgets
+from smartgw.routing.access_policy import BUDGET_SCOPES, OPEN_ACCESS, UnitBudgets
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
 
@@ -88,7 +88,7 @@ def _lost_names(before: ConfigState, after: ConfigState, old: App, new: App) -> 
 
 def _lost_settings(old: App, new: App) -> Iterator[str]:
     old_access, new_access = old.access or OPEN_ACCESS, new.access or OPEN_ACCESS
-    for scope in ("app", "caller", "day"):
+    for scope in BUDGET_SCOPES:
         units = getattr(old_access.budget or UnitBudgets(), scope)
         if units is not None and getattr(new_access.budget or UnitBudgets(), scope) is None:
             yield f"loses its budget {scope}={units}"

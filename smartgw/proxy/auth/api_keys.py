@@ -16,7 +16,7 @@ from typing import Final
 from smartgw.base.creator import OPERATOR, Creator
 from smartgw.base.errors import Reason
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.routing.access_policy import UnitBudgets
+from smartgw.routing.access_policy import UnitBudgets, budget_group_id
 from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind
 from smartgw_hosts.http.syntax import is_token
 from smartgw_hosts.protocol.enrollment import allows
@@ -109,6 +109,7 @@ class ApiKey:
         labels: user-defined metadata, sorted by key.
         before: the digest from before the last rotation, and when that digest expires.
         revoked: revocation time in Unix seconds, or None.
+        budget_group: the name of the tenant's group whose budgets the key shares, or None.
     """
 
     key_id: str
@@ -124,16 +125,19 @@ class ApiKey:
     before: tuple[str, float] | None = None
     revoked: float | None = None
     creator: Creator = OPERATOR
+    budget_group: str | None = None
 
     @property
     def consumer(self) -> Consumer:
         """The consumer that this key identifies."""
+        group = self.budget_group
         return Consumer(
             ConsumerKind.KEY,
             self.key_id,
             groups=frozenset(self.groups),
             models=self.models,
             budget=self.budget,
+            budget_group="" if group is None else budget_group_id(self.tenant, group),
         )
 
 

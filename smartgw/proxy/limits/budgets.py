@@ -1,4 +1,4 @@
-"""Charges windows, token buckets and daily quotas atomically.
+"""Charges windows, token buckets and daily or monthly quotas atomically.
 
 This is the in-memory implementation; `window.lua` is the Redis equivalent.
 """
@@ -84,14 +84,15 @@ METERED_PATHS: Final = frozenset(
 )
 """Gateway API paths that the API charges itself, by the number of DNS queries."""
 MAX_QUOTAS: Final = 200_000
-"""Maximum in-memory daily quotas (300 bytes each) and buckets (400 bytes each) per tenant.
+"""Maximum in-memory quotas (300 bytes each) and buckets (400 bytes each) per tenant.
 Additional callers are rejected.
 """
 _SWEEP_BATCH_SIZE: Final = 4
 """Entries checked for expiry on each insertion when the table is over half full."""
 DAY_SPAN: Final = 0
 BUCKET_SPAN: Final = -1
-"""Sentinel window lengths that denote a daily quota or a bucket in Redis."""
+MONTH_SPAN: Final = -2
+"""Sentinel window lengths that denote a quota or a bucket in Redis."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,10 +103,13 @@ class Budget:
         key: unique in the cluster. It is visible in Redis, so it must not contain identities (see
             `identity_key`). Only the second element may contain a space.
         limit: maximum number of units.
-        window: window length in seconds, or None for a UTC day.
+        window: window length in seconds, or None for a quota.
         units: the cost of this charge. 0 only reads the budget.
         refills: whether this is a bucket that refills in 60 seconds. If so, `window` is ignored.
         tenant: the tenant whose counter quota is used (see `Exchange.tenant`).
+        monthly: whether a quota lasts for a calendar month rather than a day (UTC).
+        floor: units that are known to be used. A quota with a lower count is raised to it first.
+        floor_day: the last day of the period that `floor` applies to.
     """
 
     key: tuple[str, ...]
@@ -114,17 +118,32 @@ class Budget:
     units: int
     refills: bool = False
     tenant: str = ""
+    monthly: bool = False
+    floor: int = 0
+    floor_day: int = 0
 
-    def with_units(self, units: int) -> "Budget":
-        """Return a copy of this budget with a different cost."""
-        return Budget(self.key, self.limit, self.window, units, self.refills, self.tenant)
+    def with_units(self, units: int, floor: int = 0, floor_day: int = 0) -> "Budget":
+        """Return a copy of this budget with a different cost and floor."""
+        return Budget(
+            self.key,
+            self.limit,
+            self.window,
+            units,
+            self.refills,
+            self.tenant,
+            self.monthly,
+            floor,
+            floor_day,
+        )
 
     @property
     def span(self) -> int:
         """The window length sent to Redis, in microseconds, or a sentinel value."""
         if self.refills:
             return BUCKET_SPAN
-        return DAY_SPAN if self.window is None else Span.of(self.window).length
+        if self.window is None:
+            return MONTH_SPAN if self.monthly else DAY_SPAN
+        return Span.of(self.window).length
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,15 +278,15 @@ class MemoryBudgets:
     def settle(self, budgets: Sequence[Budget], charged_at: int, now: int, wall: int) -> None:
         """Adjust an earlier charge to buckets and quotas.
 
-        `units` is the extra cost, or a refund if negative. Daily quotas are refunded only on the
-        same day. `charged_at` is the wall-clock time of the original charge.
+        `units` is the extra cost, or a refund if negative. Quotas are refunded only within the
+        same period. `charged_at` is the wall-clock time of the original charge.
         """
         for budget in budgets:
             counter = self._find(budget, now, wall)
             if isinstance(counter, UnitBucket):
                 self._charge_bucket(budget, counter)
             elif isinstance(counter, Quota) and (
-                budget.units > 0 or counter.day == charged_at // DAY
+                budget.units > 0 or counter.day == counter.last_day(charged_at)
             ):
                 counter.used = max(0, counter.used + budget.units)
 
@@ -317,10 +336,12 @@ class MemoryBudgets:
                 self._sweep_quotas(wall // DAY)
             if not self._quota_slots.available(budget.tenant):
                 return None
-            quota = self._quotas[budget.key] = Quota()
+            quota = self._quotas[budget.key] = Quota(budget.monthly)
             self._quota_slots.add(budget.tenant)
             self._quota_sweep.append((budget.key, budget.tenant))
         quota.settle(wall)
+        if budget.floor > quota.used and budget.floor_day == quota.day:
+            quota.used = budget.floor
         return quota
 
     def _sweep_buckets(self, now: int) -> None:

@@ -35,6 +35,7 @@ from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
 
 _monotonic_ns: Final = time.monotonic_ns
 _time_ns: Final = time.time_ns
+_FLOOR_DAYS: Final = 1_024  # see window.lua
 
 RawChargeResult = tuple[int, Sequence[int]]
 """A raw `(wait, results)` pair for `outcome`. `wait` is `CHECK_FAILED` if the check failed."""
@@ -151,6 +152,9 @@ class Meter:
 
 def to_redis_check(budget: Budget, prefix: str, charged_at: int = 0) -> Check:
     """Convert a budget to a Redis `Check`."""
+    if budget.floor:
+        # Sharing an argument spares every rate limit check the cost of two more.
+        charged_at = -(budget.floor * _FLOOR_DAYS + budget.floor_day % _FLOOR_DAYS)
     return prefix + " ".join(budget.key), budget.limit, budget.span, budget.units, charged_at
 
 

@@ -58,9 +58,7 @@ _CLOCK_JUMP_THRESHOLD: Final = 2 * SECOND
 _log = logging.getLogger(__name__)
 
 Check = tuple[str, int, int, int, int]
-"""`(key, limit, span, units, charged_at)`. `span` is in microseconds (0 for a day, -1 for a
-bucket). `charged_at` is the time of the charge being corrected or reported, or 0.
-"""
+"""`(key, limit, span, units, charged_at)`, as described in window.lua."""
 CheckCallback = Callable[[Any, int, Sequence[int]], None]
 """Called with the context, the wait in microseconds (0 if charged; see window.lua), and each
 check's usage and reset time. The results are empty if Redis did not reply.

@@ -1,11 +1,14 @@
 -- Charges units to windows and quotas that several gateway processes share.
 -- The same arithmetic as window.py, which says what it means; tests hold the two together.
 --
--- KEYS: one for each budget. ARGV: five for each: the limit; the span in microseconds, 0 for a day
--- of UTC, -1 for a bucket; the units, 0 to look only; 0, or the time of an earlier charge, which
--- these units correct, negative ones by giving back; how many of the budgets that follow are taken
--- with this one, all or none. For a window, positive units with a time report requests that were
--- already admitted at that time.
+-- KEYS: one for each budget. ARGV: five for each:
+-- 1. The limit.
+-- 2. The span in microseconds, 0 for a day (UTC), -1 for a bucket, or -2 for a calendar month.
+-- 3. The units, or 0 to only read the budget.
+-- 4. 0, or the time of an earlier charge that these units correct. For a window, positive units
+--    with a time report requests that were already admitted at that time. For a day or a month, a
+--    negative number is a floor for the usage: -(units * FLOOR_DAYS + last day % FLOOR_DAYS).
+-- 5. How many of the following budgets are charged together with this one, all or none.
 -- Optionally followed by: the prefix of the keys that count each tenant's keys; the maximum number
 -- of keys of a tenant; and for each group its tenant, or '' if its keys are not counted.
 -- Returns the store's time and, for each such group: the wait in microseconds (0: taken, -1: never
@@ -16,6 +19,8 @@ local floor, ceil, min, max = math.floor, math.ceil, math.min, math.max
 local byte, char, sub = string.byte, string.char, string.sub
 local KEYS, ARGV, tonumber, type = KEYS, ARGV, tonumber, type
 local DAY = 86400000000
+local MONTH, MONTH_SPAN = 31 * DAY, -2
+local FLOOR_DAYS, MAX_QUOTA_UNITS = 1024, 2 ^ 42
 local HEAD = 26 -- bytes of '<BddI4I4B'
 local BUCKET, PARTS = -1, 60000 -- a unit of a bucket has so many parts
 local MOST = 4294967295
@@ -23,6 +28,19 @@ local BUCKET_LIFE = 64000 -- milliseconds that a tenant's bucket is kept at leas
 
 local clock = redis.call('TIME')
 local now = clock[1] * 1000000 + clock[2]
+
+-- Numbers the periods of a length. A calendar month gets the number of its last day.
+local function period_index(period, at)
+  if period ~= MONTH then return floor(at / period) end
+  -- Years start in March here, so that a leap day ends a cycle of 1461 days. Valid until 2100.
+  local day = floor(at / DAY)
+  local in_cycle = (day + 671) % 1461
+  local year = min(floor(in_cycle / 365), 3)
+  local in_year = in_cycle - 365 * year
+  local month = floor((5 * in_year + 2) / 153)
+  local next_month = min(floor((153 * (month + 1) + 2) / 5), year == 3 and 366 or 365)
+  return day + next_month - in_year - 1
+end
 
 local function settle(s)
   local span, cell, place = s.span, s.cell, s.place
@@ -137,16 +155,18 @@ local function load(key, span, limit, alone)
     return nil
   end
   if span == BUCKET then return bucket(key, value, limit) end
-  if span == 0 then
-    local today, day, used = floor(now / DAY), 0, 0
+  if span <= 0 then
+    local period = span == MONTH_SPAN and MONTH or DAY
+    local current, day, used = period_index(period, now), 0, 0
     if value then
-      if #value ~= 13 or byte(value) ~= 81 then return nil end
+      if #value ~= 17 or byte(value) ~= 81 then return nil end
       local _
-      _, day, used = struct.unpack('<BdI4', value)
+      _, day, used = struct.unpack('<Bdd', value)
     end
     local written = value and day * DAY
-    if today > day then day, used = today, 0 end
-    return {key = key, span = 0, day = day, used = used, written = written}
+    if current > day then day, used = current, 0 end
+    -- From here on, both kinds of quota have the span 0, and `day` is the last day of the period.
+    return {key = key, span = 0, period = period, day = day, used = used, written = written}
   end
   local place = ceil(span / 60000)
   -- Listing every field saves Lua from growing the table twice.
@@ -214,7 +234,7 @@ local function pack_cell(gap, within, count)
 end
 
 local function add(s, units)
-  s.used = min(s.used + units, MOST)
+  s.used = min(s.used + units, s.span == 0 and MAX_QUOTA_UNITS or MOST)
   if s.span == 0 then return end
   local at, cell = s.at, s.cell
   local index, before = floor(at / cell), floor(s.newest / cell)
@@ -277,7 +297,7 @@ end
 local function refund(s, units, at)
   units = min(units, s.used)
   if s.span == 0 then
-    if floor(at / DAY) == s.day then s.used = s.used - units end
+    if period_index(s.period, at) == s.day then s.used = s.used - units end
     return
   end
   if floor(at / s.cell) == floor(s.newest / s.cell) and s.count >= units then
@@ -328,7 +348,7 @@ local COUNT_FORMAT, COUNT_BYTES = '<ddI4I4', 24
 local key_counts = {}
 
 local function period_of(s)
-  if s.span == 0 then return DAY end
+  if s.span == 0 then return s.period end
   local life, period = s.span == BUCKET and BUCKET_LIFE * 1000 or s.span, 1000000
   while period < life do period = period * 2 end
   return period
@@ -343,7 +363,7 @@ local function key_count(tenant)
   if type(value) ~= 'string' or #value % COUNT_BYTES ~= 0 then return count end
   for at = 1, #value, COUNT_BYTES do
     local period, index, current, previous = struct.unpack(COUNT_FORMAT, value, at)
-    local age = floor(now / period) - index
+    local age = period_index(period, now) - index
     if age == 1 and period ~= DAY then
       current, previous = 0, current
     elseif age > 0 then
@@ -357,7 +377,7 @@ end
 
 local function count_key(s, tenant)
   local period = period_of(s)
-  local age = s.written and floor(now / period) - floor(s.written / period)
+  local age = s.written and period_index(period, now) - period_index(period, s.written)
   if age and age <= 0 then return end
   local count = key_count(tenant)
   local keys = count.periods[period] or {current = 0, previous = 0}
@@ -377,7 +397,7 @@ local function save_key_counts()
       for period, keys in pairs(count.periods) do
         if keys.current + keys.previous > 0 then
           value = value
-            .. struct.pack(COUNT_FORMAT, period, floor(now / period), keys.current, keys.previous)
+            .. struct.pack(COUNT_FORMAT, period, period_index(period, now), keys.current, keys.previous)
           longest = max(longest, period)
         end
       end
@@ -397,7 +417,7 @@ local function save(s, tenant)
       'PX', tenant and max(life, BUCKET_LIFE) or life)
   elseif s.span == 0 then
     local left = (s.day + 1) * DAY - now
-    redis.call('SET', s.key, struct.pack('<BdI4', 81, s.day, s.used),
+    redis.call('SET', s.key, struct.pack('<Bdd', 81, s.day, s.used),
       'PX', ceil(left / 1000) + 1000)
   else
     unwritten[s.key] = s
@@ -422,6 +442,11 @@ while first <= #KEYS do
       break
     end
     s.limit, s.units, s.taken = limit, tonumber(ARGV[5 * i - 2]), tonumber(ARGV[5 * i - 1])
+    if s.taken < 0 then
+      local spent, day = floor(-s.taken / FLOOR_DAYS), -s.taken % FLOOR_DAYS
+      if spent > s.used and day == s.day % FLOOR_DAYS then s.used, s.moved = spent, true end
+      s.taken = 0
+    end
     group[i] = s
     -- A budget's correction is always written, because its call was already served.
     local is_new = not s.written and s.units > 0 and (s.taken == 0 or s.span > 0)

@@ -4,6 +4,8 @@ The window never admits a request early. `window.lua` is the Redis equivalent. T
 microseconds.
 """
 
+from datetime import date, timedelta
+from functools import lru_cache
 from struct import Struct
 from typing import Final
 
@@ -18,6 +20,10 @@ CHECK_FAILED: Final = -2
 its tenant has reached the key quota.
 """
 
+MAX_QUOTA_UNITS: Final = 1 << 42
+"""A quota's usage stops here, so that Lua's floating-point numbers represent it exactly."""
+
+_EPOCH: Final = date(1970, 1, 1)
 _MAX_PACKED_UNITS: Final = 255
 _pack_entry: Final = Struct("BBB").pack
 
@@ -193,18 +199,34 @@ class Window:
         self.used -= units
 
 
+@lru_cache(maxsize=64)
+def last_day_of_month(day: int) -> int:
+    """Return the last day of a day's month. Both are counted from the Unix epoch."""
+    in_next_month = (_EPOCH + timedelta(day)).replace(day=28) + timedelta(4)
+    return (in_next_month - _EPOCH).days - in_next_month.day
+
+
 class Quota:
-    """The units that one key has used on a day (UTC). `now` is Unix time in microseconds."""
+    """The units that one key has used in a day or month (UTC). `now` is in Unix microseconds.
 
-    __slots__ = ("day", "used")
+    Attributes:
+        day: the last day of the period.
+    """
 
-    def __init__(self) -> None:
+    __slots__ = ("day", "monthly", "used")
+
+    def __init__(self, monthly: bool = False) -> None:
+        self.monthly = monthly
         self.day = 0
         self.used = 0
 
+    def last_day(self, now: int) -> int:
+        """Return the last day of the period that contains `now`."""
+        return last_day_of_month(now // DAY) if self.monthly else now // DAY
+
     def settle(self, now: int) -> None:
-        """Reset the usage if a new day has started. A clock that moves backward has no effect."""
-        day = now // DAY
+        """Reset the usage in a new period. A clock that moves backward has no effect."""
+        day = self.last_day(now)
         if day > self.day:
             self.day = day
             self.used = 0
@@ -216,5 +238,5 @@ class Quota:
         return NEVER if units > limit else (self.day + 1) * DAY - now
 
     def reset(self, now: int) -> int:
-        """Return the time until the day ends, or 0 if no units are used."""
+        """Return the time until the period ends, or 0 if no units are used."""
         return (self.day + 1) * DAY - now if self.used else 0

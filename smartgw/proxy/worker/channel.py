@@ -23,6 +23,7 @@ from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import Event, R, Rpc, T
 from smartgw.routing.access_policy import (
     AccessPolicy,
+    BudgetGroup,
     IssuerRule,
     LlmPolicy,
     TokenWeights,
@@ -113,6 +114,7 @@ _COMPILED = (
     TrafficCounts,
     Histogram,
     AccessPolicy,
+    BudgetGroup,
     IssuerRule,
     LlmPolicy,
     TokenWeights,

@@ -14,6 +14,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.worker.change_queue import Update
+from smartgw.routing.access_policy import BudgetGroup
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate
@@ -186,6 +187,8 @@ CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process
 """The clusters for new requests."""
 SIBLINGS: Final = Topic[SiblingTable]("siblings", Stage.FIRST)
 HOSTS: Final = KeyedTopic[HostUpdate]("hosts", Stage.HOSTS, size=_host_bytes)
+BUDGET_GROUPS: Final = KeyedTopic[BudgetGroup]("budget groups", Stage.FIRST)
+"""Budget groups by `BudgetGroup.id`. They are sent before the keys that name them."""
 API_KEYS: Final = KeyedTopic[ApiKey]("api keys", Stage.API_KEYS)
 """API key changes. Open requests that a changed key no longer allows are terminated."""
 API_TOKEN_DIGESTS: Final = KeyedTopic[str]("api token digests", Stage.API_KEYS)

@@ -12,7 +12,12 @@ from typing import Final
 from smartgw.client.durations import parse_duration
 from smartgw.client.edits import Option, or_unset
 from smartgw.client.parser import argument_type, int_in_range, key_value
-from smartgw.routing.access_policy import CALLER_KINDS, check_printable
+from smartgw.routing.access_policy import (
+    BUDGET_SCOPES,
+    CALLER_KINDS,
+    MAX_PERIOD_UNITS,
+    check_printable,
+)
 from smartgw.routing.policy import read_sticky
 
 STATES: Final = ("suspended", "active", "retired")
@@ -47,9 +52,9 @@ def _caller(text: str) -> str | dict[str, str]:
 
 def _units(text: str) -> tuple[str, int]:
     name, units = key_value(text)
-    if name not in ("app", "caller", "day"):
-        raise ValueError(f"{text!r} must be app=N, caller=N or day=N")
-    return name, int_in_range(1, 1_000_000_000)(units)
+    if name not in BUDGET_SCOPES:
+        raise ValueError(f"{text!r} must be app=N, caller=N, day=N or month=N")
+    return name, int_in_range(1, MAX_PERIOD_UNITS)(units)
 
 
 def optional_dict(pairs: Sequence[tuple[str, object]]) -> dict[str, object] | None:
@@ -71,7 +76,7 @@ CALLERS: Final = Option(
 BUDGET: Final = Option(
     "budget",
     "SCOPE=UNITS",
-    "usage budgets, where SCOPE is app, caller or day; omit the values to reset",
+    "usage budgets, where SCOPE is app, caller, day or month; omit the values to reset",
     _units,
     convert=optional_dict,
     nargs="*",

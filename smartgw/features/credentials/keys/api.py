@@ -80,6 +80,7 @@ class KeyResource(StoredObject, CredentialFields):
     models: list[str] = Field(description="The models that the key can request.")
     groups: list[str] = Field(description="The key's groups, for the `require_caller` plugin.")
     budget: KeyBudget | None
+    budget_group: str | None = Field(description="The group whose budgets the key shares.")
     expires: Time | None
     labels: dict[str, str]
     tenant: str
@@ -347,7 +348,8 @@ def _key_json(uses: CredentialUse, state: ConfigState, key: ApiKey) -> dict[str,
         "scopes": list(key.scopes),
         "models": list(key.models),
         "groups": list(key.groups),
-        "budget": None if budget is None else {"caller": budget.caller, "day": budget.day},
+        "budget": budget and {scope: getattr(budget, scope) for scope in KeyBudget.model_fields},
+        "budget_group": key.budget_group,
         "expires": None if key.expires is None else rfc3339(key.expires),
         "labels": dict(key.labels),
         "tenant": key.tenant,

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.queries import get_app
 from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.routing.access_policy import OPEN_ACCESS
+from smartgw.routing.access_policy import BUDGET_SCOPES, OPEN_ACCESS
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
 from smartgw_hosts.protocol.enrollment import allows
@@ -30,10 +30,12 @@ def key_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
     for field, everything in (("apps", "*"), ("scopes", "* /*"), ("models", "*")):
         if everything in getattr(new, field) and everything not in getattr(old, field):
             yield Effect(key, "exposed", f"{subject} is no longer limited to certain {field}")
-    for scope in ("caller", "day"):
+    for scope in BUDGET_SCOPES:
         units = getattr(old.budget, scope, None)
         if units is not None and getattr(new.budget, scope, None) is None:
             yield Effect(key, "removed", f"{subject} loses its budget {scope}={units}")
+    if old.budget_group is not None and new.budget_group is None:
+        yield Effect(key, "removed", f"{subject} leaves its budget group {old.budget_group}")
 
 
 def _mismatch(state: ConfigState, key: ApiKey, app_id: str) -> str:

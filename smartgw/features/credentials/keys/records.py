@@ -7,7 +7,7 @@ from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, as_tuple, sorted_pairs, stored_as
 from smartgw.control.api.models import AppPatterns, Id, Model, OptionalExpiry, Writable, checked_by
-from smartgw.features.apps.access_policy import BudgetSpec, Units, write_budget
+from smartgw.features.apps.access_policy import BudgetSpec, PeriodUnits, Units, write_budget
 from smartgw.features.apps.records import Labels
 from smartgw.features.credentials.keys.effects import key_effects
 from smartgw.proxy.auth.api_keys import ID_ALPHABET, MAX_SCOPE_LENGTH, ApiKey, parse_scope
@@ -40,7 +40,10 @@ class KeyBudget(Model):
     """A key's budgets for each app. They override the app's own per-caller budgets."""
 
     caller: Units | None = Field(default=None, description="Units allowed per 60 seconds.")
-    day: Units | None = Field(default=None, description="Units allowed per day (UTC).")
+    day: PeriodUnits | None = Field(default=None, description="Units allowed per day (UTC).")
+    month: PeriodUnits | None = Field(
+        default=None, description="Units allowed per calendar month (UTC)."
+    )
 
 
 class _PreviousDigest(Model):
@@ -119,6 +122,14 @@ KEY_FIELDS: Final = {
         ),
     ],
     "budget": Annotated[_Budget | None, Writable(KeyBudget | None, examples=[{"caller": 1000}])],
+    "budget_group": Annotated[
+        Id | None,
+        OPTIONAL,
+        Writable(
+            description="The group whose budgets the key shares, in addition to its own.",
+            examples=[None],
+        ),
+    ],
     "expires": OptionalExpiry,
     "labels": Annotated[
         Any, sorted_pairs(dict[str, str]), Writable(Labels, default={}, examples=[{"team": "blue"}])

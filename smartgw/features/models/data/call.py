@@ -11,7 +11,13 @@ from smartgw.features.models.data.operations import CallFormat
 from smartgw.features.models.data.plan import CallPlan
 from smartgw.features.models.data.response_ids import StoredCall
 from smartgw.features.models.data.usage import Settlement, UsageReader, settle
-from smartgw.routing.access_policy import AccessPolicy, LlmPolicy, TokenWeights, UnitBudgets
+from smartgw.routing.access_policy import (
+    AccessPolicy,
+    BudgetGroup,
+    LlmPolicy,
+    TokenWeights,
+    UnitBudgets,
+)
 from smartgw.routing.consumer import Consumer
 from smartgw.transport.exchange import CallCost, Exchange, PricedCall
 
@@ -75,7 +81,11 @@ class MeteredCall(PricedCall):
     )
 
     def __init__(
-        self, terms: AccessPolicy, operation: CallFormat | int, consumer: Consumer | None
+        self,
+        terms: AccessPolicy,
+        operation: CallFormat | int,
+        consumer: Consumer | None,
+        group: BudgetGroup | None = None,
     ) -> None:
         super().__init__(
             is_model=terms.llm is not None,
@@ -86,7 +96,8 @@ class MeteredCall(PricedCall):
         self.llm: LlmPolicy | None = terms.llm
         self.fallback = None if terms.llm is None else Fallback()
         self.format = None if isinstance(operation, int) else operation
-        self.budget = _effective_budget(terms, consumer)
+        overrides = None if consumer is None else consumer.budget
+        self.budget = (terms.budget or _NO_BUDGETS).overridden_by(overrides, group)
         self.charge_started = self.complete = False
         self.body: HeldBody | None = None
         self.buffered_bytes = 0
@@ -174,11 +185,3 @@ class MeteredCall(PricedCall):
 def call_of(exchange: Exchange) -> MeteredCall:
     """Return the exchange's metered call, which must exist."""
     return cast("MeteredCall", exchange.call)
-
-
-def _effective_budget(terms: AccessPolicy, consumer: Consumer | None) -> UnitBudgets:
-    budget = terms.budget or _NO_BUDGETS
-    if consumer is None or consumer.budget is None:
-        return budget
-    overrides = consumer.budget
-    return UnitBudgets(budget.app, overrides.caller or budget.caller, overrides.day or budget.day)

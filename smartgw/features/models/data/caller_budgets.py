@@ -3,18 +3,29 @@
 from collections.abc import Sequence
 from typing import Final
 
+from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.proxy.limits.budgets import Budget
+from smartgw.proxy.limits.window import last_day_of_month
 from smartgw.routing.access_policy import UnitBudgets
 from smartgw.transport.limit_headers import LimitPolicy, tightest
 
-CALLER_DAY: Final = "caller-day"
-_DAY: Final = 86_400
 _MINUTE: Final = 60
+_DAY: Final = 86_400
+_MONTH: Final = 30 * _DAY
+"""The nominal length of a month, for the RateLimit-Policy header."""
 
 _DESCRIPTIONS: Final = {
     "caller-units": "the caller's per-minute budget",
     "app-units": "the app's per-minute budget",
-    CALLER_DAY: "the caller's daily budget",
+    "caller-day": "the caller's daily budget",
+    "caller-month": "the caller's monthly budget",
+    "group-day": "the group's daily budget",
+    "group-month": "the group's monthly budget",
+}
+_HEADER_PREFIXES: Final = {
+    "caller-units": b"X-RateLimit-Identity",
+    "caller-day": b"X-RateLimit-Identity-Quota",
 }
 
 
@@ -27,10 +38,18 @@ class CallerBudgets:
         policies: how each budget is described in rate limit headers.
     """
 
-    __slots__ = ("budgets", "limits", "policies")
+    __slots__ = ("_spender_ids", "_spending", "_tenant", "budgets", "limits", "policies")
 
     def __init__(
-        self, limits: UnitBudgets, app_id: str, caller: str, model: str = "-", tenant: str = ""
+        self,
+        limits: UnitBudgets,
+        app_id: str,
+        caller: str,
+        model: str = "-",
+        tenant: str = "",
+        *,
+        consumer: str = "",
+        spending: dict[str, Spent] | None = None,
     ) -> None:
         """Build the budgets.
 
@@ -38,31 +57,53 @@ class CallerBudgets:
             caller: a key without spaces that uniquely identifies the caller.
             model: the same kind of key for a catalog model, because each model has its own budget.
             tenant: see `Budget`.
+            consumer: the caller's `Consumer.text`, or empty for an anonymous caller.
+            spending: a live view of `SPENDING`.
         """
         self.limits = limits
-        budgets: list[Budget] = []
+        self.budgets: tuple[Budget, ...] = ()
         self.policies: list[LimitPolicy] = []
-        for name, subject, limit, prefix in (
-            ("caller-units", caller, limits.caller, b"X-RateLimit-Identity"),
-            ("app-units", model, limits.app, b""),
-            (CALLER_DAY, caller, limits.day, b"X-RateLimit-Identity-Quota"),
-        ):
-            if limit is not None:
-                refills = name != CALLER_DAY
-                key = name, app_id, subject
-                budgets.append(
-                    Budget(key, limit, window=None, units=1, refills=refills, tenant=tenant)
-                )
-                seconds = _MINUTE if refills else _DAY
-                self.policies.append(LimitPolicy(name, limit, seconds, prefix, refills=refills))
-        self.budgets = tuple(budgets)
+        self._tenant = tenant
+        self._spending = spending
+        self._spender_ids: list[str] = []
+        spender_id = Spender(tenant or DEFAULT_TENANT, app_id, consumer).id if consumer else ""
+        self._add(("caller-units", app_id, caller), limits.caller, _MINUTE)
+        self._add(("app-units", app_id, model), limits.app, _MINUTE)
+        self._add(("caller-day", app_id, caller), limits.day, _DAY, spender_id)
+        self._add(("caller-month", app_id, caller), limits.month, _MONTH, spender_id)
+        group = limits.group
+        if group is not None:
+            spender_id = Spender(group.tenant, group=group.name).id
+            self._add(("group-day", group.id), group.day, _DAY, spender_id)
+            self._add(("group-month", group.id), group.month, _MONTH, spender_id)
+
+    def _add(
+        self, key: tuple[str, ...], limit: int | None, seconds: int, spender_id: str = ""
+    ) -> None:
+        if limit is None:
+            return
+        name = key[0]
+        refills = seconds == _MINUTE
+        budget = Budget(
+            key,
+            limit,
+            window=None,
+            units=1,
+            refills=refills,
+            tenant=self._tenant,
+            monthly=seconds == _MONTH,
+        )
+        prefix = _HEADER_PREFIXES.get(name, b"")
+        self.budgets = (*self.budgets, budget)
+        self.policies.append(LimitPolicy(name, limit, seconds, prefix, refills=refills))
+        self._spender_ids.append(spender_id)
 
     def remaining(self, results: Sequence[int], *, refills: bool) -> int | None:
-        """Return the units left in the emptiest bucket or the daily budget, or None without one.
+        """Return the units left in the emptiest bucket or quota, or None without one.
 
         Args:
             results: the results of a charge, two numbers for each budget.
-            refills: whether to check the per-minute buckets rather than the daily budget.
+            refills: whether to check the per-minute buckets rather than the quotas.
         """
         left = [
             budget.limit - results[2 * index]
@@ -79,7 +120,21 @@ class CallerBudgets:
         return f"{_DESCRIPTIONS[policy.name]} has {left:,} of {policy.limit:,} left"
 
     def charge(self, units: int) -> tuple[Budget, ...]:
-        """Return the budgets with a charge of `units`."""
-        if units == 1:
+        """Return the budgets with a charge of `units`, and the recorded spending as their floor.
+
+        Because every charge carries the floor, a counter that was lost is repaired on first use.
+        """
+        spending = self._spending
+        if units == 1 and not (spending and any(self._spender_ids)):
             return self.budgets
-        return tuple([budget.with_units(units) for budget in self.budgets])
+        charges: list[Budget] = []
+        for index, budget in enumerate(self.budgets):
+            spent = spending.get(self._spender_ids[index]) if spending else None
+            if spent is None:
+                charges.append(budget.with_units(units))
+            elif budget.monthly:
+                last_day = last_day_of_month(spent.day)
+                charges.append(budget.with_units(units, spent.month_units, last_day))
+            else:
+                charges.append(budget.with_units(units, spent.day_units, spent.day))
+        return tuple(charges)

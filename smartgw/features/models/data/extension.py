@@ -10,12 +10,14 @@ from smartgw.features.models.data.filter import CallMeter
 from smartgw.features.models.data.model_router import ModelRouter
 from smartgw.features.models.data.models import Catalogs
 from smartgw.features.models.data.response_ids import ResponseKeys
+from smartgw.features.models.data.spending import SPENDING
 from smartgw.features.models.data.stored_responses import StoredResponses
 from smartgw.proxy.explain import explain_body_limit
 from smartgw.proxy.hooks import Filter, Recorder
 from smartgw.proxy.limits.budgets import Charged
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
+from smartgw.proxy.worker.topics import BUDGET_GROUPS, merge_into
 from smartgw.settings.core import Settings
 from smartgw.settings.keys import key_files, load_gateway_identity
 from smartgw.transport.exchange import Exchange
@@ -26,7 +28,10 @@ _PURPOSE: Final = b"smartgw-resp-key"
 
 def install(plane: LocalDataPlane) -> None:
     """Add the `price` filter and its hooks."""
-    plane.extensions.append(Metering(plane.proxy, plane.settings, plane.process.secret))
+    metering = Metering(plane.proxy, plane.settings, plane.process.secret)
+    plane.extensions.append(metering)
+    plane.handlers.subscribe(BUDGET_GROUPS, partial(merge_into, metering.calls.groups))
+    plane.handlers.subscribe(SPENDING, partial(merge_into, metering.calls.spending))
 
 
 class Metering(Extension):
@@ -41,19 +46,19 @@ class Metering(Extension):
         self._catalogs = Catalogs(settings, proxy.targets)
         models = ModelRouter(proxy, self._catalogs.cooldowns)
         responses = StoredResponses(proxy.targets, load_response_keys(settings, random_key))
-        self._calls = CallMeter(settings, proxy, self._catalogs, responses, models)
-        proxy.router.calls = self._calls
+        self.calls = CallMeter(settings, proxy, self._catalogs, responses, models)
+        proxy.router.calls = self.calls
         proxy.targets.models = models
         proxy.filters.receive_deployment = self._catalogs.receive
-        proxy.filters.add(Filter("price", self._calls.begin, explain=self._explain))
+        proxy.filters.add(Filter("price", self.calls.begin, explain=self._explain))
 
     def configure(self, settings: Settings) -> None:
-        self._calls.configure(settings)
+        self.calls.configure(settings)
         self._catalogs.configure(settings)
 
     def _explain(self, recorder: Recorder, exchange: Exchange) -> bool:
         """Record the price and, for a catalog, the deployments of its default or first model."""
-        call = self._calls.classify(exchange)
+        call = self.calls.classify(exchange)
         if isinstance(call, Reason):
             recorder.refuse("price", call, exchange.detail)
             return False
@@ -88,7 +93,7 @@ class Metering(Extension):
         if result["outcome"] == "forwarded":
             recorder.step("budget", "charged by the cluster that serves the request")
             return
-        budgets = self._calls.budgets(exchange, call).charge(0)
+        budgets = self.calls.budgets(exchange, call).charge(0)
         charged = await self._meter.charge(budgets, for_app=True) if budgets else Charged(())
         reason: Reason | None = Reason.REDIS_UNAVAILABLE
         if isinstance(charged, Charged):

@@ -53,6 +53,7 @@ from smartgw.features.models.data.provider_headers import (
 )
 from smartgw.features.models.data.requested_model import is_form, requested_model, with_model
 from smartgw.features.models.data.salts import remove_client_salts, takes_salt, with_salt
+from smartgw.features.models.data.spending import Spent
 from smartgw.features.models.data.stored_responses import (
     StoredResponses,
     deployment_of,
@@ -69,6 +70,7 @@ from smartgw.routing.access_policy import (
     MAX_TEXT,
     OPEN_ACCESS,
     AppProtocol,
+    BudgetGroup,
     LlmPolicy,
     TokenWeights,
 )
@@ -94,7 +96,11 @@ _MAX_REFITS: Final = 3
 
 
 class CallMeter(CallHandler):
-    """Meters the calls handled by one process."""
+    """Meters the calls handled by one process.
+
+    Attributes:
+        groups, spending: this process's copies of `BUDGET_GROUPS` and `SPENDING`.
+    """
 
     def __init__(
         self,
@@ -104,6 +110,8 @@ class CallMeter(CallHandler):
         responses: StoredResponses,
         models: ModelRouter,
     ) -> None:
+        self.groups: dict[str, BudgetGroup] = {}
+        self.spending: dict[str, Spent] = {}
         self._proxy = proxy
         self._meter = proxy.limits.meter
         self._catalogs = catalogs
@@ -169,10 +177,13 @@ class CallMeter(CallHandler):
         assert exchange.vhost is not None
         terms, consumer = exchange.vhost.policy.access or OPEN_ACCESS, exchange.consumer
         request = exchange.request
-        if terms.is_free and (consumer is None or consumer.budget is None):
+        group = None
+        if consumer is not None and consumer.budget_group:
+            group = self.groups.get(consumer.budget_group)
+        if terms.is_free and group is None and (consumer is None or consumer.budget is None):
             return None
         if terms.protocol is _HTTP:
-            return MeteredCall(terms, 1, consumer)
+            return MeteredCall(terms, 1, consumer, group)
         # A forwarded request has the upstream's path, so the sending peer specifies the operation.
         operation = forwarded_operation(exchange.routed)
         if operation is None:
@@ -187,7 +198,7 @@ class CallMeter(CallHandler):
             model = model_in(terms, target) or model
         if model is not None and not may_use_model(consumer, model):
             return _forbidden_model(exchange, model)
-        return MeteredCall(terms, operation, consumer)
+        return MeteredCall(terms, operation, consumer, group)
 
     def _start_buffering(
         self, exchange: Exchange, call: MeteredCall
@@ -453,6 +464,8 @@ class CallMeter(CallHandler):
                 caller=exchange.caller_key,
                 model=model_key,
                 tenant=exchange.tenant,
+                consumer="" if consumer is None else consumer.text,
+                spending=self.spending,
             )
             self._budget_cache[key] = known
         return known

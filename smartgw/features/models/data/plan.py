@@ -154,7 +154,7 @@ def fit_remaining(
 
     Args:
         planned: a plan with the gateway's cap, whose reservation was refused.
-        day: the units left of the daily budget, or None without one.
+        day: the units left of the emptiest daily or monthly budget, or None without one.
         minute: the units left in the emptiest bucket, or None without one.
     """
     cap = planned.cap

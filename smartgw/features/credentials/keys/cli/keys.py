@@ -13,6 +13,7 @@ from smartgw.client.edits import Option, changed_fields, option_arguments, or_un
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.resource import Item
+from smartgw.routing.access_policy import MAX_PERIOD_UNITS
 
 EXAMPLES = """\
 API keys work for apps that accept them: `smartgw apps set chat --callers keys`. A key's secret is
@@ -62,7 +63,7 @@ def _repeatable(item: str, text: str) -> Option:
     return option.with_item_options(item.upper())
 
 
-_UNITS: Final = or_unset(int_in_range(1, 1_000_000_000), "none")
+_UNITS: Final = or_unset(int_in_range(1, MAX_PERIOD_UNITS), "none")
 _RENAME: Final = Option("labels.name", "NAME", "new name of the key", flag="--name")
 _OPTIONS: Final = (
     _repeatable("app", "ID or pattern of an app that the key can call; a key needs at least one"),
@@ -71,6 +72,13 @@ _OPTIONS: Final = (
     _repeatable("group", "group name, for the require_caller plugin"),
     Option("budget.caller", "N", 'budget in units per minute, or "none"', _UNITS, flag="--units"),
     Option("budget.day", "N", 'budget in units per day, or "none"', _UNITS, flag="--day"),
+    Option("budget.month", "N", 'budget in units per month, or "none"', _UNITS, flag="--month"),
+    Option(
+        "budget_group",
+        "NAME",
+        'group whose budgets the key shares, or "none"',
+        or_unset(str, "none"),
+    ),
     Option(
         "expires",
         "DURATION|TIME",
