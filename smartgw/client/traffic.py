@@ -39,6 +39,11 @@ def warn_about_coverage(command: str, response: Mapping[str, Any]) -> None:
         print_error(f"smartgw {command}", message)
 
 
+def milliseconds(latency: float | None) -> str:
+    """Format a latency, which is None if nothing was timed."""
+    return "-" if latency is None else f"{latency:.0f} ms"
+
+
 def traffic_lines(traffic: Mapping[str, Any], name_width: int) -> Iterator[str]:
     """Yield the report for the result of `fetch_traffic`."""
     counts = ", ".join(f"{count} {reason}" for reason, count in traffic["errors"].items())
@@ -50,7 +55,7 @@ def traffic_lines(traffic: Mapping[str, Any], name_width: int) -> Iterator[str]:
             host["state"],
             f"{host['stats']['requests']:,}",
             f"{host['stats']['failed']:,}",
-            "-" if host["stats"]["p50_ms"] is None else f"{host['stats']['p50_ms']:.0f} ms",
+            milliseconds(host["stats"]["p50_ms"]),
         )
         for host in traffic["busiest_hosts"]
     ]

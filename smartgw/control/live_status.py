@@ -9,6 +9,7 @@ from pydantic import Field
 
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.responses import rfc3339
+from smartgw.routing.model_catalog import Deployment
 
 
 class LiveState(StrEnum):
@@ -95,6 +96,9 @@ class Statuses(Protocol):
 
     def app(self, app_id: str) -> Status:
         """Return the status of an app, which is pending if the app is not registered."""
+
+    def deployment(self, app_id: str, deployment: Deployment) -> Status:
+        """Return whether calls can reach a deployment of a catalog. `since` is not tracked."""
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         """Call `listener` on every transition. Return a function that unsubscribes it."""

@@ -275,6 +275,7 @@ def _count_call(entry: Entry, counts: TrafficCounts) -> None:
     numbers += [int(report.estimated), report.cost]
     if any(numbers):
         counts.count_call((app_id, caller, status, refused, report.model), numbers)
+    counts.count_deployments(app_id, report)
     if report.operation:
         histograms = counts.model_histograms(labels_of(app_id, report))
         histograms.observe(report, entry[_DURATION], prompt, output)

@@ -60,6 +60,8 @@ class CallReport:
         operation: the name of the call's format. Empty if the metrics do not cover the call.
         deployment: the id of the deployment that got the last attempt, empty without a catalog.
         error: why the call failed, from a fixed set of values. Empty if it succeeded.
+        failed: the error is the deployment's fault, not the caller's.
+        abandoned: the ids of the other deployments that this gateway tried without success.
         time_to_first_token: in seconds, only for a successful stream.
         time_per_output_token: in seconds, only for a successful stream of several tokens.
     """
@@ -72,6 +74,8 @@ class CallReport:
     operation: str = ""
     deployment: str = ""
     error: str = ""
+    failed: bool = False
+    abandoned: tuple[str, ...] = ()
     time_to_first_token: float | None = None
     time_per_output_token: float | None = None
 

@@ -7,7 +7,7 @@ from zlib import crc32
 
 from smartgw.base.table_quota import TableQuota
 from smartgw.telemetry.failed_requests import FailedRequestLog
-from smartgw.telemetry.model_counts import ModelHistograms, ModelLabels
+from smartgw.telemetry.model_counts import CallReport, ModelHistograms, ModelLabels
 
 MAX_KEYS: Final = 1000
 """The maximum number of rows per tenant in each `TrafficCounts` table between two reports."""
@@ -86,6 +86,7 @@ class TrafficCounts:
         calls: Requests, units, input, cached input and output tokens, calls with an estimated
             cost, and the cost, by `CallKey`. Only for apps that identify callers or have budgets.
         models: The histograms of model calls.
+        deployments: Calls by catalog, model and deployment id, timed until the first token.
         failed_requests: The most recent failed requests. `add` does not merge them.
         sections: The `section_bit` values of a sample of served requests, by app id.
         variants: Total and failed requests for apps in rollouts, by `VariantKey`.
@@ -108,6 +109,7 @@ class TrafficCounts:
     tenants: dict[str, str] = field(default_factory=dict)
     quotas: dict[str, TableQuota] = field(default_factory=dict)
     received: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
+    deployments: dict[tuple[str, str, str], HostCounts] = field(default_factory=dict)
 
     def count(
         self,
@@ -178,6 +180,16 @@ class TrafficCounts:
             self.models[labels] = ModelHistograms()
         return self.models[labels]
 
+    def count_deployments(self, app_id: str, report: CallReport) -> None:
+        """Count a call at each deployment that it was sent to, as a 5xx wherever it failed."""
+        for deployment_id in report.abandoned:
+            self._deployment((app_id, report.model, deployment_id)).count(500, 0.0, answered=False)
+        if report.deployment:
+            seconds = report.time_to_first_token
+            self._deployment((app_id, report.model, report.deployment)).count(
+                500 if report.failed else 200, seconds or 0.0, answered=seconds is not None
+            )
+
     def count_variant(self, key: VariantKey, requests: int, failed: int) -> None:
         """Count requests and failures for a rollout variant."""
         row = self.variants.setdefault(key, [0, 0])
@@ -195,6 +207,8 @@ class TrafficCounts:
             self.count_call(call, numbers)
         for labels, histograms in other.models.items():
             self.model_histograms(labels).add(histograms)
+        for deployment, counts in other.deployments.items():
+            self._deployment(deployment).add(counts)
         for side, numbers in other.variants.items():
             self.count_variant(side, numbers[0], numbers[1])
         for app_id, sections in other.sections.items():
@@ -220,6 +234,15 @@ class TrafficCounts:
         if host is None and self._take_row("hosts", key[0]):
             host = self.hosts[key] = HostCounts()
         return host
+
+    def _deployment(self, key: tuple[str, str, str]) -> HostCounts:
+        """Return a row of `deployments`, which is discarded if the table is full."""
+        counts = self.deployments.get(key)
+        if counts is None:
+            counts = HostCounts()
+            if self._take_row("deployments", key[0]):
+                self.deployments[key] = counts
+        return counts
 
     def _received(self, key: tuple[str, str]) -> HostCounts:
         counts = self.received.get(key)

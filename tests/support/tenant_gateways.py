@@ -30,21 +30,11 @@ class PlatformResponse:
         return self.status, self.body["error"]["reason"] if self.status >= 400 else ""
 
 
-class Platform:
-    """A gateway with shared state, a bundle signing key and an encryption key."""
+class GatewayApi:
+    """Calls the API of a running gateway."""
 
-    def __init__(self, cluster: Cluster, **changes: Any) -> None:
-        self.cluster = cluster
-        self.folder = cluster.nats.folder
-        self.encryption = {"key_file": str(seed_file(self.folder / "vault.seed", "the vault"))}
-        self.settings = issuing.settings(self.folder) | {
-            "identity": {"seed_file": str(seed_file(self.folder / "cluster.seed", "the cluster"))},
-            "encryption": self.encryption,
-            **changes,
-        }
-        self.settings["auth"]["trusted_terminators"] = ["127.0.0.1/32"]
-        self.gateway = cluster.gateway(self.settings)
-        self.url = f"http://127.0.0.1:{self.gateway.internal_port}"
+    def __init__(self, gateway: Gateway) -> None:
+        self.gateway = gateway
 
     def call(
         self,
@@ -84,6 +74,23 @@ class Platform:
         response = self.call(method, path, body, token)
         assert response.status < 300, response.body
         return response.body
+
+
+class Platform(GatewayApi):
+    """A gateway with shared state, a bundle signing key and an encryption key."""
+
+    def __init__(self, cluster: Cluster, **changes: Any) -> None:
+        self.cluster = cluster
+        self.folder = cluster.nats.folder
+        self.encryption = {"key_file": str(seed_file(self.folder / "vault.seed", "the vault"))}
+        self.settings = issuing.settings(self.folder) | {
+            "identity": {"seed_file": str(seed_file(self.folder / "cluster.seed", "the cluster"))},
+            "encryption": self.encryption,
+            **changes,
+        }
+        self.settings["auth"]["trusted_terminators"] = ["127.0.0.1/32"]
+        super().__init__(cluster.gateway(self.settings))
+        self.url = f"http://127.0.0.1:{self.gateway.internal_port}"
 
     def row(self, name: str) -> dict[str, Any]:
         """Return a gateway together with its `config`, or an empty dict if it has no report."""

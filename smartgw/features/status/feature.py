@@ -10,6 +10,7 @@ from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.status.apps.tracker import AppStatuses
 from smartgw.features.status.hostname_problems import HOSTNAME_PROBLEMS
 from smartgw.features.status.hostnames import HostnameStatuses
+from smartgw.routing.model_catalog import Deployment
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
@@ -57,6 +58,9 @@ class StatusFeature(Feature):
 
     def app(self, app_id: str) -> Status:
         return self.apps.status(app_id)
+
+    def deployment(self, app_id: str, deployment: Deployment) -> Status:
+        return self.apps.deployment(app_id, deployment)
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         self._listeners.append(listener)

@@ -76,6 +76,19 @@ class Traffic(Answer):
     rows: list[tuple[tuple[str, str], Packed]]
 
 
+class DeploymentsQuery(Model):
+    """Requests the calls to some deployments of a catalog. See `deployment_name`."""
+
+    key: SeriesKey
+    names: tuple[str, ...]
+
+
+class Deployments(Answer):
+    """The name, the last minute and the last hour of each deployment that had calls."""
+
+    rows: list[tuple[str, Packed, Packed]]
+
+
 class SeriesQuery(Model):
     """Requests the steps of some series from step `first` on."""
 
@@ -141,5 +154,6 @@ class QueryType(Generic[Q, A]):
 
 HOSTS: Final = QueryType("traffic_hosts", HostsQuery, HostPage)
 MINUTE: Final = QueryType("traffic_minute", MinuteQuery, Traffic)
+DEPLOYMENTS: Final = QueryType("traffic_deployments", DeploymentsQuery, Deployments)
 SERIES: Final = QueryType("traffic_series", SeriesQuery, Series)
 REQUESTS: Final = QueryType("traffic_requests", RequestsQuery, Requests)

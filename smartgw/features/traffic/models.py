@@ -221,6 +221,38 @@ class AppTrafficList(TablePage):
     apps: list[AppTraffic]
 
 
+class DeploymentTraffic(Model):
+    """A deployment's current health, and its calls in the last hour."""
+
+    id: str = Field(examples=["gpu"])
+    app: str | None = Field(examples=["qwen-gpu"])
+    shared: bool = Field(examples=[False], description="Whether `app` is another tenant's.")
+    weight: int = Field(examples=[1])
+    priority: int = Field(examples=[0])
+    state: Literal["live", "degraded", "down"]
+    message: str = Field(examples=["Requests reach the app."])
+    calls: int = Field(examples=[1204])
+    failed: int = Field(examples=[3], description="Includes calls that succeeded after a fallback.")
+    first_token_p50_ms: float | None = Field(
+        examples=[215.3], description="The median time to first token of successful streams."
+    )
+    first_token_p95_ms: float | None = Field(examples=[861.1])
+
+
+class ModelTraffic(Model):
+    """A model with its deployments, in order of priority."""
+
+    name: str = Field(examples=["qwen"])
+    default: bool
+    deployments: list[DeploymentTraffic]
+
+
+class ModelTrafficList(TablePage):
+    """A page of models."""
+
+    models: list[ModelTraffic]
+
+
 class ListedHost(HostSummary):
     """A host. For tenants, `apps` and `stats` cover only their own apps."""
 

@@ -51,14 +51,21 @@ class Table(StrEnum):
     """The requests over a rate limit, by client."""
     FORWARDS = auto()
     """The requests that other clusters served, by cluster. Only `HANDLED` has these."""
+    DEPLOYMENTS = auto()
+    """A catalog's calls by `deployment_name`, timed until the first token."""
+
+
+def deployment_name(model: str, deployment_id: str) -> str:
+    """Return the name of a row in `Table.DEPLOYMENTS`. IDs are unique only within a model."""
+    return f"{deployment_id} {model}"
 
 
 Part = tuple[Table, str]
-"""Narrows a series to a host (`Table.HOSTS`) or to an error reason (`Table.ERRORS`)."""
+"""Narrows a series to one row of a table, such as a host or an error reason."""
 
 
 def part_key(key: SeriesKey, part: Part) -> SeriesKey:
-    """Return the key of a part of a series in `Recorder.parts`."""
+    """Return the key of a part of a series in a `History`."""
     return key[0], "\n".join((key[1], *part))
 
 
@@ -216,6 +223,9 @@ class Recorder:
             yield Row(Table.RATE_LIMITED, key_of(app_id), client), Tally(count)
         for cluster, count in counts.forwards.items():
             yield Row(Table.FORWARDS, HANDLED, cluster), Tally(count)
+        for (app_id, model, deployment_id), calls in counts.deployments.items():
+            name = deployment_name(model, deployment_id)
+            yield Row(Table.DEPLOYMENTS, key_of(app_id), name), Tally.of(calls)
 
     def _count(self, number: int, row: Row, tally: Tally) -> None:
         if self._steps[number].add(row, tally):
@@ -240,6 +250,9 @@ class Recorder:
             self.minute.add(row, tally, sign=-1)
             if row.table is Table.HEALTH:
                 self._baselines.add(row.key, number * STEP_SECONDS, tally)
+            elif row.table is Table.DEPLOYMENTS:
+                key = part_key(row.key, (row.table, row.name))
+                self._baselines.add(key, number * STEP_SECONDS, tally)
             yield
 
     # ---- reading ----
@@ -254,6 +267,12 @@ class Recorder:
         first = since // _BASELINE_TIER.seconds
         records = self._baselines.records(key, tier=0)
         return Tally.sum(Tally.unpack(packed) for step, packed in records if step >= first)
+
+    def deployment_hour(self, key: SeriesKey, name: str, now: float) -> Tally:
+        """Return the last hour of a row in `Table.DEPLOYMENTS`."""
+        total = self.baseline(part_key(key, (Table.DEPLOYMENTS, name)), since=now - 3600)
+        total.add(self.minute.rows(Table.DEPLOYMENTS, key).get(name, Tally()))
+        return total
 
     def records(self, key: SeriesKey, tier: int) -> Iterator[tuple[int, list[int]]]:
         """Return the steps of a series with their packed tallies, including the current step."""

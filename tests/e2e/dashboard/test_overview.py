@@ -386,7 +386,7 @@ async def test_apps_show_the_status_that_the_api_computes(
 
         await dashboard.go(f"apps/{app}-models")
         await dashboard.wait_text("Live", ".app-header")
-        await dashboard.wait_text(f"Served by {server}")
+        await dashboard.wait_text(server, "table[aria-label=Models]")
         assert "No hosts" not in await dashboard.text()
         await dashboard.screenshot(tmp_path / f"app-catalog-{user}.png")
 

@@ -21,7 +21,7 @@ from tests.support.generations import (
     signal_and_wait,
 )
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tenant_gateways import Platform, PlatformResponse
+from tests.support.tenant_gateways import GatewayApi, PlatformResponse
 from tests.support.upstreams import Connection, Request, per_request
 
 pytestmark = pytest.mark.slow
@@ -29,11 +29,8 @@ pytestmark = pytest.mark.slow
 ENDPOINTS = ("traffic", "traffic/history", "traffic/apps", "hosts", "requests")
 
 
-class Api(Platform):
-    """Calls the API of a running gateway."""
-
-    def __init__(self, gateway: Gateway) -> None:
-        self.gateway = gateway
+class Api(GatewayApi):
+    """Reads traffic as the operator or as a tenant."""
 
     def response(self, path: str, tenant: str = "") -> PlatformResponse:
         token = issuer.token(tenants=[tenant]) if tenant else self.gateway.operator_token()

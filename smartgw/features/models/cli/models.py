@@ -14,9 +14,10 @@ from smartgw.base.merge_patch import merge_patch
 from smartgw.client.client import action, connect, segment
 from smartgw.client.edits import Option, changed_fields, option_arguments, or_unset
 from smartgw.client.errors import CommandError
-from smartgw.client.output import field_lines, listing, print_result
+from smartgw.client.output import field_lines, listing, print_result, table
 from smartgw.client.parser import Command, argument, argument_type
 from smartgw.client.resource import Item, already_exists
+from smartgw.client.traffic import milliseconds, warn_about_coverage
 from smartgw.features.apps.cli.options import BUDGET, CALLERS, optional_dict
 from smartgw.routing.model_catalog import ANY_MODEL, ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
@@ -114,10 +115,42 @@ def _list(args: argparse.Namespace) -> int:
 
 
 def _show(args: argparse.Namespace) -> int:
-    app = connect(args).get(f"/api/v3/apps/{segment(args.app)}", name=args.app)
-    models = _table({args.app: app["catalog"]} if app["catalog"] else {})
+    api = connect(args)
+    app = api.get(f"/api/v3/apps/{segment(args.app)}", name=args.app)
+    pages = list(api.pages(f"/api/v3/traffic/apps/{segment(args.app)}/models"))
+    warn_about_coverage("models", pages[-1])
+    models = [model for page in pages for model in page["models"]]
     settings = {"hostnames": app["served"], "budget": app["budget"], **(app["llm"] or {})}
-    return print_result(args, app, [*models, "", *field_lines(settings)])
+    lines = [
+        *_table({args.app: app["catalog"]} if app["catalog"] else {}),
+        "",
+        *field_lines(settings),
+        *_traffic_lines(models),
+    ]
+    return print_result(args, app | {"models": models}, lines)
+
+
+def _traffic_lines(models: Sequence[Item]) -> Iterator[str]:
+    rows = [
+        (
+            model["name"],
+            deployment["id"],
+            f"{deployment['calls']:,}",
+            f"{deployment['failed']:,}",
+            milliseconds(deployment["first_token_p50_ms"]),
+            milliseconds(deployment["first_token_p95_ms"]),
+            "live"
+            if deployment["state"] == "live"
+            else "{state}: {message}".format_map(deployment),
+        )
+        for model in models
+        for deployment in model["deployments"]
+    ]
+    if rows:
+        yield ""
+        yield "Calls and time to first token in the last hour:"
+        headings = ("MODEL", "DEPLOYMENT", "CALLS", "FAILED", "MEDIAN", "P95", "HEALTH")
+        yield from table([headings, *rows])
 
 
 def _table(catalogs: Item) -> Iterator[str]:
@@ -282,7 +315,7 @@ COMMAND = Command(
     run=_write,
     actions={
         "list": action("list the models in all catalogs", run=_list),
-        "show": action("show a catalog's models and LLM settings", _APP, run=_show),
+        "show": action("show a catalog's settings, health and remaining budgets", _APP, run=_show),
         "create": action(
             "add a model to a catalog",
             _APP,

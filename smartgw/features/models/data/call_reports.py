@@ -5,6 +5,7 @@ from typing import Final
 
 from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.call import MeteredCall
+from smartgw.features.models.data.fallback import UNSERVED
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.usage import TokenCounts
 from smartgw.routing.model_catalog import ANY_MODEL, cost_of, find_price
@@ -16,6 +17,9 @@ MAX_NAMES_PER_CALLER: Final = 16
 """Maximum unconfigured model names that get usage rows, per caller, day and worker."""
 _MAX_NAMES: Final = 16_384
 _DAY_SECONDS: Final = 86_400
+_CALLER_ERRORS: Final = ("", "4xx", "client_disconnected")
+_ACCOUNT_STATUSES: Final = (401, 402, 403, 429)
+"""With these, a model server rejects the deployment's key or account, rather than the call."""
 _PLAUSIBLE_NAME: Final = re.compile(r"(?!sgw_)[\w./][\w.:/@+ -]{0,127}", re.ASCII)
 """Matches plausible model names, but not an API key sent as the model by mistake."""
 
@@ -99,12 +103,16 @@ def report_call(
         report.cost = cost_of(
             price, prompt=tokens.input, cached=tokens.cached, output=tokens.output
         )
+    if deployed is not None and call.fallback is not None and call.fallback.abandoned:
+        tried = {attempt.deployment_id for attempt in call.fallback.abandoned}
+        report.abandoned = tuple(tried - {deployed.deployment_id})
     if not report.counted or _is_rejected(exchange):
         return report
 
     report.operation = call.format.name
     report.deployment = "" if deployed is None else deployed.deployment_id
     report.error = _error(exchange, call)
+    report.failed = _blames_deployment(exchange, report.error)
     output = None if call.usage is None else call.usage.output
     if not report.error and output is not None and output.first_token_at is not None:
         report.time_to_first_token = max(0.0, output.first_token_at - exchange.started)
@@ -135,6 +143,12 @@ def _counts_here(exchange: Exchange, call: MeteredCall) -> bool:
 
 def _is_rejected(exchange: Exchange) -> bool:
     return exchange.reason is not None and 400 <= exchange.status < 500
+
+
+def _blames_deployment(exchange: Exchange, error: str) -> bool:
+    if exchange.reason is not None:
+        return exchange.reason in UNSERVED
+    return error not in _CALLER_ERRORS or exchange.status in _ACCOUNT_STATUSES
 
 
 def _estimate(call: MeteredCall) -> TokenCounts:

@@ -7,11 +7,14 @@ from typing import Final, NamedTuple
 from smartgw.base.errors import Reason
 from smartgw.features.models.data.held_body import MISSING, HeldBody
 from smartgw.features.models.data.operations import TOKEN_COUNTS, CallFormat
+from smartgw.routing.clusters.retries import OUTCOMES, PEER_REASONS
 from smartgw.routing.rules.routed import DeployedCall
 from smartgw_hosts.http.heads import ResponseHead
 
 DECLINED: Final = frozenset((429, 503, 529))
 """Statuses which indicate that a model server did not run the call."""
+UNSERVED: Final = frozenset((*OUTCOMES, *PEER_REASONS.values()))
+"""Failure reasons caused by the hosts or clusters that were tried, not by the request."""
 MAX_ERROR_BODY: Final = 65_536
 """Bytes of an error response that are saved while other servers are tried."""
 _STATEFUL_FIELDS: Final = ("store", "background", "previous_response_id", "conversation")

@@ -7,6 +7,7 @@ from smartgw.base.errors import Reason
 from smartgw.features.models.data.call import call_of
 from smartgw.features.models.data.fallback import (
     DECLINED,
+    UNSERVED,
     CooldownKey,
     Cooldowns,
     Fallback,
@@ -19,7 +20,7 @@ from smartgw.proxy.router import MAX_HOSTS_TRIED
 from smartgw.proxy.selection import Selector
 from smartgw.routing.clusters.failover import Outcome, RetryPlan
 from smartgw.routing.clusters.forward_status import parse
-from smartgw.routing.clusters.retries import OUTCOMES, PEER_REASONS, Failure
+from smartgw.routing.clusters.retries import PEER_REASONS, Failure
 from smartgw.routing.rules.document import HOSTS
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.telemetry.counters import FallbackCause
@@ -30,8 +31,6 @@ from smartgw_hosts.http.heads import ResponseHead
 
 _ERROR_BODY_SECONDS: Final = 1.0
 """How long a fallback waits for the body of a model server's error response."""
-_UNSERVED: Final = frozenset((*OUTCOMES, *PEER_REASONS.values()))
-"""Failure reasons caused by the hosts or clusters that were tried, not by the request."""
 
 
 class ModelRouter(Selector):
@@ -259,7 +258,7 @@ class ModelRouter(Selector):
         """Try the next deployment. After the last one, return a server's last response, if any."""
         router, fallback, routed = self._router, _fallback_of(exchange), exchange.routed
         unsent = exchange.sent is Sent.NONE and router.may_retry(exchange, Failure.NOT_SERVED)
-        if not unsent or router.is_overdue(exchange) or reason not in _UNSERVED:
+        if not unsent or router.is_overdue(exchange) or reason not in UNSERVED:
             return False
         if fallback.failure is None and reason is not Reason.NO_UPSTREAM:
             fallback.failure = reason

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from smartgw.base.hostnames import canonical_label
 from smartgw.features.apps.records import App
+from smartgw.routing.model_catalog import Deployment
 from smartgw.routing.rules.document import (
     HOSTS,
     AppUpstream,
@@ -77,7 +78,7 @@ def destinations(app: App, document: bytes | None) -> tuple[Destination, ...] | 
             Destination(
                 f'Model "{model}"',
                 tuple(
-                    Hosts(deployment.app_id, deployment=deployment.deployment_id)
+                    deployment_target(app, deployment)
                     for deployment in deployments
                     if deployment.weight
                 ),
@@ -92,6 +93,11 @@ def destinations(app: App, document: bytes | None) -> tuple[Destination, ...] | 
         label = route.name and f'Route "{route.name}"'
         distinct.setdefault((targets, is_default), Destination(label, targets, is_default))
     return tuple(distinct.values())
+
+
+def deployment_target(app: App, deployment: Deployment) -> Target:
+    """Return where a deployment of the catalog `app` sends its calls."""
+    return Hosts(deployment.app_id, deployment=deployment.deployment_id)
 
 
 def _targets(app: App, rules: Rules, route: Route) -> Iterator[Target]:

@@ -20,8 +20,15 @@ from smartgw.features.apps.records import POLICIES, App, rules_key
 from smartgw.features.hosts.problems import APP_DOWN
 from smartgw.features.status.apps import decide
 from smartgw.features.status.apps.findings import down_findings
-from smartgw.features.status.apps.routes import Destination, Hosts, Url, destinations
+from smartgw.features.status.apps.routes import (
+    Destination,
+    Hosts,
+    Url,
+    deployment_target,
+    destinations,
+)
 from smartgw.features.status.apps.upstreams import Upstreams
+from smartgw.routing.model_catalog import Deployment
 from smartgw.state.config_state import StateDiff
 from smartgw.telemetry.metrics import Family, by_label
 from smartgw.telemetry.problem import Finding, Severity, SubjectKind
@@ -119,6 +126,13 @@ class AppStatuses:
         status = decide.fault("not_registered", app_id, LiveState.PENDING)
         return replace(status, since=self._context.started_at)
 
+    def deployment(self, app_id: str, deployment: Deployment) -> Status:
+        """Return the status that a catalog would have with only this deployment."""
+        if (app := get_app(self._context.state, app_id)) is None:
+            return self.status(app_id)
+        destination = Destination("", (deployment_target(app, deployment),))
+        return decide.serving_status(app, [destination], self._facts())
+
     def metric(self) -> Family:
         """Return the metric that counts apps by state."""
         counts = {state.value: self._counts[state] for state in LiveState}
@@ -198,21 +212,23 @@ class AppStatuses:
         key = app.policy_key
         if key and key in context.state.records and key not in context.applier.active_state.records:
             return decide.fault("policy_rejected", app.app_id, policy=app.policy)
-        facts = decide.Facts(
-            state=context.state,
-            view=context.view,
-            unreachable=context.heartbeat.unreachable,
-            reported=self._upstreams.reported,
-            groups=self._upstreams.groups,
-        )
         routing = self._routing.get(app.app_id)
         found = destinations(app, None) if routing is None else routing.destinations
-        status = decide.serving_status(app, found, facts)
+        status = decide.serving_status(app, found, self._facts())
         before = self._serving.get(app.app_id)
         # The records of lost hosts expire, which must not make an outage look like a new app.
         if status.state is LiveState.PENDING and before and _has_had_hosts(before):
             return replace(status, state=LiveState.DOWN)
         return status
+
+    def _facts(self) -> decide.Facts:
+        return decide.Facts(
+            state=self._context.state,
+            view=self._context.view,
+            unreachable=self._context.heartbeat.unreachable,
+            reported=self._upstreams.reported,
+            groups=self._upstreams.groups,
+        )
 
     def _combine(self, app_id: str, serving: Status) -> Status:
         status = decide.with_hostnames(serving, self.reachability(app_id))

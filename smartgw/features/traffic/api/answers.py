@@ -15,7 +15,7 @@ from smartgw.features.traffic import messages, models
 from smartgw.features.traffic.history import HANDLED, TIERS, SeriesKey
 from smartgw.features.traffic.messages import MAX_RANKED
 from smartgw.features.traffic.peers import Peers
-from smartgw.features.traffic.recorder import Recorder, part_key
+from smartgw.features.traffic.recorder import Recorder, Table, part_key
 from smartgw.features.traffic.tally import Tally
 from smartgw.telemetry.failed_requests import MESSAGES, FailedRequest
 from smartgw_hosts.registry.records import HostRecord
@@ -38,6 +38,7 @@ class LocalAnswers:
         """Register the handlers."""
         peers.serve(messages.HOSTS, self._host_page)
         peers.serve(messages.MINUTE, self._minute)
+        peers.serve(messages.DEPLOYMENTS, self._deployments)
         peers.serve(messages.SERIES, self._series)
         peers.serve(messages.REQUESTS, self._requests)
 
@@ -77,6 +78,15 @@ class LocalAnswers:
                 if names is None or name in names:
                     tallies[(cluster, name) if name else key].add(tally)
         return messages.Traffic.model_construct(rows=await _busiest(tallies))
+
+    async def _deployments(self, query: messages.DeploymentsQuery) -> messages.Deployments:
+        rows = []
+        async for name in slices.sliced(query.names):
+            minute = self._recorder.minute.rows(Table.DEPLOYMENTS, query.key).get(name, Tally())
+            hour = self._recorder.deployment_hour(query.key, name, time.time())
+            if hour.requests:
+                rows.append((name, minute.pack(), hour.pack()))
+        return messages.Deployments.model_construct(rows=rows)
 
     async def _series(self, query: messages.SeriesQuery) -> messages.Series:
         recorder = self._recorder

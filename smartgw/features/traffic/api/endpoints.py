@@ -69,6 +69,15 @@ class TrafficApi(Endpoints, tag="gateway"):
         """
         return Reply(await self._view(call).app(call.path["app_id"]))
 
+    @endpoint("GET", "/api/v3/traffic/apps/{app_id}/models", models.ModelTrafficList)
+    async def read_model_traffic(self, call: ApiRequest, query: models.TableQuery) -> Reply:
+        """List a catalog's models with their traffic.
+
+        Returns the health of each deployment, and this catalog's calls to it in the last hour,
+        summed over all gateways. A gateway's counts start over when it restarts.
+        """
+        return Reply(await self._view(call).catalog_models(call.path["app_id"], query))
+
     @endpoint(
         "GET",
         "/api/v3/hosts",

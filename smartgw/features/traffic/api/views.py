@@ -11,7 +11,7 @@ from smartgw.base import slices
 from smartgw.base.permissions import DEFAULT_TENANT, Permissions
 from smartgw.control.api.responses import bad_parameter, unknown
 from smartgw.control.context import Context
-from smartgw.control.live_status import LiveState
+from smartgw.control.live_status import LiveState, Status
 from smartgw.features.apps.exposure import access_view
 from smartgw.features.apps.queries import get_app, serving_app
 from smartgw.features.hosts.api.hosts import HostRow
@@ -22,8 +22,15 @@ from smartgw.features.traffic.history import ENTERED, HANDLED, TIERS, SeriesKey
 from smartgw.features.traffic.inventory import AppEntry, HostCount, HostIndex, HostKey, state_rank
 from smartgw.features.traffic.messages import A, Q, QueryType
 from smartgw.features.traffic.peers import MAX_CACHE_SECONDS, Peers
-from smartgw.features.traffic.recorder import STEP_SECONDS, Part, Table, minute_seconds
+from smartgw.features.traffic.recorder import (
+    STEP_SECONDS,
+    Part,
+    Table,
+    deployment_name,
+    minute_seconds,
+)
 from smartgw.features.traffic.tally import Tally
+from smartgw.routing.model_catalog import Deployment, ModelCatalog
 from smartgw.telemetry.failed_requests import MESSAGES
 
 Json = dict[str, Any]
@@ -47,6 +54,8 @@ _TRAFFIC_COLUMNS: Final[Mapping[str, Callable[[Tally], float | None]]] = {
 _ROWS_PER_QUERY: Final = 200
 """This many IDs or failed requests fit in one NATS message."""
 _URGENCY: Final = (LiveState.DOWN, LiveState.DEGRADED, LiveState.LIVE, LiveState.PENDING)
+_DEGRADED_RATIO: Final = 0.25
+"""A reachable deployment is degraded if this share of the last minute's calls failed."""
 _NO_TRAFFIC: Final = Tally()
 _NO_HOSTS: Final = HostCount()
 
@@ -250,6 +259,67 @@ class View:
             raise unknown("app", app_id)
         return self._tenant_of(app_id) or DEFAULT_TENANT, app_id
 
+    # ---- models ----
+
+    async def catalog_models(self, app_id: str, query: models.TableQuery) -> Json:
+        """Return a `ModelTrafficList`, which is empty if the app is not a catalog."""
+        key = self._find_app(app_id)
+        app = get_app(self._state, app_id)
+        if app is None:
+            raise unknown("app", app_id)
+        catalog = (app.access and app.access.catalog) or ModelCatalog({})
+        found = [model for model in catalog.models if query.match.lower() in model.lower()]
+        page = found[query.offset : query.offset + query.limit]
+        deployments = {
+            deployment_name(model, deployment.deployment_id): (model, deployment)
+            for model in page
+            for deployment in sorted(catalog.models[model], key=lambda entry: entry.priority)
+        }
+        minute, hour = await self._deployment_calls(key, tuple(deployments))
+        rows: dict[str, Json] = {
+            model: {"name": model, "default": model == catalog.default, "deployments": []}
+            for model in page
+        }
+        async for name, (model, deployment) in slices.sliced(deployments.items()):
+            row = self._deployment_row(app_id, deployment, minute[name], hour[name])
+            rows[model]["deployments"].append(row)
+        fields = self._page_fields(query, len(found), len(catalog.models))
+        return {"models": list(rows.values()), **fields}
+
+    async def _deployment_calls(
+        self, key: SeriesKey, names: tuple[str, ...]
+    ) -> tuple[Mapping[str, Tally], Mapping[str, Tally]]:
+        """Return the last minute and the last hour of deployments, summed over the gateways."""
+        minute: defaultdict[str, Tally] = defaultdict(Tally)
+        hour: defaultdict[str, Tally] = defaultdict(Tally)
+        # Even an empty page needs a query, to determine its coverage.
+        for start in range(0, len(names) or 1, _ROWS_PER_QUERY):
+            query = messages.DeploymentsQuery(key=key, names=names[start : start + _ROWS_PER_QUERY])
+            for answer in (await self._query(messages.DEPLOYMENTS, query)).values():
+                async for name, last_minute, last_hour in slices.sliced(answer.rows):
+                    minute[name].add(Tally.unpack(last_minute))
+                    hour[name].add(Tally.unpack(last_hour))
+        return minute, hour
+
+    def _deployment_row(
+        self, app_id: str, deployment: Deployment, minute: Tally, hour: Tally
+    ) -> Json:
+        status = self._context.statuses.deployment(app_id, deployment)
+        state, message = _deployment_health(status, minute)
+        return {
+            "id": deployment.deployment_id,
+            "app": deployment.app_id,
+            "shared": self._tenant_of(deployment.app_id) not in (None, self._tenant_of(app_id)),
+            "weight": deployment.weight,
+            "priority": deployment.priority,
+            "state": state.value,
+            "message": message,
+            "calls": hour.requests,
+            "failed": hour.failed,
+            "first_token_p50_ms": hour.latency_ms(0.5),
+            "first_token_p95_ms": hour.latency_ms(0.95),
+        }
+
     # ---- hosts ----
 
     async def hosts(self, query: models.HostQuery) -> Json:
@@ -432,6 +502,16 @@ class View:
             "p50_ms": tally.latency_ms(0.5),
             "p95_ms": tally.latency_ms(0.95),
         }
+
+
+def _deployment_health(status: Status, minute: Tally) -> tuple[LiveState, str]:
+    """Return a state and its message. A server can pass its health check but fail its calls."""
+    if not status.live:
+        return LiveState.DOWN, status.message
+    if minute.failed and minute.failed >= _DEGRADED_RATIO * minute.requests:
+        message = f"{minute.failed / minute.requests:.0%} of calls failed in the last minute."
+        return LiveState.DEGRADED, message
+    return status.state, status.message
 
 
 def _without_forwarding_copies(requests: list[models.FailedRequest]) -> list[models.FailedRequest]:

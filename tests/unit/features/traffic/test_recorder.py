@@ -9,6 +9,7 @@ from smartgw.features.traffic import recorder as recording
 from smartgw.features.traffic.history import ENTERED, HANDLED, TIERS, History, SeriesKey
 from smartgw.features.traffic.recorder import Recorder, Table
 from smartgw.features.traffic.tally import Tally
+from smartgw.telemetry.model_counts import CallReport
 from smartgw.telemetry.traffic_counts import MAX_KEYS, TrafficCounts
 
 START = 1_800_000_000
@@ -51,6 +52,26 @@ def test_every_tier_has_each_request_once() -> None:
     assert requests(recorder, SHOP) == {0: 3, 10: 4, 290: 8, 300: 16, 3600: 32}
     assert requests(recorder, ("acme", ""), 1) == {0: 15, 300: 16, 3600: 32}
     assert requests(recorder, ENTERED, 2) == {0: 31, 3600: 32}
+
+
+def test_the_calls_to_a_deployment_are_kept_for_an_hour() -> None:
+    recorder = Recorder("east/g1", lambda _: "acme")
+    report = CallReport(
+        "qwen", configured=True, deployment="spare", abandoned=("gpu",), time_to_first_token=0.3
+    )
+    worker = TrafficCounts()
+    worker.count_deployments("shop", report)
+    merged = TrafficCounts()
+    merged.add(worker)
+    for offset, expected in ((0, 1), (1800, 2), (3660, 2)):
+        record(recorder, merged, START + offset)
+        gpu, spare = (
+            recorder.deployment_hour(SHOP, recording.deployment_name("qwen", name), START + offset)
+            for name in ("gpu", "spare")
+        )
+        assert gpu == Tally(expected, failed=expected)
+        assert (spare.requests, spare.failed) == (expected, 0)
+        assert spare.latency_ms(0.5) == pytest.approx(300, rel=0.2)
 
 
 def test_a_step_is_complete_while_it_moves_to_the_history() -> None:

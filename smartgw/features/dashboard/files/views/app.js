@@ -16,14 +16,8 @@ import {
   stats,
   table,
 } from "../ui/index.js";
-import {
-  certificatesCard,
-  domainsCard,
-  keysCard,
-  modelsCard,
-  routesCard,
-  usageCard,
-} from "./app/cards.js";
+import { certificatesCard, domainsCard, keysCard, routesCard, usageCard } from "./app/cards.js";
+import { budgetsCard, loadBudgets, loadModels, modelsCard } from "./app/models.js";
 import { hostColumns, hostKey } from "./hosts/columns.js";
 import { optional, unsorted, viewAll } from "./shared/common.js";
 import { requestTable } from "./shared/failed-requests.js";
@@ -50,7 +44,9 @@ async function fetchConfiguration(app) {
     optional(get("keys", { app, limit: MAX_LISTED })),
     optional(get("usage", { app, group_by: "model" })),
   ]);
-  return { record, routes, domains, certificates, keys, usage };
+  const hasBudgets = record?.protocol === "llm" || record?.budget;
+  const budgets = hasBudgets ? await loadBudgets(app) : undefined;
+  return { record, routes, domains, certificates, keys, usage, budgets };
 }
 
 /**
@@ -171,7 +167,8 @@ export default {
       get("requests", { app: appId, limit: MAX_REQUESTS }),
       loadConfiguration(route.params),
     ]);
-    return { app, problems, traffic, hosts, requests, ...configuration };
+    const models = configuration.record?.catalog && (await loadModels(route));
+    return { app, problems, traffic, hosts, requests, models, ...configuration };
   },
 
   render(data) {
@@ -186,11 +183,13 @@ export default {
       html`${statusNotice(app.status)} ${problemList(relatedProblems(data))} ${coverageNote(app.coverage)}
       ${hosts.found ? nothing : hostList}
       ${stats(trafficStats(app.stats, app.hosts.total ? app.hosts : undefined))}
+      ${data.models ? modelsCard(app.app_id, data.models) : nothing}
+      ${data.budgets === undefined ? nothing : budgetsCard(record, data.budgets)}
       <div class="page-heading"><h2>Traffic</h2>${rangePicker()}</div>
       ${trafficCharts(traffic)} ${hosts.found ? hostList : nothing} ${requestsCard(app, requests)}
       <div class="two-columns">
         ${detailsCard(app, record)}
-        ${record?.catalog ? modelsCard(app.app_id, record.catalog) : routesCard(app.app_id, routes?.routes ?? [])}
+        ${record?.catalog ? nothing : routesCard(app.app_id, routes?.routes ?? [])}
         ${domainsCard(app.app_id, domains?.domains)} ${certificatesCard(certificates?.certificates)}
         ${keysCard(app.app_id, keys?.keys)} ${usageCard(app.app_id, modelUsage)}
       </div>`,

@@ -22,20 +22,6 @@ export function routesCard(appId, routes) {
 
 /**
  * @param {string} appId
- * @param {{models: Record<string, {app: string}[]>}} catalog
- */
-export function modelsCard(appId, { models }) {
-  const items = Object.entries(models).map(([name, deployments]) => ({
-    name,
-    note: `Served by ${[...new Set(deployments.map(({ app }) => app))].join(", ")}`,
-    value: plural(deployments.length, "deployment"),
-  }));
-  const target = href("apps", appId, "usage");
-  return itemCard({ title: "Models", target, items, empty: "No models." });
-}
-
-/**
- * @param {string} appId
  * @param {any[] | undefined} domains
  */
 export function domainsCard(appId, domains) {

@@ -42,6 +42,19 @@ export function healthyOfTotal({ healthy, total }) {
   return `${count(healthy)} of ${count(total)}`;
 }
 
+/**
+ * A bar that shows how much of a limit is used.
+ * @param {string} tone As for `badge`.
+ * @param {number} share 1 at the limit.
+ * @param {unknown} label
+ */
+export function meter(tone, share, label) {
+  return html`<div class="meter tone-${tone}" title="${percent(share)} used">
+    <span>${label}</span>
+    <svg aria-hidden="true"><rect width="${100 * Math.min(1, share)}%" height="100%"></rect></svg>
+  </div>`;
+}
+
 export function addAppButton() {
   return button({
     label: "Add app",

@@ -1,6 +1,6 @@
 // A tenant's quotas and how much of each is used. Operators can change the limits.
 import { get, getOrNull, path } from "../../core/api.js";
-import { count, humanize, percent } from "../../core/format.js";
+import { count, humanize } from "../../core/format.js";
 import { setQuery } from "../../core/router.js";
 import { isOperator, session } from "../../core/session.js";
 import {
@@ -18,6 +18,7 @@ import {
   paginate,
   table,
 } from "../../ui/index.js";
+import { meter } from "../shared/common.js";
 import { saveTenant } from "../tenants.js";
 import { sectionSwitch } from "./sections.js";
 
@@ -92,14 +93,10 @@ function statusOf(quota) {
 
 /** @param {Quota} quota */
 function usageCell(quota) {
-  const share = Math.min(1, shareOf(quota));
-  return html`<div class="quota-usage tone-${statusOf(quota).tone}" title="${percent(share)} used">
-    <span>
-      ${amount(quota, quota.usage)} <span class="text-muted">of ${amount(quota, quota.limit)}</span>
-      ${quota.is_default ? nothing : html`<span class="text-muted">(custom)</span>`}
-    </span>
-    <svg aria-hidden="true"><rect width="${100 * share}%" height="100%"></rect></svg>
-  </div>`;
+  const label = html`${amount(quota, quota.usage)}
+    <span class="text-muted">of ${amount(quota, quota.limit)}</span>
+    ${quota.is_default ? nothing : html`<span class="text-muted">(custom)</span>`}`;
+  return meter(statusOf(quota).tone, shareOf(quota), label);
 }
 
 /**
