@@ -160,6 +160,11 @@ COMMANDS = {
         Group.MANAGE,
         "Manage the API keys that clients use to call apps",
     ),
+    "budgets": Entry(
+        "smartgw.features.models.cli.budgets",
+        Group.MANAGE,
+        "Show remaining budgets, and share budgets among API keys",
+    ),
     "tokens": Entry(
         "smartgw.features.credentials.tokens.cli", Group.MANAGE, "Manage API tokens and join tokens"
     ),

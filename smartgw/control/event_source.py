@@ -19,6 +19,8 @@ class Observation:
         audience: The tenants whose webhooks get the event. None stands for the platform.
         identity: The JSON fields of all events about the subject, including the final one.
         details: Returns further JSON fields. Called only if there is an event.
+        remember_until: The Unix time before which the subject does not count as gone, even if it
+            is no longer observed. If it returns in the same state, the event is not repeated.
     """
 
     subject: str
@@ -27,6 +29,7 @@ class Observation:
     audience: tuple[str | None, ...]
     identity: Mapping[str, Any]
     details: Callable[[], Mapping[str, Any]] = dict
+    remember_until: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +37,7 @@ class EventSource:
     """A group of event types named `NAME.STATE`. Add it to `Context.event_sources`.
 
     Attributes:
-        final_state: Reported when a subject is no longer observed.
+        final_state: Reported when a subject is no longer observed. If empty, nothing is reported.
         observe: Given the audiences that have a webhook, yields all current subjects. It runs on
             one gateway, at most once a second. It must not block the event loop for long.
         is_complete: Returns False while a subject may be missing only because it is not known yet.
@@ -51,4 +54,4 @@ class EventSource:
 
     @property
     def types(self) -> list[str]:
-        return [f"{self.name}.{state}" for state in (*self.states, self.final_state)]
+        return [f"{self.name}.{state}" for state in (*self.states, self.final_state) if state]

@@ -36,7 +36,7 @@ from smartgw.routing.rules.plugin_entry import SIGN_IN_PATHS, PluginEntry
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.rules.table import RouteMiss
 from smartgw.routing.snapshot import Snapshot, VirtualHost
-from smartgw.routing.wellknown import PROBE_PATH, is_download, is_reserved
+from smartgw.routing.wellknown import BUDGETS_PATH, PROBE_PATH, is_download, is_reserved
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
@@ -317,7 +317,7 @@ class Filters:
         exchange.vhost = vhost
         if self._targets.snapshot.multi_tenant:
             exchange.tenant = vhost.tenant or DEFAULT_TENANT
-        if is_reserved(exchange.request.target):
+        if is_reserved(exchange.request.target) and not _reads_budgets(exchange, vhost):
             return Reason.RESERVED_PATH
         if exchange.request.upgrade:
             exchange.upgrade = headers.upgrade_to_try(exchange.request, self._upgrades)
@@ -468,7 +468,7 @@ class Filters:
                 exchange.routed = Routed(None, (self.sign_in_gate(),))
                 return None
             plugins = (self.sign_in_gate(), *plugins)
-        if rules is None or not rules.rows:
+        if rules is None or not rules.rows or _reads_budgets(exchange, vhost):
             exchange.routed = Routed(None, plugins)
             return None
         request, sni = exchange.request, exchange.downstream.client_address.server_name
@@ -526,6 +526,12 @@ class Filters:
         """Release the slot of an admitted exchange."""
         assert exchange.vhost is not None
         self._in_flight.remove(exchange.tenant, exchange.vhost.app_id)
+
+
+def _reads_budgets(exchange: Exchange, vhost: VirtualHost) -> bool:
+    if vhost.policy.access is None:
+        return False
+    return exchange.request.target == BUDGETS_PATH and exchange.request.method == b"GET"
 
 
 def _bypasses_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:

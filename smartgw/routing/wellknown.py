@@ -15,6 +15,8 @@ PROBE_PATH: Final = b"/.well-known/smartgw/edge/"
 """The prefix of probe requests, which is also reserved on the gateway's own hostnames."""
 DOWNLOAD_PATH: Final = "/.well-known/smartgw/install/"
 """The prefix of the installer's files."""
+BUDGETS_PATH: Final = b"/.well-known/smartgw/budgets"
+"""Where a caller reads its remaining budgets. The `price` filter answers instead of a host."""
 
 _DOWNLOAD = re.compile(re.escape(DOWNLOAD_PATH).encode() + b"[0-9a-f]{64}")
 _DOWNLOAD_BYTES: Final = len(DOWNLOAD_PATH) + 64

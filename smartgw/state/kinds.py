@@ -97,6 +97,8 @@ class Kind(Generic[R]):
             with slashes as separators.
         listed: Returns whether `ConfigState.listed` includes a record. Use it for the few records
             that writes need to find, so that no write has to scan the whole state.
+        ends_with_tenant: Whether deleting a tenant deletes its `listed` records, so that the next
+            tenant of that name does not inherit them.
         claims: Returns the record's names that must be unique across the state.
         claimant: Given a key, returns the ID that identifies the record in name conflict errors.
         check_names: Raises NameTaken if a record claims a reserved name.
@@ -129,6 +131,7 @@ class Kind(Generic[R]):
     quota: str | None = None
     path: Callable[[str], str | None] = lambda _: None
     listed: Callable[[R], bool] | None = None
+    ends_with_tenant: bool = False
     claims: Callable[[R], tuple[str, ...]] | None = None
     claimant: Callable[[str], str] = str
     check_names: Callable[[R, Reserved], None] = lambda *_: None

@@ -44,6 +44,7 @@ DOES_IO = _patterns("""
     smartgw.features.certificates.supplied: checks
     smartgw.features.changes: backup history
     smartgw.features.credentials: join_tokens
+    smartgw.features.credentials.keys: budget_groups_api
     smartgw.features.credentials.tokens: kinds oidc records sessions sessions_api
     smartgw.features.dashboard: pages
     smartgw.features.distribution: downloads

@@ -355,6 +355,7 @@ KINDS: Final = (
         staging=Staging(missing_file=_missing_file),
         effects=policy_effects,
         quota="policies",
+        ends_with_tenant=True,
         path=_policy_path,
     ),
     DELETED_APP_KIND,

@@ -9,6 +9,8 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.credentials.join_tokens import JoinTokensApi
 from smartgw.features.credentials.keys.api import KeysApi
+from smartgw.features.credentials.keys.budget_groups import GROUPS, check_budget_groups
+from smartgw.features.credentials.keys.budget_groups_api import BudgetGroupsApi
 from smartgw.features.credentials.keys.records import KEYS, KINDS
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.credentials.tokens.api import TokensApi
@@ -25,19 +27,21 @@ from smartgw.features.distribution.feature import DistributionFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Refusal
-from smartgw.proxy.worker.topics import API_KEY_USED, API_KEYS, API_TOKEN_DIGESTS
+from smartgw.proxy.worker.topics import API_KEY_USED, API_KEYS, API_TOKEN_DIGESTS, BUDGET_GROUPS
+from smartgw.routing.access_policy import BudgetGroup
 from smartgw.state.config_state import ConfigState, StateDiff
 
 
 class CredentialsFeature(Feature):
     """API keys, API tokens, dashboard sessions and join tokens."""
 
-    kinds = (*KINDS, TOKENS_KIND)
+    kinds = (*KINDS, GROUPS, TOKENS_KIND)
     api_tags = (
         Tag("keys", "API keys that control access to non-public apps."),
         Tag("tokens", "API tokens for people and pipelines, and dashboard sessions."),
     )
     path_parameters = (
+        PathParameter("budget_group", "The name of a budget group.", example="research"),
         PathParameter(
             "key_id",
             "The ID of an API key: the part between the first two `_` characters of the secret.",
@@ -66,6 +70,7 @@ class CredentialsFeature(Feature):
         distribution = self.context.feature(DistributionFeature).api
         return (
             *KeysApi(self.context).routes(),
+            *BudgetGroupsApi(self.context).routes(),
             *JoinTokensApi(self.context, tunnels, distribution).routes(),
             *TokensApi(self.context).routes(),
             *sessions.routes(),
@@ -80,8 +85,12 @@ class CredentialsFeature(Feature):
         # These must precede all checks that other features have added in `load`.
         if self.context.store is not None:
             self.context.store.checks[:0] = (check_author_token, check_app_limit)
+            self.context.store.checks.append(check_budget_groups)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        if group_keys := changed.of(GROUPS.prefix):
+            groups = {key.partition(".")[2]: state.get(key, BudgetGroup) for key in group_keys}
+            self.context.data_plane.publish(BUDGET_GROUPS, groups)
         if keys := {key.partition(".")[2]: state.get(key, ApiKey) for key in changed.of(KEYS)}:
             self.context.data_plane.publish(API_KEYS, keys)
         removed: list[str] = []

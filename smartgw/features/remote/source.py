@@ -26,6 +26,7 @@ from smartgw.features.apps.records import (
     app_key_of_rules,
     rules_key,
 )
+from smartgw.features.credentials.keys.budget_groups import GROUPS
 from smartgw.features.credentials.keys.records import KEYS
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -47,7 +48,7 @@ from smartgw_hosts.protocol.enrollment import Enrollment, allows
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.strict_json import parse_object
 
-_TENANT_KINDS: Final = frozenset((APPS, KEYS, POLICIES, SECRETS, TENANTS))
+_TENANT_KINDS: Final = frozenset((APPS, GROUPS.prefix, KEYS, POLICIES, SECRETS, TENANTS))
 _PLATFORM_PARENT: Final = app_key_of_rules(rules_key(PLATFORM))
 _HOST_KINDS: Final = frozenset((ENROLLMENTS, TOKENS))
 _REMOTE_SETTINGS: Final = (

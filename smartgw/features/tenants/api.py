@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from functools import partial
+from itertools import groupby
 from typing import Annotated, Any, Final
 
 from pydantic import Field
@@ -42,19 +43,14 @@ from smartgw.control.api.revocation import commit_in_batches, revoked_effect
 from smartgw.control.context import Context
 from smartgw.features.hosts.records import reserved_hosts
 from smartgw.features.tenants.admission import TenantAdmission
-from smartgw.features.tenants.deletion import (
-    credentials_of,
-    policies_of,
-    secrets_of,
-    without_access,
-)
+from smartgw.features.tenants.deletion import credentials_of, records_of, without_access
 from smartgw.features.tenants.entitlements import Ledger, PendingChanges, tenant_in
 from smartgw.features.tenants.quotas import QUOTAS, Quota
 from smartgw.features.tenants.records import TENANT_CODEC, TENANTS, Tenant, tenant_key
 from smartgw.state.config_state import ConfigState, StateChange, is_newer
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.interface import warn
-from smartgw.state.kinds import Record
+from smartgw.state.kinds import Record, kind_of
 from smartgw.state.settings import stored_settings
 from smartgw_hosts.protocol.ids import check_id
 
@@ -325,8 +321,9 @@ class TenantsApi(Endpoints, tag="tenants"):
         """Delete a tenant.
 
         Revokes its API keys and API tokens, including sessions and remote gateways, and deletes its
-        secrets and policies. JWTs and sign-in grants cannot act for it until it is created again. A
-        suspended tenant stays listed as suspended. Fails with 409 `in_use` if it still has apps.
+        secrets, policies and budget groups. JWTs and sign-in grants cannot act for it until it is
+        created again. A suspended tenant stays listed as suspended. Fails with 409 `in_use` if it
+        still has apps.
         """
         name = _tenant_id(call)
         store = store_of(self._context)
@@ -342,9 +339,8 @@ class TenantsApi(Endpoints, tag="tenants"):
         if is_newer(state.records.get(key)):
             raise newer_version("the tenant")
         self._records.check_match(call, state.stored(key))
-        secrets = [secret.name for secret in secrets_of(state, name).values()]
-        policies = [policy.name for policy in policies_of(state, name).values()]
-        if key not in state.records and not (credentials or secrets or policies):
+        records = records_of(state, name)
+        if key not in state.records and not (credentials or records):
             raise unknown("tenant", name)
         if count := self._ledger.usage(state, name)[Quota.APPS]:
             message = f"tenant {name} is needed by its apps ({count:,}); delete or move them first"
@@ -352,10 +348,10 @@ class TenantsApi(Endpoints, tag="tenants"):
         if credentials:
             reason = f"the credentials of tenant {name} are revoked"
             warn(state, revoked_effect(key, reason, credentials.values()))
-        for noun, names in (("secrets", secrets), ("policies", policies)):
-            if names:
-                message = f"the {noun} of tenant {name} are deleted: {name_some(names)}"
-                warn(state, Effect(key, "removed", message))
+        for kind, keys in groupby(records, kind_of):
+            names = name_some(other.removeprefix(f"{kind}.{name}.") for other in keys)
+            message = f"the {kind.replace('-', ' ')} of tenant {name} are deleted: {names}"
+            warn(state, Effect(key, "removed", message))
         remains = None
         if tenant_in(state, name).suspended:
             remains = Tenant(name, suspended=True)

@@ -3,13 +3,11 @@
 import time
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.base.secrets import SECRETS, Secret
-from smartgw.features.apps.records import POLICIES, Policy
 from smartgw.features.tenants.records import DeletedTenant, Tenant
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.credentials import credentials_in
 from smartgw.state.interface import ChangeRefused
-from smartgw.state.kinds import Credential, Record
+from smartgw.state.kinds import Credential, Record, all_kinds
 
 
 def credentials_of(state: ConfigState, tenant: str) -> dict[str, Credential]:
@@ -19,20 +17,17 @@ def credentials_of(state: ConfigState, tenant: str) -> dict[str, Credential]:
     return {key: found for key, found in credentials_in(state).items() if tenant in found.tenants}
 
 
-def secrets_of(state: ConfigState, tenant: str) -> dict[str, Secret]:
-    """Return the secrets that the next tenant of this name must not inherit, by key."""
+def records_of(state: ConfigState, tenant: str) -> list[str]:
+    """Return the keys of the records that the next tenant of this name must not inherit."""
     if tenant == DEFAULT_TENANT:
-        return {}
-    secrets = state.listed_records(SECRETS, Secret)
-    return {secret.key: secret for secret in secrets if secret.tenant == tenant}
-
-
-def policies_of(state: ConfigState, tenant: str) -> dict[str, Policy]:
-    """Like `secrets_of`, for policies."""
-    if tenant == DEFAULT_TENANT:
-        return {}
-    policies = state.listed_records(POLICIES, Policy)
-    return {policy.key: policy for policy in policies if policy.tenant == tenant}
+        return []
+    return [
+        kind.key(record)
+        for kind in all_kinds()
+        if kind.ends_with_tenant
+        for record in state.listed_records(kind.prefix, kind.model)
+        if tenant in kind.tenants(record)
+    ]
 
 
 def without_access(state: ConfigState, tenant: str) -> StateChange:
@@ -40,7 +35,7 @@ def without_access(state: ConfigState, tenant: str) -> StateChange:
     if tenant == DEFAULT_TENANT:
         return {}
     marker = DeletedTenant(tenant)
-    owned = dict.fromkeys((*policies_of(state, tenant), *secrets_of(state, tenant)))
+    owned = dict.fromkeys(records_of(state, tenant))
     return {marker.key: marker, **_without_credentials(state, tenant), **owned}
 
 
@@ -75,10 +70,10 @@ def check_tenant_deletion(state: ConfigState, change: StateChange) -> None:
                 f"{name}` to revoke its credentials, or `smartgw tenants resume {name}`"
             )
             raise ChangeRefused("in_use", message)
-        owned = {*credentials_of(state, name), *secrets_of(state, name), *policies_of(state, name)}
+        owned = {*credentials_of(state, name), *records_of(state, name)}
         if owned - change.keys():
             message = (
-                f"tenant {name} still has credentials, secrets or policies; to delete it with "
-                f"them, run: smartgw tenants delete {name}"
+                f"tenant {name} still has credentials, secrets, policies or budget groups; to "
+                f"delete it with them, run: smartgw tenants delete {name}"
             )
             raise ChangeRefused("in_use", message)

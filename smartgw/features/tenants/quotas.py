@@ -12,6 +12,7 @@ class Quota(StrEnum):
 
     APPS = "apps"
     API_KEYS = "api_keys"
+    BUDGET_GROUPS = "budget_groups"
     DOMAINS = "domains"
     SECRETS = "secrets"
     POLICIES = "policies"
@@ -58,6 +59,7 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
         "API keys, including those revoked in the last 30 days",
         "Rotate an existing key instead of creating one",
     ),
+    Quota.BUDGET_GROUPS: QuotaSpec(100, "budget groups", "Delete a budget group"),
     Quota.DOMAINS: QuotaSpec(
         1_000,
         "domain claims, including those released in the last 30 days",

@@ -266,6 +266,7 @@ KINDS: Final = (
         index=lambda draft, key, _old, _new: draft.mark_later(ROUTING, apps_using, key),
         history="none",
         quota="secrets",
+        ends_with_tenant=True,
         map_secrets=lambda record, mapper: replace(
             record, sealed=mapper(record.key, record.sealed)
         ),

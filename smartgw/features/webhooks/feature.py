@@ -21,7 +21,9 @@ class WebhooksFeature(Feature):
 
     kinds = (WEBHOOKS,)
     problems = (WEBHOOK_FAILING, WEBHOOKS_STALLED)
-    api_tags = (Tag("webhooks", "Endpoints that receive events about domains and problems."),)
+    api_tags = (
+        Tag("webhooks", "Endpoints that receive events about domains, budgets and problems."),
+    )
     path_parameters = (
         PathParameter("webhook_id", "The ID of a webhook.", example="wh_5f0c1e2d3b4a5968"),
     )

@@ -78,7 +78,8 @@ class Outbox:
         if not source.is_complete():
             return
         for key in [k for k in self._entries if k[0] == source.name and k[1] not in observed]:
-            if not (entry := self._entries[key]).is_final:
+            entry = self._entries[key]
+            if not entry.is_final and now >= entry.remember_until:
                 final = Observation(
                     subject=entry.subject,
                     state=source.final_state,
@@ -98,7 +99,7 @@ class Outbox:
         has_changed = old is None or (old.state, old.reason) != (seen.state, seen.reason)
         events = () if old is None else old.events
         event_type = f"{source.name}.{seen.state}"
-        if has_changed and self._wants(event_type):
+        if has_changed and seen.state and self._wants(event_type):
             data = {**seen.details(), **seen.identity}
             event_id = f"msg_{secrets.token_hex(16)}"
             events = (*events, Event(id=event_id, type=event_type, time=now, data=data))
@@ -110,6 +111,7 @@ class Outbox:
             state=seen.state,
             reason=seen.reason,
             identity=seen.identity,
+            remember_until=seen.remember_until,
             is_final=is_final,
             events=() if is_full else events,
         ).trimmed()

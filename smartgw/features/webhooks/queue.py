@@ -53,6 +53,7 @@ class Entry(Model):
     state: str
     reason: str
     identity: Mapping[str, Any]
+    remember_until: float = 0.0
     is_final: bool = False
     events: tuple[Event, ...] = ()
 

@@ -18,6 +18,7 @@ from smartgw.base.errors import Reason
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.routing.access_policy import UnitBudgets, budget_group_id
 from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind
+from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw_hosts.http.syntax import is_token
 from smartgw_hosts.protocol.enrollment import allows
 
@@ -83,7 +84,7 @@ def scopes_allow(scopes: Iterable[str], method: bytes, target: bytes) -> bool:
             path.startswith(scope.path) if scope.is_prefix else path == scope.path
         ):
             return True
-    return False
+    return target == BUDGETS_PATH  # every key may read its own budgets
 
 
 PREFIX: Final = "sgw_"

@@ -42,6 +42,7 @@ def create_resources(platform: Platform, name: str) -> dict[str, Any]:
     platform.call_ok(
         "PUT", f"policies/{name}?tenant={name}", {"plugins": [{"body_limit": {"max_bytes": 1}}]}
     )
+    platform.call_ok("PUT", f"budget-groups/{name}?tenant={name}", {"day": 1})
     platform.call_ok("PUT", f"gateways/{name}", {"tenants": [name]})
     key = platform.call_ok("POST", "keys", {"apps": ["*"], "tenant": name})
     webhook = platform.call_ok("POST", "webhooks", {"url": "https://a.invalid", "tenant": name})
@@ -59,6 +60,7 @@ def create_resources(platform: Platform, name: str) -> dict[str, Any]:
 def resource_params(name: str) -> dict[str, Any]:
     values = dict.fromkeys(("app_id", "tenant", "gateway", "secret", "policy", "request_id"), name)
     return values | {
+        "budget_group": name,
         "token_id": "app-0",
         "rollout_id": "r999",
         "webhook_id": "wh_0",
@@ -95,6 +97,7 @@ class ApiOperation:
             "put_app": {"tenant": tenant},
             "move_app": {"to": "any"},
             "create_webhook": {"url": "https://a.invalid", "tenant": tenant},
+            "put_budget_group": {"day": 2},
             "put_policy": {"plugins": [{"compress": {}}]},
             "put_domain_target": {"enabled": False},
             "put_secret": {"value": "other"},

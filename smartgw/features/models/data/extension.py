@@ -18,6 +18,7 @@ from smartgw.proxy.limits.budgets import Charged
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
 from smartgw.proxy.worker.topics import BUDGET_GROUPS, merge_into
+from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw.settings.core import Settings
 from smartgw.settings.keys import key_files, load_gateway_identity
 from smartgw.transport.exchange import Exchange
@@ -58,6 +59,10 @@ class Metering(Extension):
 
     def _explain(self, recorder: Recorder, exchange: Exchange) -> bool:
         """Record the price and, for a catalog, the deployments of its default or first model."""
+        if exchange.request.target == BUDGETS_PATH:
+            recorder.step("response", "the gateway responds with the caller's remaining budgets")
+            recorder.result.update(status=200, outcome="answered")
+            return False
         call = self.calls.classify(exchange)
         if isinstance(call, Reason):
             recorder.refuse("price", call, exchange.detail)

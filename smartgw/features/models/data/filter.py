@@ -16,6 +16,7 @@ from smartgw.base.clock import SECOND
 from smartgw.base.errors import Reason, pluralize, quoted_names
 from smartgw.base.fair_share import connection_key
 from smartgw.base.header_names import LINE_NAMES
+from smartgw.features.models.data.balances import BalanceReader
 from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.call import MeteredCall, call_of
 from smartgw.features.models.data.call_reports import ClientModelNames, model_in_body, report_call
@@ -77,6 +78,7 @@ from smartgw.routing.access_policy import (
 from smartgw.routing.clusters.retries import Failure
 from smartgw.routing.consumer import may_use_model
 from smartgw.routing.model_catalog import ModelCatalog
+from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw.settings.core import Settings
 from smartgw.transport.body_memory import BodyMemory
 from smartgw.transport.exchange import Exchange, FilterAction, ResponseState, Sent
@@ -134,6 +136,10 @@ class CallMeter(CallHandler):
         terms = exchange.vhost.policy.access
         if terms is None and exchange.consumer is None:
             return None
+        if terms is not None and exchange.request.target == BUDGETS_PATH:
+            known = self.budgets(exchange, MeteredCall(terms, 0, exchange.consumer))
+            reader = BalanceReader(self._proxy, known, is_catalog=terms.catalog is not None)
+            return reader.begin(exchange)
         if terms is not None and terms.catalog is not None:
             answer = self._catalogs.answer(exchange, terms.catalog)
             if answer is not None:

@@ -96,6 +96,20 @@ async def test_an_unknown_subject_is_not_gone(bucket: KeyValue) -> None:
     assert await leader.attempts() == ["a on"]
 
 
+async def test_a_remembered_subject_is_reported_once(bucket: KeyValue) -> None:
+    source = replace(SOURCE, final_state="")
+    seen = Observation(
+        subject="a", state="on", audience=(), identity={"name": "a"}, remember_until=10
+    )
+    attempts = []
+    for now, observed in ((0, {"a": seen}), (1, {}), (2, {"a": seen}), (10, {})):
+        leader = await lead(bucket)
+        await leader.outbox.reconcile(source, observed, now)
+        attempts += await leader.attempts(now)
+    assert attempts == ["a on"]
+    assert not await Queue(bucket, "one").entries()
+
+
 async def test_a_rejected_event_backs_off_alone_and_expires(bucket: KeyValue) -> None:
     leader = await lead(bucket)
     await leader.observe(bad="on")
