@@ -81,6 +81,7 @@ class Reason(StrEnum):
     UPSTREAM_UNVERIFIED = "upstream_unverified"
     UPSTREAM_RESET = "upstream_reset"
     UPSTREAM_MALFORMED = "upstream_malformed"
+    STREAM_ERROR = "stream_error"
     UPGRADE_FAILED = "upgrade_failed"
     CONNECT_TIMEOUT = "connect_timeout"
     UPSTREAM_TIMEOUT = "upstream_timeout"
@@ -503,6 +504,13 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         source=_UPSTREAM,
         error="http_protocol_error",
         text="The app's response is invalid, or its headers are too large.",
+    ),
+    Reason.STREAM_ERROR: ErrorSpec(
+        status=502,
+        phrase="Bad Gateway",
+        source=_UPSTREAM,
+        error="http_response_incomplete",
+        text="The model server sent an error event in a stream that had started with status 200.",
     ),
     Reason.UPGRADE_FAILED: ErrorSpec(
         status=502,

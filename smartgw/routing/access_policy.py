@@ -132,6 +132,7 @@ class LlmPolicy:
         output: the output token limit to add to a call that has none.
         cap: the request field that holds that limit.
         bytes_per_token: the ratio for estimating prompt tokens, in thousandths.
+        interrupted: what an interrupted stream costs, "reservation" or "estimate".
         model: the model name to send to the host instead of the client's, or None.
         paths: the fixed cost in units by method and path, for paths outside the known formats.
         prices: token prices for usage reports, sorted by model.
@@ -144,6 +145,7 @@ class LlmPolicy:
     model: str | None = None
     paths: tuple[tuple[str, int], ...] = ()
     prices: tuple[ModelPrice, ...] = ()
+    interrupted: str = "reservation"
 
 
 LLM_BUDGETS: Final = UnitBudgets(1_000_000, 250_000)

@@ -76,6 +76,7 @@ _REASONS: Final = {
         Reason.UPSTREAM_UNVERIFIED,
         Reason.UPSTREAM_RESET,
         Reason.UPSTREAM_MALFORMED,
+        Reason.STREAM_ERROR,
         Reason.UPGRADE_FAILED,
         Reason.UNRESOLVED_UPSTREAM,
         Reason.PEER_UNREACHABLE,

@@ -475,6 +475,7 @@ class PricedCall(ABC):
         paid: another cluster charged the fixed price before the request failed over.
         attempts: how many hosts may have processed the request.
         holding: the body is being buffered, and the request is not routed before its end.
+        backlogged: the gateway had to pause the response because the client read too slowly.
         repeatable: another server may get the call after one has received it.
         pinned_host: the sticky session token of the only host that may get the call, or None.
         declined: the response is an error after which the forwarding gateway falls back.
@@ -486,6 +487,7 @@ class PricedCall(ABC):
 
     __slots__ = (
         "attempts",
+        "backlogged",
         "declined",
         "format_name",
         "holding",
@@ -505,6 +507,7 @@ class PricedCall(ABC):
         self.units = units
         self.attempts = 0
         self.paid = self.holding = self.repeatable = self.declined = False
+        self.backlogged = False
         self.pinned_host: bytes | None = None
         self.replayed_from: tuple[str, str] | None = None
         self.pointer = ""
@@ -773,6 +776,13 @@ class Exchange:
 
     def stop_buffering(self) -> None:
         self.request_state = _STREAMED if self.request_done else RequestState.STREAMING
+
+    def pause_response(self) -> None:
+        """Stop reading from the upstream until the client has caught up."""
+        if self.upstream is not None:
+            self.upstream.pause_reading()
+        if self.call is not None:
+            self.call.backlogged = True
 
     def begin_response(self, status: int) -> None:
         self.status = status

@@ -43,6 +43,7 @@ MODULES = (
     "smartgw.features.models.data.caller_budgets",
     "smartgw.features.models.data.event_stream",
     "smartgw.features.models.data.held_body",
+    "smartgw.features.models.data.interruption",
     "smartgw.features.models.data.layouts",
     "smartgw.features.models.data.field_reader",
     "smartgw.features.models.data.model_router",

@@ -52,6 +52,7 @@ _Name = Annotated[str, Field(min_length=1, max_length=MAX_TEXT)]
 _Number = Annotated[float, Field(ge=0, le=_MAX_NUMBER)]
 _Price = Annotated[float, Field(ge=0, le=_MAX_PRICE)]
 _Tokens = Annotated[int, Field(ge=OUTPUT_TOKEN_RANGE[0], le=OUTPUT_TOKEN_RANGE[-1])]
+_Interrupted = Literal["reservation", "estimate"]
 _CapField = Literal["max_tokens", "max_completion_tokens"]
 
 
@@ -115,6 +116,11 @@ class LlmSpec(Model):
         default=2, description="Bytes per token, for estimating prompt size."
     )
     weights: WeightsSpec = WeightsSpec()
+    interrupted: _Interrupted = Field(
+        default="reservation",
+        description="What an interrupted stream costs: its whole reservation, or an estimate of "
+        "the prompt and the output so far.",
+    )
     model: _Name | None = Field(
         default=None, description="The model name sent to the host instead of the client's."
     )
@@ -148,6 +154,9 @@ class DeploymentLlmSpec(Model):
         default=None, description="Bytes per token, for estimating prompt size."
     )
     weights: WeightsSpec | None = None
+    interrupted: _Interrupted | None = Field(
+        default=None, description="What an interrupted stream costs."
+    )
     prices: dict[_Name, PriceSpec] | None = Field(
         default=None, max_length=1000, description="Replaces the catalog's prices."
     )
@@ -346,6 +355,7 @@ def _write_llm(llm: LlmPolicy) -> dict[str, Any]:
         "weights": {
             kind: _decimal(getattr(llm.weights, kind)) for kind in WeightsSpec.model_fields
         },
+        "interrupted": llm.interrupted,
         "model": llm.model,
         "paths": dict(llm.paths),
         **({"prices": prices} if prices else {}),

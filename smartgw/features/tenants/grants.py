@@ -270,6 +270,8 @@ def _discount(old_llm: LlmPolicy, new_llm: LlmPolicy) -> str | None:
         return "lower llm.weights"
     if new_llm.bytes_per_token > old_llm.bytes_per_token:
         return "raise llm.bytes_per_token"
+    if new_llm.interrupted == "estimate" and old_llm.interrupted != "estimate":
+        return "set llm.interrupted to estimate"
     if new_llm.cap != old_llm.cap:
         return "change llm.cap"  # hosts that ignore the field would exceed the reservation
     prices = dict(old_llm.paths)

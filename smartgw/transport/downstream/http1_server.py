@@ -184,7 +184,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             return
         # The head of an API response is always read, because it says whose allowance applies.
         if exchange.status or exchange.app_id:
-            exchange.upstream.pause_reading()
+            exchange.pause_response()
 
     def resume_writing(self) -> None:
         self._write_paused = False

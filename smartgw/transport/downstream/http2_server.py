@@ -546,8 +546,7 @@ class Http2Stream(TimedDownstream):
         if relay is not None:
             (relay.pause_writing if blocked else relay.resume_writing)()
         elif exchange is not None and exchange.upstream is not None:
-            upstream = exchange.upstream
-            (upstream.pause_reading if blocked else upstream.resume_reading)()
+            (exchange.pause_response if blocked else exchange.upstream.resume_reading)()
 
     def _finish(self, exchange: Exchange) -> None:
         self.response_done = True

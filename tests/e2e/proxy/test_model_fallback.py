@@ -12,7 +12,7 @@ import pytest
 
 from smartgw.cli.main import main
 from tests.support.api_keys import make_key, register
-from tests.support.budget_gateway import CHAT, remaining_budget
+from tests.support.budget_gateway import CHAT, remaining_budget, stream
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.raw_http import RawResponse
@@ -254,6 +254,33 @@ def test_a_cooldown_affects_neither_other_deployments_nor_other_catalogs(models:
     assert models.route(hostname) == (200, ["a"])
     models.failing.clear()
     assert models.route(other) == (200, ["a"])
+
+
+@pytest.mark.parametrize(
+    ("code", "own_host", "others_host"), [(None, "b", "a"), (400, "a", "a"), (503, "b", "b")]
+)
+def test_an_error_event_is_a_failure(
+    models: Models, code: int | None, own_host: str, others_host: str
+) -> None:
+    hostname = models.catalog("a", "b", callers=["anyone", "keys"])
+    _, key = make_key(models.gateway, hostname.partition(".")[0])
+
+    def host_for_other_caller() -> object:
+        answer = models.gateway.request(
+            hostname, CHAT, "POST", f"Authorization: Bearer {key}", body=b'{"model": "m"}'
+        )
+        return json.loads(answer.body).get("host")
+
+    wait_until(host_for_other_caller)
+    event = b"data: %b\n\n" % json.dumps({"error": {"message": "failed", "code": code}}).encode()
+    models.failing["a"] = partial(stream, events=[event])
+    answer, hosts = models.call(hostname, stream=True)
+    assert (answer.status, answer.body, hosts) == (200, event, ["a"])
+    entry = models.logged(answer)
+    assert (entry["outcome"], entry["reason"], entry["units"]) == ("failed", "stream_error", 1)
+    models.failing.clear()
+    assert models.route(hostname) == (200, [own_host])
+    assert host_for_other_caller() == others_host
 
 
 def test_a_caller_who_provokes_a_500_diverts_only_its_own_calls(models: Models) -> None:

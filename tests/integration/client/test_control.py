@@ -92,6 +92,7 @@ LLM_OPTIONS: dict[str, tuple[list[str], object]] = {
     "cap": (["max_completion_tokens"], "max_completion_tokens"),
     "bytes_per_token": (["2.5"], 2.5),
     "weights": (["cached=0.1", "output=4"], {"input": 1, "cached": 0.1, "output": 4}),
+    "interrupted": (["estimate"], "estimate"),
     "model": (["org/name"], "org/name"),
     "paths": (["POST /v1/audio/speech=500"], {"POST /v1/audio/speech": 500}),
     "prices": (

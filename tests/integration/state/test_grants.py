@@ -122,6 +122,7 @@ async def test_a_tenant_cannot_make_shared_hosts_cheaper(writes: TenantWrites) -
         (priced(weights={"cached": 0.5}), "not_allowed"),
         (priced(weights={"output": 0.001}), "not_allowed"),
         (priced(bytes_per_token=100), "not_allowed"),
+        (priced(interrupted="estimate"), "not_allowed"),
         (priced(prices={"*": {"input": 0}}), "not_allowed"),
         (priced(cap="max_completion_tokens"), "not_allowed"),
         (priced(paths={"POST /speech": 1}), "not_allowed"),

@@ -269,6 +269,7 @@ LLM_OPTIONS = (
     _llm_value("cap", "FIELD", "field for the output limit: max_tokens or max_completion_tokens"),
     _llm_value("bytes_per_token", "N", "bytes per token, for estimating prompt size", _number),
     _llm_pairs("weights", "KIND=UNITS", "budget units per input, cached and output token"),
+    _llm_value("interrupted", "COST", "cost of an interrupted stream: reservation or estimate"),
     _llm_value("model", "NAME", "model name to send to the hosts instead of the client's"),
     _llm_pairs(
         "paths",

@@ -56,6 +56,7 @@ _CONTROLS: Final = bytes(range(0x20))
 _ESCAPED: Final = re.compile(rb'(?:[^"\\\x00-\x1f]++|\\(?:["\\/bfnrt]|u[0-9A-Fa-f]{4}))*+')
 _LONGEST_ESCAPE: Final = 6
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/="
+_PROSE: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz "
 _DATA_URL_CHARS: Final = b"!#$%&'()*,-.:;?@_~\r\n"
 """Characters allowed in a `data:` URL in addition to base64."""
 
@@ -153,6 +154,7 @@ class BodyReader:
         spans: the start and end offsets of each top-level field's value.
         end: the offset of the object's closing brace.
         text: total bytes of names and strings. File data is subtracted when the body ends.
+        prose: the ASCII letters and spaces in `text`, except in names and encoded data.
         numbers: the count of numbers in arrays, which are token IDs.
         files: the number of objects that contain a file.
         has_item_reference: whether an input item refers to an item stored on the host.
@@ -169,6 +171,7 @@ class BodyReader:
         "_is_name",
         "_layout",
         "_length",
+        "_letters",
         "_names",
         "_offset",
         "_open",
@@ -181,6 +184,7 @@ class BodyReader:
         "files",
         "has_item_reference",
         "numbers",
+        "prose",
         "spans",
         "text",
     )
@@ -192,6 +196,7 @@ class BodyReader:
         self.spans: dict[bytes, tuple[int, int]] = {}
         self.end = 0
         self.text = 0
+        self.prose = 0
         self.numbers = 0
         self.files = 0
         self.has_item_reference = False
@@ -206,6 +211,7 @@ class BodyReader:
         self._in_string = False  # True inside a string. The attributes below describe that string.
         self._is_name = False
         self._prefix = b""
+        self._letters = 0
         self._length = 0
         self._is_base64 = True
         self._is_data_url = True
@@ -220,6 +226,10 @@ class BodyReader:
         tokens = -(-self.text * 1_000 // terms.bytes_per_token)
         # Tool schemas reach the model as JSON, where even an empty value takes a token.
         return max(TEMPLATE_TOKENS + tokens + self.numbers + FILE_TOKENS * self.files, self._values)
+
+    def likely_prompt(self, terms: LlmPolicy) -> int:
+        """Return a realistic estimate of the prompt's tokens. Prose needs half of the bound."""
+        return max(self.prompt(terms) - self.prose * 500 // terms.bytes_per_token, self._values)
 
     def feed(self, data: bytes) -> None:
         """Parse the next chunk of the body. Raises BadCall."""
@@ -274,6 +284,7 @@ class BodyReader:
             self._in_string = True
             self._prefix = b""
             self._length = 0
+            self._letters = 0
             self._is_base64 = self._is_data_url = True
         elif octet == _COMMA and expects == _AFTER_VALUE:
             self._expects = _VALUE if self._open[-1].names is None else _NAME
@@ -406,6 +417,8 @@ class BodyReader:
 
     def _add_text(self, text: bytes) -> None:
         self._length += len(text)
+        if not self._is_name:
+            self._letters += len(text) - len(text.translate(None, _PROSE))
         if len(self._prefix) <= MAX_TEXT:
             self._prefix += text[: MAX_TEXT + 1]
         if self._is_data_url and not self._is_name:
@@ -439,6 +452,8 @@ class BodyReader:
             self._expects = _AFTER_NAME
             return
         self.text += self._length
+        if not self._is_data_url:
+            self.prose += self._letters
         if inner.child.is_data and self._is_file_data(text):
             inner.add_data(self._length)
         if inner.name == b"type":

@@ -178,6 +178,7 @@ class MeteredCall(PricedCall):
             prompt=0 if plan is None else plan.prompt,
             prompts=1 if plan is None else plan.prompts,
             answers=1 if plan is None else plan.answers,
+            backlogged=self.backlogged,
         )
         return self.settled.units - self.units
 

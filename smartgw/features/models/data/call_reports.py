@@ -7,7 +7,7 @@ from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.call import MeteredCall
 from smartgw.features.models.data.fallback import UNSERVED
 from smartgw.features.models.data.held_body import HeldBody
-from smartgw.features.models.data.usage import TokenCounts
+from smartgw.features.models.data.usage import REFUSED, TokenCounts
 from smartgw.routing.model_catalog import ANY_MODEL, cost_of, find_price
 from smartgw.telemetry.model_counts import CallReport
 from smartgw.telemetry.traffic_counts import OTHER
@@ -96,7 +96,8 @@ def report_call(
         return report
 
     reported = None if call.settled is None else call.settled.tokens
-    report.estimated = accepted and reported is None
+    refused = call.settled is REFUSED
+    report.estimated = accepted and reported is None and not refused
     tokens = _estimate(call) if report.estimated else reported
     price = find_price(llm.prices, name) or find_price(llm.prices, ANY_MODEL)
     if price is not None and tokens is not None:
@@ -154,6 +155,8 @@ def _blames_deployment(exchange: Exchange, error: str) -> bool:
 def _estimate(call: MeteredCall) -> TokenCounts:
     """Estimate the tokens of a call that reported no usage, such as an aborted stream."""
     usage = call.usage
+    if usage is not None and (used := usage.estimate()) is not None:
+        return used
     known = None if usage is None else usage.known
     if known is None:
         known = TokenCounts(input=0 if call.plan is None else call.plan.prompt, cached=0, output=0)

@@ -146,8 +146,8 @@ class EventStream:
         return offset
 
     def _needs_parsing(self, payload: bytes) -> bool:
-        """Return whether the payload may contain usage or the final event."""
-        if _USAGE.search(payload) is not None:
+        """Return whether the payload may contain usage, an error or the final event."""
+        if b'error"' in payload or _USAGE.search(payload) is not None:
             return True
         for marker in self._end_markers:  # noqa: SIM110 - `any` is slower
             if marker in payload:

@@ -34,6 +34,7 @@ from smartgw.features.models.data.cap_refusal import (
 )
 from smartgw.features.models.data.fallback import DECLINED, is_repeatable
 from smartgw.features.models.data.held_body import PARSE_STEP_BYTES, HeldBody
+from smartgw.features.models.data.interruption import StreamEstimator, estimator_for
 from smartgw.features.models.data.layouts import PLAIN, RESPONSES
 from smartgw.features.models.data.model_list import ModelListFilter, is_model_list, retrieved_model
 from smartgw.features.models.data.model_router import ModelRouter
@@ -606,18 +607,22 @@ class CallMeter(CallHandler):
         self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool
     ) -> bytes:
         call = call_of(exchange)
-        self._release(exchange, call)
         call_plan = call.plan
         if exchange.forward is None and call.format is not None:
             streamed = is_event_stream(first_value(head.lines, b"content-type"))
             hides = call_plan is not None and call_plan.hides_usage
             call.usage = UsageReader(
-                call.format, streamed=streamed, hides=hides, clock=time.monotonic
+                call.format,
+                streamed=streamed,
+                hides=hides,
+                clock=time.monotonic,
+                estimator=_estimator(call) if streamed else None,
             )
             if call_plan is not None and call_plan.adds_cap:
                 head.lines.append(b"X-Smartgw-Output-Cap: %d" % (call_plan.cap or 0))
             if hides and streamed and not done and head.length >= 0:
                 make_chunked(head)
+        self._release(exchange, call)
         if exchange.forward is None and call.stored is not None:
             self._responses.sign(exchange, call.stored, head, done=done)
         if call.model_list is not None:
@@ -662,6 +667,9 @@ class CallMeter(CallHandler):
             call.attempts = 0  # the peer cluster charges the call
         elif _sender_falls_back(exchange, call):
             call.attempts = 0  # only the attempt that answers is charged
+        if call.usage is not None and call.usage.error is not None and exchange.status < _REDIRECT:
+            exchange.reason = Reason.STREAM_ERROR
+            self._models.stream_failed(exchange, call.usage.error)
         change = call.settle(exchange.status)
         if change and call.charged_at and call.charged is not None:
             self._meter.settle(call.charged.budgets, change, call.charged_at)
@@ -677,6 +685,13 @@ class CallMeter(CallHandler):
             self._body_memory.release(
                 connection_key(exchange.client), call.buffered_bytes, exchange.tenant
             )
+
+
+def _estimator(call: MeteredCall) -> StreamEstimator | None:
+    llm = call.llm
+    if llm is None or llm.interrupted != "estimate" or call.format is None or call.body is None:
+        return None
+    return estimator_for(call.format.style, call.body, llm, time.monotonic)
 
 
 def _may_refuse_cap(exchange: Exchange, call: MeteredCall, head: ResponseHead) -> bool:

@@ -113,6 +113,10 @@ class HeldBody:
         start, end = self._reader.spans.get(name.encode(), (0, 0))
         return end - start
 
+    def likely_prompt(self, terms: LlmPolicy) -> int:
+        """Return a realistic estimate of the prompt's tokens."""
+        return self._reader.likely_prompt(terms)
+
     def value(self, name: str) -> object:
         """Return the value of a top-level field, or MISSING. Raises BadCall if it is too large."""
         span = self._reader.spans.get(name.encode())

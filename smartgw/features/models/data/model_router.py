@@ -184,6 +184,14 @@ class ModelRouter(Selector):
         if exchange.forward is None and self._has_next_server(exchange, pool):
             self._count_fallback(exchange, FallbackCause.UNREACHABLE)
 
+    def stream_failed(self, exchange: Exchange, status: int) -> None:
+        """Avoid a server that sent an error event. `status` is 0 if the event has none."""
+        if status in DECLINED:
+            self._cool_down(exchange, exchange.pool)
+        elif not 400 <= status < 500:
+            # A call can provoke such an error, so other callers keep using the server.
+            self._cool_down(exchange, exchange.pool, only_caller=True)
+
     def _count_fallback(self, exchange: Exchange, cause: FallbackCause) -> None:
         _fallback_of(exchange).count += 1
         self._proxy.counters.model_fallbacks[cause] += 1

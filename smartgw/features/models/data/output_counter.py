@@ -70,11 +70,11 @@ class OutputCounter:
             self.first_token_at = self._clock()
         self._buffer.extend(payload)
         if len(self._buffer) >= _SCAN_BATCH_BYTES:
-            self._scan(final=False)
+            self.scan(final=False)
 
     def flush(self) -> None:
         """Count the text that is still buffered."""
-        self._scan(final=True)
+        self.scan(final=True)
 
     def _has_text(self, payload: bytes) -> bool:
         # Servers send the role, pings and other events without text before the prompt is processed.
@@ -82,7 +82,12 @@ class OutputCounter:
         self._tail = data[-_MAX_KEY:]
         return any(match[2] for match in self._pattern.finditer(data))
 
-    def _scan(self, *, final: bool) -> None:
+    def add(self, text: bytes) -> None:
+        """Count a string of generated text, or a part of a long one."""
+        self.tokens += tokens_in(text)
+
+    def scan(self, *, final: bool) -> None:
+        """Count the buffered text. Unless `final`, keep what may continue in the next chunk."""
         data = bytes(self._buffer)
         rest = data[-_MAX_KEY:]
         for match in self._pattern.finditer(data):
@@ -96,7 +101,7 @@ class OutputCounter:
                 rest = data[match.start() : end + 1]
             else:
                 # The string continues in the next part, perhaps in the middle of an escape.
-                self.tokens += _tokens_in(text)
+                self.add(text)
                 rest = b'"%b":"%b' % (name, data[end : end + 1])
         self._buffer = bytearray(b"" if final else rest)
 
@@ -104,11 +109,12 @@ class OutputCounter:
         # Some engines send their reasoning under two names.
         if text and (name == self._last_name or text != self._last_text):
             self.pieces += 1
-            self.tokens += _tokens_in(text)
+            self.add(text)
             self._last_name = name
             self._last_text = text if len(text) <= _MAX_KEY else b""
 
 
-def _tokens_in(text: bytes) -> int:
+def tokens_in(text: bytes) -> int:
+    """Return the typical number of tokens in a string of generated text."""
     by_size = len(text) // _BYTES_PER_TOKEN if len(text) > _MAX_TOKEN else 1
     return max(by_size, len(text.split()))

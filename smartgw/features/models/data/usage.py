@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw.features.models.data.event_stream import EventStream
-from smartgw.features.models.data.field_reader import JsonFieldReader
+from smartgw.features.models.data.field_reader import TOO_LONG, JsonFieldReader, Path
+from smartgw.features.models.data.interruption import StreamEstimator
 from smartgw.features.models.data.operations import CallFormat, EventStyle
 from smartgw.features.models.data.output_counter import Clock, OutputCounter
 from smartgw.features.models.data.plan import cost
@@ -19,10 +20,13 @@ _TIMINGS: Final = (b"timings",)
 _ERROR_TYPE: Final = (b"error", b"type")
 _MESSAGE_USAGE: Final = (b"message", b"usage")
 _RESPONSE_USAGE: Final = (b"response", b"usage")
+_ERROR: Final = (b"error",)
+_RESPONSE_ERROR: Final = (b"response", b"error")
+_CODE: Final = (b"code",)
 _FIELDS_BY_STYLE: Final = {
-    EventStyle.CHAT: frozenset((_USAGE, _CHOICES, _TIMINGS)),
-    EventStyle.MESSAGES: frozenset((_TYPE, _USAGE, _MESSAGE_USAGE)),
-    EventStyle.RESPONSES: frozenset((_TYPE, _RESPONSE_USAGE)),
+    EventStyle.CHAT: frozenset((_USAGE, _CHOICES, _TIMINGS, _ERROR)),
+    EventStyle.MESSAGES: frozenset((_TYPE, _USAGE, _MESSAGE_USAGE, _ERROR, _CODE)),
+    EventStyle.RESPONSES: frozenset((_TYPE, _RESPONSE_USAGE, _ERROR, _RESPONSE_ERROR, _CODE)),
 }
 _END_MARKERS: Final = {
     EventStyle.CHAT: (b"[DONE]",),
@@ -55,6 +59,10 @@ class Settlement:
     def __init__(self, units: int, tokens: TokenCounts | None = None) -> None:
         self.units = units
         self.tokens = tokens
+
+
+REFUSED: Final = Settlement(1)
+"""The cost of a call that the host did not run."""
 
 
 def is_event_stream(content_type: bytes | None) -> bool:
@@ -93,6 +101,8 @@ class UsageReader:
 
     Attributes:
         ended: whether the stream's final event has arrived, after which the cost cannot change.
+        error: the HTTP status in the stream's first error event, 0 if that event has no status, or
+            None if there was no error event.
         reported: whether the host has reported any usage, valid or not.
         known: the most recent valid usage.
         completions: the number of usage reports in a stream from llama.cpp, which sends one for
@@ -102,20 +112,29 @@ class UsageReader:
     """
 
     def __init__(
-        self, call: CallFormat, *, streamed: bool, hides: bool = False, clock: Clock | None = None
+        self,
+        call: CallFormat,
+        *,
+        streamed: bool,
+        hides: bool = False,
+        clock: Clock | None = None,
+        estimator: StreamEstimator | None = None,
     ) -> None:
         """Create a reader.
 
         Args:
             hides: whether to hide usage-only events from the client.
             clock: used to time the first token of a stream.
+            estimator: counts the output if an interrupted stream may cost less than it reserved.
         """
         self.ended = False
+        self.error: int | None = None
+        self.estimator = estimator
         self.reported = False
         self.known: TokenCounts | None = None
         self.completions = 0
         self.summed = _NO_TOKENS
-        self.output = (
+        self.output: OutputCounter | None = estimator or (
             OutputCounter(call.style, streamed=streamed, clock=clock) if call.output else None
         )
         self._valid = False
@@ -153,6 +172,14 @@ class UsageReader:
             fields is not None and fields.found.get(_ERROR_TYPE) == b'"exceed_context_size_error"'
         )
 
+    def estimate(self) -> TokenCounts | None:
+        """Return what an interrupted stream has used, or None if it costs its reservation."""
+        estimator = self.estimator
+        if estimator is None or (output := estimator.max_output()) is None:
+            return None
+        known = self.known or TokenCounts(estimator.prompt, 0, 0)
+        return TokenCounts(known.input, known.cached, max(known.output, output))
+
     def feed(self, payload: bytes) -> bytes:
         """Parse the next chunk of the body, and return the bytes to forward to the client."""
         if self.output is not None:
@@ -174,6 +201,8 @@ class UsageReader:
 
     def _on_event(self, data: bytes, found: Mapping[tuple[bytes, ...], bytes]) -> bool:
         """Process an event whose data starts with `data`. Return whether it contains only usage."""
+        if self.error is None:
+            self.error = _error_status(found)
         style = self._call.style
         if style is EventStyle.CHAT:
             self.ended = self.ended or data == b"[DONE]"
@@ -229,6 +258,24 @@ def _parse_value(text: bytes | None) -> object:
     return value
 
 
+def _error_status(found: Mapping[Path, bytes]) -> int | None:
+    """Return an error event's HTTP status, 0 if it has none, or None for any other event."""
+    text = found.get(_ERROR, found.get(_RESPONSE_ERROR))
+    if text == TOO_LONG:
+        return 500  # the message may quote the model's output
+    error = _parse_value(text)
+    # llama.cpp sends the bare error object in a `messages` stream, with a type like "server_error".
+    if not error and not found.get(_TYPE, b"").endswith((b'error"', b'"response.failed"')):
+        return None
+    code = error.get("code") if isinstance(error, dict) else _parse_value(found.get(_CODE))
+    return next((status for status in range(400, 600) if code in (status, str(status))), 0)
+
+
+def _is_refusal(status: int) -> bool:
+    """Return whether a status means that the host did not run the call."""
+    return 400 <= status < 500 or status == 503
+
+
 def _estimate_from_first_completion(
     first: TokenCounts, output: OutputCounter, *, prompt: int, prompts: int, answers: int
 ) -> TokenCounts:
@@ -259,6 +306,7 @@ def settle(
     prompt: int = 0,
     prompts: int = 1,
     answers: int = 1,
+    backlogged: bool = False,
 ) -> Settlement:
     """Return the final cost of a call that reached a host.
 
@@ -269,6 +317,7 @@ def settle(
         prompt: the tokens that were reserved for all prompts.
         prompts: the number of prompts or inputs in the call.
         answers: the number of completions that the call requested.
+        backlogged: whether output may have been waiting in buffers that the gateway never read.
     """
     output = None if usage is None else usage.output
     tokens = usage.tokens if usage is not None and (complete or usage.ended) else None
@@ -288,9 +337,8 @@ def settle(
         return Settlement(cost(weights, tokens.input, tokens.cached, tokens.output), tokens)
     if prompts > 1 and usage is not None and usage.rejected_one_prompt:
         return Settlement(reserved)
-    if complete and (400 <= status < 500 or status == 503) and not (usage and usage.reported):
-        # The host has refused the call.
-        return Settlement(1)
+    if complete and _is_refusal(status) and not (usage and usage.reported):
+        return REFUSED
     if usage is None:
         return Settlement(reserved)
     known = usage.known or TokenCounts(prompt, 0, 0)
@@ -298,4 +346,12 @@ def settle(
     if output is not None:
         output.flush()
         output_tokens = max(output_tokens, output.tokens)
-    return Settlement(max(reserved, cost(weights, known.input, known.cached, output_tokens)))
+    failed_early = prompts == 1 and (output is None or not output.tokens)
+    if usage.error is not None and failed_early and (not usage.error or _is_refusal(usage.error)):
+        return REFUSED
+    units = max(reserved, cost(weights, known.input, known.cached, output_tokens))
+    interrupted = usage.error is not None or not (complete or usage.ended)
+    # With several completions, a server may generate some that it sends later or never.
+    if interrupted and answers == 1 and not backlogged and (used := usage.estimate()) is not None:
+        units = min(units, cost(weights, used.input, used.cached, used.output))
+    return Settlement(units)
