@@ -1,15 +1,22 @@
 """Connects the models feature to the gateway."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.apps.feature import AppsFeature
+from smartgw.features.apps.records import APPS, App
+from smartgw.features.credentials.keys.records import KEYS, api_key_record_key
 from smartgw.features.models.api import UsageApi
+from smartgw.features.models.data.spending import SPENDING, Spender
 from smartgw.features.models.remote_api import RemoteUsageApi
 from smartgw.features.models.service import UsageLedger
+from smartgw.features.models.spending import SpendingTracker
+from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.buckets import BucketKind
+from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.kinds import Record
 from smartgw.telemetry.problem import Finding
 from smartgw.telemetry.traffic_counts import TrafficCounts
 
@@ -29,18 +36,36 @@ class ModelsFeature(Feature):
 
             uploader = UsageUploader(context.settings)
         self.ledger = UsageLedger(context.settings, context.heartbeat.nats, uploader)
+        self.spending = SpendingTracker(self.ledger)
+        self.spending.on_change.append(self._publish_spending)
+        self._budgeted_records: set[str] = set()
         context.monitor.on_traffic.append(self._record)
         context.nats.buckets.append(BucketKind.USAGE.bucket(context.settings.state.bucket))
 
     def routes(self) -> Iterable[BoundOperation]:
         reports = UsageApi(lambda: self.ledger)
-        remote = RemoteUsageApi(self.context, lambda: self.ledger)
+        remote = RemoteUsageApi(self.context, lambda: self.ledger, self.spending)
         return (*reports.routes(), *remote.routes())
+
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        for key in (*changed.of(APPS), *changed.of(KEYS)):
+            if _has_period_budget(state.record(key)):
+                self._budgeted_records.add(key)
+            else:
+                self._budgeted_records.discard(key)
+        if self._budgeted_records:
+            self.spending.needed.set()
+        else:
+            self.spending.needed.clear()
+
+    async def start(self) -> None:
+        self.spending.start()
 
     def started(self) -> None:
         self.ledger.start()
 
     async def stop(self) -> None:
+        await self.spending.stop()
         await self.context.monitor.flush()
         await self.ledger.stop()
 
@@ -54,4 +79,26 @@ class ModelsFeature(Feature):
             app_id: traffic.tenants.get(app_id) or apps.tenant_of(app_id)
             for app_id, *_ in traffic.calls
         }
-        self.ledger.add(traffic.calls, tenants)
+        groups = {}
+        for _, caller, *_ in traffic.calls:
+            key = self.context.state.get(api_key_record_key(caller), ApiKey)
+            if key is not None and key.budget_group is not None:
+                groups[caller] = key.budget_group
+        self.ledger.add(traffic.calls, tenants, groups)
+
+    def _publish_spending(self, spenders: Collection[Spender]) -> None:
+        changes = {spender.id: self.spending.totals.get(spender) for spender in spenders}
+        self.context.data_plane.publish(SPENDING, changes)
+
+
+def _has_period_budget(record: Record | None) -> bool:
+    """Return whether an app or an API key is subject to a daily or monthly budget."""
+    if isinstance(record, ApiKey):
+        if record.budget_group is not None:
+            return True
+        budget = record.budget
+    elif isinstance(record, App) and record.access is not None:
+        budget = record.access.budget
+    else:
+        return False
+    return budget is not None and bool(budget.day or budget.month)

@@ -1,4 +1,4 @@
-"""The API operation through which a remote gateway submits its usage."""
+"""The API operations through which a remote gateway submits usage and reads spending."""
 
 import asyncio
 import calendar
@@ -32,6 +32,7 @@ from smartgw.features.models.service import (
     UsageUnavailable,
     today,
 )
+from smartgw.features.models.spending import SpendingTracker
 from smartgw.features.models.usage import MAX_DAYS, UsageKey, filter_document, read_document
 from smartgw.features.remote.api import GATEWAY_PATH, remote_caller
 from smartgw.proxy.auth.api_keys import ApiKey
@@ -58,13 +59,35 @@ class UsageDocumentQuery(Model):
     )
 
 
+class SpendingQuery(Model):
+    """Selects the totals that a remote gateway does not have yet."""
+
+    cursor: str = Field(default="", max_length=64, description="From the previous response.")
+
+
 class RemoteUsageApi(Endpoints, tag="gateways"):
     """Receives the usage of remote gateways. `ledger` returns this gateway's usage ledger."""
 
-    def __init__(self, context: Context, ledger: Callable[[], UsageLedger]) -> None:
+    def __init__(
+        self, context: Context, ledger: Callable[[], UsageLedger], spending: SpendingTracker
+    ) -> None:
+        self._spending = spending
         self._context = context
         self._ledger = ledger
         self._locks = WeakValueDictionary[str, asyncio.Lock]()
+
+    @endpoint(
+        "GET",
+        f"{GATEWAY_PATH}/spending",
+        ResponseSpec(200, "The totals that have changed."),
+        access=Access.GATEWAY,
+        documented=False,
+        stateless=True,
+    )
+    async def read_spending(self, call: ApiRequest, query: SpendingQuery) -> Reply:
+        """Get this month's spending of a remote gateway's tenants."""
+        gateway = remote_caller(self._context, call)
+        return Reply(dict(self._spending.changes_since(query.cursor, gateway.tenants)))
 
     @endpoint(
         "POST",

@@ -71,8 +71,7 @@ class UsageLedger:
     def __init__(
         self, settings: "Settings", bus: NatsClient | None, uploader: "UsageUploader | None" = None
     ) -> None:
-        self._uploader = uploader
-        self._cluster = settings.cluster
+        self.uploader = uploader
         self._book = UsageBook()
         self._bus = bus
         self._bucket = BucketKind.USAGE.bucket(settings.state.bucket)
@@ -99,14 +98,22 @@ class UsageLedger:
         if self._task is not None:
             await cancel_and_wait(self._task)
             await self._write()
-        if self._uploader is not None:
-            await self._uploader.close()
+        if self.uploader is not None:
+            await self.uploader.close()
+
+    async def wait_connected(self) -> None:
+        """Wait for the connection to NATS, if this gateway stores usage itself."""
+        if self._bus is not None:
+            await self._bus.wait_connected()
 
     def add(
-        self, calls: Mapping[CallKey, Sequence[int]], tenants: Mapping[str, str] | None = None
+        self,
+        calls: Mapping[CallKey, Sequence[int]],
+        tenants: Mapping[str, str] | None = None,
+        groups: Mapping[str, str] | None = None,
     ) -> None:
-        """Add the counts since the last call. `tenants` maps app ids to their tenants."""
-        self._book.add(today().isoformat(), calls, tenants)
+        """Add the counts since the last call. See `UsageBook.add`."""
+        self._book.add(today().isoformat(), calls, tenants, groups)
 
     def faults(self) -> Iterator[Finding]:
         """Yield a finding if the bucket was lost and has not been restored."""
@@ -128,6 +135,30 @@ class UsageLedger:
             raise UsageUnavailable(str(error)) from None
         return dict(zip(names, found, strict=True))
 
+    async def follow(self, first: date, cursor: str, put: Callable[[str, bytes], None]) -> str:
+        """Pass the records written since `cursor` to `put`, and return the next cursor.
+
+        Without a cursor, or after the bucket was recreated, all days from `first` on are read.
+
+        Raises:
+            UsageUnavailable: Only some of the records may have been passed.
+        """
+        kv = self._kv
+        try:
+            if kv is None or (bucket := await kv.find()) is None:
+                return ""
+            identity, _, number = cursor.rpartition(" ")
+            if cursor and identity == bucket.identity and int(number) <= bucket.revision:
+                revision = int(number)
+            else:
+                revision = bucket.revision
+                # This includes tomorrow, because the clocks may differ around midnight.
+                for offset in range((today() - first).days + 2):
+                    await _scan(kv, f"{first + timedelta(offset)}.>", 0, put)
+            return f"{bucket.identity} {await _scan(kv, '>', revision, put)}"
+        except (NatsUnavailable, JetStreamError) as error:
+            raise UsageUnavailable(str(error)) from None
+
     async def store_remote(self, document: RemoteDocument, limit: int) -> None:
         """Store or replace a remote gateway's document.
 
@@ -137,8 +168,9 @@ class UsageLedger:
         """
         if self._kv is None:
             raise UsageUnavailable("a remote gateway cannot store usage")
-        # The keys of other gateways have five segments, so they never match.
-        writer = f"{self._cluster}.{document.gateway}.{document.account}.{document.run}"
+        # The keys of other gateways have five segments, so they never match. The key must not
+        # depend on the source, or a change of source would count the document twice.
+        writer = f"remote.{document.gateway}.{document.account}.{document.run}"
         key = f"{document.day}.{writer}.{document.number}"
         try:
             await self._ensure_bucket(self._kv)
@@ -172,10 +204,9 @@ class UsageLedger:
     # ---- the bucket ----
 
     async def _run(self) -> None:
-        if self._bus is not None:
-            await self._bus.wait_connected()
-            with contextlib.suppress(NatsUnavailable, JetStreamError):
-                await self._check_for_loss()
+        await self.wait_connected()
+        with contextlib.suppress(NatsUnavailable, JetStreamError):
+            await self._check_for_loss()
         while True:
             await asyncio.sleep(WRITE_INTERVAL)
             with contextlib.suppress(NatsUnavailable, JetStreamError):
@@ -211,8 +242,8 @@ class UsageLedger:
 
     async def _write(self) -> None:
         """Write the days that have changed. Failed writes are retried on the next call."""
-        if self._uploader is not None:
-            await self._uploader.upload(self._book)
+        if self.uploader is not None:
+            await self.uploader.upload(self._book)
         if self._kv is None:
             return
         for day in sorted(self._book.changed):
@@ -241,6 +272,24 @@ class UsageLedger:
     async def _get(self, kv: KeyValue, key: str) -> KeyValueEntry | None:
         async with self._read_slots:
             return await kv.get(key)
+
+
+async def _scan(kv: KeyValue, pattern: str, after: int, put: Callable[[str, bytes], None]) -> int:
+    """Pass the matching records after a revision to `put`, and return the last revision."""
+    # A pass must end even if documents are rewritten faster than they can be read.
+    repeats = 0
+    seen: set[str] = set()
+    while repeats <= len(seen):
+        request = jetstream.past_write_request(kv.name, after + 1, pattern)
+        if not (response := await kv.call(*request, tolerate={jetstream.NO_MESSAGE})):
+            break
+        write = jetstream.parse_past_write(kv.name, response)
+        if write.value:
+            put(write.key, write.value)
+        after = write.revision
+        repeats += write.key in seen
+        seen.add(write.key)
+    return after
 
 
 def today() -> date:

@@ -1,9 +1,11 @@
-"""Sends a remote gateway's usage to its sources."""
+"""Sends a remote gateway's usage to its sources, and fetches the spending of its tenants."""
 
 import logging
 import secrets
 from typing import Final
 
+from smartgw.features.models.service import UsageUnavailable
+from smartgw.features.models.spending import SpendingChanges
 from smartgw.features.models.usage import UsageBook
 from smartgw.features.remote.client import SourceClient, SourceUnavailable
 from smartgw.settings.core import Settings
@@ -42,6 +44,16 @@ class UsageUploader:
             finally:
                 if not is_done:  # includes cancellation at shutdown, which then uploads again
                     book.changed.add(day)
+
+    async def fetch_spending(self, cursor: str) -> SpendingChanges:
+        """Return the totals that have changed since `cursor`. Raises UsageUnavailable."""
+        url = self._client.url
+        try:
+            return SpendingChanges.model_validate_json(await self._client.fetch_spending(cursor))
+        except (SourceUnavailable, ValueError) as error:
+            if self._client.url == url:  # otherwise an upload has already switched
+                self._client.next_source()
+            raise UsageUnavailable(str(error)) from None
 
     async def close(self) -> None:
         """Close the connections."""

@@ -18,12 +18,12 @@ _GUARANTEED_ROWS: Final = 1_000
 """Rows guaranteed to each tenant, regardless of how many the other tenants use."""
 MAX_DAYS: Final = 31
 """Maximum days kept in memory when they cannot be stored. The oldest is dropped first."""
-MAX_DOCUMENT_BYTES: Final = 50_000
-"""Maximum document size in bytes, which leaves room within a 64 KiB NATS message."""
+MAX_DOCUMENT_BYTES: Final = 45_000
+"""Maximum document size in bytes, so that its base64 form fits in a 64 KiB NATS message."""
 _MAX_NUMBER: Final = 1 << 80
 _MAX_NAME_LENGTH: Final = 1_024
 _ROW_NUMBERS: Final = 8
-"""The number of counters in each entry of `rows`. Newer counters are stored in `details`."""
+"""The number of counters in each entry of `rows`."""
 
 
 class UsageKey(NamedTuple):
@@ -33,12 +33,14 @@ class UsageKey(NamedTuple):
         tenant: the app's tenant when the call was made, so that a later owner of the app id does
             not see the row. Empty if it is not known; then only the platform sees the row.
         model: empty for requests without a model.
+        group: the budget group of the caller's key when the call finished, or empty.
     """
 
     app_id: str
     caller: str
     model: str = ""
     tenant: str = ""
+    group: str = ""
 
 
 @dataclass(slots=True)
@@ -102,7 +104,7 @@ class _Day:
         """Return the (app, caller) key to count under, aggregated if a quota is exceeded."""
         tenant = key.tenant
         for caller, quota in ((key.caller, self._callers), (OTHER, self._apps)):
-            pair = UsageKey(key.app_id, caller, tenant=tenant)
+            pair = UsageKey(key.app_id, caller, tenant=tenant, group=key.group)
             if pair not in self._pairs and quota.available(tenant):
                 quota.add(tenant)
                 self._pairs.add(pair)
@@ -127,8 +129,14 @@ class UsageBook:
         day: str,
         calls: Mapping[CallKey, Sequence[int]],
         tenants: Mapping[str, str] | None = None,
+        groups: Mapping[str, str] | None = None,
     ) -> None:
-        """Add one reporting period's counts to a day. `tenants` maps app IDs to their tenants."""
+        """Add one reporting period's counts to a day.
+
+        Args:
+            tenants: the tenant of each app.
+            groups: the budget group of each caller that has one.
+        """
         if not calls:
             return
         if day not in self._days and len(self._days) >= MAX_DAYS:
@@ -138,9 +146,10 @@ class UsageBook:
         rows = self._days.setdefault(day, _Day())
         for (app_id, caller, _, refused, model), numbers in calls.items():
             tenant = tenants.get(app_id, "") if tenants else ""
+            group = groups.get(caller, "") if groups else ""
             requests, *others = numbers
             counts = (0, requests) if refused else (requests, 0)
-            rows.row(UsageKey(app_id, caller, model, tenant)).add((*counts, *others))
+            rows.row(UsageKey(app_id, caller, model, tenant, group)).add((*counts, *others))
         self.changed.add(day)
 
     def rows(self, day: str) -> Mapping[UsageKey, UsageSums]:
@@ -184,10 +193,11 @@ def read_document(document: bytes) -> Iterator[tuple[UsageKey, list[int]]]:
         raise ValueError("unsupported usage document version")
     for row in rows:
         match row:
-            case [str(app_id), str(caller), str(model), str(tenant), *numbers] if (
+            case [str(app_id), str(caller), str(model), str(tenant), str(group), *numbers] if (
                 len(numbers) == _ROW_NUMBERS
             ):
-                yield UsageKey(app_id, caller, model, tenant), [int(number) for number in numbers]
+                key = UsageKey(app_id, caller, model, tenant, group)
+                yield key, [int(number) for number in numbers]
             case _:
                 raise ValueError("invalid row format")
 

@@ -99,6 +99,11 @@ class SourceClient:
         """Send a usage document. Raises SourceUnavailable."""
         await self._request("usage", query, document, limits=_REPORT_TIMEOUT)
 
+    async def fetch_spending(self, cursor: str) -> bytes:
+        """Return the spending that has changed since `cursor`. Raises SourceUnavailable."""
+        response = await self._request("spending", {"cursor": cursor}, None, limits=_POLL_TIMEOUT)
+        return response.data or b""
+
     async def _request(
         self,
         endpoint: str,

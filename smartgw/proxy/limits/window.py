@@ -13,6 +13,7 @@ from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.span import Span
 
 DAY: Final = 86_400 * SECOND
+EPOCH: Final = date(1970, 1, 1)
 NEVER: Final = -1
 """The wait value for a charge that exceeds the limit itself."""
 CHECK_FAILED: Final = -2
@@ -23,7 +24,6 @@ its tenant has reached the key quota.
 MAX_QUOTA_UNITS: Final = 1 << 42
 """A quota's usage stops here, so that Lua's floating-point numbers represent it exactly."""
 
-_EPOCH: Final = date(1970, 1, 1)
 _MAX_PACKED_UNITS: Final = 255
 _pack_entry: Final = Struct("BBB").pack
 
@@ -202,8 +202,8 @@ class Window:
 @lru_cache(maxsize=64)
 def last_day_of_month(day: int) -> int:
     """Return the last day of a day's month. Both are counted from the Unix epoch."""
-    in_next_month = (_EPOCH + timedelta(day)).replace(day=28) + timedelta(4)
-    return (in_next_month - _EPOCH).days - in_next_month.day
+    in_next_month = (EPOCH + timedelta(day)).replace(day=28) + timedelta(4)
+    return (in_next_month - EPOCH).days - in_next_month.day
 
 
 class Quota:

@@ -237,7 +237,7 @@ def test_submitted_usage_is_validated_and_limited(site: Site) -> None:
         document = {
             "v": 1,
             "rows": [
-                [app_id, "liar", "", tenant, calls, *[0] * 7] for app_id, tenant, calls in rows
+                [app_id, "liar", "", tenant, "", calls, *[0] * 7] for app_id, tenant, calls in rows
             ],
         }
         path = f"gateways/liar/usage?day={day}&run={'a' * 16}&number={number}"

@@ -62,11 +62,11 @@ def test_documents_in_unknown_formats_are_rejected() -> None:
 
 
 def test_the_stored_form_of_a_document() -> None:
-    """14.22: each row has the app, the caller, the model and the tenant, and then the sums."""
+    """14.22: each row has the app, caller, model, tenant and budget group, and then the sums."""
     usage_book = UsageBook()
     usage_book.add("2027-01-31", CALLS, {"chat": "acme"})
     (new,) = usage_book.documents("2027-01-31")
-    assert json.loads(new) == {"v": 1, "rows": [["chat", "key1", KEY.model, "acme", *SUMS]]}
+    assert json.loads(new) == {"v": 1, "rows": [["chat", "key1", KEY.model, "acme", "", *SUMS]]}
     assert [*read_document(new)] == [(KEY._replace(tenant="acme"), SUMS)]
 
 

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import calendar
 import random
 from collections.abc import Iterator
+from datetime import date, timedelta
 
 import pytest
 
 from smartgw.base.clock import SECOND
+from smartgw.proxy.limits.budgets import MONTH_SPAN, Budget, MemoryBudgets
+from smartgw.proxy.limits.filter import to_redis_check
 from smartgw.proxy.limits.redis_connection import pack
 from smartgw.proxy.limits.shared_counters import SCRIPT, Check, build_command
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.window import CHECK_FAILED, Window
+from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.window import CHECK_FAILED, DAY, EPOCH, Window, last_day_of_month
 from tests.support.gateway import wait_until
 from tests.support.lua_limiter import (
     CLOCK,
@@ -217,3 +222,41 @@ def test_late_reports_expire_on_time(script: Script, seed: int) -> None:
         assert wait == 0
         assert used >= sum(units for at, units in reports if at > edge)
         assert used <= sum(units for at, units in reports if at > edge - MINUTE.cell)
+
+
+def test_a_month_ends_with_the_calendar_month(script: Script) -> None:
+    """14.11: both implementations know the length of every month, including in leap years."""
+    dates = [date(2027, 1, 1) + timedelta(offset) for offset in range(1_500)]
+    days = [(day - EPOCH).days for day in dates]
+    check = ("month", 100, MONTH_SPAN, 1, 0)
+    replies = script.execute(*(script.command([check], day * DAY) for day in days))
+    for today, day, (_, _, used, reset) in zip(dates, days, replies, strict=True):
+        days_left = calendar.monthrange(today.year, today.month)[1] - today.day
+        assert (used, reset) == (today.day, (days_left + 1) * DAY)
+        assert last_day_of_month(day) == day + days_left
+
+
+@pytest.mark.parametrize("monthly", [False, True])
+def test_floors_and_refunds_apply_only_to_their_period(script: Script, monthly: bool) -> None:
+    """14.11: recorded spending raises a counter, and nothing carries over into the next period."""
+    memory = MemoryBudgets(Table(MINUTE, 10))
+    quota = Budget(("floor", str(monthly)), 10**12, None, 0, monthly=monthly)
+    last_day = (date(2027, 1, 31) - EPOCH).days
+    before = last_day * DAY
+    after = before + DAY
+
+    def charge(units: int, floor: int, now: int) -> int:
+        budget = quota.with_units(units, floor, last_day)
+        ((_, wait, *results),) = script.execute(script.command([to_redis_check(budget, "")], now))
+        assert memory.charge_raw([budget], now, now) == (wait, results)
+        return int(results[0])
+
+    assert charge(10, 50, before) == 60
+    assert charge(10, 55, before) == 70
+    assert charge(10, quota.limit - 1, before) == quota.limit - 1
+    assert charge(10, quota.limit - 1, after) == 10
+    refund = quota.with_units(-4)
+    for charged_at, used in ((before, 10), (after, 6)):
+        script.execute(script.command([to_redis_check(refund, "", charged_at)], after))
+        memory.settle([refund], charged_at, after, after)
+        assert charge(0, 0, after) == used

@@ -1,0 +1,212 @@
+"""Sums this month's usage by caller and budget group, so that budgets span clusters and failures.
+
+Each gateway follows the usage ledger, and passes the totals to its workers as a floor for their
+counters. The ledger has only finished calls, so the floor never counts a call twice.
+"""
+
+import asyncio
+import logging
+import secrets
+from array import array
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+from datetime import date
+from typing import Final
+
+from pydantic import BaseModel
+
+from smartgw.base.table_quota import TableQuota
+from smartgw.features.models.data.spending import Spender, Spent
+from smartgw.features.models.service import UsageLedger, UsageUnavailable, today
+from smartgw.features.models.usage import UsageKey, UsageSums, read_document
+from smartgw.proxy.limits.window import EPOCH, MAX_QUOTA_UNITS
+from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.tasks import cancel_and_wait
+
+REFRESH_INTERVAL: Final = 5.0
+MAX_SPENDERS: Final = 100_000
+"""Maximum callers per tenant and month. Groups have a separate limit of the same size."""
+_GUARANTEED_SPENDERS: Final = 1_000
+
+_log = logging.getLogger(__name__)
+
+
+class SpendingChanges(BaseModel, defer_build=True):
+    """The totals that a source sends to a remote gateway, and the cursor for its next request."""
+
+    cursor: str
+    totals: list[tuple[Spender, Spent]]
+
+
+@dataclass(slots=True, eq=False)
+class _Account:
+    """The running sums behind a `Spent`."""
+
+    spender: Spender
+    day: int = 0
+    day_units: int = 0
+    month_units: int = 0
+
+    def add(self, day: int, units: int) -> None:
+        if day > self.day:
+            self.day = day
+            self.day_units = 0
+        if day == self.day:
+            self.day_units += units
+        self.month_units += units
+
+    @property
+    def spent(self) -> Spent:
+        return Spent(
+            day=self.day,
+            day_units=min(self.day_units, MAX_QUOTA_UNITS),
+            month_units=min(self.month_units, MAX_QUOTA_UNITS),
+        )
+
+
+class MonthSums:
+    """Sums the usage documents of the month that starts on `first_day`."""
+
+    def __init__(self, first_day: date) -> None:
+        self.first_day = first_day
+        self._accounts: dict[Spender, _Account] = {}
+        self._changed: set[_Account] = set()
+        # What each document has added, because its next version replaces that.
+        self._documents: dict[str, tuple[tuple[_Account, ...], array[int]]] = {}
+        self._callers = TableQuota(MAX_SPENDERS, _GUARANTEED_SPENDERS)
+        self._groups = TableQuota(MAX_SPENDERS, _GUARANTEED_SPENDERS)
+
+    def put(self, key: str, document: bytes) -> None:
+        """Add or replace a record of the ledger, unless it is not a document of this month."""
+        if not key.startswith(f"{self.first_day:%Y-%m}-"):
+            return
+        try:
+            day = (date.fromisoformat(key.partition(".")[0]) - EPOCH).days
+            rows = list(read_document(document))
+        except ValueError as error:
+            _log.warning("budgets ignore the usage record %s: %s", key, error)
+            return
+        added: dict[_Account, int] = {}
+        for row, numbers in rows:
+            if units := UsageSums(*numbers).units:
+                for account in self._accounts_of(row):
+                    added[account] = min(added.get(account, 0) + units, MAX_QUOTA_UNITS)
+        before = dict(zip(*self._documents.get(key, ()), strict=True))
+        self._documents[key] = tuple(added), array("q", added.values())
+        for account in added.keys() | before.keys():
+            if change := added.get(account, 0) - before.get(account, 0):
+                account.add(day, change)
+                self._changed.add(account)
+
+    def take_changes(self) -> dict[Spender, Spent]:
+        """Return the totals that have changed since the last call."""
+        changed, self._changed = self._changed, set()
+        return {account.spender: account.spent for account in changed}
+
+    def _accounts_of(self, row: UsageKey) -> Iterable[_Account]:
+        spenders = []
+        if row.caller not in (ANONYMOUS, UNKNOWN, OTHER) and row.app_id != OTHER:
+            spenders.append((Spender(row.tenant, row.app_id, row.caller), self._callers))
+        if row.group:
+            spenders.append((Spender(row.tenant, group=row.group), self._groups))
+        for spender, quota in spenders:
+            if spender not in self._accounts and quota.available(row.tenant):
+                quota.add(row.tenant)
+                self._accounts[spender] = _Account(spender)
+            if spender in self._accounts:
+                yield self._accounts[spender]
+
+
+class SpendingTracker:
+    """Keeps the totals up to date. A remote gateway gets them from its sources.
+
+    Attributes:
+        totals: this month's spending in all clusters.
+        is_loaded: whether `totals` has been read at least once.
+        on_change: callbacks that get the spenders that changed in, or were removed from, `totals`.
+        needed: set while any daily or monthly budget exists. Nothing is read otherwise.
+    """
+
+    def __init__(self, ledger: UsageLedger) -> None:
+        self.totals: dict[Spender, Spent] = {}
+        self.is_loaded = False
+        self.on_change: list[Callable[[Collection[Spender]], None]] = []
+        self.needed = asyncio.Event()
+        self._ledger = ledger
+        self._sums = MonthSums(today().replace(day=1))
+        self._cursor = ""
+        self._run_id = secrets.token_hex(8)
+        self._version = 0
+        self._versions: dict[str, dict[Spender, int]] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start refreshing in the background."""
+        self._task = asyncio.create_task(self._run(), name="spending")
+
+    async def stop(self) -> None:
+        """Stop refreshing."""
+        await cancel_and_wait(self._task)
+
+    async def refresh(self) -> None:
+        """Read what has changed in the ledger. Raises UsageUnavailable."""
+        first_day = today().replace(day=1)
+        if first_day != self._sums.first_day:
+            self._start_month(first_day)
+        uploader = self._ledger.uploader
+        if uploader is None:
+            self._cursor = await self._ledger.follow(first_day, self._cursor, self._sums.put)
+            # Rows move between a gateway's documents, so only a complete pass adds up.
+            self._update(self._sums.take_changes())
+        else:
+            changes = await uploader.fetch_spending(self._cursor)
+            self._cursor = changes.cursor
+            self._update(dict(changes.totals))
+
+    def changes_since(self, cursor: str, tenants: Collection[str]) -> SpendingChanges:
+        """Return these tenants' changed totals, or all of them if the cursor is not recognized."""
+        scope = f"{self._run_id}{hash(tuple(tenants))}"
+        cursor_scope, _, number = cursor.partition(".")
+        known = int(number) if cursor_scope == scope and number.isdecimal() else 0
+        totals = [
+            (spender, self.totals[spender])
+            for tenant in tenants
+            for spender, version in self._versions.get(tenant, {}).items()
+            if version > known
+        ]
+        return SpendingChanges.model_construct(cursor=f"{scope}.{self._version}", totals=totals)
+
+    async def _run(self) -> None:
+        log = RateLimitedLogger(600.0, _log)
+        await self._ledger.wait_connected()
+        while await self.needed.wait():
+            try:
+                await self.refresh()
+            except UsageUnavailable as error:
+                message = f"budgets lack the latest spending of other clusters: {error}"
+                log(logging.WARNING, "unavailable", message)
+            except Exception:  # a bug must not separate the clusters' budgets for good
+                _log.exception("could not refresh the spending")
+            await asyncio.sleep(REFRESH_INTERVAL)
+
+    def _start_month(self, first_day: date) -> None:
+        removed = list(self.totals)
+        self.totals.clear()
+        self._versions.clear()
+        self._sums = MonthSums(first_day)
+        self._cursor = ""
+        self._notify(removed)
+
+    def _update(self, changes: Mapping[Spender, Spent]) -> None:
+        self.totals.update(changes)
+        self.is_loaded = True
+        self._version += 1
+        for spender in changes:
+            self._versions.setdefault(spender.tenant, {})[spender] = self._version
+        self._notify(changes.keys())
+
+    def _notify(self, spenders: Collection[Spender]) -> None:
+        if spenders:
+            for callback in self.on_change:
+                callback(spenders)

@@ -1,0 +1,94 @@
+"""14.11: the usage ledger yields each caller's and group's spending in all clusters."""
+
+from datetime import date
+
+import pytest
+
+from smartgw.features.models import service, spending, usage
+from smartgw.features.models.data.spending import Spender, Spent
+from smartgw.features.models.service import UsageLedger
+from smartgw.features.models.spending import MonthSums, SpendingTracker
+from smartgw.features.models.usage import UsageBook
+from smartgw.proxy.limits.window import EPOCH
+from smartgw.settings.core import Settings
+from smartgw.telemetry.traffic_counts import ANONYMOUS, CallKey
+from smartgw_hosts.nats_client.client import NatsClient
+from tests.support.servers import Nats
+
+FIRST = date(2027, 1, 1)
+DAY = (FIRST - EPOCH).days
+TENANTS = {"chat": "acme"}
+ANN = Spender("acme", "chat", "ann")
+TEAM = Spender("acme", group="team")
+
+
+def calls(units: int, *callers: str) -> dict[CallKey, list[int]]:
+    return {("chat", caller, 200, False, "m"): [1, units, 0, 0, 0, 0, 0] for caller in callers}
+
+
+def document(units: int, *callers: str, group: str = "") -> bytes:
+    book = UsageBook()
+    book.add("day", calls(units, *callers), TENANTS, dict.fromkeys(callers, group))
+    return book.documents("day")[0]
+
+
+def test_a_document_replaces_its_earlier_version_in_any_order_of_days() -> None:
+    sums = MonthSums(FIRST)
+    sums.put("2027-01-02.east.0", document(5, "ann"))
+    sums.put("2027-01-01.east.0", document(100, "ann", group="team"))
+    sums.put("2027-01-02.west.0", document(20, "ann", ANONYMOUS))
+    sums.put("2027-01-02.east.0", document(7, "ann"))
+    sums.put("2026-12-31.east.0", document(1_000, "ann"))
+    sums.put("2027-01-02.broken.0", b"{}")
+    assert sums.take_changes() == {ANN: Spent(DAY + 1, 27, 127), TEAM: Spent(DAY, 100, 100)}
+    sums.put("2027-01-02.east.0", document(7, "ann"))
+    assert not sums.take_changes()
+
+
+def test_a_group_counts_the_callers_beyond_the_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(usage, "MAX_ROWS", 10)
+    monkeypatch.setattr(spending, "MAX_SPENDERS", 5)
+    sums = MonthSums(FIRST)
+    sums.put("2027-01-01.east.0", document(1, *map(str, range(50)), group="team"))
+    totals = sums.take_changes()
+    assert totals.pop(TEAM).month_units == 50
+    assert len(totals) == 5
+
+
+async def test_totals_follow_the_ledger_into_a_new_month(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def spend(day: date, units: int, *callers: str) -> None:
+        for module in (service, spending):
+            monkeypatch.setattr(module, "today", lambda: day)
+        ledger.start()
+        ledger.add(calls(units, *callers), TENANTS, dict.fromkeys(callers, "team"))
+        await ledger.stop()
+
+    with Nats("max_payload: 65536", jetstream=True) as nats:
+        client = NatsClient([nats.url], name="one")
+        settings = {
+            "cluster": "c1",
+            "gateway": "gw-1",
+            "base_domains": ["a.example"],
+            "host_networks": ["127.0.0.0/8"],
+        }
+        ledger = UsageLedger(Settings.model_validate(settings), client)
+        tracker = SpendingTracker(ledger)
+        await client.start()
+        await client.wait_connected()
+        await spend(FIRST, 1, "ann", *map(str, range(1_999)))
+        await spend(date(2027, 1, 31), 5, "ann")
+        await tracker.refresh()
+        assert tracker.totals[TEAM] == Spent(DAY + 30, 5, 2_005)
+        assert not tracker.changes_since("", ["beta"]).totals
+        everything = tracker.changes_since("another source.9", ["acme"])
+        assert len(everything.totals) == 2_001
+
+        await spend(date(2027, 1, 31), 2, "ann")
+        await tracker.refresh()
+        changes = dict(tracker.changes_since(everything.cursor, ["acme"]).totals)
+        assert changes == {ANN: Spent(DAY + 30, 7, 8), TEAM: Spent(DAY + 30, 7, 2_007)}
+
+        await spend(date(2027, 2, 1), 3, "ann")
+        await tracker.refresh()
+        assert tracker.totals == dict.fromkeys((ANN, TEAM), Spent(DAY + 31, 3, 3))
+        await client.stop()
