@@ -84,7 +84,7 @@ _GAVE_UP_SECONDS: Final = 10.0
 _AUTH_FAILURES: Final = frozenset(
     (Reason.UNAUTHORIZED.value, Reason.CREDENTIAL_EXPIRED.value, Reason.NOT_ALLOWED.value)
 )
-_NO_COST: Final[CallCost] = (None, None, None, None, None, None, 0)
+_NO_COST: Final[CallCost] = (None, None, None, None, None, None, 0, 0)
 _QUERY: Final = 0x3F
 """The question mark. Searching for an int is ten times faster than for bytes."""
 
@@ -183,7 +183,7 @@ def _call_cost(exchange: Exchange) -> CallCost:
     """Return the caller and the cost of the call."""
     consumer, call = exchange.consumer, exchange.call
     caller = None if consumer is None else consumer.text
-    return (caller, None, None, None, None, None, 0) if call is None else call.cost(caller)
+    return (caller, None, None, None, None, None, 0, 0) if call is None else call.cost(caller)
 
 
 def count(
@@ -262,11 +262,13 @@ def _count_call(entry: Entry, counts: TrafficCounts) -> None:
     if report is None and entry[_FORWARD] is not None and reason is None:
         return
     cost = entry[_COST]
-    caller, _, units, prompt, cached, output, _ = _NO_COST if cost is None else cost
+    caller, _, units, prompt, cached, output, _, denied = _NO_COST if cost is None else cost
     if caller is None:
         caller = UNKNOWN if reason in _AUTH_FAILURES else ANONYMOUS
     refused = reason is not None and 400 <= status < 500
     app_id = entry[_APP] or ""
+    if denied:
+        counts.count_denied(app_id, caller, denied)
     requests = 1 if report is None or report.counted else 0
     numbers = [requests, units or 0, prompt or 0, cached or 0, output or 0]
     if report is None:

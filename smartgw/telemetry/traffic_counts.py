@@ -85,6 +85,8 @@ class TrafficCounts:
         upstreams: Requests by app id, route and upstream, for apps with routing rules.
         calls: Requests, units, input, cached input and output tokens, calls with an estimated
             cost, and the cost, by `CallKey`. Only for apps that identify callers or have budgets.
+        denied: The units of the largest call that a daily or monthly budget rejected, by app id
+            and caller.
         models: The histograms of model calls.
         deployments: Calls by catalog, model and deployment id, timed until the first token.
         failed_requests: The most recent failed requests. `add` does not merge them.
@@ -110,6 +112,7 @@ class TrafficCounts:
     quotas: dict[str, TableQuota] = field(default_factory=dict)
     received: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
     deployments: dict[tuple[str, str, str], HostCounts] = field(default_factory=dict)
+    denied: dict[tuple[str, str], int] = field(default_factory=dict)
 
     def count(
         self,
@@ -172,6 +175,12 @@ class TrafficCounts:
         for index, number in enumerate(numbers):
             row[index] += number
 
+    def count_denied(self, app_id: str, caller: str, units: int) -> None:
+        """Record a call that a daily or monthly budget rejected."""
+        key = app_id, caller
+        if key in self.denied or self._take_row("denied", app_id):
+            self.denied[key] = max(self.denied.get(key, 0), units)
+
     def model_histograms(self, labels: ModelLabels) -> ModelHistograms:
         """Return the histograms in which to count calls with these labels."""
         if labels not in self.models and not self._take_row("models", labels.app_id):
@@ -205,6 +214,8 @@ class TrafficCounts:
         self.tenants.update(other.tenants)
         for call, numbers in other.calls.items():
             self.count_call(call, numbers)
+        for (app_id, caller), units in other.denied.items():
+            self.count_denied(app_id, caller, units)
         for labels, histograms in other.models.items():
             self.model_histograms(labels).add(histograms)
         for deployment, counts in other.deployments.items():

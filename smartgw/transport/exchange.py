@@ -460,6 +460,7 @@ CallCost = tuple[
     int | None,  # prompt tokens that the host had cached
     int | None,  # output tokens
     int,  # number of fallbacks to another model server
+    int,  # the fewest units that the call needed, if a daily or monthly budget rejected it
 ]
 
 

@@ -55,7 +55,7 @@ DOES_IO = _patterns("""
     smartgw.features.gateways.clusters: directory monitor
     smartgw.features.hosts: cache expiry known_hosts registration siblings status trust
     smartgw.features.hosts.tunnels: inventories joining
-    smartgw.features.models: remote_api uploader
+    smartgw.features.models: balances_api remote_api uploader
     smartgw.features.remote: authentication client source
     smartgw.features.status: apps hostnames
     smartgw.features.tenants: admission deletion

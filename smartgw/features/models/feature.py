@@ -9,6 +9,7 @@ from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.records import APPS, App
 from smartgw.features.credentials.keys.records import KEYS, api_key_record_key
 from smartgw.features.models.api import UsageApi
+from smartgw.features.models.balances_api import BalancesApi, BudgetEvents
 from smartgw.features.models.data.spending import SPENDING, Spender
 from smartgw.features.models.remote_api import RemoteUsageApi
 from smartgw.features.models.service import UsageLedger
@@ -39,13 +40,15 @@ class ModelsFeature(Feature):
         self.spending = SpendingTracker(self.ledger)
         self.spending.on_change.append(self._publish_spending)
         self._budgeted_records: set[str] = set()
+        context.event_sources += (BudgetEvents(context, self.spending).source,)
         context.monitor.on_traffic.append(self._record)
         context.nats.buckets.append(BucketKind.USAGE.bucket(context.settings.state.bucket))
 
     def routes(self) -> Iterable[BoundOperation]:
         reports = UsageApi(lambda: self.ledger)
         remote = RemoteUsageApi(self.context, lambda: self.ledger, self.spending)
-        return (*reports.routes(), *remote.routes())
+        balances = BalancesApi(self.context, self.spending)
+        return (*reports.routes(), *balances.routes(), *remote.routes())
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         for key in (*changed.of(APPS), *changed.of(KEYS)):
@@ -84,7 +87,7 @@ class ModelsFeature(Feature):
             key = self.context.state.get(api_key_record_key(caller), ApiKey)
             if key is not None and key.budget_group is not None:
                 groups[caller] = key.budget_group
-        self.ledger.add(traffic.calls, tenants, groups)
+        self.ledger.add(traffic.calls, tenants, groups, traffic.denied)
 
     def _publish_spending(self, spenders: Collection[Spender]) -> None:
         changes = {spender.id: self.spending.totals.get(spender) for spender in spenders}

@@ -111,9 +111,10 @@ class UsageLedger:
         calls: Mapping[CallKey, Sequence[int]],
         tenants: Mapping[str, str] | None = None,
         groups: Mapping[str, str] | None = None,
+        denied: Mapping[tuple[str, str], int] | None = None,
     ) -> None:
         """Add the counts since the last call. See `UsageBook.add`."""
-        self._book.add(today().isoformat(), calls, tenants, groups)
+        self._book.add(today().isoformat(), calls, tenants, groups, denied)
 
     def faults(self) -> Iterator[Finding]:
         """Yield a finding if the bucket was lost and has not been restored."""

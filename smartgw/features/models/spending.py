@@ -47,13 +47,16 @@ class _Account:
     day: int = 0
     day_units: int = 0
     month_units: int = 0
+    denied: int = 0
 
-    def add(self, day: int, units: int) -> None:
+    def add(self, day: int, units: int, denied: int = 0) -> None:
         if day > self.day:
             self.day = day
             self.day_units = 0
+            self.denied = 0
         if day == self.day:
             self.day_units += units
+            self.denied = max(self.denied, denied)
         self.month_units += units
 
     @property
@@ -62,6 +65,7 @@ class _Account:
             day=self.day,
             day_units=min(self.day_units, MAX_QUOTA_UNITS),
             month_units=min(self.month_units, MAX_QUOTA_UNITS),
+            denied=min(self.denied, MAX_QUOTA_UNITS),
         )
 
 
@@ -89,7 +93,12 @@ class MonthSums:
             return
         added: dict[_Account, int] = {}
         for row, numbers in rows:
-            if units := UsageSums(*numbers).units:
+            sums = UsageSums(*numbers)
+            if sums.denied:
+                for account in self._accounts_of(row):
+                    account.add(day, 0, sums.denied)
+                    self._changed.add(account)
+            if units := sums.units:
                 for account in self._accounts_of(row):
                     added[account] = min(added.get(account, 0) + units, MAX_QUOTA_UNITS)
         before = dict(zip(*self._documents.get(key, ()), strict=True))

@@ -23,7 +23,7 @@ MAX_DOCUMENT_BYTES: Final = 45_000
 _MAX_NUMBER: Final = 1 << 80
 _MAX_NAME_LENGTH: Final = 1_024
 _ROW_NUMBERS: Final = 8
-"""The number of counters in each entry of `rows`."""
+"""The number of counters in each entry of `rows`. `denied` follows them unless it is 0."""
 
 
 class UsageKey(NamedTuple):
@@ -51,6 +51,7 @@ class UsageSums:
         cached: the cached input tokens, which are included in `input`.
         estimated: calls whose cost is an estimate because the host reported no usage.
         cost: in 1/`COST_SCALE` of the currency unit.
+        denied: see `TrafficCounts.denied`. It is not a sum, so reports omit it.
     """
 
     calls: int = 0
@@ -61,10 +62,11 @@ class UsageSums:
     output: int = 0
     estimated: int = 0
     cost: int = 0
+    denied: int = 0
 
     def add(self, numbers: Iterable[int]) -> None:
-        """Add numbers in the order of the attributes."""
-        for name, number in zip(NUMBERS, numbers, strict=True):
+        """Add numbers in the order of the attributes, ignoring `denied`."""
+        for name, number in zip(NUMBERS, numbers, strict=False):
             setattr(self, name, getattr(self, name) + number)
 
     @property
@@ -73,7 +75,7 @@ class UsageSums:
         return [getattr(self, name) for name in NUMBERS]
 
 
-NUMBERS: Final = tuple(field.name for field in fields(UsageSums))
+NUMBERS: Final = tuple(field.name for field in fields(UsageSums) if field.name != "denied")
 
 
 class _Day:
@@ -130,12 +132,14 @@ class UsageBook:
         calls: Mapping[CallKey, Sequence[int]],
         tenants: Mapping[str, str] | None = None,
         groups: Mapping[str, str] | None = None,
+        denied: Mapping[tuple[str, str], int] | None = None,
     ) -> None:
         """Add one reporting period's counts to a day.
 
         Args:
             tenants: the tenant of each app.
             groups: the budget group of each caller that has one.
+            denied: see `TrafficCounts`.
         """
         if not calls:
             return
@@ -149,7 +153,10 @@ class UsageBook:
             group = groups.get(caller, "") if groups else ""
             requests, *others = numbers
             counts = (0, requests) if refused else (requests, 0)
-            rows.row(UsageKey(app_id, caller, model, tenant, group)).add((*counts, *others))
+            sums = rows.row(UsageKey(app_id, caller, model, tenant, group))
+            sums.add((*counts, *others))
+            if denied:
+                sums.denied = max(sums.denied, denied.get((app_id, caller), 0))
         self.changed.add(day)
 
     def rows(self, day: str) -> Mapping[UsageKey, UsageSums]:
@@ -162,7 +169,7 @@ class UsageBook:
         rows: list[str] = []
         size = 0
         for key, sums in self.rows(day).items():
-            row = _row(key, sums.numbers)
+            row = _row(key, [*sums.numbers, sums.denied] if sums.denied else sums.numbers)
             if size + len(row) > MAX_DOCUMENT_BYTES:
                 documents.append(_document(rows))
                 rows = []
@@ -193,9 +200,9 @@ def read_document(document: bytes) -> Iterator[tuple[UsageKey, list[int]]]:
         raise ValueError("unsupported usage document version")
     for row in rows:
         match row:
-            case [str(app_id), str(caller), str(model), str(tenant), str(group), *numbers] if (
-                len(numbers) == _ROW_NUMBERS
-            ):
+            case [str(app_id), str(caller), str(model), str(tenant), str(group), *numbers] if len(
+                numbers
+            ) in (_ROW_NUMBERS, _ROW_NUMBERS + 1):
                 key = UsageKey(app_id, caller, model, tenant, group)
                 yield key, [int(number) for number in numbers]
             case _:

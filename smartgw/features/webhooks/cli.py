@@ -9,7 +9,7 @@ from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
 
 EXAMPLES = """\
-A new webhook receives the current state of each domain and problem, and then their changes.
+A new webhook receives the current state of domains, budgets and problems, and then their changes.
 
 examples:
   smartgw webhooks create https://ops.example.com/hooks --event problem

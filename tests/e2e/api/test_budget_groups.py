@@ -6,6 +6,7 @@ import pytest
 
 from smartgw.cli.main import main
 from tests.support.api.issuer import token
+from tests.support.gateway import wait_until
 from tests.support.tenant_gateways import Platform, run_platform
 
 pytestmark = pytest.mark.extended
@@ -41,7 +42,7 @@ def test_a_group_ends_with_its_tenant(platform: Platform) -> None:
     assert platform.call("GET", "budget-groups/team?tenant=gone").status == 404
 
 
-def test_commands(platform: Platform) -> None:
+def test_commands(platform: Platform, capsys: pytest.CaptureFixture[str]) -> None:
     assert smartgw(platform, "budgets create lab") != 0
     assert smartgw(platform, "budgets create lab --month 5000") == 0
     assert smartgw(platform, "budgets create lab --month 1") != 0
@@ -49,4 +50,6 @@ def test_commands(platform: Platform) -> None:
     assert smartgw(platform, "budgets show lab") == 0
     group = platform.call_ok("GET", "budget-groups/lab")
     assert (group["day"], group["month"]) == (300, 5000)
+    wait_until(lambda: smartgw(platform, "budgets list") == 0)
+    assert "lab month 5,000 5,000 ok" in " ".join(capsys.readouterr().out.split())
     assert smartgw(platform, "budgets delete lab") == 0

@@ -14,7 +14,9 @@ from standardwebhooks import Webhook
 from smartgw.cli.main import main
 from tests.support.api import issuer
 from tests.support.gateway import seed_file, wait_until
+from tests.support.servers import Valkey
 from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.upstreams import Connection, Request, per_request
 
 pytestmark = pytest.mark.extended
 
@@ -207,3 +209,53 @@ def test_a_successor_with_a_new_key_reports_what_the_killed_gateway_missed() -> 
         data["status"]["reason"] for data in receiver.events("domain.pending", tenant="stays")
     ]
     assert len(reasons) == len(set(reasons)) > 0
+
+
+def _use_850_tokens(connection: Connection, request: Request) -> None:
+    connection.read_body(request)
+    usage = b'{"usage": {"prompt_tokens": 50, "completion_tokens": 800}}'
+    connection.reply(usage, "200 OK", "Content-Type: application/json")
+
+
+@pytest.mark.slow
+def test_budgets_report_each_threshold_once_across_a_change_of_leader() -> None:
+    with (
+        Valkey() as valkey,
+        run_platform(redis={"servers": [valkey.url]}, processes={"workers": 2}) as first,
+    ):
+        for tenant in ("acme", "beta"):
+            first.call_ok("PUT", f"tenants/{tenant}", {"networks": ["127.0.0.1/32"]})
+        first.call_ok("PUT", "budget-groups/lab?tenant=acme", {"month": 1000})
+        fields = {"tenant": "acme", "apps": ["*"]}
+        member = first.call_ok("POST", "keys", {**fields, "budget_group": "lab"})
+        thrifty = first.call_ok("POST", "keys", {**fields, "budget": {"month": 5000}})
+        host = first.cluster.host(per_request(_use_850_tokens))
+        app = {"tenant": "acme", "protocol": "llm", "callers": ["keys"]}
+        first.call_ok("PUT", f"apps/{host.app}?wait=30", app)
+
+        def call(platform: Platform, key: dict[str, str], max_tokens: int) -> int:
+            body = b'{"max_tokens": %d}' % max_tokens
+            request = (host.hostname, "/v1/chat/completions", "POST", f"X-Api-Key: {key['key']}")
+            return platform.gateway.request(*request, body=body).status
+
+        with (
+            receiving(first, tenant="acme", events=["budget"]) as acme,
+            receiving(first, tenant="beta", events=["budget"]) as beta,
+        ):
+            assert call(first, thrifty, 4900) == 200  # most of this reservation is refunded
+            assert call(first, member, 800) == 200
+            wait_until(lambda: acme.events("budget.low", group="lab", state="low"), 60)
+            wait_until(lambda: delivery(first, acme)["last_success_at"])
+            second = Platform(first.cluster, redis={"servers": [valkey.url]})
+            first.gateway.kill()
+            wait_until(lambda: call(second, member, 800) == 429)
+            wait_until(lambda: acme.events("budget.exhausted", group="lab", remaining=150), 60)
+        assert (len(acme.requests), len(beta.requests)) == (2, 0)
+
+        def listed(tenant: str, query: str = "") -> list[tuple[str, int]]:
+            report = second.call_ok("GET", f"budgets?{query}", token=issuer.token(tenants=[tenant]))
+            return [(row["state"], row["remaining"]) for row in report["budgets"]]
+
+        assert listed("acme", f"app={host.app}") == [("exhausted", 150), ("ok", 4150)]
+        assert listed("acme", f"caller={member['id']}") == [("exhausted", 150)]
+        assert listed("beta") == listed("beta", "tenant=acme") == []

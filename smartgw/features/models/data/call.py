@@ -8,7 +8,7 @@ from smartgw.features.models.data.fallback import Fallback
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.model_list import ModelListFilter
 from smartgw.features.models.data.operations import CallFormat
-from smartgw.features.models.data.plan import CallPlan
+from smartgw.features.models.data.plan import CallPlan, with_reserved_cap
 from smartgw.features.models.data.response_ids import StoredCall
 from smartgw.features.models.data.usage import Settlement, UsageReader, settle
 from smartgw.routing.access_policy import (
@@ -45,6 +45,7 @@ class MeteredCall(PricedCall):
         charge_started: whether charging of the budgets has started.
         charged: the budgets that were charged, or None.
         charged_at: the time of the charge, in microseconds on the meter's clock.
+        denied: `min_units` if a daily or monthly budget could not cover them, or else 0.
         stored: the state of a Responses API call, or None for other calls.
         usage: extracts usage from the host's response.
         model_list: filters the host's model list for a key that is restricted to some models.
@@ -65,6 +66,7 @@ class MeteredCall(PricedCall):
         "charged_at",
         "complete",
         "corrections",
+        "denied",
         "fallback",
         "format",
         "llm",
@@ -109,6 +111,7 @@ class MeteredCall(PricedCall):
         self.refusal: HeldRefusal | None = None
         self.charged: CallerBudgets | None = None
         self.charged_at = 0
+        self.denied = 0
         self.stored: StoredCall | None = None
         self.usage: UsageReader | None = None
         self.model_list: ModelListFilter | None = None
@@ -123,12 +126,20 @@ class MeteredCall(PricedCall):
     def cost(self, caller: str | None) -> CallCost:
         fallbacks = 0 if self.fallback is None else self.fallback.count
         if self.settled is None:
-            return caller, None, None, None, None, None, fallbacks
+            return caller, None, None, None, None, None, fallbacks, self.denied
         reserved = self.units if self.charge_started else None
         units, tokens = self.settled.units, self.settled.tokens
         if tokens is None:
-            return caller, reserved, units, None, None, None, fallbacks
-        return caller, reserved, units, tokens.input, tokens.cached, tokens.output, fallbacks
+            return caller, reserved, units, None, None, None, fallbacks, self.denied
+        return caller, reserved, units, tokens.input, tokens.cached, tokens.output, fallbacks, 0
+
+    @property
+    def min_units(self) -> int:
+        """The reservation with the lowest output cap that the gateway may set."""
+        plan = self.plan
+        if plan is None or self.llm is None or not plan.adds_cap:
+            return self.units
+        return with_reserved_cap(plan, plan.min_cap, self.llm.weights).reserved
 
     @property
     def max_units(self) -> int | None:

@@ -505,6 +505,9 @@ class CallMeter(CallHandler):
         if _refit(call, call.charged, results):
             self._meter.retract_refusal()
             return self._charge(exchange, call, call.charged)
+        left = call.charged.remaining(results, refills=False)
+        if left is not None and left < call.min_units:
+            call.denied = call.min_units
         exchange.retry_after = -(-wait // SECOND)
         exchange.detail = (
             f"the request needs {_amount(call)}, but {call.charged.shortfall(results)}; "

@@ -24,11 +24,19 @@ class Spender(NamedTuple):
 
 
 class Spent(NamedTuple):
-    """The units spent on the most recent day with any spending, and in that day's month."""
+    """The units spent on the most recent day with any spending, and in that day's month.
+
+    `denied` is the size of the largest call that a daily or monthly budget rejected on that day.
+    """
 
     day: int
     day_units: int
     month_units: int
+    denied: int = 0
+
+    def denied_on(self, day: int) -> int:
+        """Return `denied` for the current day."""
+        return self.denied if day == self.day else 0
 
     def on(self, day: int) -> int:
         """Return the units spent on the current day."""

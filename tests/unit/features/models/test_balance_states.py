@@ -1,0 +1,45 @@
+"""17.61: when a budget counts as low or exhausted."""
+
+from datetime import date
+
+import pytest
+
+from smartgw.features.models.balances import Balance
+from smartgw.features.models.data.spending import Spender
+from smartgw.features.models.spending import MonthSums
+from smartgw.features.models.usage import UsageBook, filter_document
+from smartgw.telemetry.traffic_counts import TrafficCounts
+
+CALLER = Spender("acme", "chat", "alice")
+
+
+@pytest.mark.parametrize(
+    ("used", "denied", "state"),
+    [
+        (799, 0, "ok"),
+        (800, 0, "low"),
+        (999, 0, "low"),
+        (1000, 0, "exhausted"),
+        pytest.param(950, 90, "exhausted", id="the rest is too small"),
+        pytest.param(850, 90, "low", id="rejected because of reservations"),
+        pytest.param(200, 900, "ok", id="one oversized call"),
+        pytest.param(990, 1, "exhausted", id="usage was lost in a crash"),
+    ],
+)
+def test_state(used: int, denied: int, state: str) -> None:
+    assert Balance(CALLER, "day", limit=1000, used=used, denied=denied, resets_at=0).state == state
+
+
+def test_a_rejection_reaches_the_totals_on_a_day_without_spending() -> None:
+    counts = TrafficCounts()
+    for units in (90, 70):
+        worker = TrafficCounts()
+        worker.count_call(("chat", "alice", 429, True, ""), [1, 0, 0, 0, 0, 0, 0])
+        worker.count_denied("chat", "alice", units)
+        counts.add(worker)
+    book = UsageBook()
+    book.add("1970-01-02", counts.calls, {"chat": "acme"}, denied=counts.denied)
+    sums = MonthSums(date(1970, 1, 1))
+    sums.put("1970-01-02.writer", filter_document(book.documents("1970-01-02")[0], bool))
+    spent = sums.take_changes()[CALLER]
+    assert (spent.denied_on(1), spent.denied_on(2)) == (90, 0)
