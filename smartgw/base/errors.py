@@ -60,7 +60,7 @@ class Reason(StrEnum):
     MODEL_NOT_FOUND = "model_not_found"
     RESPONSE_NOT_FOUND = "response_not_found"
     RESPONSE_UNAVAILABLE = "response_unavailable"
-    COMPRESSED_BODY = "compressed_body"
+    UNSUPPORTED_ENCODING = "unsupported_encoding"
     OVER_BUDGET = "over_budget"
     REDIS_UNAVAILABLE = "redis_unavailable"
     BODY_TOO_LARGE = "body_too_large"
@@ -358,12 +358,12 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         text="The host that stores this response is unavailable. Try again later, or send the "
         "whole conversation as input without previous_response_id.",
     ),
-    Reason.COMPRESSED_BODY: ErrorSpec(
+    Reason.UNSUPPORTED_ENCODING: ErrorSpec(
         status=415,
         phrase="Unsupported Media Type",
         source=_DOWNSTREAM,
         error="http_request_error",
-        text="Compressed request bodies are not supported; send the request uncompressed.",
+        text="The request body's Content-Encoding is not supported.",
     ),
     Reason.OVER_BUDGET: ErrorSpec(
         status=400,
@@ -734,7 +734,6 @@ _OPENAI_ERROR_TYPES = {
 _LLM_TEXTS = {
     Reason.INVALID_REQUEST_BODY: "Invalid request.",
     Reason.BODY_TOO_LARGE: "The request body is too large.",
-    Reason.COMPRESSED_BODY: "Compressed requests are not supported.",
     Reason.REDIS_UNAVAILABLE: "Token budgets cannot be checked right now; retry shortly.",
     Reason.MODEL_NOT_FOUND: "The model does not exist, or you do not have access to it.",
     Reason.NO_UPSTREAM: "No server is available for this model.",

@@ -565,7 +565,9 @@ def _default_catalog(exchange: Exchange, snapshot: Snapshot, app_id: str) -> Vir
     is_address = hostname.startswith(b"[") or hostname.replace(b".", b"").isdigit()
     if not (is_address or hostname == b"localhost"):
         return None
-    if not exchange.request.target.startswith(b"/v1/"):
+    request = exchange.request
+    is_ollama_probe = request.method == b"HEAD" and request.target == b"/"
+    if not (is_ollama_probe or request.target.startswith((b"/v1/", b"/api/"))):
         return None
     vhost = snapshot.public_app(app_id)
     access = None if vhost is None else vhost.policy.access

@@ -1,5 +1,6 @@
 """Builds gateway-generated responses and headers."""
 
+import json
 import time
 from dataclasses import replace
 from email.utils import formatdate
@@ -33,7 +34,7 @@ _REASONS_WITH_DETAIL = frozenset(
         Reason.BODY_TOO_LARGE,
         Reason.UNKNOWN_OPERATION,
         Reason.INVALID_REQUEST_BODY,
-        Reason.COMPRESSED_BODY,
+        Reason.UNSUPPORTED_ENCODING,
         Reason.AUTH_UNAVAILABLE,
         Reason.PLUGIN_FAILED,
         Reason.NOT_READY,
@@ -78,6 +79,10 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
         extra_fields = errors.openai_error_fields(reason, answer, pointer, detail)
     request_id = exchange.request_id.decode()
     media_type, body = errors.body(reason, request_id, detail, as_html, wait, extra_fields)
+    if extra_fields is not None and request.target.startswith(b"/api/"):
+        # Ollama's clients require `error` to be a string.
+        error = {"error": extra_fields["message"], "reason": reason.value, "request_id": request_id}
+        body = json.dumps(error).encode() + b"\n"
     lines = [
         b"Content-Type: " + media_type.encode(),
         b"Content-Length: %d" % len(body),

@@ -709,7 +709,7 @@ class ProxyConfig(Section):
     default_catalog: Annotated[str, AfterValidator(check_app_id)] | None = Field(
         default=None,
         examples=["models"],
-        description="The catalog that serves `/v1/` requests addressed to an IP address or "
+        description="The catalog that serves model calls addressed to an IP address or "
         "`localhost`, for clients that cannot resolve its hostname.",
     )
     cache_salt_header: FieldName = Field(

@@ -44,6 +44,10 @@ _OPERATION_NAMES: Final = {
     "messages": "chat",
     "responses": "chat",
     "completions": "text_completion",
+    "api/chat": "chat",
+    "api/generate": "text_completion",
+    "api/embed": "embeddings",
+    "api/embeddings": "embeddings",
 }
 
 
@@ -96,6 +100,12 @@ class ModelLabels(NamedTuple):
         return self._replace(app_id=_OTHER, model=_OTHER, configured=False, deployment="")
 
 
+def _provider(operation: str) -> str:
+    if operation.startswith("api/"):
+        return "ollama"
+    return "anthropic" if operation == "messages" else "openai"
+
+
 def labels_of(app_id: str, report: CallReport) -> ModelLabels:
     """Return the labels of a call."""
     return ModelLabels(
@@ -103,7 +113,7 @@ def labels_of(app_id: str, report: CallReport) -> ModelLabels:
         model=report.model,
         configured=report.configured,
         deployment=report.deployment,
-        provider="anthropic" if report.operation == "messages" else "openai",
+        provider=_provider(report.operation),
         operation=_OPERATION_NAMES.get(report.operation, report.operation),
         error=report.error,
     )

@@ -53,7 +53,7 @@ _REASONS: Final = {
         Reason.INVALID_REQUEST_BODY,
         Reason.OVER_BUDGET,
         Reason.UNKNOWN_OPERATION,
-        Reason.COMPRESSED_BODY,
+        Reason.UNSUPPORTED_ENCODING,
     ),
     RequestOutcome.UNAUTHORIZED: (
         Reason.UNAUTHORIZED,

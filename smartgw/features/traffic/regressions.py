@@ -307,7 +307,7 @@ _ACCESS_POLICY_ERRORS: Final = frozenset(
         Reason.UNKNOWN_OPERATION,
         Reason.MODEL_NOT_FOUND,
         Reason.INVALID_REQUEST_BODY,
-        Reason.COMPRESSED_BODY,
+        Reason.UNSUPPORTED_ENCODING,
         Reason.BODY_TOO_LARGE,
         Reason.OVER_BUDGET,
         Reason.RATE_LIMITED,

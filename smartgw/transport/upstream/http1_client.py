@@ -441,7 +441,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                 # The socket was just checked for liveness, so send the write without delay.
                 self.transport.write(head)
             return
-        if len(pending) > 1 and exchange.received > PENDING_LIMIT:
+        if len(pending) > 1 and sum(map(len, pending)) > PENDING_LIMIT:
             self._write_buffered(exchange, request, head, pending)
             return
         payload = pending[0] if len(pending) == 1 else b"".join(pending)

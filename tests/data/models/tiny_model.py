@@ -2,6 +2,7 @@
 
 llama-server loads the model in a moment and generates random words until it reaches the output cap.
 A wider model is slower. This script needs `gguf`.
+A file named `embed.gguf` gets an embedding model.
 """
 
 import string
@@ -28,6 +29,8 @@ def write(path: str, width: int = 64) -> None:
     writer.add_head_count(1)
     writer.add_head_count_kv(1)
     writer.add_layer_norm_rms_eps(1e-5)
+    if path.endswith("embed.gguf"):
+        writer.add_pooling_type(gguf.PoolingType.MEAN)
     writer.add_tokenizer_model("llama")
     writer.add_token_list(tokens)
     writer.add_token_scores([0.0] * len(tokens))

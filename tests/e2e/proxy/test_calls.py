@@ -172,12 +172,6 @@ def test_upstream_model_is_set_for_every_operation(metered: BudgetGateway) -> No
     assert [request.body for request in received_requests(host)] == bodies
 
 
-def test_compressed_call_is_rejected(metered: BudgetGateway) -> None:
-    """14.15: a compressed body is rejected because the gateway would have to decompress it."""
-    host = metered.app()
-    assert metered.call(host, CHAT_REQUEST, CHAT, "Content-Encoding: gzip").status == 415
-
-
 def test_call_over_budget_gets_retry_time(metered: BudgetGateway) -> None:
     """14.11: a call that exceeds the budget costs nothing and learns when to retry."""
     gate = threading.Event()

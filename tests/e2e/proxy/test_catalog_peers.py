@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 from collections.abc import Iterator
 from functools import partial
@@ -78,6 +79,17 @@ def test_peer_serves_call_when_no_local_host_is_available(clusters: Federation) 
         assert payload["project"] == []
         assert payload["call"].pop("cache_salt") == payload["salt"]
         assert (payload["deployment"], payload["call"], len(payload["salt"])) == ("far", call, 43)
+
+
+def test_peer_serves_compressed_call(clusters: Federation) -> None:
+    """14.15: the forwarded head describes the decompressed body."""
+    hostname = catalog(clusters, "zipped", REMOTE_DEPLOYMENT)
+    body = gzip.compress(json.dumps({"prompt": "x" * 100_000, "max_tokens": -1}).encode())
+    answer = clusters.gateways["c1"].request(
+        hostname, CHAT, "POST", "Content-Encoding: gzip", body=body
+    )
+    call = json.loads(answer.body)["call"]
+    assert (len(call["prompt"]), call["max_tokens"]) == (100_000, 4_096)
 
 
 def test_peer_charges_catalog_budgets(clusters: Federation) -> None:

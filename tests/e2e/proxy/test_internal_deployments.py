@@ -149,7 +149,7 @@ def test_catalog_forwards_only_inference_operations(platform: Platform) -> None:
     for method, path in (
         ("DELETE", "/api/delete"),
         ("POST", "/api/pull"),
-        ("POST", "/api/generate"),
+        ("POST", "/api/create"),
         ("DELETE", "/v1/models/m"),
         ("DELETE", "/v1/responses/..%2F..%2Fapi%2Fdelete"),
         ("DELETE", "/v1/responses/../../api/delete"),
@@ -160,7 +160,7 @@ def test_catalog_forwards_only_inference_operations(platform: Platform) -> None:
 
 
 def test_the_default_catalog_is_served_at_the_gateways_address(platform: Platform) -> None:
-    """13.14: the gateway's address serves the default catalog only under /v1/.
+    """13.14: the gateway's address serves the default catalog only for model APIs.
 
     The catalog's access rules apply, and unknown hostnames do not serve it.
     """

@@ -11,7 +11,7 @@ from typing import Any
 from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.held_body import HeldBody
-from smartgw.features.models.data.operations import FORMATS, CallFormat, find_operation
+from smartgw.features.models.data.operations import FORMATS, CallFormat, EventStyle, find_operation
 from smartgw.features.models.data.plan import plan
 from smartgw.features.models.data.usage import UsageReader, is_event_stream, settle
 from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused, outcome
@@ -89,7 +89,7 @@ def usage(file: Path) -> Iterator[Outcome]:
 def evaluate_response(case: Mapping[str, Any], parts: list[bytes]) -> dict[str, Any]:
     """Return the cost of a response and the body that the client receives."""
     response, call = case["answer"], FORMATS[f"/v1/{case['operation']}".encode()]
-    streamed = is_event_stream(response["type"].encode())
+    streamed = is_event_stream(response["type"].encode(), EventStyle.CHAT)
     reader = UsageReader(call, streamed=streamed, hides=response.get("hide", False))
     client = b"".join(map(reader.feed, parts))
     ended = response["end"] == "whole"

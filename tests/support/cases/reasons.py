@@ -6,7 +6,7 @@ REASONS = {
     "access_unknown": "access_policy_stale",
     "address_refused": "ip_denied",
     "bad_call": "invalid_request_body",
-    "compressed_call": "compressed_body",
+    "compressed_call": "unsupported_encoding",
     "counters_unavailable": "redis_unavailable",
     "head_too_large": "headers_too_large",
     "no_method": "route_method_not_allowed",

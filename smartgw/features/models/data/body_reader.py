@@ -8,7 +8,7 @@ import json
 import re
 from typing import Final
 
-from smartgw.features.models.data.layouts import PLAIN, TOP_LEVEL_ONLY, Layout, fold
+from smartgw.features.models.data.layouts import BARE_FILE, PLAIN, TOP_LEVEL_ONLY, Layout, fold
 from smartgw.routing.access_policy import LlmPolicy
 
 MAX_DEPTH: Final = 512
@@ -456,6 +456,8 @@ class BodyReader:
             self.prose += self._letters
         if inner.child.is_data and self._is_file_data(text):
             inner.add_data(self._length)
+        if inner.child is BARE_FILE:
+            self.files += 1
         if inner.name == b"type":
             inner.kind = text
             inner.is_file = inner.is_file or text in _FILES

@@ -35,6 +35,7 @@ class MeteredCall(PricedCall):
         format: None if the price is fixed.
         budget: the budget limits that apply to this caller.
         body: the buffered body of a model call, until its response starts.
+        body_replaced: whether `body` no longer matches the length and encoding in the request head.
         buffered_bytes: the call's share of the memory limit for buffered bodies.
         plan: the reservation and the changes to the request body.
         renamed: the model name sent to the host in a fixed-price call, or None.
@@ -48,7 +49,7 @@ class MeteredCall(PricedCall):
         denied: `min_units` if a daily or monthly budget could not cover them, or else 0.
         stored: the state of a Responses API call, or None for other calls.
         usage: extracts usage from the host's response.
-        model_list: filters the host's model list for a key that is restricted to some models.
+        model_list: filters the host's model list or model details.
         cache_salt: the salt for the body, or empty.
         complete: whether the response has been received completely.
         settled: the final cost.
@@ -57,6 +58,7 @@ class MeteredCall(PricedCall):
 
     __slots__ = (
         "body",
+        "body_replaced",
         "budget",
         "buffered_bytes",
         "cache_salt",
@@ -102,6 +104,7 @@ class MeteredCall(PricedCall):
         self.budget = (terms.budget or _NO_BUDGETS).overridden_by(overrides, group)
         self.charge_started = self.complete = False
         self.body: HeldBody | None = None
+        self.body_replaced = False
         self.buffered_bytes = 0
         self.plan: CallPlan | None = None
         self.renamed: str | None = None

@@ -1,4 +1,4 @@
-"""Parses server-sent events as they are proxied, and can drop selected events."""
+"""Parses server-sent events and JSON lines as they are proxied, and can drop selected events."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -200,3 +200,38 @@ class EventStream:
         else:
             output += [*self._held, part]
             self._held = []
+
+
+class JsonLines:
+    """Parses Ollama's newline-delimited JSON, in which each line is an event."""
+
+    __slots__ = ("_fields", "_on_event", "_wanted")
+
+    def __init__(self, wanted: frozenset[Path], on_event: EventCallback) -> None:
+        self._wanted = wanted
+        self._on_event = on_event
+        self._fields: JsonFieldReader | None = None  # None between lines
+
+    def feed(self, payload: bytes) -> bytes:
+        """Parse the next chunk, and return it unchanged."""
+        *lines, rest = payload.split(b"\n")
+        for line in lines:
+            # Only errors and the line with `"done": true` need to be parsed.
+            if self._fields is not None or b"true" in line or b'"error"' in line:
+                self._consume(line)
+                self.finish()
+        if rest:
+            self._consume(rest)
+        return payload
+
+    def finish(self) -> bytes:
+        """End the current line. Nothing is withheld, so there are no bytes left to forward."""
+        fields, self._fields = self._fields, None
+        if fields is not None and fields.is_complete:
+            self._on_event(b"", fields.found)
+        return b""
+
+    def _consume(self, part: bytes) -> None:
+        if self._fields is None:
+            self._fields = JsonFieldReader(self._wanted)
+        self._fields.feed(part)

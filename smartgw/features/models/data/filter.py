@@ -7,6 +7,7 @@ hosts were tried.
 import asyncio
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
@@ -16,6 +17,7 @@ from smartgw.base.clock import SECOND
 from smartgw.base.errors import Reason, pluralize, quoted_names
 from smartgw.base.fair_share import connection_key
 from smartgw.base.header_names import LINE_NAMES
+from smartgw.features.models.data import ollama
 from smartgw.features.models.data.balances import BalanceReader
 from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.call import MeteredCall, call_of
@@ -32,14 +34,17 @@ from smartgw.features.models.data.cap_refusal import (
     fit_limits,
     reported_limits,
 )
+from smartgw.features.models.data.decompression import CODINGS
 from smartgw.features.models.data.fallback import DECLINED, is_repeatable
 from smartgw.features.models.data.held_body import PARSE_STEP_BYTES, HeldBody
 from smartgw.features.models.data.interruption import StreamEstimator, estimator_for
 from smartgw.features.models.data.layouts import PLAIN, RESPONSES
-from smartgw.features.models.data.model_list import ModelListFilter, is_model_list, retrieved_model
+from smartgw.features.models.data.model_list import ModelListFilter, list_filter, retrieved_model
 from smartgw.features.models.data.model_router import ModelRouter
 from smartgw.features.models.data.models import Catalogs, content_type
 from smartgw.features.models.data.operations import (
+    SHOW_PATH,
+    EventStyle,
     find_operation,
     find_rewritten,
     forwarded_operation,
@@ -77,13 +82,13 @@ from smartgw.routing.access_policy import (
     TokenWeights,
 )
 from smartgw.routing.clusters.retries import Failure
-from smartgw.routing.consumer import may_use_model
+from smartgw.routing.consumer import Consumer, may_use_model
 from smartgw.routing.model_catalog import ModelCatalog
 from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw.settings.core import Settings
 from smartgw.transport.body_memory import BodyMemory
 from smartgw.transport.exchange import Exchange, FilterAction, ResponseState, Sent
-from smartgw.transport.headers import first_value, make_chunked
+from smartgw.transport.headers import first_value, make_chunked, with_lines
 from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
 
 _MAX_CACHED_CALLERS: Final = 16_384
@@ -170,13 +175,13 @@ class CallMeter(CallHandler):
             if reason is not None or terms.catalog is None:
                 return reason
         needs_body = stored is not None or terms.catalog is not None or _needs_model_check(exchange)
+        if _is_show(request, call):
+            needs_body = True
+            call.model_list = ModelListFilter(ollama.public_details)
+            request_uncompressed(exchange)
         if call.format is None and not needs_body and not _needs_model_rename(request, terms.llm):
             _allow_fallback(exchange, call, "")
             return None
-        encodings = [line for line in request.lines if _header_name(line) == b"content-encoding"]
-        if any(line.partition(b":")[2].strip().lower() != b"identity" for line in encodings):
-            exchange.detail = "send the body without Content-Encoding"
-            return Reason.COMPRESSED_BODY
         return self._start_buffering(exchange, call)
 
     def classify(self, exchange: Exchange) -> MeteredCall | Reason | None:
@@ -211,19 +216,26 @@ class CallMeter(CallHandler):
         self, exchange: Exchange, call: MeteredCall
     ) -> Reason | FilterAction | None:
         """Start buffering the body of a call."""
+        encoding = _content_encoding(exchange.request)
+        if encoding and encoding not in CODINGS:
+            exchange.detail = "use one of gzip, deflate, br and zstd"
+            return Reason.UNSUPPORTED_ENCODING
         media_type = content_type(exchange.request)
         is_json = call.format is not None or not is_form(media_type)
         layout = PLAIN if call.format is None else call.format.layout
         if call.stored is not None:
             is_json = True
             layout = RESPONSES
-        call.body = HeldBody(is_json=is_json, layout=layout, content_type=media_type)
+        call.body = HeldBody(
+            is_json=is_json, layout=layout, content_type=media_type, coding=CODINGS.get(encoding)
+        )
         call.holding = True
         early_chunks, exchange.pending = exchange.pending or (), None
         for part in early_chunks:
             if (reason := self._buffer_chunk(exchange, call, part)) is not None:
                 return reason
         if exchange.request_done:
+            self._start_decompressing(exchange, call, call.body)
             return self._finish(exchange, call) if call.body.is_parsed else FilterAction.WAIT
         if exchange.request.expect:
             exchange.request.expect = False
@@ -233,9 +245,7 @@ class CallMeter(CallHandler):
 
     def request_body(self, exchange: Exchange, payload: bytes) -> bool:
         call = call_of(exchange)
-        limit, routed = call.terms.max_body, exchange.routed
-        if call.holding and routed is not None and routed.max_body_bytes is not None:
-            limit = routed.max_body_bytes if limit is None else min(limit, routed.max_body_bytes)
+        limit = _body_limit(exchange, call)
         if limit is not None and exchange.received > limit:
             self._proxy.fail(exchange, Reason.BODY_TOO_LARGE, body_limit_detail(limit))
             return True
@@ -247,7 +257,10 @@ class CallMeter(CallHandler):
 
     def request_end(self, exchange: Exchange) -> None:
         call = call_of(exchange)
-        if call.body is None or not call.body.is_parsed:
+        if call.body is None:
+            return
+        self._start_decompressing(exchange, call, call.body)
+        if not call.body.is_parsed:
             return
         reason = self._finish(exchange, call)
         if not exchange.stopped:
@@ -268,6 +281,14 @@ class CallMeter(CallHandler):
             if exchange.received < exchange.request.length:
                 exchange.downstream.pause_reading()
         return self._reserve_memory(exchange, call, body)
+
+    def _start_decompressing(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> None:
+        """Schedule the decompression of a complete body, if it is compressed."""
+        if body.coding is not None:
+            call.body_replaced = True
+            body.start_decompressing()
+            if not body.is_parsed:
+                self._schedule_parse(exchange, call)
 
     def _schedule_parse(self, exchange: Exchange, call: MeteredCall) -> None:
         asyncio.get_running_loop().call_soon(
@@ -294,17 +315,22 @@ class CallMeter(CallHandler):
             body.parse_step()
         except BadCall as error:
             return _invalid_body(exchange, error)
+        limit = _body_limit(exchange, call)
+        if limit is not None and body.size > limit:
+            exchange.detail = body_limit_detail(limit)
+            return Reason.BODY_TOO_LARGE
         return self._reserve_memory(exchange, call, body)
 
     def _reserve_memory(
         self, exchange: Exchange, call: MeteredCall, body: HeldBody
     ) -> Reason | None:
         extra_bytes = body.memory - call.buffered_bytes
-        if extra_bytes <= 0:
+        if not extra_bytes:
             return None
-        if not self._body_memory.reserve(
-            connection_key(exchange.client), extra_bytes, exchange.tenant
-        ):
+        client = connection_key(exchange.client)
+        if extra_bytes < 0:
+            self._body_memory.release(client, -extra_bytes, exchange.tenant)
+        elif not self._body_memory.reserve(client, extra_bytes, exchange.tenant):
             exchange.exceeded_limit = CapacityLimit.HELD_BYTES
             return Reason.OVERLOADED
         call.buffered_bytes += extra_bytes
@@ -316,13 +342,19 @@ class CallMeter(CallHandler):
         assert body is not None
         assert llm is not None
         call.holding = False
-        exchange.pending = body.parts
-        exchange.pending_size = body.size
+        is_show = _is_show(exchange.request, call)
         catalog, consumer, model_name = call.terms.catalog, exchange.consumer, ""
         try:
             if body.size or call.format is not None:
                 body.finish()
+                if is_show:
+                    body = call.body = ollama.show_request(body)
+                    call.body_replaced = True
                 call.model = model_in_body(body)
+            exchange.pending = body.parts
+            exchange.pending_size = body.size
+            if call.body_replaced:
+                exchange.request = _head_for_body(exchange.request, body)
             if call.stored is not None and not call.stored.in_path:
                 reason = self._responses.resolve(exchange, call.stored, body)
                 if reason is not None:
@@ -335,6 +367,8 @@ class CallMeter(CallHandler):
                 model_name = requested_model(body, body.content_type, default)
                 if catalog is None:
                     model_name = llm.model or model_name
+                if is_show or (call.format is not None and call.format.style is EventStyle.OLLAMA):
+                    model_name = ollama.resolve_tag(model_name, partial(_offers, catalog, consumer))
                 if not may_use_model(consumer, model_name):
                     return _forbidden_model(exchange, model_name)
             if catalog is not None:
@@ -612,7 +646,7 @@ class CallMeter(CallHandler):
         call = call_of(exchange)
         call_plan = call.plan
         if exchange.forward is None and call.format is not None:
-            streamed = is_event_stream(first_value(head.lines, b"content-type"))
+            streamed = is_event_stream(first_value(head.lines, b"content-type"), call.format.style)
             hides = call_plan is not None and call_plan.hides_usage
             call.usage = UsageReader(
                 call.format,
@@ -791,6 +825,38 @@ def _sender_falls_back(exchange: Exchange, call: MeteredCall) -> bool:
     return call.repeatable and exchange.status >= 500 and fallback.applies_to(exchange.reason)
 
 
+def _is_show(request: RequestHead, call: MeteredCall) -> bool:
+    return call.format is None and request.target.partition(b"?")[0] == SHOW_PATH
+
+
+def _offers(catalog: ModelCatalog | None, consumer: Consumer | None, model: str) -> bool:
+    return may_use_model(consumer, model) if catalog is None else model in catalog.models
+
+
+def _body_limit(exchange: Exchange, call: MeteredCall) -> int | None:
+    """Return the app's body limit, or the route's if it is lower and the body is buffered."""
+    limit, routed = call.terms.max_body, exchange.routed
+    if call.holding and routed is not None and routed.max_body_bytes is not None:
+        return routed.max_body_bytes if limit is None else min(limit, routed.max_body_bytes)
+    return limit
+
+
+def _content_encoding(request: RequestHead) -> bytes:
+    """Return the Content-Encoding in lowercase, which is empty for an uncompressed body."""
+    lines = [line for line in request.lines if LINE_NAMES[line] == b"content-encoding"]
+    values = [line.partition(b":")[2].strip().lower() for line in lines]
+    return b",".join([value for value in values if value != b"identity"])
+
+
+def _head_for_body(request: RequestHead, body: HeldBody) -> RequestHead:
+    """Return a head that describes the buffered body instead of the one that the client sent."""
+    lines = [line for line in request.lines if LINE_NAMES[line] != b"content-encoding"]
+    head = with_lines(request, [_with_content_length(line, body.size) for line in lines])
+    if head.length != CHUNKED:
+        head.length = body.size
+    return head
+
+
 def _header_name(line: bytes) -> bytes:
     return line.partition(b":")[0].lower()
 
@@ -831,8 +897,8 @@ def _restrict_model_list(exchange: Exchange, call: MeteredCall) -> Reason | None
     if model is not None and not may_use_model(consumer, model):
         exchange.detail = f"the API key may use {quoted_names(consumer.models)}"
         return Reason.MODEL_NOT_FOUND
-    if is_model_list(request.method, request.target):
-        call.model_list = ModelListFilter(consumer)
+    call.model_list = list_filter(consumer, request.method, request.target)
+    if call.model_list is not None:
         request_uncompressed(exchange)
     return None
 

@@ -3,10 +3,11 @@
 import json
 import math
 from collections import deque
-from collections.abc import Mapping, MutableSequence
+from collections.abc import Iterator, Mapping, MutableSequence
 from typing import Final
 
 from smartgw.features.models.data.body_reader import BadCall, BodyReader
+from smartgw.features.models.data.decompression import Coding
 from smartgw.features.models.data.layouts import PLAIN, Layout
 from smartgw.routing.access_policy import LlmPolicy
 
@@ -30,13 +31,33 @@ class HeldBody:
         parts: the chunks of the body.
         size: the body's length in bytes.
         content_type: the header as the client sent it, before any plugin changed it.
+        coding: the compression of `parts`, or None once decompression has started.
     """
 
-    __slots__ = ("_is_json", "_offset", "_reader", "_unread", "content_type", "parts", "size")
+    __slots__ = (
+        "_decoder",
+        "_decoder_bytes",
+        "_is_json",
+        "_offset",
+        "_reader",
+        "_unread",
+        "coding",
+        "content_type",
+        "parts",
+        "size",
+    )
 
     def __init__(
-        self, *, is_json: bool = True, layout: Layout = PLAIN, content_type: bytes = b""
+        self,
+        *,
+        is_json: bool = True,
+        layout: Layout = PLAIN,
+        content_type: bytes = b"",
+        coding: Coding | None = None,
     ) -> None:
+        self.coding = coding
+        self._decoder: Iterator[bytes] | None = None
+        self._decoder_bytes = 0
         self.content_type = content_type
         self.parts: list[bytes] = []
         self.size = 0
@@ -49,8 +70,21 @@ class HeldBody:
         """Append the next chunk."""
         _append(self.parts, data)
         self.size += len(data)
-        if self._is_json:
+        if self._is_json and self.coding is None:
             _append(self._unread, data)
+
+    def start_decompressing(self) -> None:
+        """Make `parse_step` replace the complete compressed body with its content.
+
+        Waiting for the last chunk means that a slow client cannot tie up a decoder's memory.
+        """
+        assert self.coding is not None
+        if self.size:
+            self._decoder = self.coding.decode(self.parts)
+            self._decoder_bytes = self.size + self.coding.window_bytes
+        self.coding = None
+        self.parts = []
+        self.size = 0
 
     @property
     def effective_content_type(self) -> bytes:
@@ -60,11 +94,19 @@ class HeldBody:
     @property
     def is_parsed(self) -> bool:
         """Whether all received chunks have been parsed."""
-        return not self._unread
+        return self._decoder is None and not self._unread
 
     def parse_step(self) -> None:
         """Parse the next step of the body. Raises BadCall as soon as it is not strict JSON."""
-        if self._unread:
+        if self._decoder is not None:
+            # Parsing is much slower, so it starts only when the size is known to be acceptable.
+            data = next(self._decoder, None)
+            if data is None:
+                self._decoder = None
+                self._decoder_bytes = 0
+            elif data:
+                self.feed(data)
+        elif self._unread:
             part, start = self._unread[0], self._offset
             self._offset += PARSE_STEP_BYTES
             if self._offset >= len(part):
@@ -82,7 +124,7 @@ class HeldBody:
     @property
     def memory(self) -> int:
         """Memory use in bytes. A body with many short field names takes many times its size."""
-        return self.size + self._reader.memory
+        return self.size + self._decoder_bytes + self._reader.memory
 
     def prompt(self, terms: LlmPolicy) -> int:
         """Return an upper bound on the prompt's tokens, based on its size."""

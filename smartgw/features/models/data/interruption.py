@@ -46,6 +46,7 @@ _OFF: Final[tuple[object, ...]] = (
 
 _HIDDEN_WORK: Final = re.compile(
     rb'"(?:redacted_thinking|server_tool_use|mcp_tool_use|reasoning\.(?:encrypted|summary))"'
+    rb'|"arguments": ?\{'  # Ollama's tool calls are objects, which are not counted as text
     # Only hosted providers have service tiers, and their models may reason without any other sign.
     rb'|"(?:signature|thought_signature|service_tier)": ?"[^"]'
 )
@@ -70,6 +71,7 @@ class StreamEstimator(OutputCounter):
         self._hides_work = False
         self._has_reasoning = False
         self._shows_reasoning = False
+        self._event_marker = b"\n" if style is EventStyle.OLLAMA else b"data:"
         self._events = 0
         self._merged_tokens = 0
         self._overlap = b""
@@ -81,7 +83,7 @@ class StreamEstimator(OutputCounter):
         self.scan(final=False)
         if self.tokens > before:
             self._last_text_at = self._now()
-        self._events += payload.count(b"data:")
+        self._events += payload.count(self._event_marker)
         data = self._overlap + payload
         self._overlap = data[-_MAX_MARKER_BYTES:]
         if self._hidden_work.search(data):
@@ -115,6 +117,9 @@ def estimator_for(
     if any(_is_on(body, name) for name in _HIDDEN_WORK_FIELDS) or body.size_of("include_reasoning"):
         return None
     has_stops = any(_is_on(body, name) for name in _STOP_FIELDS)
+    if style is EventStyle.OLLAMA:
+        options = body.value("options")
+        has_stops = isinstance(options, dict) and bool(options.get("stop"))
     return StreamEstimator(style, clock, prompt=body.likely_prompt(llm), has_stops=has_stops)
 
 

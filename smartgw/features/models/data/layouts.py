@@ -78,6 +78,8 @@ PLAIN: Final = Layout()
 """A value that contains no files and no fields that the gateway reads."""
 TOP_LEVEL_ONLY: Final = Layout()
 """A field that must not appear at this position."""
+BARE_FILE: Final = Layout(is_data=True)
+"""A string that is a file by itself, without an object that describes it."""
 
 
 def _plain(names: Iterable[str]) -> dict[str, Layout]:
@@ -181,3 +183,15 @@ RERANK: Final = Layout(
     {**_EVERY_CALL, **dict.fromkeys(("query", "documents", "texts"), _DOCUMENTS)}
 )
 SCORE: Final = Layout({**_EVERY_CALL, **dict.fromkeys(("text_1", "text_2"), _DOCUMENTS)})
+
+OLLAMA_SERVER_FIELDS: Final = ("keep_alive", "shift", "_debug_render_only")
+"""Fields that make Ollama unload or reload a model, or reveal its system prompt."""
+_IMAGES: Final = Layout(item=BARE_FILE)
+OLLAMA: Final = Layout(
+    {
+        **_GENERATION,
+        **_plain((*OLLAMA_SERVER_FIELDS, "template", "input")),
+        "images": _IMAGES,
+        "messages": Layout(item=Layout({"images": _IMAGES})),
+    }
+)

@@ -1,19 +1,17 @@
-"""Filters a host's model list by the permissions of an API key."""
+"""Filters what a host reveals about its models."""
 
 import json
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
+from smartgw.features.models.data.ollama import resolve_tag
 from smartgw.routing.consumer import Consumer, may_use_model
 
 MAX_BYTES: Final = 1 << 20
 """Maximum size of a model list that the gateway parses."""
 _PATH: Final = b"/v1/models"
-
-
-def is_model_list(method: bytes, target: bytes) -> bool:
-    """Return whether a request asks for the list of models."""
-    return method == b"GET" and target.partition(b"?")[0] == _PATH
 
 
 def retrieved_model(method: bytes, target: bytes) -> str | None:
@@ -25,10 +23,10 @@ def retrieved_model(method: bytes, target: bytes) -> str | None:
 
 
 class ModelListFilter:
-    """Collects a response to `GET /v1/models`, and keeps the models that a key may use."""
+    """Collects a JSON response, and keeps the part that a caller may see."""
 
-    def __init__(self, consumer: Consumer) -> None:
-        self._consumer = consumer
+    def __init__(self, select: Callable[[Mapping[str, object]], object]) -> None:
+        self._select = select
         self._body = bytearray()
 
     def feed(self, payload: bytes) -> None:
@@ -37,19 +35,46 @@ class ModelListFilter:
             self._body += payload
 
     def finish(self) -> bytes:
-        """Return the filtered list, or an empty list if the response is invalid or too large.
-
-        Other fields are dropped because they also reveal model names: `models` in llama.cpp, and
-        `first_id` and `last_id` in Anthropic's API.
-        """
+        """Return the filtered response. An invalid or oversized response counts as empty."""
         try:
             document = json.loads(self._body) if len(self._body) <= MAX_BYTES else None
         except (ValueError, RecursionError):
             document = None
-        listed = document.get("data") if isinstance(document, dict) else None
-        allowed = [model for model in listed if self._allows(model)] if type(listed) is list else []
-        return json.dumps({"object": "list", "data": allowed}).encode() + b"\n"
+        selected = self._select(document if isinstance(document, dict) else {})
+        return json.dumps(selected).encode() + b"\n"
 
-    def _allows(self, model: object) -> bool:
-        name = model.get("id") if isinstance(model, dict) else None
-        return isinstance(name, str) and may_use_model(self._consumer, name)
+
+def list_filter(consumer: Consumer, method: bytes, target: bytes) -> ModelListFilter | None:
+    """Return a filter that keeps the models that a key may use, if the request lists models.
+
+    Other fields are dropped because they also reveal model names: `models` in llama.cpp, and
+    `first_id` and `last_id` in Anthropic's API.
+    """
+    operation = method, target.partition(b"?")[0]
+    if operation == (b"GET", _PATH):
+        return ModelListFilter(partial(_allowed_models, consumer))
+    if operation == (b"GET", b"/api/tags"):
+        return ModelListFilter(partial(_allowed_tags, consumer))
+    return None
+
+
+def _allowed_models(consumer: Consumer, document: Mapping[str, object]) -> object:
+    models = _by_name(document.get("data"), "id")
+    allowed = [models[name] for name in models if may_use_model(consumer, name)]
+    return {"object": "list", "data": allowed}
+
+
+def _allowed_tags(consumer: Consumer, document: Mapping[str, object]) -> object:
+    models = _by_name(document.get("models"), "name")
+    allows = partial(may_use_model, consumer)
+    return {"models": [models[name] for name in models if allows(resolve_tag(name, allows))]}
+
+
+def _by_name(listed: object, field: str) -> dict[str, object]:
+    if not isinstance(listed, list):
+        return {}
+    return {
+        model[field]: model
+        for model in listed
+        if isinstance(model, dict) and isinstance(model.get(field), str)
+    }

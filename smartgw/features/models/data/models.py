@@ -10,6 +10,7 @@ from typing import Final
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 from smartgw.base.errors import MAX_LISTED_NAMES, Reason, quoted_names
+from smartgw.features.models.data import ollama
 from smartgw.features.models.data.fallback import CooldownKey, Cooldowns
 from smartgw.features.models.data.salts import salts_of
 from smartgw.proxy.targets import Targets
@@ -69,14 +70,18 @@ class Catalogs:
         request, vhost = exchange.request, exchange.vhost
         assert vhost is not None
         path = request.target.partition(b"?")[0]
-        if request.method not in (b"GET", b"HEAD") or not path.startswith(_MODELS):
+        if request.method not in (b"GET", b"HEAD"):
             return None
         app_id, rest = vhost.app_id, path[len(_MODELS) :]
         found: object
-        if not rest:
+        if path == b"/api/tags":
+            found = ollama.tags(_allowed_models(catalog, exchange.consumer))
+        elif path == b"/api/version" or (path == b"/" and request.method == b"HEAD"):
+            found = {"version": ollama.API_VERSION}
+        elif path == _MODELS:
             names = _allowed_models(catalog, exchange.consumer)
             found = {"object": "list", "data": [model_list_entry(app_id, name) for name in names]}
-        elif rest[:1] != b"/":
+        elif not path.startswith(_MODELS + b"/"):
             return None
         else:
             name = unquote_to_bytes(rest[1:]).decode(errors="replace")

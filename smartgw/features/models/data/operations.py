@@ -1,6 +1,6 @@
 """Identifies the operation of a call and how it is charged."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
 from urllib.parse import unquote_to_bytes
@@ -18,6 +18,7 @@ class EventStyle(Enum):
     CHAT = auto()
     MESSAGES = auto()
     RESPONSES = auto()
+    OLLAMA = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,9 +26,9 @@ class CallFormat:
     """A request format that is charged by tokens.
 
     Attributes:
-        name: the path under `/v1/`.
+        name: the path under `/v1/`, or under `/` for Ollama.
         layout: the fields that the gateway reads, and where files may appear.
-        caps: the request fields that limit the output.
+        caps: the request fields that limit the output. A nested field is `group/name`.
         cap: the cap field that the gateway sets. If empty, the app's settings name the field.
         requests_usage: whether a stream reports usage only on request.
         input, output: fields of `usage`. Without `output`, all tokens are input.
@@ -52,11 +53,32 @@ class CallFormat:
     query: str = ""
     allows_zero_cap: bool = False
 
+    @property
+    def path(self) -> bytes:
+        """The request path."""
+        return (b"/" if self.style is EventStyle.OLLAMA else b"/v1/") + self.name.encode()
 
+
+_OLLAMA_EMBED: Final = CallFormat(
+    "api/embed",
+    layouts.OLLAMA,
+    input="prompt_eval_count",
+    style=EventStyle.OLLAMA,
+    batch=("input",),
+)
+_OLLAMA_CHAT: Final = CallFormat(
+    "api/chat",
+    layouts.OLLAMA,
+    caps=("options/num_predict",),
+    cap="options/num_predict",
+    input="prompt_eval_count",
+    output="eval_count",
+    style=EventStyle.OLLAMA,
+)
 _CACHED: Final = ("prompt_tokens_details", "cached_tokens")
 _CACHE_TOKEN_FIELDS: Final = ("cache_creation_input_tokens", "cache_read_input_tokens")
 FORMATS: Final = {
-    f"/v1/{call_format.name}".encode(): call_format
+    call_format.path: call_format
     for call_format in (
         CallFormat(
             "chat/completions",
@@ -104,22 +126,33 @@ FORMATS: Final = {
         CallFormat("score", layouts.SCORE, batch=("text_2",), query="text_1"),
         CallFormat("classify", layouts.EMBEDDINGS, batch=("input",)),
         CallFormat("moderations", layouts.MODERATIONS, batch=("input",)),
+        _OLLAMA_CHAT,
+        replace(_OLLAMA_CHAT, name="api/generate"),
+        _OLLAMA_EMBED,
+        replace(_OLLAMA_EMBED, name="api/embeddings"),
     )
 }
 """Formats by request path. All use POST."""
+_FORMATS_BY_NAME: Final = {known.name.encode(): known for known in FORMATS.values()}
 
+SHOW_PATH: Final = b"/api/show"
 TOKEN_COUNTS: Final = (b"/v1/messages/count_tokens", b"/v1/tokenize", b"/v1/detokenize")
 _SINGLE_UNIT_OPERATIONS: Final = {
     (b"GET", b"/v1/models"),
+    (b"GET", b"/api/tags"),
+    (b"GET", b"/api/version"),
+    (b"POST", SHOW_PATH),
     *((b"POST", path) for path in TOKEN_COUNTS),
 }
 """Methods and paths that cost one unit."""
 LLM_PATHS: Final = (
-    "GET /v1/models, /v1/models/{model}, /v1/responses/{id} and /v1/responses/{id}/input_items; "
+    "GET /api/tags, /api/version, "
+    "/v1/models, /v1/models/{model}, /v1/responses/{id} and /v1/responses/{id}/input_items; "
     "DELETE /v1/responses/{id}; POST "
     + ", ".join(
         (
             *(path.decode() for path in FORMATS),
+            "/api/show",
             "/v1/messages/count_tokens",
             "/v1/tokenize",
             "/v1/detokenize",
@@ -142,6 +175,8 @@ def find_operation(terms: AccessPolicy, method: bytes, target: bytes) -> CallFor
         return 1
     path = target.partition(b"?")[0]
     if method == b"HEAD":
+        if path == b"/" and terms.llm is not None:
+            return 1  # the Ollama CLI checks that the server is running
         method = b"GET"
     if terms.llm is None:
         return 1 if _is_v2_operation(method, path) else None
@@ -161,7 +196,7 @@ def forwarded_operation(routed: Routed | None) -> CallFormat | int | None:
         return None
     if routed.operation.isdigit() and len(routed.operation) <= _MAX_DIGITS:
         return int(routed.operation)
-    return FORMATS.get(b"/v1/" + routed.operation)
+    return _FORMATS_BY_NAME.get(routed.operation)
 
 
 def find_rewritten(
@@ -176,6 +211,8 @@ def find_rewritten(
     """
     if terms.llm is not None and method == b"POST":
         path = unquote_to_bytes(target.partition(b"?")[0]).lower().rstrip(b"/")
+        if isinstance(requested, CallFormat) and path.endswith(requested.path):
+            return requested
         for known in FORMATS.values():  # "chat/completions" comes before "completions"
             if path.endswith(b"/" + known.name.encode()):
                 return known
@@ -188,7 +225,7 @@ def find_rewritten(
 def takes_model(target: bytes) -> bool:
     """Return whether a fixed-price operation is known to have a `model` field."""
     path = target.partition(b"?")[0]
-    return path in TOKEN_COUNTS or path.startswith((b"/v1/audio/", b"/v1/images/"))
+    return path in (*TOKEN_COUNTS, SHOW_PATH) or path.startswith((b"/v1/audio/", b"/v1/images/"))
 
 
 def model_in(terms: AccessPolicy, target: bytes) -> str | None:

@@ -30,6 +30,8 @@ _TEXT: Final = _strings_of(
 )
 _DELTA: Final = _strings_of(b"delta")
 """A Responses stream repeats its text in summary events, so only the deltas count."""
+_OLLAMA_TEXT: Final = _strings_of(b"content|response|thinking|name")
+"""The arguments of a tool call are an object, so its name shows that there was output."""
 
 
 class OutputCounter:
@@ -60,6 +62,8 @@ class OutputCounter:
         self._clock = clock if streamed else None
         self._tail = b""
         self._pattern = _DELTA if streamed and style is EventStyle.RESPONSES else _TEXT
+        if style is EventStyle.OLLAMA:
+            self._pattern = _OLLAMA_TEXT
         self._buffer = bytearray()
         self._last_name = b""
         self._last_text = b""

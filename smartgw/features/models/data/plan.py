@@ -13,7 +13,8 @@ from smartgw.features.models.data.layouts import (
     OUTPUT_LIMITS,
     OUTPUT_MINIMUMS,
 )
-from smartgw.features.models.data.operations import CallFormat
+from smartgw.features.models.data.ollama import without_management
+from smartgw.features.models.data.operations import CallFormat, EventStyle
 from smartgw.routing.access_policy import OUTPUT_TOKEN_RANGE, LlmPolicy, TokenWeights
 
 ANSWERS: Final = range(1, 129)
@@ -31,7 +32,9 @@ _RANGES: Final = {
     **dict.fromkeys(OUTPUT_MINIMUMS, range(OUTPUT_TOKEN_RANGE.stop)),
     **dict.fromkeys(ANSWER_COUNTS, ANSWERS),
 }
-"""Valid values of the fields that decide the amount of output. Engines read -1 as unlimited."""
+"""Valid values of the fields that decide the amount of output."""
+_UNLIMITED: Final = (-1, -2)
+"""Output limits that mean "no limit" and "until the context is full" to llama.cpp and Ollama."""
 _OUTPUT_FIELDS: Final = frozenset(name.encode() for name in (*_RANGES, *OPTION_GROUPS))
 
 
@@ -77,7 +80,7 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
 
     A call that sets its own cap may need more than `max_units`. Raises BadCall.
     """
-    changes: dict[str, object] = {}
+    changes = without_management(body) if call.style is EventStyle.OLLAMA else {}
     weights = terms.weights
     inputs = max(1, sum(map(body.entries, call.batch)))
     prompt = body.prompt(terms)
@@ -96,6 +99,9 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
     other_limit = 0
     per_input = 1
     for path, name, value in _output_fields(body):
+        if name in OUTPUT_LIMITS and type(value) is int and value in _UNLIMITED:
+            _remove_field(body, changes, path)
+            continue
         may_be_zero = call.allows_zero_cap and path in call.caps
         number = _require_integer(
             path, value, range(OUTPUT_TOKEN_RANGE.stop) if may_be_zero else _RANGES[name]
@@ -120,7 +126,7 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
         cap = max(1, cap, other_limit)
     if not caps:
         cap_field = call.cap or terms.cap
-        changes[cap_field] = cap
+        changes = _with_field(changes, cap_field, cap)
     reserved = cost(weights, prompt, 0, cap * answers)
     return CallPlan(
         prompt,
@@ -138,7 +144,7 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
 
 def with_cap(planned: CallPlan, cap: int) -> CallPlan:
     """Return a plan with a lower value for the gateway's cap, and the same reservation."""
-    return replace(planned, cap=cap, changes={**planned.changes, planned.cap_field: cap})
+    return replace(planned, cap=cap, changes=_with_field(planned.changes, planned.cap_field, cap))
 
 
 def with_reserved_cap(planned: CallPlan, cap: int, weights: TokenWeights) -> CallPlan:
@@ -170,6 +176,26 @@ def fit_remaining(
     if cap < planned.min_cap or cap == planned.cap:
         return None
     return with_reserved_cap(planned, cap, weights)
+
+
+def _with_field(changes: Mapping[str, object], path: str, value: int) -> dict[str, object]:
+    """Return the changes with one more field. A nested field's group must be among them."""
+    group, _, name = path.rpartition("/")
+    if not group:
+        return {**changes, name: value}
+    fields = changes[group]
+    assert isinstance(fields, dict)
+    return {**changes, group: {**fields, name: value}}
+
+
+def _remove_field(body: HeldBody, changes: dict[str, object], path: str) -> None:
+    group, _, name = path.rpartition("/")
+    if group:
+        fields = changes.setdefault(group, body.value(group))
+        assert isinstance(fields, dict)
+        fields.pop(name, None)
+    else:
+        body.remove([name])
 
 
 def _affordable_cap(weights: TokenWeights, prompt: int, answers: int, cap: int, units: int) -> int:

@@ -8,7 +8,7 @@ from typing import Final
 from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.layouts import OPTION_GROUPS, fold
-from smartgw.features.models.data.operations import CallFormat
+from smartgw.features.models.data.operations import CallFormat, EventStyle
 from smartgw_hosts.protocol.headers import SALT_LENGTH_HEADER
 from smartgw_hosts.protocol.identity import Identity
 
@@ -35,7 +35,7 @@ def _salt(key: bytes, *parts: bytes) -> str:
 
 def takes_salt(call_format: CallFormat) -> bool:
     """Return whether some engine reads `cache_salt` in calls of this format."""
-    return call_format.name != "moderations"
+    return call_format.name != "moderations" and call_format.style is not EventStyle.OLLAMA
 
 
 def remove_client_salts(body: HeldBody) -> None:

@@ -148,7 +148,7 @@ class StoredResponses:
                 return stored.client_id
             return self._keys.sign(owner, home, upstream_id)
 
-        streamed = is_event_stream(first_value(head.lines, b"content-type"))
+        streamed = is_event_stream(first_value(head.lines, b"content-type"), EventStyle.RESPONSES)
         stored.rewriter = IdRewriter(replace, streamed=streamed)
         if not done and head.length >= 0:
             make_chunked(head)

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from smartgw.features.models.data.event_stream import EventStream
+from smartgw.features.models.data.event_stream import EventStream, JsonLines
 from smartgw.features.models.data.field_reader import TOO_LONG, JsonFieldReader, Path
 from smartgw.features.models.data.interruption import StreamEstimator
 from smartgw.features.models.data.operations import CallFormat, EventStyle
@@ -28,6 +28,10 @@ _FIELDS_BY_STYLE: Final = {
     EventStyle.MESSAGES: frozenset((_TYPE, _USAGE, _MESSAGE_USAGE, _ERROR, _CODE)),
     EventStyle.RESPONSES: frozenset((_TYPE, _RESPONSE_USAGE, _ERROR, _RESPONSE_ERROR, _CODE)),
 }
+_DONE: Final = (b"done",)
+_DONE_REASON: Final = (b"done_reason",)
+_OLLAMA_COUNTS: Final = ((b"prompt_eval_count",), (b"eval_count",))
+_OLLAMA_FIELDS: Final = frozenset((*_OLLAMA_COUNTS, _DONE, _DONE_REASON, _ERROR))
 _END_MARKERS: Final = {
     EventStyle.CHAT: (b"[DONE]",),
     EventStyle.MESSAGES: (b"message_stop",),
@@ -65,10 +69,11 @@ REFUSED: Final = Settlement(1)
 """The cost of a call that the host did not run."""
 
 
-def is_event_stream(content_type: bytes | None) -> bool:
-    """Return whether a Content-Type header announces server-sent events."""
+def is_event_stream(content_type: bytes | None, style: EventStyle) -> bool:
+    """Return whether a Content-Type header announces a stream of this style."""
     media_type = (content_type or b"").partition(b";")[0]
-    return media_type.strip().lower() == b"text/event-stream"
+    expected = b"application/x-ndjson" if style is EventStyle.OLLAMA else b"text/event-stream"
+    return media_type.strip().lower() == expected
 
 
 def tokens_of(call: CallFormat, usage: Mapping[str, object]) -> TokenCounts | None:
@@ -142,8 +147,13 @@ class UsageReader:
         self._merged: dict[str, object] = {}
         self._complete = False
         self._fields: JsonFieldReader | None = None
-        self._events: EventStream | None = None
-        if streamed:
+        self._events: EventStream | JsonLines | None = None
+        if call.style is EventStyle.OLLAMA:
+            if streamed:
+                self._events = JsonLines(_OLLAMA_FIELDS, self._on_event)
+            else:
+                self._fields = JsonFieldReader(_OLLAMA_FIELDS)
+        elif streamed:
             style = call.style
             self._events = EventStream(
                 _FIELDS_BY_STYLE[style], _END_MARKERS[style], self._on_event, hides=hides
@@ -195,7 +205,9 @@ class UsageReader:
         if self._events is not None:
             return self._events.finish()
         assert self._fields is not None
-        if self._fields.is_complete:
+        if self._fields.is_complete and self._call.style is EventStyle.OLLAMA:
+            self._record_ollama_usage(self._fields.found)
+        elif self._fields.is_complete:
             self._record_usage(_parse_value(self._fields.found.get(_USAGE)))
         return b""
 
@@ -204,6 +216,11 @@ class UsageReader:
         if self.error is None:
             self.error = _error_status(found)
         style = self._call.style
+        if style is EventStyle.OLLAMA:
+            if found.get(_DONE) == b"true":
+                self.ended = True
+                self._record_ollama_usage(found)
+            return False
         if style is EventStyle.CHAT:
             self.ended = self.ended or data == b"[DONE]"
             usage = _parse_value(found.get(_USAGE))
@@ -238,6 +255,16 @@ class UsageReader:
             self._complete = self._complete or (last and bool(new))
             self._record_usage(self._merged)
             self._valid = self._valid and self._complete
+
+    def _record_ollama_usage(self, found: Mapping[Path, bytes]) -> None:
+        """Record Ollama's counts, which are top-level fields that it omits when they are zero."""
+        if any(path in found for path in _OLLAMA_COUNTS):
+            self._record_usage(
+                {path[0].decode(): _parse_value(found.get(path, b"0")) for path in _OLLAMA_COUNTS}
+            )
+        elif found.get(_DONE_REASON) == b'"load"':  # the call had no prompt
+            self.known = _NO_TOKENS
+            self._valid = True
 
     def _record_usage(self, usage: object) -> None:
         if isinstance(usage, dict):

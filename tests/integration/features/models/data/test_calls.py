@@ -203,3 +203,17 @@ def test_field_names_count_toward_the_memory_limit() -> None:
         assert 10 * len(data) < tracemalloc.get_traced_memory()[0] < 1.2 * body.memory
     finally:
         tracemalloc.stop()
+
+
+@given(st.integers(1, 120))
+def test_ollama_usage_does_not_depend_on_chunks(step: int) -> None:
+    """14.16: usage comes from the last line, which generated text cannot imitate."""
+    last = {"done": True, "prompt_eval_count": 7, "eval_count": 3}
+    first = {"message": {**last, "error": "x"}, "done": False}
+    data = f"{json.dumps(first)}\n{json.dumps(last)}\n".encode()
+    reader = UsageReader(FORMATS[b"/api/chat"], streamed=True)
+    for start in range(0, len(data), step):
+        assert not reader.ended
+        reader.feed(data[start : start + step])
+    assert reader.tokens == TokenCounts(input=7, cached=0, output=3)
+    assert reader.error is None

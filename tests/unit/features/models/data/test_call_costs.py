@@ -146,9 +146,9 @@ def test_the_default_cap_fits_the_budget_for_all_prompts() -> None:
         ({"stream_options": {"include_usage": True, "Include_Usage": False}}, ""),
         ({"options": {"NUM_PREDICT": 100_000}}, ""),
         (message({**IMAGE_PART, "Type": "text"}), ""),
-        ({"n_predict": -1}, "/n_predict"),
+        ({"n_predict": -3}, "/n_predict"),
         ({"n_predict": "900"}, "/n_predict"),
-        ({"options": {"num_predict": -2}}, "/options/num_predict"),
+        ({"options": {"num_predict": -3}}, "/options/num_predict"),
     ],
 )
 def test_an_ambiguous_or_unlimited_call_is_rejected(body: dict[str, Any], pointer: str) -> None:

@@ -1,0 +1,96 @@
+"""Decompresses request bodies in steps that take a bounded amount of time and memory."""
+
+import sys
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Final, NamedTuple
+
+from smartgw.features.models.data.body_reader import BadCall
+
+_INPUT_STEP_BYTES: Final = 16_384
+_OUTPUT_STEP_BYTES: Final = 65_536
+_ZSTD_WINDOW_BITS: Final = 23
+"""The largest window that HTTP allows (RFC 9659)."""
+_INVALID: Final = "the body is truncated or does not match its Content-Encoding"
+
+
+class Coding(NamedTuple):
+    """A content coding (RFC 9110 8.4.1).
+
+    Attributes:
+        decode: yields the output of each step, which may be empty. Raises BadCall.
+        window_bytes: the memory that a body can make the decoder allocate.
+    """
+
+    decode: Callable[[Iterable[bytes]], Iterator[bytes]]
+    window_bytes: int
+
+
+def _slices(parts: Iterable[bytes]) -> Iterator[bytes]:
+    for part in parts:
+        for start in range(0, len(part), _INPUT_STEP_BYTES):
+            yield part[start : start + _INPUT_STEP_BYTES]
+
+
+def _decode_zlib(parts: Iterable[bytes], *, window_bits: int) -> Iterator[bytes]:
+    decoder = zlib.decompressobj(window_bits)
+    try:
+        for data in _slices(parts):
+            rest = data
+            while rest:
+                if decoder.eof:  # gzip allows several members
+                    decoder = zlib.decompressobj(window_bits)
+                yield decoder.decompress(rest, _OUTPUT_STEP_BYTES)
+                rest = decoder.unused_data if decoder.eof else decoder.unconsumed_tail
+    except zlib.error:
+        raise BadCall(_INVALID) from None
+    if not decoder.eof:
+        raise BadCall(_INVALID)
+
+
+def _decode_brotli(parts: Iterable[bytes]) -> Iterator[bytes]:
+    import brotli
+
+    decoder = brotli.Decompressor()
+    try:
+        for data in _slices(parts):
+            output = decoder.process(data, output_buffer_limit=_OUTPUT_STEP_BYTES)
+            yield output
+            while output and not decoder.is_finished():
+                output = decoder.process(b"", output_buffer_limit=_OUTPUT_STEP_BYTES)
+                yield output
+    except brotli.error:
+        raise BadCall(_INVALID) from None
+    if not decoder.is_finished():
+        raise BadCall(_INVALID)
+
+
+def _decode_zstd(parts: Iterable[bytes]) -> Iterator[bytes]:
+    if sys.version_info >= (3, 14):
+        from compression import zstd
+    else:
+        from backports import zstd
+
+    options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _ZSTD_WINDOW_BITS}
+    decoder = zstd.ZstdDecompressor(options=options)
+    try:
+        for data in _slices(parts):
+            rest = data
+            while rest or not (decoder.eof or decoder.needs_input):
+                if decoder.eof:  # another frame follows
+                    decoder = zstd.ZstdDecompressor(options=options)
+                yield decoder.decompress(rest, _OUTPUT_STEP_BYTES)
+                rest = decoder.unused_data
+    except zstd.ZstdError:
+        raise BadCall("the body is not valid zstd with a window of at most 8 MiB") from None
+    if not decoder.eof:
+        raise BadCall(_INVALID)
+
+
+CODINGS: Final = {
+    b"gzip": Coding(partial(_decode_zlib, window_bits=16 + zlib.MAX_WBITS), 1 << zlib.MAX_WBITS),
+    b"deflate": Coding(partial(_decode_zlib, window_bits=zlib.MAX_WBITS), 1 << zlib.MAX_WBITS),
+    b"br": Coding(_decode_brotli, 1 << 24),
+    b"zstd": Coding(_decode_zstd, 1 << _ZSTD_WINDOW_BITS),
+}
