@@ -57,5 +57,7 @@ def test_ollama_clients_work_and_are_charged_exactly(tmp_path: Path) -> None:
         assert run("ollama", "run", "chat", "hi").strip()
 
         metered.log_entries_for(gateway.request("localhost", "/api/version"))
-        calls = [entry for entry in metered.entries("team", 1) if (entry.get("reserved_units") or 0) > 1]
+        calls = [
+            entry for entry in metered.entries("team", 1) if (entry.get("reserved_units") or 0) > 1
+        ]
         assert [call["units"] for call in calls[: len(tokens)]] == [max(1, used) for used in tokens]
