@@ -25,7 +25,7 @@ MIB = 1 << 20
 COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
     "gzip": partial(gzip.compress, compresslevel=1),
     "deflate": partial(zlib.compress, level=1),
-    "br": partial(brotli.compress, quality=2, lgwin=24),
+    "br": partial(brotli.compress, quality=2),
     "zstd": zstd.compress,
 }
 each_coding = pytest.mark.parametrize("coding", COMPRESSORS)
@@ -80,7 +80,8 @@ def test_invalid_bodies_are_rejected(metered: BudgetGateway, host: Host, coding:
     assert status(metered, host, f"{coding}, {coding}", COMPRESSORS[coding](body)) == 415
 
 
-def test_a_large_zstd_window_is_rejected(metered: BudgetGateway, host: Host) -> None:
+def test_a_large_window_is_rejected(metered: BudgetGateway, host: Host) -> None:
+    assert status(metered, host, "br", brotli.compress(chat(), lgwin=23)) == 400
     encoder = zstd.ZstdCompressor(options={zstd.CompressionParameter.window_log: 24})
     assert status(metered, host, "zstd", encoder.compress(chat()) + encoder.flush()) == 400
 

@@ -2,7 +2,7 @@
 
 import sys
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -12,6 +12,8 @@ _INPUT_STEP_BYTES: Final = 16_384
 _OUTPUT_STEP_BYTES: Final = 65_536
 _ZSTD_WINDOW_BITS: Final = 23
 """The largest window that HTTP allows (RFC 9659)."""
+_BROTLI_WINDOW_BITS: Final = 22
+"""The default of Brotli libraries. The decoder may fill its whole window in a single step."""
 _INVALID: Final = "the body is truncated or does not match its Content-Encoding"
 
 
@@ -23,17 +25,17 @@ class Coding(NamedTuple):
         window_bytes: the memory that a body can make the decoder allocate.
     """
 
-    decode: Callable[[Iterable[bytes]], Iterator[bytes]]
+    decode: Callable[[Sequence[bytes]], Iterator[bytes]]
     window_bytes: int
 
 
-def _slices(parts: Iterable[bytes]) -> Iterator[bytes]:
+def _slices(parts: Sequence[bytes]) -> Iterator[bytes]:
     for part in parts:
         for start in range(0, len(part), _INPUT_STEP_BYTES):
             yield part[start : start + _INPUT_STEP_BYTES]
 
 
-def _decode_zlib(parts: Iterable[bytes], *, window_bits: int) -> Iterator[bytes]:
+def _decode_zlib(parts: Sequence[bytes], *, window_bits: int) -> Iterator[bytes]:
     decoder = zlib.decompressobj(window_bits)
     try:
         for data in _slices(parts):
@@ -49,9 +51,12 @@ def _decode_zlib(parts: Iterable[bytes], *, window_bits: int) -> Iterator[bytes]
         raise BadCall(_INVALID)
 
 
-def _decode_brotli(parts: Iterable[bytes]) -> Iterator[bytes]:
+def _decode_brotli(parts: Sequence[bytes]) -> Iterator[bytes]:
     import brotli
 
+    header = parts[0][0]
+    if header & 1 and 17 + (header >> 1 & 7) > _BROTLI_WINDOW_BITS:  # RFC 7932 9.1
+        raise BadCall("the body is not valid Brotli with a window of at most 4 MiB")
     decoder = brotli.Decompressor()
     try:
         for data in _slices(parts):
@@ -66,7 +71,7 @@ def _decode_brotli(parts: Iterable[bytes]) -> Iterator[bytes]:
         raise BadCall(_INVALID)
 
 
-def _decode_zstd(parts: Iterable[bytes]) -> Iterator[bytes]:
+def _decode_zstd(parts: Sequence[bytes]) -> Iterator[bytes]:
     if sys.version_info >= (3, 14):
         from compression import zstd
     else:
@@ -91,6 +96,6 @@ def _decode_zstd(parts: Iterable[bytes]) -> Iterator[bytes]:
 CODINGS: Final = {
     b"gzip": Coding(partial(_decode_zlib, window_bits=16 + zlib.MAX_WBITS), 1 << zlib.MAX_WBITS),
     b"deflate": Coding(partial(_decode_zlib, window_bits=zlib.MAX_WBITS), 1 << zlib.MAX_WBITS),
-    b"br": Coding(_decode_brotli, 1 << 24),
+    b"br": Coding(_decode_brotli, 1 << _BROTLI_WINDOW_BITS),
     b"zstd": Coding(_decode_zstd, 1 << _ZSTD_WINDOW_BITS),
 }
