@@ -55,7 +55,7 @@ DOES_IO = _patterns("""
     smartgw.features.gateways.clusters: directory monitor
     smartgw.features.hosts: cache expiry known_hosts registration siblings status trust
     smartgw.features.hosts.tunnels: inventories joining
-    smartgw.features.models: balances_api remote_api uploader
+    smartgw.features.models: balances_api remote_api spending uploader
     smartgw.features.remote: authentication client source
     smartgw.features.status: apps hostnames
     smartgw.features.tenants: admission deletion
@@ -99,7 +99,7 @@ PURE = _patterns("""
     smartgw.features.models.data: body_reader call call_reports caller_budgets cap_refusal
         decompression ollama
         event_stream fallback field_reader held_body layouts model_list operations output_counter
-        plan provider_headers requested_model response_ids salts usage
+        plan provider_headers requested_model response_ids salts spending usage
     smartgw.features.rollouts.data: traffic
     smartgw.transport: body_memory grpc_web headers http2_frames limit_headers websocket
     smartgw.transport.upstream: fair_queue url_health

@@ -22,12 +22,12 @@ from smartgw.control.api.responses import bad_parameter, unavailable
 from smartgw.features.models.service import (
     USAGE_RETENTION_DAYS,
     UsageLedger,
-    UsageUnavailable,
     today,
 )
 from smartgw.features.models.usage import (
     UsageKey,
     UsageReport,
+    UsageUnavailable,
     amounts,
     csv_line,
     json_row,

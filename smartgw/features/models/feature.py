@@ -10,7 +10,8 @@ from smartgw.features.apps.records import APPS, App
 from smartgw.features.credentials.keys.records import KEYS, api_key_record_key
 from smartgw.features.models.api import UsageApi
 from smartgw.features.models.balances_api import BalancesApi, BudgetEvents
-from smartgw.features.models.data.spending import SPENDING, Spender
+from smartgw.features.models.data.extension import SPENDING
+from smartgw.features.models.data.spending import Spender
 from smartgw.features.models.remote_api import RemoteUsageApi
 from smartgw.features.models.service import UsageLedger
 from smartgw.features.models.spending import SpendingTracker

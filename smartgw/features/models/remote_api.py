@@ -29,11 +29,16 @@ from smartgw.features.models.service import (
     RemoteDocument,
     TooManyDocuments,
     UsageLedger,
-    UsageUnavailable,
     today,
 )
 from smartgw.features.models.spending import SpendingTracker
-from smartgw.features.models.usage import MAX_DAYS, UsageKey, filter_document, read_document
+from smartgw.features.models.usage import (
+    MAX_DAYS,
+    UsageKey,
+    UsageUnavailable,
+    filter_document,
+    read_document,
+)
 from smartgw.features.remote.api import GATEWAY_PATH, remote_caller
 from smartgw.proxy.auth.api_keys import ApiKey
 

@@ -14,7 +14,13 @@ from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from smartgw.features.models.usage import UsageBook, UsageKey, UsageSums, read_document
+from smartgw.features.models.usage import (
+    UsageBook,
+    UsageKey,
+    UsageSums,
+    UsageUnavailable,
+    read_document,
+)
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, BucketKind
 from smartgw.state.config_state import KeyValueEntry
@@ -35,10 +41,6 @@ WRITE_INTERVAL: Final = 10.0
 """Interval between writes, and therefore the most usage that a crash can lose."""
 _MAX_CONCURRENT_READS: Final = 32
 _log = logging.getLogger(__name__)
-
-
-class UsageUnavailable(Exception):
-    """The usage bucket is temporarily unreadable."""
 
 
 class TooManyDocuments(Exception):

@@ -17,8 +17,8 @@ from pydantic import BaseModel
 
 from smartgw.base.table_quota import TableQuota
 from smartgw.features.models.data.spending import Spender, Spent
-from smartgw.features.models.service import UsageLedger, UsageUnavailable, today
-from smartgw.features.models.usage import UsageKey, UsageSums, read_document
+from smartgw.features.models.service import UsageLedger, today
+from smartgw.features.models.usage import UsageKey, UsageSums, UsageUnavailable, read_document
 from smartgw.proxy.limits.window import EPOCH, MAX_QUOTA_UNITS
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -169,7 +169,8 @@ class SpendingTracker:
             # Rows move between a gateway's documents, so only a complete pass adds up.
             self._update(self._sums.take_changes())
         else:
-            changes = await uploader.fetch_spending(self._cursor)
+            response = await uploader.fetch_spending(self._cursor)
+            changes = SpendingChanges.model_validate_json(response)
             self._cursor = changes.cursor
             self._update(dict(changes.totals))
 

@@ -4,9 +4,7 @@ import logging
 import secrets
 from typing import Final
 
-from smartgw.features.models.service import UsageUnavailable
-from smartgw.features.models.spending import SpendingChanges
-from smartgw.features.models.usage import UsageBook
+from smartgw.features.models.usage import UsageBook, UsageUnavailable
 from smartgw.features.remote.client import SourceClient, SourceUnavailable
 from smartgw.settings.core import Settings
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -45,12 +43,12 @@ class UsageUploader:
                 if not is_done:  # includes cancellation at shutdown, which then uploads again
                     book.changed.add(day)
 
-    async def fetch_spending(self, cursor: str) -> SpendingChanges:
+    async def fetch_spending(self, cursor: str) -> bytes:
         """Return the totals that have changed since `cursor`. Raises UsageUnavailable."""
         url = self._client.url
         try:
-            return SpendingChanges.model_validate_json(await self._client.fetch_spending(cursor))
-        except (SourceUnavailable, ValueError) as error:
+            return await self._client.fetch_spending(cursor)
+        except SourceUnavailable as error:
             if self._client.url == url:  # otherwise an upload has already switched
                 self._client.next_source()
             raise UsageUnavailable(str(error)) from None

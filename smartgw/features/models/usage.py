@@ -26,6 +26,10 @@ _ROW_NUMBERS: Final = 8
 """The number of counters in each entry of `rows`. `denied` follows them unless it is 0."""
 
 
+class UsageUnavailable(Exception):
+    """The usage bucket is temporarily unreadable."""
+
+
 class UsageKey(NamedTuple):
     """Identifies a row of a day.
 

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.support.api_keys import make_key
 from tests.support.budget_gateway import CHAT, BudgetGateway, remaining_budget
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.servers import Valkey
@@ -70,6 +71,21 @@ def test_concurrent_calls_do_not_exceed_budget(metered: BudgetGateway) -> None:
     assert (results.count(200), results.count(429)) == (fitting, refused)
     left = DAILY_BUDGET - fitting * USED_TOKENS
     wait_until(lambda: metered.remaining(host, "caller-day") == left, description="the settlements")
+
+
+def test_a_group_shares_its_budget_across_keys_and_apps(metered: BudgetGateway) -> None:
+    """14.11: a group's budget also applies to apps that have no budget of their own."""
+    gateway = metered.gateway
+    assert gateway.internal("/api/v3/budget-groups/team", "PUT", {"month": 2})[0] == 201
+    keys = [make_key(gateway, "*", budget_group="team")[1] for _ in range(3)]
+    hosts = [metered.app(protocol="http", callers=["keys"]) for _ in keys]
+    responses = [
+        gateway.request(host.hostname, "/", "GET", f"Authorization: Bearer {key}")
+        for host, key in zip(hosts, keys, strict=True)
+    ]
+    assert [response.status for response in responses] == [200, 200, 429]
+    assert remaining_budget(responses[0], "group-month") == 1
+    assert b"monthly budget has 0 of 2 left" in responses[2].body
 
 
 def test_metered_calls_are_rejected_while_redis_is_down(

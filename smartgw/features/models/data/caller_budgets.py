@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from typing import Final
 
-from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.proxy.limits.budgets import Budget
 from smartgw.proxy.limits.window import last_day_of_month
@@ -48,7 +47,7 @@ class CallerBudgets:
         model: str = "-",
         tenant: str = "",
         *,
-        consumer: str = "",
+        spender: Spender | None = None,
         spending: dict[str, Spent] | None = None,
     ) -> None:
         """Build the budgets.
@@ -57,7 +56,7 @@ class CallerBudgets:
             caller: a key without spaces that uniquely identifies the caller.
             model: the same kind of key for a catalog model, because each model has its own budget.
             tenant: see `Budget`.
-            consumer: the caller's `Consumer.text`, or empty for an anonymous caller.
+            spender: the caller in the usage ledger, or None for an anonymous caller.
             spending: a live view of `SPENDING`.
         """
         self.limits = limits
@@ -66,7 +65,7 @@ class CallerBudgets:
         self._tenant = tenant
         self._spending = spending
         self._spender_ids: list[str] = []
-        spender_id = Spender(tenant or DEFAULT_TENANT, app_id, consumer).id if consumer else ""
+        spender_id = "" if spender is None else spender.id
         self._add(("caller-units", app_id, caller), limits.caller, _MINUTE)
         self._add(("app-units", app_id, model), limits.app, _MINUTE)
         self._add(("caller-day", app_id, caller), limits.day, _DAY, spender_id)

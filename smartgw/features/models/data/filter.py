@@ -17,6 +17,7 @@ from smartgw.base.clock import SECOND
 from smartgw.base.errors import Reason, pluralize, quoted_names
 from smartgw.base.fair_share import connection_key
 from smartgw.base.header_names import LINE_NAMES
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.models.data import ollama
 from smartgw.features.models.data.balances import BalanceReader
 from smartgw.features.models.data.body_reader import BadCall
@@ -60,7 +61,7 @@ from smartgw.features.models.data.provider_headers import (
 )
 from smartgw.features.models.data.requested_model import is_form, requested_model, with_model
 from smartgw.features.models.data.salts import remove_client_salts, takes_salt, with_salt
-from smartgw.features.models.data.spending import Spent
+from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.features.models.data.stored_responses import (
     StoredResponses,
     deployment_of,
@@ -126,7 +127,7 @@ class CallMeter(CallHandler):
         self._responses = responses
         self._models = models
         self._body_memory = BodyMemory(settings.limits.buffered_body_bytes)
-        self._budget_cache: dict[tuple[str, str, str, str | bytes], CallerBudgets] = {}
+        self._budget_cache: dict[tuple[str, str, str, str, str | bytes], CallerBudgets] = {}
         self._model_names = ClientModelNames()
         self._cap_limits = CapLimits()
 
@@ -143,7 +144,8 @@ class CallMeter(CallHandler):
         if terms is None and exchange.consumer is None:
             return None
         if terms is not None and exchange.request.target == BUDGETS_PATH:
-            known = self.budgets(exchange, MeteredCall(terms, 0, exchange.consumer))
+            free_call = MeteredCall(terms, 0, exchange.consumer, self._group_of(exchange))
+            known = self.budgets(exchange, free_call)
             reader = BalanceReader(self._proxy, known, is_catalog=terms.catalog is not None)
             return reader.begin(exchange)
         if terms is not None and terms.catalog is not None:
@@ -189,9 +191,7 @@ class CallMeter(CallHandler):
         assert exchange.vhost is not None
         terms, consumer = exchange.vhost.policy.access or OPEN_ACCESS, exchange.consumer
         request = exchange.request
-        group = None
-        if consumer is not None and consumer.budget_group:
-            group = self.groups.get(consumer.budget_group)
+        group = self._group_of(exchange)
         if terms.is_free and group is None and (consumer is None or consumer.budget is None):
             return None
         if terms.protocol is _HTTP:
@@ -211,6 +211,12 @@ class CallMeter(CallHandler):
         if model is not None and not may_use_model(consumer, model):
             return _forbidden_model(exchange, model)
         return MeteredCall(terms, operation, consumer, group)
+
+    def _group_of(self, exchange: Exchange) -> BudgetGroup | None:
+        consumer = exchange.consumer
+        if consumer is None or not consumer.budget_group:
+            return None
+        return self.groups.get(consumer.budget_group)
 
     def _start_buffering(
         self, exchange: Exchange, call: MeteredCall
@@ -493,19 +499,20 @@ class CallMeter(CallHandler):
         deployed = exchange.deployed
         model = "" if deployed is None else deployed.model
         caller = exchange.client if consumer is None else consumer.line
-        key = exchange.tenant, vhost.app_id, model, caller
+        key = exchange.tenant, vhost.tenant, vhost.app_id, model, caller
         known = self._budget_cache.get(key)
         if known is None or (known.limits is not call.budget and known.limits != call.budget):
             if len(self._budget_cache) >= _MAX_CACHED_CALLERS:
                 self._budget_cache.clear()
             model_key = identity_key(model) if model else "-"
+            owner = vhost.tenant or DEFAULT_TENANT  # `exchange.tenant` is empty for a sole tenant
             known = CallerBudgets(
                 limits=call.budget,
                 app_id=vhost.app_id,
                 caller=exchange.caller_key,
                 model=model_key,
                 tenant=exchange.tenant,
-                consumer="" if consumer is None else consumer.text,
+                spender=None if consumer is None else Spender(owner, vhost.app_id, consumer.text),
                 spending=self.spending,
             )
             self._budget_cache[key] = known

@@ -3,10 +3,9 @@
 Days are counted from the Unix epoch, in UTC.
 """
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from smartgw.proxy.limits.window import last_day_of_month
-from smartgw.proxy.worker.topics import KeyedTopic, Stage
 
 
 class Spender(NamedTuple):
@@ -45,7 +44,3 @@ class Spent(NamedTuple):
     def in_month_of(self, day: int) -> int:
         """Return the units spent in the month of the current day."""
         return self.month_units if last_day_of_month(day) == last_day_of_month(self.day) else 0
-
-
-SPENDING: Final = KeyedTopic[Spent]("spending", Stage.AFTER_APPS, size=lambda spent: 40)
-"""This month's spending by `Spender.id`."""

@@ -1,0 +1,132 @@
+"""14.11: daily and monthly budgets span clusters and remote gateways, and survive failures."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from smartgw.cli.main import main
+from tests.support.api_keys import change_key, make_key
+from tests.support.budget_gateway import CHAT
+from tests.support.federation import Federation
+from tests.support.gateway import BASE_DOMAIN, Gateway, Publisher, wait_until
+from tests.support.servers import Valkey
+from tests.support.tenant_gateways import run_platform
+from tests.support.upstreams import Connection, Request, per_request
+
+pytestmark = pytest.mark.slow
+
+
+@per_request
+def hundred_tokens(connection: Connection, request: Request) -> None:
+    connection.read_body(request)
+    usage = b'{"usage": {"prompt_tokens": 70, "completion_tokens": 30}}'
+    connection.reply(usage, "200 OK", "Content-Type: application/json")
+
+
+def call(gateway: Gateway, app: str, key: str) -> int:
+    header = f"Authorization: Bearer {key}"
+    body = b'{"max_tokens": 30}'
+    return gateway.request(f"{app}.{BASE_DOMAIN}", CHAT, "POST", header, body=body).status
+
+
+def wait_for_balance(gateway: Gateway, app: str, key: str, expected: dict[str, int]) -> None:
+    def balances() -> dict[str, int]:
+        path = "/.well-known/smartgw/budgets"
+        response = gateway.request(
+            f"{app}.{BASE_DOMAIN}", path, "GET", f"Authorization: Bearer {key}"
+        )
+        budgets = json.loads(response.body)["budgets"] if response.status == 200 else []
+        return {budget["name"]: budget["remaining"] for budget in budgets}
+
+    wait_until(
+        lambda: expected.items() <= balances().items(),
+        description=lambda: f"{balances()}\n{gateway.log()}",
+        timeout=40,
+    )
+
+
+def test_two_clusters_share_budgets_through_failures(tmp_path: Path) -> None:
+    with (
+        Valkey() as valkey,
+        Federation(
+            tmp_path,
+            ("c1", "c2"),
+            settings={"c1": {"redis": {"servers": [valkey.url]}, "processes": {"workers": 2}}},
+        ) as federation,
+    ):
+        east, west = federation.gateways.values()
+        record = {"protocol": "llm", "callers": ["keys"], "budget": {"month": 1_000}}
+        east_app = federation.app("c1", **record)
+        west_app = federation.app("c2", **record)
+        federation.host("c1", east_app, hundred_tokens)
+        federation.host("c2", west_app, hundred_tokens)
+        group = "/api/v3/budget-groups/team"
+        assert east.internal(group, "PUT", {"month": 500})[0] == 201
+        ann_id, ann = make_key(east, "*", budget_group="team")
+        _, bob = make_key(east, "*", budget_group="team")
+        for gateway in (east, west):
+            wait_for_balance(gateway, east_app, bob, {"group-month": 500})
+
+        # The forwarded call must count once.
+        assert [call(gateway, east_app, ann) for gateway in (east, east, west)] == [200] * 3
+        assert call(west, west_app, bob) == 200
+        wait_for_balance(west, west_app, bob, {"group-month": 100, "caller-month": 900})
+        assert [call(west, west_app, bob) for _ in range(2)] == [200, 429]
+        wait_for_balance(east, east_app, ann, {"group-month": 0, "caller-month": 700})
+        assert call(east, east_app, ann) == 429
+
+        # A new primary without any data does not admit a single call.
+        valkey.kill()
+        valkey.start()
+        statuses = []
+
+        def is_refused() -> bool:
+            statuses.append(call(east, east_app, ann))
+            return statuses[-1] == 429
+
+        wait_until(is_refused)
+        assert 200 not in statuses
+
+        # Spending stays with a rotated key, with the group that a key left, and under a new limit.
+        ann = change_key(east, "POST", f"{ann_id}/rotate", {})["key"]
+        change_key(east, "PUT", ann_id, {"apps": ["*"]})
+        assert east.internal(group, "PUT", {"month": 650})[0] == 200
+        backup = str(tmp_path / "backup")
+        assert main(["backup", "create", backup, "--config", str(east.config)]) == 0
+        for server in (east, west, valkey, federation.nats):
+            server.kill()
+        shutil.rmtree(federation.nats.folder / "jetstream")
+        federation.nats.start()
+        for cluster in federation.clusters.values():
+            cluster.publisher.close()
+            cluster.publisher = Publisher(federation.nats.port)
+        assert main(["backup", "restore", "--force", backup, "--config", str(east.config)]) == 0
+        for server in (valkey, east, west):
+            server.start()
+        wait_for_balance(east, east_app, ann, {"caller-month": 700})
+        wait_for_balance(west, west_app, bob, {"group-month": 150, "caller-month": 800})
+
+
+def test_a_remote_gateway_shares_budgets_and_enforces_them_when_cut_off() -> None:
+    with run_platform() as platform:
+        platform.call_ok(
+            "PUT", "apps/chat", {"tenant": "acme", "protocol": "llm", "callers": ["keys"]}
+        )
+        fields = {"tenant": "acme", "apps": ["chat"], "budget": {"month": 400}}
+        key = platform.call_ok("POST", "keys", fields)["key"]
+        source = platform.gateway
+        (edge,) = platform.cluster.start(platform.remote_gateway("edge-1", "acme"))
+        platform.cluster.host(hundred_tokens, "chat")
+        assert [call(gateway, "chat", key) for gateway in (source, source, edge)] == [200] * 3
+        for gateway in (source, edge):
+            wait_for_balance(gateway, "chat", key, {"caller-month": 100})
+
+        token = platform.call_ok("PUT", "gateways/other", {"tenants": ["beta"]})["token"]
+        assert platform.call_ok("GET", "gateways/other/spending", token=token)["totals"] == []
+
+        source.kill()
+        assert [call(edge, "chat", key) for _ in range(2)] == [200, 429]
+        source.start()
+        wait_for_balance(source, "chat", key, {"caller-month": 0})
