@@ -513,7 +513,10 @@ class Explanation:
             vhost = targets.snapshot.app(deployed.app_id)
             candidates = []
             if deployed.local and vhost is not None:
-                target = vhost.for_deployment(deployed.deployment_id)
+                if deployed.provider is None:
+                    target = vhost.for_deployment(deployed.deployment_id)
+                else:
+                    target = vhost.for_upstream(deployed.provider)
                 local = self._local_attempt(target, deployed.skipped)
                 siblings = self._sibling_attempts(target, deployed.deployment_id)
                 candidates += siblings or ([local] if local["hosts"] else [])

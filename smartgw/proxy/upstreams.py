@@ -156,6 +156,8 @@ def _resolve_upstream(
     routed: Routed, vhost: VirtualHost, snapshot: Snapshot
 ) -> VirtualHost | Reason:
     if routed.deployed is not None:
+        if routed.deployed.provider is not None:
+            return vhost.for_upstream(routed.deployed.provider)
         deployed = snapshot.app(routed.deployed.app_id)
         return Reason.NO_UPSTREAM if deployed is None or skips_policy(vhost, deployed) else deployed
     name, rules, match = routed.upstream, vhost.policy.rules, routed.found
@@ -203,6 +205,10 @@ def build_upstream_request(
     request, match, target_vhost = exchange.request, routed.found, exchange.target
     assert target_vhost is not None
     if (deployed := routed.deployed) is not None:
+        if deployed.provider is not None:
+            # `CallHandler.for_host` adds the provider's URL and key.
+            path = b"/" + (request.target if routed.target is None else routed.target).lstrip(b"/")
+            return request.copy(request.method, path, request.authority, request.lines)
         deployment_lines = deployed.lines if exchange.forward is None else [deployed.link_line]
         lines = [*request.lines, *deployment_lines]
         request = request.copy(request.method, request.target, request.authority, lines)

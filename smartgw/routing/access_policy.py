@@ -136,6 +136,7 @@ class LlmPolicy:
         model: the model name to send to the host instead of the client's, or None.
         paths: the fixed cost in units by method and path, for paths outside the known formats.
         prices: token prices for usage reports, sorted by model.
+        explicit: the names of the settings that the app has set, which override those of a catalog.
     """
 
     output: int = 4_096
@@ -146,6 +147,7 @@ class LlmPolicy:
     paths: tuple[tuple[str, int], ...] = ()
     prices: tuple[ModelPrice, ...] = ()
     interrupted: str = "reservation"
+    explicit: tuple[str, ...] = ()
 
 
 LLM_BUDGETS: Final = UnitBudgets(1_000_000, 250_000)

@@ -7,6 +7,8 @@ from enum import Enum, auto
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
+from smartgw.routing.rules.document import UrlUpstream
+
 MAX_DEPLOYMENTS: Final = 16
 """Maximum number of deployments per model."""
 MAX_WEIGHT: Final = 1_000_000
@@ -25,13 +27,33 @@ class AppAvailability(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Deployment:
-    """A deployment of a model, served by hosts of one app.
+class Provider:
+    """A model API that gateways call directly.
 
     Attributes:
+        upstream: has the API's base URL as its only URL.
+        secret: the name of the tenant's secret that holds the API key, or None.
+        header: the header that carries the key, or None to send it as a bearer token.
+    """
+
+    upstream: UrlUpstream
+    secret: str | None = None
+    header: str | None = None
+
+    @property
+    def url(self) -> str:
+        return str(self.upstream.urls[0])
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """A deployment of a model, served by the hosts of one app or by a provider.
+
+    Attributes:
+        app_id: empty if the deployment has a `provider`.
         weight: the share of requests among deployments of the same priority; 0 disables it.
         priority: deployments with a higher number are used only if those with lower numbers fail.
-        llm: the catalog's `llm` settings that this deployment overrides, as JSON.
+        llm: the `llm` settings that this deployment overrides, as JSON.
         overrides: the same settings as `LlmPolicy` attribute values.
     """
 
@@ -41,6 +63,7 @@ class Deployment:
     priority: int = 0
     llm: Mapping[str, object] = field(default_factory=dict)
     overrides: Mapping[str, Any] = field(default_factory=dict)
+    provider: Provider | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +105,7 @@ def candidates(
         availability: the state of the local hosts by deployment id. Deployments whose app is not
             active are missing.
         number: returns random numbers in [0, 1).
-        peers: whether other clusters may serve the call.
+        peers: whether other clusters may serve the call. They are never asked to call a provider.
 
     Returns:
         An empty list if nothing can serve the call now.
@@ -105,8 +128,10 @@ def candidates(
             Candidate(deployment, remote=False) for deployment in weighted_shuffle(serving, number)
         ]
         if peers:
+            on_hosts = [deployment for deployment in tier if deployment.provider is None]
             order += [
-                Candidate(deployment, remote=True) for deployment in weighted_shuffle(tier, number)
+                Candidate(deployment, remote=True)
+                for deployment in weighted_shuffle(on_hosts, number)
             ]
         unavailable += [
             Candidate(deployment, remote=False)

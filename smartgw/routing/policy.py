@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from smartgw.base.secrets import Secret
 from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.table import RouteTable
@@ -107,6 +108,7 @@ class AppPolicy:
         https_only: plain HTTP is redirected even while there is no valid certificate.
         named_policy: the name of the app's policy, whose plugins are part of `rules`.
         wide_cookies: the app's cookies may cover a base domain that no other tenant uses.
+        provider_secrets: the API keys of a catalog's providers by secret name, still encrypted.
     """
 
     state: AppState = AppState.ACTIVE
@@ -127,6 +129,7 @@ class AppPolicy:
     https_only: bool = False
     named_policy: str | None = None
     wide_cookies: bool = False
+    provider_secrets: dict[str, Secret] | None = None
 
     @property
     def placement(self) -> Placement | None:

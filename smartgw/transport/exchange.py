@@ -863,7 +863,8 @@ class Exchange:
         name = self.hostname if same else request.authority
         lines = self.forwarding
         if target.external:
-            return lines
+            # A model provider learns nothing about the client.
+            return lines if self.deployed is None else _NO_LINES
         if self.consumer is not None:
             lines = [self.consumer.line, *lines]
         if target.placement_line is not None and request.method not in SAFE_METHODS:

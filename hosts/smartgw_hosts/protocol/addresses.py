@@ -325,3 +325,8 @@ def _name(text: str) -> str:
     if len(text) > 253 or any(len(label) > 63 for label in text.split(".")):
         raise AddressRefused("has a hostname that is too long for DNS")
     return text
+
+
+def has_api_version(base_path: str) -> bool:
+    """Return whether a base path ends in a version, like the `base_url` of OpenAI's clients."""
+    return re.search(r"/v[0-9][a-z0-9]*(?:/openai)?\Z", base_path) is not None

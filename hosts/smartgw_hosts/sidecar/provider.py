@@ -1,7 +1,4 @@
-"""Applies the upstream options of a host: TLS trust, Host header, base path and header files.
-
-Header files let a host add an API key to each request, so that no gateway holds it.
-"""
+"""Applies the upstream options of a host: TLS trust, Host header, base path and header files."""
 
 import copy
 import logging
@@ -12,14 +9,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from smartgw_hosts.account_headers import (
-    ACCOUNT_REQUEST_HEADERS,
-    CREDENTIAL_HEADERS,
-    is_account_response_header,
-)
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.http.syntax import is_token, normalize_header_name
-from smartgw_hosts.protocol.addresses import Address
+from smartgw_hosts.protocol.addresses import Address, has_api_version
 from smartgw_hosts.protocol.headers import DEPLOYMENT_HEADER, SALT_LENGTH_HEADER
 from smartgw_hosts.sidecar.options import AppAddress
 
@@ -28,21 +20,10 @@ RELOAD_SECONDS: Final = 1.0
 _MAX_VALUE_BYTES: Final = 8_192
 _VALUE: Final = re.compile(rb"[ -~]+")
 _FRAMING: Final = (b"host", b"content-length", b"transfer-encoding", b"connection", b"upgrade")
-_PRIVATE_PREFIXES: Final = (
-    b"x-smartgw-",
-    b"x-forwarded-",
-    b"forwarded",
-    b"x-real-ip",
-    b"via",
-    b"cookie",
-)
-"""Prefixes of headers that reveal information about the platform and its callers."""
 _PARENT_SEGMENT: Final = re.compile(
     rb"(/|\\|%2f|%5c)(?:\.|%2e){2}(?=[/\\;#]|%2f|%5c|%3b|%00|\Z)", re.IGNORECASE
 )
 """A `..` segment, in every spelling that some server resolves."""
-_VERSIONED_BASE: Final = re.compile(r"/v[0-9][a-z0-9]*(?:/openai)?\Z")
-"""The end of a base path that includes the API version, like the `base_url` of OpenAI's clients."""
 _MODEL_REQUEST: Final = re.compile(
     rb"POST /v1/(?:chat/completions|completions|embeddings|responses|messages|messages/count_tokens"
     rb"|moderations|rerank|audio/(?:speech|transcriptions|translations)"
@@ -60,7 +41,7 @@ def parse_header_file(text: str) -> tuple[bytes, Path]:
     name_text, _, path = text.partition("=")
     name = name_text.encode(errors="replace")
     if not path or not is_token(name) or normalize_header_name(name) in _FRAMING:
-        raise ValueError("must be a header name and a file, such as Authorization=provider.key")
+        raise ValueError("must be a header name and a file, such as Authorization=api.key")
     return name, Path(path)
 
 
@@ -117,8 +98,7 @@ class Provider:
         ca_file: PEM certificates that replace the system's CAs.
         check: path and query of the health check.
         probe_host_header: warn if the app accepts only local names in the Host header.
-        cache_salt: whether the server gets the `cache_salt` field that gateways add to model
-            calls. By default a third party does not, because providers reject unknown fields.
+        cache_salt: whether the server gets the `cache_salt` field that gateways add to model calls.
 
     Raises:
         OSError: `ca_file` cannot be read or contains no certificates.
@@ -134,9 +114,9 @@ class Provider:
         ca_file: Path | None = None,
         check: str | None = None,
         probe_host_header: bool = False,
-        cache_salt: bool | None = None,
+        cache_salt: bool = True,
     ) -> None:
-        self._cache_salt = cache_salt
+        self._sends_salt = cache_salt
         self._header_files = {normalize_header_name(field.name): field for field in fields}
         self._host_header = host_header
         self._probe_host_header = probe_host_header
@@ -157,25 +137,13 @@ class Provider:
         if https and self._context is None:
             self._context = ssl.create_default_context()
         self.address: AppAddress = address
-        self._versioned_base = _VERSIONED_BASE.search(address.base_path) is not None
+        self._versioned_base = has_api_version(address.base_path)
         self.tls = self._context if https else None
         self.own_host = self._host_header or address.authority.removesuffix(
             ":443" if https else ":80"
         )
-        # An https server is assumed to be a third party, so caller information is withheld from it.
-        # A pinned key or private CA indicates the user's own app, which needs cookies for its
-        # logins, unless header files supply the credentials.
-        self._third_party = https and (bool(self._header_files) or not self._private_trust)
-        self._replaces_host = self._third_party or self._host_header is not None
-        # All callers share the host's provider account, so they must not select an account or see
-        # its details.
-        self._hides_account = self._third_party and bool(self._header_files)
-        self._replaced = frozenset(self._header_files)
-        if self._hides_account:
-            self._replaced |= ACCOUNT_REQUEST_HEADERS
-            if not CREDENTIAL_HEADERS.isdisjoint(self._header_files):
-                self._replaced |= CREDENTIAL_HEADERS
-        self._sends_salt = not self._third_party if self._cache_salt is None else self._cache_salt
+        # A server with a public certificate is often a virtual host that needs its own name.
+        self._replaces_host = (https and not self._private_trust) or self._host_header is not None
         self.changes_requests = self._replaces_host or bool(self._header_files or address.base_path)
 
     @property
@@ -207,9 +175,7 @@ class Provider:
             name = normalize_header_name(line.partition(b":")[0])
             if self._replaces_host and name == b"host":
                 forwarded.append(b"Host: " + self.own_host.encode())
-            elif name not in self._replaced and not (
-                self._third_party and name.startswith(_PRIVATE_PREFIXES)
-            ):
+            elif name not in self._header_files:
                 forwarded.append(line)
         forwarded += self.file_headers(now)
         return b"\r\n".join(forwarded) + b"\r\n\r\n"
@@ -226,19 +192,6 @@ class Provider:
                 if name.lower() == SALT_LENGTH_HEADER and length.isdigit() and len(length) <= 3:
                     return range(1, 1 + int(length))
         return range(0)
-
-    def rewrite_response(self, head: bytes) -> bytes:
-        """Return the response head to send to the gateway, without the empty line."""
-        if not self._third_party:
-            return head
-        status, *lines = head.split(b"\r\n")
-        forwarded = [status]
-        for line in lines:
-            name = normalize_header_name(line.partition(b":")[0])
-            is_hidden = self._hides_account and is_account_response_header(name)
-            if name != b"set-cookie" and not is_hidden:
-                forwarded.append(line)
-        return b"\r\n".join(forwarded)
 
 
 def blank_out(payload: bytes, offset: int, positions: range) -> bytes:

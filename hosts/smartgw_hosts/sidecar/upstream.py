@@ -461,10 +461,6 @@ class AppConnection(asyncio.Protocol):
         response = parse_response(raw, SIDECAR_HEADERS, BOUNDS, self._request.method)
         if response.repaired:
             raw = repair_headers(raw) or raw
-        provider = self._pool.provider
-        if provider is not None and (changed := provider.rewrite_response(raw)) != raw:
-            raw = changed
-            response = parse_response(raw, SIDECAR_HEADERS, BOUNDS, self._request.method)
         if response.status == 101:
             if not self._request.upgrade or not response.upgrade:
                 raise MessageRefused(502, "the app switched protocols without an upgrade request")

@@ -82,11 +82,6 @@ If gateways cannot reach the host, use a tunnel, which needs neither an open por
   smartgw host http://127.0.0.1:3000 --app shop --id shop-1 --key shop-1.seed \\
     --tunnel https://gw.example --pin ed25519:...
 
-For a third-party model provider, this process adds the API key, so that gateways never see it:
-
-  smartgw host https://provider.example --app gpt \\
-    --header-file Authorization=provider.key
-
 Apps that accept only local hostnames, such as Ollama and Vite, need `--host-header localhost`. An
 HTTPS app with a self-signed certificate needs --upstream-key; --check prints the value. A gRPC
 server needs --http2.
@@ -204,7 +199,7 @@ def _provider(args: argparse.Namespace) -> Provider | None:
             ca_file=args.upstream_ca,
             check=args.upstream_check,
             probe_host_header=not (args.raw or args.http2),
-            cache_salt=args.cache_salt,
+            cache_salt=args.cache_salt is not False,
         )
     except ssl.SSLError:
         raise CommandError(f"--upstream-ca: {args.upstream_ca} has no PEM certificates") from None
@@ -243,8 +238,8 @@ def _validate_upstream_options(args: argparse.Namespace) -> None:
     ]
     if args.header_file and https and len({(item.scheme, item.host) for item in servers}) > 1:
         args.usage_error(
-            "--header-file applies to every --deployment server, so one provider's key would reach "
-            "another server: run a separate host for each provider"
+            "--header-file applies to every --deployment server, so one server's key would reach "
+            "another server: run a separate host for each server"
         )
 
 
@@ -649,8 +644,7 @@ _APP = (
         "cache-salt",
         "yes|no",
         _yes_or_no,
-        "whether model calls include the tenant's cache_salt field "
-        "(default: yes, except for a third-party https provider)",
+        "whether model calls include the tenant's cache_salt field (default: yes)",
     ),
     _option(
         "upstream-check",
@@ -689,7 +683,7 @@ _APP = (
         "header-file",
         "NAME=FILE",
         parse_header_file,
-        "add a request header whose value is read from a file, such as a provider's API key; "
+        "add a request header whose value is read from a file, such as the app's API key; "
         "changes to the file apply within a second",
         repeat=True,
     ),

@@ -13,6 +13,8 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field
 
 from smartgw.base.codec import validate
+from smartgw.base.hostnames import canonical_label
+from smartgw.base.secrets import check_secret_name
 from smartgw.control.api.models import Id, Model
 from smartgw.routing.access_policy import (
     BUDGET_SCOPES,
@@ -39,12 +41,22 @@ from smartgw.routing.model_catalog import (
     Deployment,
     ModelCatalog,
     ModelPrice,
+    Provider,
 )
+from smartgw.routing.rules.document import UrlUpstream
+from smartgw.routing.rules.reader import read_url
 from smartgw_hosts.protocol.ids import check_app_id, check_text
 
 _MAX_NUMBER: Final = 1_000
 _MAX_PRICE: Final = 1_000_000
 _MILLIONTHS: Final = 1_000_000
+_OPERATION_PATHS: Final = (
+    "/chat/completions",
+    "/completions",
+    "/embeddings",
+    "/messages",
+    "/responses",
+)
 
 Units = Annotated[int, Field(ge=1, le=1_000_000_000)]
 PeriodUnits = Annotated[int, Field(ge=1, le=MAX_PERIOD_UNITS)]
@@ -139,7 +151,7 @@ class LlmSpec(Model):
 
 
 class DeploymentLlmSpec(Model):
-    """Per-deployment overrides of the `llm` settings. Null inherits the catalog's setting."""
+    """A deployment's `llm` settings. Null inherits the setting of its app, or else the catalog."""
 
     model: _Name | None = Field(
         default=None, description="The model name that the deployment's servers expect."
@@ -158,15 +170,32 @@ class DeploymentLlmSpec(Model):
         default=None, description="What an interrupted stream costs."
     )
     prices: dict[_Name, PriceSpec] | None = Field(
-        default=None, max_length=1000, description="Replaces the catalog's prices."
+        default=None, max_length=1000, description="Prices by model, or `*` for any model."
     )
 
 
 class DeploymentSpec(Model):
-    """A deployment, which serves a model from the hosts of an app."""
+    """A deployment, which serves a model from the hosts of an app or from a URL."""
 
     id: Id = Field(examples=["stable"])
-    app: _Name = Field(examples=["llama"], description="The app whose hosts serve the deployment.")
+    app: _Name | None = Field(
+        default=None, examples=["llama"], description="The app whose hosts serve the deployment."
+    )
+    url: _Name | None = Field(
+        default=None,
+        examples=[None],
+        description="The base URL of a hosted provider, instead of `app`.",
+    )
+    secret: str | None = Field(
+        default=None,
+        examples=[None],
+        description="The name of the secret that holds the API key for `url`.",
+    )
+    header: Literal["x-api-key", "api-key", "x-goog-api-key"] | None = Field(
+        default=None,
+        examples=[None],
+        description="The header that carries the key. If null, the key is sent as a bearer token.",
+    )
     weight: int = Field(
         default=1, ge=0, le=MAX_WEIGHT, description="The deployment's relative share of calls."
     )
@@ -288,7 +317,7 @@ def parse_access_policy(spec: AccessPolicySpec) -> AccessPolicy | None:
         protocol=protocol,
         budget=budget,
         max_body=spec.max_body or (LLM_MAX_BODY_BYTES if is_llm else None),
-        llm=LlmPolicy(**_parse_llm(spec.llm or LlmSpec())) if is_llm else None,
+        llm=_parse_app_llm(spec.llm or LlmSpec()) if is_llm else None,
         catalog=catalog,
         public=spec.exposure == "public",
     )
@@ -320,6 +349,12 @@ def write_budget(budget: UnitBudgets) -> dict[str, int | None]:
     return {scope: getattr(budget, scope) for scope in BUDGET_SCOPES}
 
 
+def _parse_app_llm(spec: LlmSpec) -> LlmPolicy:
+    settings = _parse_llm(spec)
+    explicit = (name for name in spec.model_fields_set if settings.get(name, ()) != ())
+    return LlmPolicy(**settings, explicit=tuple(sorted(explicit)))
+
+
 def _parse_llm(spec: LlmSpec | DeploymentLlmSpec) -> dict[str, Any]:
     """Return the `LlmPolicy` attributes for the fields that are not null."""
     settings = {name: value for name, value in spec if value is not None}
@@ -344,11 +379,12 @@ def _parse_llm(spec: LlmSpec | DeploymentLlmSpec) -> dict[str, Any]:
 
 
 def _write_llm(llm: LlmPolicy) -> dict[str, Any]:
+    """Omit unset fields, because a default that is written back would override a catalog."""
     prices = {
         model: dict(zip(PriceSpec.model_fields, (n / _MILLIONTHS for n in amounts), strict=True))
         for model, *amounts in llm.prices
     }
-    return {
+    settings = {
         "output": llm.output,
         "cap": llm.cap,
         "bytes_per_token": _decimal(llm.bytes_per_token),
@@ -358,8 +394,9 @@ def _write_llm(llm: LlmPolicy) -> dict[str, Any]:
         "interrupted": llm.interrupted,
         "model": llm.model,
         "paths": dict(llm.paths),
-        **({"prices": prices} if prices else {}),
+        "prices": prices,
     }
+    return {name: value for name, value in settings.items() if name in llm.explicit}
 
 
 def _is_operation(text: str) -> bool:
@@ -424,7 +461,7 @@ def _catalog_errors(spec: CatalogSpec) -> Iterator[str]:
             )
             continue
         for index, deployment in enumerate(deployments):
-            yield from _check(f"{pointer}/{index}/app", check_app_id, deployment.app)
+            yield from _deployment_errors(f"{pointer}/{index}", deployment)
         if len({deployment.id for deployment in deployments}) < len(deployments):
             yield f"{pointer}: has two deployments with the same id"
     if spec.default is not None and spec.default not in spec.models:
@@ -438,6 +475,28 @@ def _catalog_errors(spec: CatalogSpec) -> Iterator[str]:
             )
         if model not in spec.models:
             yield f"{pointer}: is not one of the models"
+
+
+def _deployment_errors(pointer: str, spec: DeploymentSpec) -> Iterator[str]:
+    if (spec.app is None) == (spec.url is None):
+        yield f"{pointer}: must have either app or url"
+    if spec.app is not None:
+        yield from _check(f"{pointer}/app", check_app_id, spec.app)
+    if spec.url is not None:
+        yield from _check(f"{pointer}/url", _parse_base_url, spec.url)
+    if spec.secret is not None:
+        yield from _check(f"{pointer}/secret", check_secret_name, spec.secret)
+        if spec.url is None:
+            yield f"{pointer}/secret: requires url"
+    elif spec.header is not None:
+        yield f"{pointer}/header: requires secret"
+
+
+def _parse_base_url(text: str) -> UrlUpstream:
+    url = read_url(text, canonical_label)
+    for operation in filter(url.path.endswith, _OPERATION_PATHS):
+        raise ValueError(f"must be the provider's base URL; remove {operation}")
+    return UrlUpstream((url,))
 
 
 def _pointer(field: str, model: str) -> str:
@@ -456,9 +515,13 @@ def _parse_deployment(model: str, spec: DeploymentSpec) -> Deployment:
         overrides = _parse_llm(spec.llm)
     except ValueError as error:
         raise ValueError(f'catalog: model "{model}", deployment "{spec.id}": {error}') from None
+    provider = None
+    if spec.url is not None:
+        provider = Provider(_parse_base_url(spec.url), spec.secret, spec.header)
     return Deployment(
         deployment_id=spec.id,
-        app_id=spec.app,
+        app_id=spec.app or "",
+        provider=provider,
         weight=spec.weight,
         priority=spec.priority,
         llm=spec.llm.model_dump(include={*overrides}, exclude_unset=True),
@@ -479,9 +542,12 @@ def _write_catalog(catalog: ModelCatalog) -> dict[str, Any]:
 
 
 def _write_deployment(deployment: Deployment) -> dict[str, Any]:
+    target: dict[str, str | None] = {"app": deployment.app_id}
+    if (provider := deployment.provider) is not None:
+        target = {"url": provider.url, "secret": provider.secret, "header": provider.header}
     return {
         "id": deployment.deployment_id,
-        "app": deployment.app_id,
+        **{name: value for name, value in target.items() if value is not None},
         "weight": deployment.weight,
         **({"priority": deployment.priority} if deployment.priority else {}),
         **({"llm": dict(deployment.llm)} if deployment.llm else {}),

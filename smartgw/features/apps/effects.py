@@ -15,6 +15,7 @@ from smartgw.features.apps.queries import (
     is_closed_app,
     is_internal_app,
     policy_keys_of,
+    providers_of,
 )
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.apps.rule_effects import bypass_effect, guard_effects
@@ -100,8 +101,12 @@ def _lost_settings(old: App, new: App) -> Iterator[str]:
         kept = () if new_access.catalog is None else new_access.catalog.models
         if models := {*old_access.catalog.models} - {*kept}:
             yield f"no longer offers {name_some(models)}"
-        elif apps := deployments_of(old) - deployments_of(new):
-            yield f"no longer sends calls to {name_some(apps)}"
+        elif lost := _destinations(old) - _destinations(new):
+            yield f"no longer sends calls to {name_some(lost)}"
+
+
+def _destinations(catalog: App) -> frozenset[str]:
+    return deployments_of(catalog) | {provider.url for provider in providers_of(catalog)}
 
 
 def _lost_callers(old: App, new: App) -> Iterator[Effect]:

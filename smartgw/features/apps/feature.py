@@ -11,6 +11,7 @@ from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.api.apps import AppDeletions, AppsApi
 from smartgw.features.apps.api.policies import PoliciesApi
 from smartgw.features.apps.api.rules import RulesApi
+from smartgw.features.apps.catalog_checks import check_catalogs
 from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.monitor import BypassMonitor, RegisteredApps
 from smartgw.features.apps.placement import check_placement
@@ -69,6 +70,7 @@ class AppsFeature(Feature):
             context.store.checks.append(
                 lambda state, change: check_policies(state, change, time.time())
             )
+            context.store.checks.append(check_catalogs)
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context

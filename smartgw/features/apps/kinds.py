@@ -216,9 +216,7 @@ def _is_listed(app: App) -> bool:
 def _app_references(_: ConfigState, app: App) -> Iterator[str]:
     if app.policy_key is not None:
         yield app.policy_key
-    if app.access is not None and app.access.catalog is not None:
-        for deployments in app.access.catalog.models.values():
-            yield from (app_key(deployment.app_id) for deployment in deployments)
+    yield from (app_key(entry.app_id) for _, entry in app.deployments if entry.app_id)
 
 
 def _check_reserved(app: App, reserved: Reserved) -> None:

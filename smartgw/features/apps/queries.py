@@ -33,6 +33,7 @@ from smartgw.features.apps.records import (
     salvage_names,
     tenant_of_policy_key,
 )
+from smartgw.routing.model_catalog import Provider
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
 from smartgw.state.config_state import (
@@ -144,10 +145,13 @@ def deployments_of(record: Record | None) -> frozenset[str]:
     """Return the apps that a catalog sends calls to, or an empty set for other records."""
     if not isinstance(record, App) or record.access is None or record.access.catalog is None:
         return _NO_APPS
-    models = record.access.catalog.models.values()
-    return frozenset(deployment.app_id for deployments in models for deployment in deployments) - {
-        record.app_id
-    }
+    return frozenset(entry.app_id for _, entry in record.deployments) - {record.app_id, ""}
+
+
+def providers_of(record: Record | None) -> set[Provider]:
+    """Return the providers that a catalog sends calls to, or an empty set for other records."""
+    deployments = record.deployments if isinstance(record, App) else ()
+    return {entry.provider for _, entry in deployments if entry.provider is not None}
 
 
 def stored_deployments(key: str, entry: Entry | None) -> frozenset[str]:
@@ -359,8 +363,9 @@ def policies_using(desired: ConfigState, secret_keys: Set[str]) -> Iterator[str]
 
 
 def secret_keys_of(desired: ConfigState, app_id: str) -> dict[str, str]:
-    """Return the keys of the secrets that an app's rules and policies reference, by name."""
+    """Return the keys of the secrets that an app's rules, policies and catalog use, by name."""
     names = find_secret_references(get_rules(desired, app_id))
+    names += _provider_secrets(get_app(desired, app_id))
     for key in sorted(policy_keys_of(desired, app_id)):
         if (policy := desired.get(key, Policy)) is not None:
             names += find_secret_references(policy.content)
@@ -370,17 +375,29 @@ def secret_keys_of(desired: ConfigState, app_id: str) -> dict[str, str]:
     return {name: secret_key(tenant, name) for name in names}
 
 
+def _provider_secrets(app: App | None) -> list[str]:
+    return sorted(provider.secret for provider in providers_of(app) if provider.secret)
+
+
+def secret_user(desired: ConfigState, app_id: str, key: str) -> str:
+    """Return the key of the record through which an app uses a secret: its own, or its rules'."""
+    names = _provider_secrets(get_app(desired, app_id))
+    in_catalog = any(secret_key(app_tenant(desired, app_id), name) == key for name in names)
+    return app_key(app_id) if in_catalog else rules_key(app_id)
+
+
 def app_secrets(desired: ConfigState, app_id: str) -> tuple[Secret, ...]:
-    """Return the existing secrets that an app's rules reference."""
+    """Return the existing secrets that an app uses."""
     keys = secret_keys_of(desired, app_id).values()
     return tuple(filter(None, (desired.get(key, Secret) for key in keys)))
 
 
 def apps_using(desired: ConfigState, secret_keys: Set[str]) -> Iterator[str]:
-    """Yield the apps whose rules or policies reference any of the given secrets."""
+    """Yield the apps whose rules, policies or catalogs reference any of the given secrets."""
     through_policies = apps_with_policies(desired, policies_using(desired, secret_keys))
     yield from through_policies
-    for app_id in {*map(app_of_rules_key, desired.listed(RULES))} - through_policies:
+    catalogs = (app.app_id for app in desired.listed_records(APPS, App) if providers_of(app))
+    for app_id in {*map(app_of_rules_key, desired.listed(RULES)), *catalogs} - through_policies:
         if app_id is not None and not secret_keys.isdisjoint(
             secret_keys_of(desired, app_id).values()
         ):
@@ -395,7 +412,7 @@ def undecryptable_secrets(
     locked = {secret.key for secret in secrets if not can_decrypt(secret.sealed)}
     for app_id in sorted(apps_using(desired, locked), key=rules_key) if locked else ():
         for key in sorted(locked.intersection(secret_keys_of(desired, app_id).values())):
-            yield key, rules_key(app_id)
+            yield key, secret_user(desired, app_id, key)
     for key in sorted(locked):
         yield from ((key, policy) for policy in sorted(policies_using(desired, {key})))
 
@@ -468,8 +485,13 @@ def routing_update(
     tenant_policy = desired.index(TENANT_POLICIES).get(app.effective_tenant) or _DEFAULT_POLICY
     if tenant_policy.suspended:
         policy = replace(policy, state=AppState.SUSPENDED)
+    has_providers = bool(providers_of(app))
+    secrets = app_secrets(desired, app_id) if rules or has_providers else ()
+    if has_providers:
+        policy = replace(policy, provider_secrets={secret.name: secret for secret in secrets})
     # A site's URLs come from a Kubernetes namespace, even in the platform's own tenant.
-    if rules and (app.effective_tenant != DEFAULT_TENANT or app_id.startswith(SITE_PREFIX)):
+    is_restricted = app.effective_tenant != DEFAULT_TENANT or app_id.startswith(SITE_PREFIX)
+    if is_restricted and (rules or has_providers):
         policy = replace(policy, networks=tuple(map(ip_network, tenant_policy.networks)))
     return AppUpdate(
         app_id,
@@ -478,7 +500,7 @@ def routing_update(
         policy=policy,
         rules=rules,
         tenant=app.tenant or "",
-        secrets=app_secrets(desired, app_id) if rules else (),
+        secrets=secrets,
     )
 
 

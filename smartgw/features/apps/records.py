@@ -46,6 +46,7 @@ from smartgw.routing.access_policy import (
     OPEN_ACCESS,
     AccessPolicy,
 )
+from smartgw.routing.model_catalog import Deployment
 from smartgw.routing.policy import (
     DEFAULT_POLICY,
     AppPolicy,
@@ -357,6 +358,14 @@ class App:
         return (*accounts, f"namespace {namespace} of {accounts[0]}") if namespace else accounts
 
     @property
+    def deployments(self) -> list[tuple[str, Deployment]]:
+        """The deployments of the app's catalog, each with the name of its model."""
+        if self.access is None or self.access.catalog is None:
+            return []
+        models = self.access.catalog.models
+        return [(model, deployment) for model in models for deployment in models[model]]
+
+    @property
     def internal_when_deployed(self) -> bool:
         """Whether the app becomes internal when a catalog deploys it. Catalogs are exempt."""
         return self.access is None or not (self.access.public or self.access.catalog)
@@ -497,7 +506,10 @@ def salvage_deployments(value: bytes) -> frozenset[str]:
         record: Any = parse_object(value[:MAX_BYTES], MAX_VALUES)
         models = record["catalog"]["models"].values()
         return frozenset(
-            check_app_id(deployment["app"]) for deployments in models for deployment in deployments
+            check_app_id(deployment["app"])
+            for deployments in models
+            for deployment in deployments
+            if "app" in deployment
         )
     except (AttributeError, KeyError, TypeError, ValueError):
         return frozenset()

@@ -19,6 +19,7 @@ from smartgw.features.apps.queries import (
     is_tenant_suspended,
     missing_file_in,
     name_holder,
+    providers_of,
     referenced_apps,
 )
 from smartgw.features.apps.records import (
@@ -106,6 +107,8 @@ class SelfService:
                 tenant = tenant_in(desired, record.effective_tenant)
                 if not manages(author.permissions, record.app_id):
                     check_hostnames(desired, record, tenant, tenant.hostnames or 0)
+                added = providers_of(record) - providers_of(desired.record(key))
+                _check_https(key, {provider.url for provider in added})
                 names |= _new_names(desired, record)
             elif isinstance(record, RulesHead):
                 if not author.permissions.can_access(app_tenant(after, record.app_id)):
@@ -171,18 +174,22 @@ def _check_urls(
     key: str, before: bytes | None, after: bytes | None, *, allow_services: bool
 ) -> None:
     """Reject new plain HTTP URLs and Host overrides, which could bypass other apps' protection."""
-    new = _plain_urls(after) - _plain_urls(before)
+    new = _urls(after) - _urls(before)
     if allow_services:
         new = {url for url in new if kubernetes_service(urlsplit(url).hostname or "") is None}
-    if new:
-        message = (
-            f"only the operator can add the plain HTTP URL {min(new)}, even in an allowed network; "
-            "use an https URL, or one of your apps as the upstream"
-        )
-        raise NotAllowed("not_allowed", f"{describe_key(key)}: {message}")
+    _check_https(key, new)
     # Servers in an allowed network may trust a Host header such as localhost.
     if added := _host_headers(after) - _host_headers(before):
         message = f"only the operator can set host_header for {min(added)[0]}"
+        raise NotAllowed("not_allowed", f"{describe_key(key)}: {message}")
+
+
+def _check_https(key: str, urls: set[str]) -> None:
+    if plain := {url for url in urls if not url.startswith("https://")}:
+        message = (
+            f"only the operator can add the plain HTTP URL {min(plain)}, even in an allowed "
+            "network; use an https URL, or one of your apps as the upstream"
+        )
         raise NotAllowed("not_allowed", f"{describe_key(key)}: {message}")
 
 
@@ -197,12 +204,12 @@ def _host_headers(document: bytes | None) -> set[tuple[str, str]]:
     }
 
 
-def _plain_urls(document: bytes | None) -> set[str]:
+def _urls(document: bytes | None) -> set[str]:
     upstreams = json.loads(document or b"{}").get("upstreams") or {}
     urls = [url for upstream in upstreams.values() for url in upstream.get("urls") or ()]
     _, entries = rules_in(document)
     urls += (entry["forward_auth"]["url"] for entry in entries if "forward_auth" in entry)
-    return {url for url in urls if not url.startswith("https://")}
+    return set(urls)
 
 
 def _new_names(desired: ConfigState, app: App) -> set[str]:

@@ -30,6 +30,7 @@ from smartgw.features.apps.queries import (
     get_rules,
     policies_using,
     policy_keys_of,
+    secret_user,
 )
 from smartgw.features.apps.records import (
     App,
@@ -452,7 +453,8 @@ class Entitlements:
     def _check_unused(self, desired: ConfigState, record: Secret | Tenant) -> None:
         if isinstance(record, Secret):
             keys = [*policies_using(desired, {record.key})]
-            keys = keys or [*map(rules_key, apps_using(desired, {record.key}))]
+            apps = apps_using(desired, {record.key})
+            keys = keys or [secret_user(desired, app_id, record.key) for app_id in apps]
             users = sorted(map(describe_key, keys))
         else:
             count = self._ledger.usage(desired, record.tenant)[Quota.APPS]

@@ -323,12 +323,9 @@ def _platform_only_error(app_id: str, action: str) -> NotAllowed:
 
 
 def _deployments(app: App | None) -> set[Grant]:
-    if app is None or app.access is None or app.access.catalog is None:
-        return set()
+    deployments = () if app is None else app.deployments
     return {
-        (model, deployment.deployment_id, deployment.app_id)
-        for model, deployments in app.access.catalog.models.items()
-        for deployment in deployments
+        (model, entry.deployment_id, entry.app_id) for model, entry in deployments if entry.app_id
     }
 
 

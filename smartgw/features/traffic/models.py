@@ -226,6 +226,7 @@ class DeploymentTraffic(Model):
 
     id: str = Field(examples=["gpu"])
     app: str | None = Field(examples=["qwen-gpu"])
+    url: str | None = Field(examples=[None], description="The base URL of a hosted provider.")
     shared: bool = Field(examples=[False], description="Whether `app` is another tenant's.")
     weight: int = Field(examples=[1])
     priority: int = Field(examples=[0])

@@ -378,7 +378,7 @@ def _may_reject_more(old: AccessPolicy | None, new: AccessPolicy | None) -> bool
         new = replace(new, catalog=old.catalog)
     if old.llm is not None and new.llm is not None:
         # Prices appear only in usage reports.
-        new = replace(new, llm=replace(new.llm, prices=old.llm.prices))
+        new = replace(new, llm=replace(new.llm, prices=old.llm.prices, explicit=old.llm.explicit))
     return old != new
 
 

@@ -30,6 +30,7 @@ from smartgw.routing.access_policy import (
     UnitBudgets,
 )
 from smartgw.routing.policy import AppPolicy, Sticky
+from smartgw.routing.rules.document import UpstreamUrl, UrlUpstream
 from smartgw.telemetry.counters import Histogram
 from smartgw.telemetry.traffic_counts import HostCounts, TrafficCounts
 from smartgw_hosts.protocol import messages as host_messages
@@ -119,6 +120,8 @@ _COMPILED = (
     LlmPolicy,
     TokenWeights,
     UnitBudgets,
+    UpstreamUrl,
+    UrlUpstream,
     host_messages.Description,
     host_messages.Message,
 )

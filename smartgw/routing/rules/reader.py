@@ -104,7 +104,7 @@ def _urls(form: FieldReader, label: Callable[[str], str]) -> UrlUpstream:
     urls: list[UpstreamUrl] = []
     for pointer, text in form.texts("urls", MAX_URLS):
         try:
-            urls.append(_url(text, label))
+            urls.append(read_url(text, label))
         except ValueError as error:
             form.add_error(pointer, str(error))
     if "key" in form and "ca" in form:
@@ -146,12 +146,10 @@ def _read_ca(text: str) -> str:
     raise ValueError("must contain only PEM certificates; paste the CA's file, not its name")
 
 
-def _url(text: str, label: Callable[[str], str]) -> UpstreamUrl:
+def read_url(text: str, label: Callable[[str], str]) -> UpstreamUrl:
     """Parse a URL. Raises ValueError describing the problem and how to fix it."""
     if "@" in text.partition("://")[2].partition("/")[0]:
-        raise ValueError(
-            "must not contain a user name or password; send them with the headers plugin"
-        )
+        raise ValueError("must not contain a user name or password; store them as a secret")
     found = _URL.match(text)
     plain = text.isascii() and text.isprintable()
     if found is None or not plain or has_dots(segments_of(found[4].encode())):

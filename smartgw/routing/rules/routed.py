@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from smartgw.base.errors import Reason
+from smartgw.routing.rules.document import UrlUpstream
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.table import FoundRoute
 from smartgw_hosts.http.heads import RequestHead, ResponseHead
@@ -98,8 +99,9 @@ class DeployedCall:
     Attributes:
         catalog_id: the app that the client called.
         model: the model that the client requested; empty until a forwarded body has been read.
-        app_id: the app whose hosts serve the request.
-        lines: the header lines for the host, with the deployment and the salts.
+        app_id: the app whose hosts serve the request, or the catalog if `provider` does.
+        provider: the URL of a hosted provider, or None.
+        lines: the header lines with the deployment and the salts, or with the provider's key.
         link_line: the same information for a peer gateway.
         cache_salt: the salt for the request body.
         others: the deployments to try next if this one is unreachable or declines the request.
@@ -117,6 +119,7 @@ class DeployedCall:
         "local",
         "model",
         "others",
+        "provider",
         "remote",
         "skipped",
     )
@@ -136,6 +139,7 @@ class DeployedCall:
         self.deployment_id = deployment_id
         self.lines = lines
         self.link_line = link_line
+        self.provider: UrlUpstream | None = None
         self.cache_salt = ""
         self.others: list[DeployedCall] = []
         self.local = True

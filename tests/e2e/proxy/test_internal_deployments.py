@@ -186,5 +186,5 @@ def test_a_catalog_cannot_skip_the_policy_of_a_deployment(platform: Platform) ->
     put(platform, "private-gpu", {"policy": "local"})
     put(platform, "private-models", catalog("private-gpu", policy="local"))
     wait_until(lambda: status(platform, "private-models") == 200)
-    put(platform, "private-models", catalog("private-gpu"))
-    wait_until(lambda: status(platform, "private-models") == 503)
+    refused = platform.call("PUT", "apps/private-models", catalog("private-gpu"))
+    assert refused.outcome == (409, "unusable_catalog")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from itertools import count
 from typing import Any
@@ -17,7 +18,7 @@ from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.raw_http import RawResponse
 from tests.support.tunnel_hosts import tunneled_host
-from tests.support.upstreams import Connection
+from tests.support.upstreams import Connection, Upstream
 
 USED = 50
 DAY = 1_000_000
@@ -618,3 +619,26 @@ def test_the_cli_sets_priorities_settings_and_statuses(
     body = models.received[-1][1]
     assert (body["model"], body["max_tokens"]) == ("org/big:70b", 7)
     assert main(["models", "delete", "by-cli", "m"]) == 0
+
+
+def test_a_provider_is_called_after_every_cluster_has_failed(models: Models) -> None:
+    """14.23: only the provider's attempt is charged, and only hosts get a salt."""
+    with closing(Upstream(partial(models.serve, "provider"))) as provider:
+        hostname = models.catalog("far", {"url": provider.address}, "a")
+        models.failing["far"] = refusing(503)
+        assert models.route(hostname) == (200, ["far", "provider"])
+        models.failing["provider"] = refusing(429)
+        assert models.route(hostname) == (200, ["provider", "a"])
+        assert ["cache_salt" in body for _, body in models.received] == [False, True]
+        assert models.spent(hostname) == 2 * USED
+
+
+def test_settings_come_from_the_deployment_then_its_app_then_the_catalog(models: Models) -> None:
+    """13.17: an app's setting counts even if it has the default value."""
+    models.clusters.host("c2", "tuned", partial(models.serve, "tuned"))
+    register(models.gateway, "tuned", protocol="llm", llm={"cap": "max_tokens", "model": "app"})
+    llm = {"cap": "max_completion_tokens", "model": "catalog", "output": 9}
+    hostname = models.catalog({"app": "tuned", "llm": {"model": "deployment"}}, llm=llm)
+    assert models.route(hostname) == (200, ["tuned"])
+    body = models.received[0][1]
+    assert (body["model"], body["max_tokens"]) == ("deployment", 9)

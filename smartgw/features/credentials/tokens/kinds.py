@@ -9,7 +9,10 @@ from smartgw.base.secrets import find_secret_references
 from smartgw.features.apps.queries import (
     app_tenant,
     apps_of_keys,
+    effective_rules,
+    get_app,
     get_rules,
+    providers_of,
     referenced_apps,
     secret_keys_of,
 )
@@ -75,10 +78,37 @@ def check_app_limit(state: ConfigState, change: StateChange) -> None:
             raise TokenRefused(f"your token cannot refer to app {min(added)}; {fix}")
     for app_id in apps_of_keys(change):
         names = secret_keys_of(after, app_id).keys() - secret_keys_of(state, app_id).keys()
-        # Rules could reveal a secret that the app's policy only compares, such as a password.
-        old, new = ({*find_secret_references(get_rules(item, app_id))} for item in (state, after))
-        if names := names | (new - old):
+        # Rules could reveal a password that a policy only compares, and a policy a provider's key.
+        for read in (get_rules, effective_rules):
+            old, new = ({*find_secret_references(read(item, app_id))} for item in (state, after))
+            names |= new - old
+        if names:
             raise TokenRefused(f"your token cannot give an app the secret {min(names)}; {fix}")
+        if _may_redirect_provider_key(state, after, app_id):
+            raise TokenRefused(
+                "your token cannot change the URLs, llm.paths or rules that decide where app "
+                f"{app_id} sends a provider's key; {fix}"
+            )
+
+
+def _may_redirect_provider_key(before: ConfigState, after: ConfigState, app_id: str) -> bool:
+    """Return whether a change could send a catalog's secret to another server or path."""
+    old = get_app(before, app_id)
+    new = get_app(after, app_id)
+    providers = {provider for provider in providers_of(new) if provider.secret}
+    if not providers:
+        return False
+    return (
+        not providers <= providers_of(old)
+        or not _extra_operations(new) <= _extra_operations(old)
+        or app_tenant(after, app_id) != app_tenant(before, app_id)
+        or effective_rules(after, app_id) != effective_rules(before, app_id)
+    )
+
+
+def _extra_operations(app: App | None) -> set[str]:
+    llm = None if app is None or app.access is None else app.access.llm
+    return set() if llm is None else {operation for operation, _ in llm.paths}
 
 
 def _without_lost_apps(state: ConfigState, change: StateChange) -> StateChange:

@@ -111,9 +111,7 @@ def _deployments(state: ConfigState) -> set[tuple[str, str]]:
     return {
         (deployment.deployment_id, deployment.app_id)
         for app in state.listed_records(APPS, App)
-        if app.access is not None and app.access.catalog is not None
-        for deployments in app.access.catalog.models.values()
-        for deployment in deployments
+        for _, deployment in app.deployments
     }
 
 

@@ -24,7 +24,7 @@ from smartgw_hosts.protocol.ids import check_id
 
 EXAMPLES = """\
 A catalog is an app that has models instead of hosts. A client names a model, and the call goes to
-one of that model's deployments. A deployment consists of an ID and the app whose hosts serve it.
+one of that model's deployments. A deployment has an ID, and either an app or a provider's URL.
 `set` creates the catalog if necessary. Deployments share the model's traffic, so list all of them
 or none. Changes apply within two seconds.
 
@@ -33,13 +33,16 @@ Append options to a deployment with commas: `priority` (lower numbers are tried 
 `weights.output` or `price.input`. A call falls back to the next host or deployment when a server
 is unreachable or responds with 429, 503 or 529.
 
+A URL also takes `secret`, the name under which `smartgw secrets set` stored the provider's key.
+The key is sent as a bearer token, unless you add an option such as `header=x-api-key`.
+
 The --llm-* options apply to the whole app. Without a model, `set` also changes them for an LLM app
 that has its own hosts.
 
 examples:
   smartgw models create acme llama-3 stable=llama --callers keys --budget day=1000000
   smartgw models set acme llama-3 stable=llama:90 canary=llama-next:10
-  smartgw models set acme llama-3 gpu=llama spare=provider,priority=1,model=llama-3-70b
+  smartgw models set acme llama-3 gpu=llama spare=https://ai.example/v1,secret=ai,priority=1
   smartgw models set acme llama-3 --fallback-on 500,502
   smartgw models set acme llama-3 --default yes
   smartgw models set acme llama-3 --price input=0.15 output=0.60
@@ -49,9 +52,10 @@ examples:
 
 _SHARED_CACHE = (
     "Note: if several tenants use the same host, they share its prompt cache, unless the engine "
-    "supports cache_salt. vLLM does; llama.cpp, Ollama and providers do not "
+    "supports cache_salt. vLLM does; llama.cpp and Ollama do not "
     "(see docs/features/models.md)."
 )
+_DEPLOYMENT_FIELDS = ("secret", "header", "priority")
 _OPTION = re.compile(r",([a-z_.]+)=")
 
 
@@ -68,8 +72,10 @@ def _changes(args: argparse.Namespace, app: Item) -> dict[str, Any]:
         return {"catalog": catalog}
     if args.action == "create" and args.model in models:
         raise already_exists("model", args.model)
-    if args.deployments or args.model not in models:
+    if args.deployments:
         models[args.model] = args.deployments
+    elif args.model not in models:
+        raise CommandError(f"the new model {args.model} needs a deployment; add ID=APP or ID=URL")
     if args.fallback_on is not None:
         fallback_on[args.model] = args.fallback_on
     if args.default == "yes":
@@ -94,8 +100,10 @@ def _write(args: argparse.Namespace) -> int:
     lines = [f'Model "{args.model}" {text} catalog "{args.app}" ({names}).']
     if args.action != "delete":
         lines += response.changes
-        if args.deployments:
+        if any("app" in entry for entry in args.deployments):
             lines.append(_SHARED_CACHE)
+        if "anyone" in app["callers"] and any("secret" in entry for entry in args.deployments):
+            lines.append("Warning: callers need no key to spend your credit. Add --callers keys.")
     return print_result(args, app["catalog"], lines)
 
 
@@ -168,7 +176,7 @@ def _table(catalogs: Item) -> Iterator[str]:
 
 def _format_deployment(deployment: Item) -> str:
     """Format a deployment in the syntax that `set` accepts."""
-    options = {"priority": deployment.get("priority") or None}
+    options = {name: deployment.get(name) or None for name in _DEPLOYMENT_FIELDS}
     for name, value in deployment.get("llm", {}).items():
         if name == "prices" and list(value) == [ANY_MODEL]:
             options |= {f"price.{kind}": amount for kind, amount in value[ANY_MODEL].items()}
@@ -177,16 +185,17 @@ def _format_deployment(deployment: Item) -> str:
         else:
             options[name] = value
     formatted = "".join(f",{name}={value}" for name, value in options.items() if value is not None)
-    return f"{deployment['id']}={deployment['app']}:{deployment['weight']}{formatted}"
+    target = deployment.get("app") or f"{deployment['url']}/"
+    return f"{deployment['id']}={target}:{deployment['weight']}{formatted}"
 
 
 def _parse_deployment(text: str) -> dict[str, Any]:
-    """Parse `ID=APP[:WEIGHT][,OPTION=VALUE...]`. The gateway validates the options."""
+    """Parse `ID=APP|URL[:WEIGHT][,OPTION=VALUE...]`. The gateway validates the options."""
     target, *options = _OPTION.split(text)
     deployment = _parse_target(target)
     for name, value in zip(options[::2], options[1::2], strict=True):
-        parsed = value if name == "model" else _option_value(value)
-        if name == "priority":
+        parsed = value if name in ("model", "secret") else _option_value(value)
+        if name in _DEPLOYMENT_FIELDS:
             deployment[name] = parsed
             continue
         group, dot, key = name.partition(".")
@@ -218,14 +227,22 @@ def _parse_statuses(text: str) -> list[int]:
 
 
 def _parse_target(text: str) -> dict[str, Any]:
-    deployment_id, equals, app = text.partition("=")
+    deployment_id, equals, target = text.partition("=")
     if not equals:
-        raise ValueError(f"{text!r} is not ID=APP or ID=APP:WEIGHT")
+        raise ValueError(f"{text!r} is not ID=APP, ID=APP:WEIGHT or ID=URL")
     check_id("deployment", deployment_id)
-    name, colon, weight = app.rpartition(":")
-    if colon and weight.isascii() and weight.isdigit() and int(weight) <= MAX_WEIGHT:
-        return {"id": deployment_id, "app": name, "weight": int(weight)}
-    return {"id": deployment_id, "app": app, "weight": 1}
+    kind = "url" if "://" in target else "app"
+    name, colon, weight = target.rpartition(":")
+    is_port = kind == "url" and "/" not in name.partition("://")[2]
+    if (
+        colon
+        and not is_port
+        and weight.isascii()
+        and weight.isdigit()
+        and int(weight) <= MAX_WEIGHT
+    ):
+        return {"id": deployment_id, kind: name, "weight": int(weight)}
+    return {"id": deployment_id, kind: target, "weight": 1}
 
 
 def _number(text: str) -> int | float:
@@ -292,7 +309,7 @@ _MODEL_OPTIONS = (
         default=[],
         metavar="ID=APP:WEIGHT",
         type=argument_type(_parse_deployment),
-        help="deployment ID, the app that serves it, and its traffic weight (default: 1), "
+        help="deployment ID, the app or URL that serves it, and its traffic weight (default: 1), "
         "optionally followed by options such as ,priority=1 or ,model=NAME",
     ),
     argument(

@@ -54,10 +54,12 @@ from smartgw.features.models.data.operations import (
     takes_model,
 )
 from smartgw.features.models.data.plan import CallPlan, fit_remaining, plan
-from smartgw.features.models.data.provider_headers import (
+from smartgw.features.models.data.providers import (
+    provider_request,
     remove_caller_account,
     remove_provider_account,
     request_uncompressed,
+    without_key,
 )
 from smartgw.features.models.data.requested_model import is_form, requested_model, with_model
 from smartgw.features.models.data.salts import remove_client_salts, takes_salt, with_salt
@@ -563,7 +565,8 @@ class CallMeter(CallHandler):
         call = call_of(exchange)
         call.attempts += 1
         stored = call.stored
-        if call.body is None and stored is None:
+        to_provider = exchange.deployed is not None and exchange.deployed.provider is not None
+        if call.body is None and stored is None and not to_provider:
             return request, pending
         lines = list(request.lines)
         if call.plan is not None or stored is not None:
@@ -578,13 +581,15 @@ class CallMeter(CallHandler):
             lines = [line for line in lines if LINE_NAMES[line] not in _BODY_HEADERS]
             lines.append(b"Content-Type: " + call.body.effective_content_type)
             pending = _body_for_host(call, call.body, request.target)
-            if call.cache_salt:
+            if call.cache_salt and not to_provider:  # providers reject unknown fields
                 pending, salt_line = with_salt(pending, call.cache_salt)
                 lines.append(salt_line)
             size = sum(map(len, pending))
             head.lines = [_with_content_length(line, size) for line in lines]
             if head.length != CHUNKED:
                 head.length = size
+        if to_provider:
+            head = provider_request(exchange, head, sum(map(len, pending or ())))
         return head, pending
 
     # ---- response ----
@@ -674,6 +679,8 @@ class CallMeter(CallHandler):
                 call.model_list = None
             elif not done and head.length >= 0:
                 make_chunked(head)
+        if head.status >= _REDIRECT:
+            payload = without_key(exchange, payload)
         size = len(payload)
         payload = call.feed_response(payload)
         if done:
@@ -689,6 +696,8 @@ class CallMeter(CallHandler):
             self._hold_refusal(exchange, call.refusal, payload, done=False)
         elif call.fallback is not None and call.fallback.reading is not None:
             call.fallback.reading.feed(payload)
+        elif exchange.status >= _REDIRECT:
+            return call.feed_response(without_key(exchange, payload))
         else:
             return call.feed_response(payload)
         return b""

@@ -1,7 +1,8 @@
 """Moves a call between model servers, deployments and clusters."""
 
+import logging
 import time
-from typing import Final
+from typing import Final, cast
 
 from smartgw.base.errors import Reason
 from smartgw.features.models.data.call import call_of
@@ -27,10 +28,15 @@ from smartgw.telemetry.counters import FallbackCause
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
 from smartgw.transport.exchange import SAFE_METHODS, ConnectionPool, Exchange, Sent
+from smartgw.transport.upstream.pool import HostPool
 from smartgw_hosts.http.heads import ResponseHead
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _ERROR_BODY_SECONDS: Final = 1.0
 """How long a fallback waits for the body of a model server's error response."""
+_LOG_SECONDS: Final = 60.0
+
+_log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
 
 
 class ModelRouter(Selector):
@@ -117,6 +123,8 @@ class ModelRouter(Selector):
         call = call_of(exchange)
         if call.replayed_from is None and not self._router.accept_response(exchange, head):
             return False
+        if call.replayed_from is None and self._provider_refused(exchange, head.status):
+            return False
         fallback = call.fallback
         if fallback is None or head.status not in fallback.statuses:
             return True
@@ -145,6 +153,37 @@ class ModelRouter(Selector):
             abandon = self._abandon_error_body
             self._loop.call_later(_ERROR_BODY_SECONDS, self._proxy.run, exchange, abandon, saved)
         return False
+
+    def _provider_refused(self, exchange: Exchange, status: int) -> bool:
+        """Fall back or fail, and return True, if a provider rejects its key or redirects a call.
+
+        The client never gets these responses. A rejection may quote the key, and a client that
+        follows a redirect may take its own credential along.
+        """
+        deployed = exchange.deployed
+        if deployed is None or deployed.provider is None:
+            return False
+        pool = cast("HostPool", exchange.pool)
+        if status not in (401, 403) and not 300 <= status < 400:
+            pool.last_error = ""
+            return False
+        detail = (
+            f"the provider of deployment {deployed.deployment_id} responded with {status}; "
+            "check its URL and secret"
+        )
+        # Some providers answer 403 to a prompt that they dislike, which must not affect others.
+        self._cool_down(exchange, pool, only_caller=status == 403)
+        if status != 403:
+            pool.last_error = detail
+            _log(logging.WARNING, pool.address, f"Catalog {deployed.catalog_id}: {detail}")
+        if self._take_retry(exchange, FallbackCause.DECLINED):
+            fallback = _fallback_of(exchange)
+            fallback.failure = fallback.failure or Reason.UPSTREAM_REFUSED
+            self.fall_back(exchange)
+        else:
+            call_of(exchange).attempts = 0
+            self._proxy.fail(exchange, Reason.UPSTREAM_REFUSED, detail)
+        return True
 
     def interrupted(self, exchange: Exchange) -> bool:
         call_of(exchange).refusal = None

@@ -3,15 +3,17 @@
 import json
 import os
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache, partial
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 from smartgw.base.errors import MAX_LISTED_NAMES, Reason, quoted_names
 from smartgw.features.models.data import ollama
 from smartgw.features.models.data.fallback import CooldownKey, Cooldowns
+from smartgw.features.models.data.providers import key_line
 from smartgw.features.models.data.salts import salts_of
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.upstreams import skips_policy
@@ -19,18 +21,21 @@ from smartgw.routing.access_policy import LLM_IDLE_TIMEOUT, LlmPolicy
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.consumer import Consumer, may_use_model
 from smartgw.routing.model_catalog import (
+    ANY_MODEL,
     AppAvailability,
     Candidate,
     Deployment,
     ModelCatalog,
+    Provider,
     candidates,
+    find_price,
     model_list_entry,
 )
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.routed import DeployedCall, PluginAnswer, Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.settings.core import Settings
-from smartgw.settings.keys import load_gateway_identity
+from smartgw.settings.keys import load_encryptor, load_gateway_identity
 from smartgw.transport.exchange import Exchange, FilterAction
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.headers import DEPLOYMENT_HEADER
@@ -38,6 +43,7 @@ from smartgw_hosts.protocol.identity import SEED_BYTES, Identity
 from smartgw_hosts.protocol.ids import check_id
 
 _MODELS: Final = b"/v1/models"
+_MAX_CACHED_KEYS: Final = 1_024
 _JSON: Final = (b"Content-Type: application/json",)
 
 
@@ -51,6 +57,7 @@ class Catalogs:
     def __init__(self, settings: Settings, targets: Targets) -> None:
         self._targets = targets
         self.cooldowns = Cooldowns()
+        self._key_line = lru_cache(_MAX_CACHED_KEYS)(partial(key_line, load_encryptor(settings)))
         # Without a cluster key, salts differ between processes but still isolate tenants.
         self._identity = load_gateway_identity(settings) or Identity.from_seed(
             os.urandom(SEED_BYTES)
@@ -120,36 +127,31 @@ class Catalogs:
             ]
         if not order:
             return Reason.NO_UPSTREAM
-        first, *others = self._postpone_cooling(
-            exchange.vhost.app_id, model, exchange.caller, order
-        )
+        first, *others = self._postpone_cooling(exchange.vhost, model, exchange.caller, order)
         first.others = others
         routed.deployed = first
         return None
 
     def pin(self, exchange: Exchange, model: str, deployment: Deployment) -> Reason | None:
         """Pin a call to a deployment. Return the reason on failure, otherwise None."""
-        app = self._targets.snapshot.app(deployment.app_id)
-        if app is None or app.policy.state is not AppState.ACTIVE:
+        catalog = exchange.vhost
+        assert catalog is not None
+        if self._target(catalog, deployment) is None:
             return Reason.NO_UPSTREAM
-        assert exchange.vhost is not None
-        app_id = exchange.vhost.app_id
-        salts = salts_of(self._identity, app_id)
         routed = exchange.routed = exchange.routed or Routed(None, ())
-        routed.deployed = self._deployed_call(app_id, model, deployment, salts)
+        routed.deployed = self._attempt(catalog, model, deployment)
         return None
 
     def _postpone_cooling(
-        self, catalog_id: str, model: str, caller: str, order: Sequence[Candidate]
+        self, catalog: VirtualHost, model: str, caller: str, order: Sequence[Candidate]
     ) -> list[DeployedCall]:
         """Return the attempts for these candidates, with servers that are cooling down last."""
-        salts = salts_of(self._identity, catalog_id)
         now = self._targets.pools.loop.time()
         ready: list[DeployedCall] = []
         last_resort: list[DeployedCall] = []
 
         def attempt(candidate: Candidate, skipped: frozenset[str]) -> DeployedCall:
-            deployed = self._deployed_call(catalog_id, model, candidate.deployment, salts)
+            deployed = self._attempt(catalog, model, candidate.deployment)
             deployed.local = not candidate.remote
             deployed.remote = candidate.remote
             deployed.skipped = skipped
@@ -157,40 +159,58 @@ class Catalogs:
 
         for candidate in order:
             deployment = candidate.deployment
-            key = CooldownKey(catalog_id, model, deployment.deployment_id, candidate.remote, caller)
+            key = CooldownKey(
+                catalog.app_id, model, deployment.deployment_id, candidate.remote, caller
+            )
             cooling = self.cooldowns.active(key, now)
-            others = self._servers(candidate) - cooling if cooling else frozenset()
+            others = self._servers(catalog, candidate) - cooling if cooling else frozenset()
             if others or not cooling:
                 ready.append(attempt(candidate, skipped=cooling))
             if cooling:
                 last_resort.append(attempt(candidate, skipped=others))
         return ready + last_resort
 
-    def _servers(self, candidate: Candidate) -> frozenset[str]:
+    def _servers(self, catalog: VirtualHost, candidate: Candidate) -> frozenset[str]:
         """Return the ids of a candidate's hosts or peer clusters."""
         if candidate.remote:
             return frozenset(self._targets.view.peers)
-        vhost = self._targets.snapshot.app(candidate.deployment.app_id)
-        if vhost is None:
-            return frozenset()
-        hosts = vhost.for_deployment(candidate.deployment.deployment_id).hosts
-        return frozenset(host.host_id for host in hosts)
+        target = self._target(catalog, candidate.deployment)
+        return frozenset(() if target is None else (host.host_id for host in target.hosts))
+
+    def _target(self, catalog: VirtualHost, deployment: Deployment) -> VirtualHost | None:
+        """Return a deployment's local hosts or its URL, or None if the catalog cannot use it."""
+        if (provider := deployment.provider) is not None:
+            is_locked = provider.secret is not None and not self._key_lines(catalog, provider)
+            return None if is_locked else catalog.for_upstream(provider.upstream)
+        app = self._targets.snapshot.app(deployment.app_id)
+        if app is None or skips_policy(catalog, app) or app.policy.state is not AppState.ACTIVE:
+            return None
+        return app.for_deployment(deployment.deployment_id)
+
+    def _key_lines(self, catalog: VirtualHost, provider: Provider) -> list[bytes]:
+        secret = (catalog.policy.provider_secrets or {}).get(provider.secret or "")
+        line = None if secret is None else self._key_line(secret, provider.header)
+        return [] if line is None else [line]
 
     def policy_for(self, exchange: Exchange, catalog: ModelCatalog, terms: LlmPolicy) -> LlmPolicy:
-        """Return the settings for a call's current deployment, including the upstream model name.
+        """Return the settings for a call's current deployment.
 
-        The name is taken from the deployment, its app or the catalog, in that order.
+        Each setting is taken from the deployment, its app or the catalog, in that order.
         """
         deployed = exchange.deployed
         assert deployed is not None
-        app = self._targets.snapshot.app(deployed.app_id)
-        app_llm = None if app is None or app.policy.access is None else app.policy.access.llm
-        model = None if app_llm is None else app_llm.model
         # Always send a model name, because a host's default model may belong to another tenant.
-        terms = replace(terms, model=model or terms.model or deployed.model)
+        terms = replace(terms, model=terms.model or deployed.model)
+        app_id = deployed.app_id if deployed.provider is None else ""
+        app = self._targets.snapshot.app(app_id) if app_id else None
+        llm = None if app is None or app.policy.access is None else app.policy.access.llm
+        if llm is not None:
+            # Only the catalog decides which operations its callers can reach.
+            settings = {name: getattr(llm, name) for name in llm.explicit if name != "paths"}
+            terms = _override(terms, settings, deployed.model)
         for entry in catalog.models.get(deployed.model, ()):
-            if entry.deployment_id == deployed.deployment_id and entry.app_id == deployed.app_id:
-                return replace(terms, **entry.overrides)
+            if entry.deployment_id == deployed.deployment_id and entry.app_id == app_id:
+                return _override(terms, entry.overrides, deployed.model)
         return terms
 
     def receive(self, exchange: Exchange, mark: ForwardToken, header_value: bytes) -> None:
@@ -205,6 +225,15 @@ class Catalogs:
         exchange.idle_timeout = exchange.idle_timeout or LLM_IDLE_TIMEOUT
         exchange.routed = Routed(None, ())
         exchange.routed.deployed = self._deployed_call(catalog_id, "", deployment, words[:2])
+
+    def _attempt(self, catalog: VirtualHost, model: str, deployment: Deployment) -> DeployedCall:
+        salts = salts_of(self._identity, catalog.app_id)
+        deployed = self._deployed_call(catalog.app_id, model, deployment, salts)
+        if (provider := deployment.provider) is not None:
+            deployed.app_id = catalog.app_id
+            deployed.provider = provider.upstream
+            deployed.lines = self._key_lines(catalog, provider)
+        return deployed
 
     def _deployed_call(
         self, catalog_id: str, model: str, deployment: Deployment, salts: Sequence[str]
@@ -227,15 +256,11 @@ class Catalogs:
     def _standings(
         self, catalog: VirtualHost, deployments: Sequence[Deployment]
     ) -> dict[str, AppAvailability]:
-        """Return the availability of local hosts for each deployment whose app is active."""
+        """Return the local availability of each deployment that can receive calls."""
         standings = {}
         for entry in deployments:
-            vhost = self._targets.snapshot.app(entry.app_id) if entry.weight else None
-            if vhost is None or skips_policy(catalog, vhost):
-                continue
-            if vhost.policy.state is AppState.ACTIVE:
-                serving = vhost.for_deployment(entry.deployment_id)
-                standings[entry.deployment_id] = self._standing(serving, entry.deployment_id)
+            if entry.weight and (target := self._target(catalog, entry)) is not None:
+                standings[entry.deployment_id] = self._standing(target, entry.deployment_id)
         return standings
 
     def _standing(self, vhost: VirtualHost, deployment_id: str) -> AppAvailability:
@@ -245,12 +270,24 @@ class Catalogs:
             if not pool.is_ejected():
                 return AppAvailability.SERVING
             full = full or not pool.last_error
-        if full:
+        if full and not vhost.external:
             return AppAvailability.FULL
         peers = self._targets.peers
         if peers is not None and peers.sibling_pool(vhost, deployment_id) is not None:
             return AppAvailability.SERVING
         return AppAvailability.AWAY
+
+
+def _override(terms: LlmPolicy, settings: Mapping[str, Any], model: str) -> LlmPolicy:
+    """Apply more specific settings. Their prices count only if they cover the model."""
+    if not settings:
+        return terms
+    names = (model, settings.get("model", model), ANY_MODEL)
+    price = next(
+        filter(None, (find_price(settings.get("prices", ()), name) for name in names)), None
+    )
+    prices = terms.prices if price is None else ((ANY_MODEL, *price[1:]),)
+    return replace(terms, **{**settings, "prices": prices})
 
 
 def _allowed_models(catalog: ModelCatalog, consumer: Consumer | None) -> Iterator[str]:

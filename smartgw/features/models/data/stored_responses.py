@@ -75,7 +75,10 @@ def deployment_of(catalog: ModelCatalog, model: str, home: Home) -> Deployment |
     deployments = catalog.models.get(model)
     if deployments is None:
         return Reason.NO_UPSTREAM if model == home.model else Reason.MODEL_NOT_FOUND
-    candidates = [deployment for deployment in deployments if tag_of(deployment.app_id) == home.app]
+    if home.cluster == NO_CLUSTER:
+        candidates = [entry for entry in deployments if entry.provider is not None]
+    else:
+        candidates = [entry for entry in deployments if tag_of(entry.app_id) == home.app]
     for deployment in candidates:
         if tag_of(deployment.deployment_id) == home.deployment:
             return deployment

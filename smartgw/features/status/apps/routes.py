@@ -97,6 +97,8 @@ def destinations(app: App, document: bytes | None) -> tuple[Destination, ...] | 
 
 def deployment_target(app: App, deployment: Deployment) -> Target:
     """Return where a deployment of the catalog `app` sends its calls."""
+    if deployment.provider is not None:
+        return Url(url_key(app.tenant or "", deployment.provider.url))
     return Hosts(deployment.app_id, deployment=deployment.deployment_id)
 
 

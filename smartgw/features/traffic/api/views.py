@@ -308,7 +308,8 @@ class View:
         state, message = _deployment_health(status, minute)
         return {
             "id": deployment.deployment_id,
-            "app": deployment.app_id,
+            "app": deployment.app_id or None,
+            "url": deployment.provider and deployment.provider.url,
             "shared": self._tenant_of(deployment.app_id) not in (None, self._tenant_of(app_id)),
             "weight": deployment.weight,
             "priority": deployment.priority,

@@ -1,0 +1,98 @@
+"""Rejects writes that leave a catalog unable to use one of its deployments."""
+
+import json
+from collections.abc import Iterator
+from typing import Final
+
+from smartgw.base.secrets import secret_key
+from smartgw.features.apps.queries import SENDERS, bypasses_policy, get_app, get_rules
+from smartgw.features.apps.records import App, app_of_key, app_of_rules_key
+from smartgw.routing.rules.document import HOSTS
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.interface import ChangeRefused, authorship
+
+_UNUSABLE: Final = "unusable_catalog"
+_ELSEWHERE: Final = frozenset(("urls", "app"))
+"""The kinds of upstream that send requests somewhere other than the app's own hosts."""
+
+
+def check_catalogs(state: ConfigState, change: StateChange) -> None:
+    """Raise ChangeRefused if a change to a catalog, or to an app that it deploys, breaks it.
+
+    Existing faults are tolerated, so that they never block a suspension or a partial repair.
+    """
+    if (author := authorship()) is None:
+        return  # a container's label must be able to protect its app, even from a catalog
+    catalogs = _affected_catalogs(state, change)
+    if not catalogs:
+        return
+    after, _ = state.with_change(change)
+    for app_id in sorted(catalogs):
+        old = get_app(state, app_id)
+        if (new := get_app(after, app_id)) is None:
+            continue
+        known = set(() if old is None else _faults(state, old))
+        for reason, message in sorted(set(_faults(after, new)) - known):
+            if author.permissions.can_access(new.effective_tenant):
+                raise ChangeRefused(reason, f"catalog {app_id}: {message}")
+            raise ChangeRefused(
+                reason, "this would break another tenant's catalog; ask the operator"
+            )
+
+
+def _affected_catalogs(state: ConfigState, change: StateChange) -> set[str]:
+    catalogs: set[str] = set()
+    for key, record in change.items():
+        if app_id := app_of_key(key) or app_of_rules_key(key):
+            app = record if isinstance(record, App) else get_app(state, app_id)
+            if app is not None and app.deployments:
+                catalogs.add(app_id)
+            catalogs.update(filter(None, map(app_of_key, state.index(SENDERS).get(app_id) or ())))
+    return catalogs
+
+
+def _faults(state: ConfigState, catalog: App) -> Iterator[tuple[str, str]]:
+    """Yield an error reason and a message for each part of a catalog that cannot work."""
+    tenant = catalog.effective_tenant
+    deployments = catalog.deployments
+    if deployments and _upstream_kinds(state, catalog.app_id) & _ELSEWHERE:
+        yield _UNUSABLE, "its routes cannot lead to a URL or another app; add a deployment instead"
+    for model, deployment in deployments:
+        secret = None if deployment.provider is None else deployment.provider.secret
+        if secret is not None and state.record(secret_key(tenant, secret)) is None:
+            # The name is omitted, because the user may have entered the key itself.
+            message = (
+                f'the secret of deployment "{deployment.deployment_id}" of model "{model}" does '
+                f"not exist; run: smartgw secrets set NAME --tenant {tenant}"
+            )
+            yield "unknown_secret", message
+    for app_id in {deployment.app_id for _, deployment in deployments} - {"", catalog.app_id}:
+        # An app without a record is fine, because its first host will register it.
+        if (app := get_app(state, app_id)) and (fault := _app_fault(state, catalog, app)):
+            yield _UNUSABLE, f"app {app_id} cannot serve a deployment if {fault}"
+
+
+def _app_fault(state: ConfigState, catalog: App, app: App) -> str | None:
+    if bypasses_policy(catalog, app):
+        return "it has a policy that the catalog lacks; give the catalog the same policy first"
+    if app.deployments and all(entry.app_id != app.app_id for _, entry in app.deployments):
+        return "it is a catalog; deploy the apps or URLs behind it instead"
+    kinds = _upstream_kinds(state, app.app_id)
+    if kinds & _ELSEWHERE and HOSTS not in kinds:
+        return "its routes bypass its hosts; deploy the URL or app that they lead to instead"
+    return None
+
+
+def _upstream_kinds(state: ConfigState, app_id: str) -> set[str]:
+    """Return the field names, such as `hosts` or `urls`, of the upstreams of an app's routes."""
+    kinds: set[str] = set()
+    try:
+        rules = json.loads(get_rules(state, app_id) or b"{}")
+        upstreams = rules.get("upstreams") or {}
+        for route in rules.get("routes") or ():
+            to = route.get("to") or HOSTS
+            for name in [to] if isinstance(to, str) else to:
+                kinds.update(upstreams.get(name, [HOSTS]))
+    except (AttributeError, RecursionError, TypeError, ValueError):
+        pass  # unreadable rules must remain replaceable
+    return kinds
