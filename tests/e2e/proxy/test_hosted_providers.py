@@ -178,7 +178,9 @@ def test_a_tenant_is_confined_and_rotates_its_key_everywhere(site: Site) -> None
     assert site.call(app).status == 200
     assert "smartgw-tenant" in site.requests[0].header("via")
 
-    (edge,) = platform.cluster.start(platform.remote_gateway("edge", "acme", encryption=platform.encryption))
+    (edge,) = platform.cluster.start(
+        platform.remote_gateway("edge", "acme", encryption=platform.encryption)
+    )
 
     def sent_keys() -> list[str]:
         site.call(app)
@@ -198,7 +200,9 @@ def test_a_tenant_is_confined_and_rotates_its_key_everywhere(site: Site) -> None
 def test_a_token_for_one_app_cannot_redirect_the_key(site: Site) -> None:
     app = site.create(site.hosted())
     fields = {"name": "ci", "apps": [app], "permissions": ["read", "write"]}
-    limited = site.platform.call_ok("POST", "tokens", fields, site.platform.gateway.operator_token())["token"]
+    limited = site.platform.call_ok(
+        "POST", "tokens", fields, site.platform.gateway.operator_token()
+    )["token"]
     site.put(
         "policies/inject", {"plugins": [{"headers": {"request": {"set": {"A": "secret:key"}}}}]}
     )
