@@ -213,7 +213,7 @@ def test_a_token_for_one_app_cannot_redirect_the_key(site: Site) -> None:
         {"policy": "inject"},
     ):
         assert site.outcome(f"apps/{app}", body, limited) == (403, "not_allowed")
-    rules = {"plugins": [{"rewrite": {"path": "/echo"}}]}
+    rules = {"routes": [{"name": "all", "plugins": [{"rewrite": {"to": "/echo"}}]}]}
     assert site.outcome(f"apps/{app}/rules", rules, limited) == (403, "not_allowed")
     assert site.outcome(f"apps/{app}", catalog(site.hosted() | {"weight": 5}), limited)[0] == 200
 
