@@ -545,7 +545,7 @@ def test_access_log_fields_are_documented() -> None:
         0,
         None,
         None,
-        (None, None, None, None, None, None, 0),
+        (None, None, None, None, None, None, 0, 0),
         "",
         "",
         None,

@@ -26,7 +26,8 @@ def metered(
 
 def test_reading_is_free_and_needs_no_scope_or_route(metered: BudgetGateway) -> None:
     gateway = metered.gateway
-    fields = {"apps": ["*"], "scopes": ["GET /v1/*"], "budget": {"day": 2}}
+    assert gateway.internal("/api/v3/budget-groups/lab", "PUT", {"month": 12})[0] == 201
+    fields = {"apps": ["*"], "scopes": ["GET /v1/*"], "budget": {"day": 2}, "budget_group": "lab"}
     key = json.loads(gateway.internal("/api/v3/keys", "POST", fields)[1])["key"]
     bearer = f"Authorization: Bearer {key}"
     host = metered.app(protocol="http", callers=["keys"], budget={"day": 50})
@@ -36,8 +37,9 @@ def test_reading_is_free_and_needs_no_scope_or_route(metered: BudgetGateway) -> 
     for remaining in (2, 1, 0, 0):
         response = gateway.request(host.hostname, PATH, "GET", bearer)
         assert response.header("cache-control") == "no-store"
-        (day,) = json.loads(response.body)["budgets"]
+        day, group = json.loads(response.body)["budgets"]
         assert (day["name"], day["limit"], day["remaining"]) == ("caller-day", 2, remaining)
+        assert (group["name"], group["remaining"]) == ("group-month", 10 + remaining)
         status = gateway.request(host.hostname, "/v1/models", "GET", bearer).status
         assert status == (200 if remaining else 429)
     assert gateway.request(host.hostname, PATH).status == 401

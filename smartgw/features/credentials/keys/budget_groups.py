@@ -7,8 +7,7 @@ from smartgw.control.api.models import Id
 from smartgw.features.apps.access_policy import PeriodUnits
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.access_policy import BudgetGroup
-from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.credentials import CREDENTIALS
+from smartgw.state.config_state import CREDENTIALS, ConfigState, StateChange
 from smartgw.state.effects import name_some
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Kind, Record, describe_key, kind_of

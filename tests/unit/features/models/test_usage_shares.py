@@ -52,7 +52,7 @@ async def test_usage_is_counted_when_a_flood_overflows_the_log() -> None:
     log.start()
     local = entry()
     log.append(
-        (*local[:16], None, *local[17:21], ("key", 9, 9, None, None, None, 0), "quiet", "", None)
+        (*local[:16], None, *local[17:21], ("key", 9, 9, None, None, None, 0, 0), "quiet", "", None)
     )
     for _ in range(100):
         log.append(entry(app_id="flood"))
