@@ -5,13 +5,14 @@ with the tunneled host. Only the addresses, ports and the app's rate limit diffe
 """
 
 import argparse
+import contextlib
 import json
 import os
 import re
 import subprocess
 import sys
 import urllib.request
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -25,6 +26,8 @@ from tests.support.servers import free_port
 _SMARTGW = (sys.executable, "-m", "smartgw")
 _RATE_LIMIT = 1_000_000
 """Requests per minute. Every request is counted, but none is rejected."""
+_HOME_VARIABLES = ("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME")
+"""Overridden to keep the host's key and the CLI's contexts out of the user's home directory."""
 
 
 def installation(site: Site, *, machines: int) -> Launch:
@@ -43,9 +46,7 @@ def installation(site: Site, *, machines: int) -> Launch:
         f"--internal-port={site.internal_port}",
         f"--upstream-port={site.upstream_port}",
     ]
-    # Keep the host's key and the CLI's contexts out of the user's home directory.
-    variables = ("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME")
-    return Launch(command, dict.fromkeys(variables, str(site.folder)))
+    return Launch(command, dict.fromkeys(_HOME_VARIABLES, str(site.folder)))
 
 
 def counter(site: Site, name: str) -> float:
@@ -83,12 +84,47 @@ def start_machine(
     return supervisor
 
 
-def _run_on(directory: Path, *command: str) -> bytes:
+def run_on(directory: Path, *command: str) -> bytes:
     return subprocess.check_output([*_SMARTGW, *command, f"--dir={directory}", "--json"])
 
 
 def invite(directory: Path, *arguments: str) -> str:
-    return str(json.loads(_run_on(directory, "invite", *arguments))["join"])
+    return str(json.loads(run_on(directory, "invite", *arguments))["join"])
+
+
+@contextlib.contextmanager
+def running(
+    folder: Path, upstream_port: int, *, machines: int, workers: int | None, https_port: int = 0
+) -> Iterator[dict[str, int]]:
+    """Run the machines and a tunneled host as children. Yield the root process of each, by name.
+
+    The first machine listens on `https_port`, and its directory is `gw-1` in `folder`.
+    """
+    os.environ.update(dict.fromkeys(_HOME_VARIABLES, str(folder)))
+    first = folder / "gw-1"
+    roots: dict[str, int] = {}
+    with contextlib.ExitStack() as stack:
+        for number in range(1, machines + 1):
+            command = (
+                ["join", invite(first, "gateway")] if roots else ["init", "--domain", BASE_DOMAIN]
+            )
+            if workers is not None:
+                command.append(f"--workers={workers}")
+            ports = {} if roots else {"https": https_port}
+            supervisor = stack.enter_context(start_machine(command, folder / f"gw-{number}", ports))
+            stack.callback(supervisor.kill)
+            roots[f"gw-{number}"] = supervisor.pid
+        token = invite(first, "host", "--app", APP)
+        host = stack.enter_context(
+            subprocess.Popen(
+                [*_SMARTGW, "host", f"http://127.0.0.1:{upstream_port}", "--join", token],
+                env=os.environ | {native.VARIABLE: "off"},
+                stdout=subprocess.DEVNULL,
+                preexec_fn=partial(die_with, os.getpid()),
+            )
+        )
+        stack.callback(host.kill)
+        yield roots | {"host": host.pid}
 
 
 def main() -> None:
@@ -111,7 +147,7 @@ def main() -> None:
         ports = site_ports if directory == directories[-1] else {}
         supervisors.append(start_machine(command, directory, ports))
     token = invite(first, "host", "--app", APP)
-    _run_on(first, "apps", "set", APP, f"--limit={_RATE_LIMIT}", "--wait")
+    run_on(first, "apps", "set", APP, f"--limit={_RATE_LIMIT}", "--wait")
     host = [*_SMARTGW, "host", f"http://127.0.0.1:{options.upstream_port}", "--join", token]
     # The guide installs the host without a compiler.
     os.execve(sys.executable, host, os.environ | {native.VARIABLE: "off"})

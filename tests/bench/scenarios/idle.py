@@ -1,22 +1,14 @@
 """CPU time, wakeups and memory of each process of an installation without traffic."""
 
 import argparse
-import contextlib
-import os
 import socket
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
 
-from smartgw.base.build import native
-from smartgw.base.os.parent import die_with
-from tests.bench import proc
-from tests.bench.installation import invite, start_machine
-from tests.support.installation import DOMAIN
+from tests.bench import installation, proc
 
 _COMMANDS = {"serve": "gateway", "worker": "worker", "host": "host"}
 
@@ -27,41 +19,6 @@ def _role(pid: int) -> str:
     if words[0] != sys.executable:
         return Path(words[0]).name
     return next((_COMMANDS[word] for word in words if word in _COMMANDS), "supervisor")
-
-
-@contextlib.contextmanager
-def _installation(machines: int, workers: int | None) -> Iterator[dict[str, int]]:
-    """Run the machines and a tunneled host. Yield the root process of each, by name."""
-    with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="idle")))
-        os.environ.update(dict.fromkeys(("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME"), str(folder)))
-        first = folder / "gw-1"
-        roots: dict[str, int] = {}
-        for number in range(1, machines + 1):
-            command = ["join", invite(first, "gateway")] if roots else ["init", "--domain", DOMAIN]
-            if workers is not None:
-                command.append(f"--workers={workers}")
-            supervisor = stack.enter_context(start_machine(command, folder / f"gw-{number}", {}))
-            stack.callback(supervisor.kill)
-            roots[f"gw-{number}"] = supervisor.pid
-        app = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        command = [
-            sys.executable,
-            "-m",
-            "smartgw",
-            "host",
-            f"http://127.0.0.1:{app.getsockname()[1]}",
-        ]
-        host = stack.enter_context(
-            subprocess.Popen(
-                [*command, "--join", invite(first, "host", "--app", "idle")],
-                env=os.environ | {native.VARIABLE: "off"},
-                stdout=subprocess.DEVNULL,
-                preexec_fn=partial(die_with, os.getpid()),
-            )
-        )
-        stack.callback(host.kill)
-        yield roots | {"host": host.pid}
 
 
 def _measure(roots: dict[str, int], seconds: float) -> None:
@@ -97,7 +54,13 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--settle", type=float, default=20, help="seconds before measuring")
     parser.add_argument("--seconds", type=float, default=60, help="seconds to measure for")
     args = parser.parse_args(argv)
-    with _installation(args.machines, args.workers) as roots:
+    with (
+        tempfile.TemporaryDirectory(prefix="idle") as folder,
+        socket.create_server(("127.0.0.1", 0)) as app,
+        installation.running(
+            Path(folder), app.getsockname()[1], machines=args.machines, workers=args.workers
+        ) as roots,
+    ):
         time.sleep(args.settle)
         _measure(roots, args.seconds)
     return 0

@@ -2,6 +2,9 @@
 
 import contextlib
 import os
+import re
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -72,3 +75,10 @@ def test_every_process_of_an_installation_is_measured(machines: int) -> None:
 def test_both_proxies_of_a_chain_are_measured(name: str) -> None:
     with after_load(f"{name}_chain") as running:
         assert measured_programs(running)[name] == 2
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
+def test_the_model_benchmark_runs_without_litellm() -> None:
+    command = [sys.executable, "-m", "tests.bench", "models", "--rounds=2"]
+    output = subprocess.check_output(command, cwd=load.ROOT, text=True)
+    assert re.search(r"^\| Smart Gateway \|( \S+ ms \|){3}$", output, re.MULTILINE)
