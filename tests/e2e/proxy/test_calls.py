@@ -7,9 +7,11 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
+from h2.settings import SettingCodes
 
 from tests.support.api_keys import make_key
 from tests.support.budget_gateway import CHAT, BudgetGateway, model, remaining_budget, stream
@@ -242,6 +244,30 @@ def test_interrupted_call_costs_reserved_amount(metered: BudgetGateway) -> None:
     assert {line["bytes_received"] for line in lines} == sizes
     assert all(line["units"] == line["reserved_units"] > 0 for line in lines)
     held.set()
+
+
+@pytest.mark.parametrize("backlogged", [False, True])
+def test_stopped_stream_costs_an_estimate_unless_the_client_fell_behind(
+    metered: BudgetGateway, backlogged: bool
+) -> None:
+    """14.16: the gateway cannot count output that is waiting in the server's buffers."""
+    event = b'data: {"id": "%b", "choices": [{"delta": {"content": "hi"}}]}\n\n' % (b"x" * 10_000)
+    count = 200 if backlogged else 1
+
+    def generate(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        with suppress(OSError):
+            stream(connection, [event * count], complete=False)
+            connection.wait_closed()
+
+    host = metered.app(per_request(generate), budget=BUDGET, llm={"interrupted": "estimate"})
+    with Http2Client(metered.gateway, host.hostname) as client:
+        client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1_024})
+        body = json.dumps({**CHAT_REQUEST, "stream": True}).encode()
+        response = client.streams[client.request(CHAT, "POST", body=body)]
+        client.receive_until(lambda: len(response.body) >= len(event) * min(count, 50))
+    (entry,) = metered.entries(host.app, 1)
+    assert (entry["units"] == entry["reserved_units"]) == backlogged
 
 
 def test_stalled_stream_times_out_but_slow_stream_does_not(metered: BudgetGateway) -> None:
