@@ -230,7 +230,7 @@ class DeploymentTraffic(Model):
     shared: bool = Field(examples=[False], description="Whether `app` is another tenant's.")
     weight: int = Field(examples=[1])
     priority: int = Field(examples=[0])
-    state: Literal["live", "degraded", "down"]
+    state: Literal["live", "degraded", "down", "unknown"]
     message: str = Field(examples=["Requests reach the app."])
     calls: int = Field(examples=[1204])
     failed: int = Field(examples=[3], description="Includes calls that succeeded after a fallback.")

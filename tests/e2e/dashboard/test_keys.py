@@ -92,6 +92,7 @@ async def test_protect_an_app_with_a_key(
 async def test_the_form_and_its_command_create_the_same_key(
     platform: Platform, chromium: Chromium
 ) -> None:
+    platform.call_ok("PUT", "budget-groups/research?tenant=acme", {"month": 50_000})
     async with open_dashboard(chromium, platform.gateway, route="keys") as dashboard:
         await dashboard.click("Create key")
         await dashboard.click("Restrictions")
@@ -102,6 +103,8 @@ async def test_the_form_and_its_command_create_the_same_key(
             "Methods and paths": "nonsense",
             "Models": "small-*",
             "Daily budget": "1000",
+            "Monthly budget": "20000",
+            "Budget group": "research",
         }.items():
             await dashboard.fill(label, value)
         await dashboard.fill("Tenant", "acme")
@@ -114,7 +117,7 @@ async def test_the_form_and_its_command_create_the_same_key(
 
         assert run(*arguments, "--endpoint", platform.url)[0] == 0
         from_form, from_command = platform.call_ok("GET", "keys?match=$bot")["keys"]
-        for name in ("apps", "scopes", "models", "budget", "labels", "tenant"):
+        for name in ("apps", "scopes", "models", "budget", "budget_group", "labels", "tenant"):
             assert from_form[name] == from_command[name]
         assert from_form["scopes"] == ["GET,POST /v1/*", "GET /health"]
         assert from_form["expires"]

@@ -47,6 +47,11 @@ def _list(args: argparse.Namespace) -> int:
     if args.caller:
         parameters["caller"] = KEYS.resolve(api, args.caller) or args.caller
     report = api.get(f"/api/v3/budgets?{urlencode(parameters)}")
+    return print_result(args, report, budget_lines(report))
+
+
+def budget_lines(report: Item) -> list[str]:
+    """Return the table for a response of `GET /api/v3/budgets`."""
     has_tenants = len({row["tenant"] for row in report["budgets"]}) > 1
     table = item_table(
         {
@@ -64,7 +69,7 @@ def _list(args: argparse.Namespace) -> int:
         optional=("TENANT", "GROUP", "APP", "CALLER"),
     )
     note = [] if report["complete"] else ["The least used budgets are missing; add a filter."]
-    return print_result(args, report, [*table, *note])
+    return [*table, *note]
 
 
 def _path(args: argparse.Namespace) -> str:

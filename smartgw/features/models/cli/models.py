@@ -19,6 +19,7 @@ from smartgw.client.parser import Command, argument, argument_type
 from smartgw.client.resource import Item, already_exists
 from smartgw.client.traffic import milliseconds, warn_about_coverage
 from smartgw.features.apps.cli.options import BUDGET, CALLERS, optional_dict
+from smartgw.features.models.cli.budgets import budget_lines
 from smartgw.routing.model_catalog import ANY_MODEL, ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
 
@@ -135,7 +136,16 @@ def _show(args: argparse.Namespace) -> int:
         *field_lines(settings),
         *_traffic_lines(models),
     ]
-    return print_result(args, app | {"models": models}, lines)
+    # A token that is limited to apps cannot read budgets, and the usage ledger may be down.
+    response = api.request("GET", f"/api/v3/budgets?app={segment(args.app)}")
+    report = None if response.status in (403, 503) else api.result(response)
+    lines.append("")
+    if report is None:
+        lines.append("Remaining budgets are unavailable. For the reason, run: smartgw budgets list")
+    else:
+        lines += budget_lines(report)
+    facts = {"models": models, "budgets": report and report["budgets"]}
+    return print_result(args, app | facts, lines)
 
 
 def _traffic_lines(models: Sequence[Item]) -> Iterator[str]:

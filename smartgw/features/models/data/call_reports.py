@@ -3,6 +3,7 @@
 import re
 from typing import Final
 
+from smartgw.base.errors import Reason
 from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.call import MeteredCall
 from smartgw.features.models.data.fallback import UNSERVED
@@ -148,7 +149,7 @@ def _is_rejected(exchange: Exchange) -> bool:
 
 def _blames_deployment(exchange: Exchange, error: str) -> bool:
     if exchange.reason is not None:
-        return exchange.reason in UNSERVED
+        return exchange.reason in UNSERVED or exchange.reason is Reason.STREAM_ERROR
     return error not in _CALLER_ERRORS or exchange.status in _ACCOUNT_STATUSES
 
 

@@ -55,7 +55,7 @@ _ROWS_PER_QUERY: Final = 200
 """This many IDs or failed requests fit in one NATS message."""
 _URGENCY: Final = (LiveState.DOWN, LiveState.DEGRADED, LiveState.LIVE, LiveState.PENDING)
 _DEGRADED_RATIO: Final = 0.25
-"""A reachable deployment is degraded if this share of the last minute's calls failed."""
+"""A reachable deployment is degraded if this share of its recent calls failed."""
 _NO_TRAFFIC: Final = Tally()
 _NO_HOSTS: Final = HostCount()
 
@@ -305,7 +305,7 @@ class View:
         self, app_id: str, deployment: Deployment, minute: Tally, hour: Tally
     ) -> Json:
         status = self._context.statuses.deployment(app_id, deployment)
-        state, message = _deployment_health(status, minute)
+        state, message = _deployment_health(deployment, status, minute, hour)
         return {
             "id": deployment.deployment_id,
             "app": deployment.app_id or None,
@@ -313,7 +313,7 @@ class View:
             "shared": self._tenant_of(deployment.app_id) not in (None, self._tenant_of(app_id)),
             "weight": deployment.weight,
             "priority": deployment.priority,
-            "state": state.value,
+            "state": state,
             "message": message,
             "calls": hour.requests,
             "failed": hour.failed,
@@ -505,14 +505,19 @@ class View:
         }
 
 
-def _deployment_health(status: Status, minute: Tally) -> tuple[LiveState, str]:
+def _deployment_health(
+    deployment: Deployment, status: Status, minute: Tally, hour: Tally
+) -> tuple[str, str]:
     """Return a state and its message. A server can pass its health check but fail its calls."""
     if not status.live:
-        return LiveState.DOWN, status.message
-    if minute.failed and minute.failed >= _DEGRADED_RATIO * minute.requests:
-        message = f"{minute.failed / minute.requests:.0%} of calls failed in the last minute."
-        return LiveState.DEGRADED, message
-    return status.state, status.message
+        return "down", status.message
+    if deployment.provider is not None and not hour.requests:
+        return "unknown", "No recent calls have tested this URL."
+    # An idle minute is no evidence that a server has recovered.
+    calls, period = (minute, "minute") if minute.requests else (hour, "hour")
+    if calls.failed and (ratio := calls.failed / calls.requests) >= _DEGRADED_RATIO:
+        return "degraded", f"{ratio:.0%} of calls failed in the last {period}."
+    return status.state.value, status.message
 
 
 def _without_forwarding_copies(requests: list[models.FailedRequest]) -> list[models.FailedRequest]:

@@ -33,7 +33,7 @@ export const STATUS_TONES = { live: "ok", degraded: "warning", pending: "info", 
 
 /** @param {{state: string}} status The `status` of an app or a hostname. */
 export function statusBadge({ state }) {
-  return badge(STATUS_TONES[state], humanize(state));
+  return badge(STATUS_TONES[state] ?? "neutral", humanize(state));
 }
 
 /** @type {Record<string, import("./icon.js").IconName>} */

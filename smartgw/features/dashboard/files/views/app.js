@@ -86,8 +86,9 @@ function relatedProblems({ app, hosts, problems, domains }) {
 /**
  * @param {App} app
  * @param {{hosts: Host[], found: number}} list
+ * @param {boolean} isCatalog Its hosts belong to the apps of its deployments.
  */
-function hostsCard(app, { hosts, found }) {
+function hostsCard(app, { hosts, found }, isCatalog) {
   const addHost = { label: "Add host", right: "write", href: href("apps", app.app_id, "connect") };
   const empty = emptyState({
     icon: "hdd-stack",
@@ -96,7 +97,7 @@ function hostsCard(app, { hosts, found }) {
     action: button({ ...addHost, icon: "plus-lg", kind: "primary" }),
   });
   const actions = html`${found > hosts.length ? viewAll("hosts", href("hosts", { app: app.app_id })) : nothing}
-  ${hosts.length ? button({ ...addHost, icon: "plus-lg", small: true }) : nothing}`;
+  ${hosts.length && !isCatalog ? button({ ...addHost, icon: "plus-lg", small: true }) : nothing}`;
   const columns = unsorted(hostColumns({ withApps: false }));
   return card(
     { title: "Hosts", actions },
@@ -177,7 +178,8 @@ export default {
       data;
     const modelUsage = usage?.usage.filter((/** @type {any} */ row) => row.model) ?? [];
     const routed = record?.catalog || (routes?.routes.length && app.status.reason !== "no_hosts");
-    const hostList = routed && !hosts.found ? nothing : hostsCard(app, hosts);
+    const hostList =
+      routed && !hosts.found ? nothing : hostsCard(app, hosts, Boolean(record?.catalog));
     return page(
       {},
       html`${statusNotice(app.status)} ${problemList(relatedProblems(data))} ${coverageNote(app.coverage)}

@@ -60,12 +60,14 @@ function appsCell({ apps }) {
 }
 
 /** @param {any} key */
-function accessCell({ scopes, models, budget }) {
+function accessCell({ scopes, models, budget, budget_group: group }) {
   const limits = [
     ...scopes.filter((/** @type {string} */ scope) => scope !== "* /*"),
     models.includes("*") ? "" : `Models: ${models.join(", ") || "none"}`,
     budget?.caller ? `${count(budget.caller)} units per minute` : "",
     budget?.day ? `${count(budget.day)} units per day` : "",
+    budget?.month ? `${count(budget.month)} units per month` : "",
+    group ? `Budget group: ${group}` : "",
   ].filter(Boolean);
   if (!limits.length) return html`<span class="text-muted">None</span>`;
   return limits.map((limit) => html`<div class="text-break">${limit}</div>`);

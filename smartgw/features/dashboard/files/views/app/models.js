@@ -23,12 +23,6 @@ const MAX_BUDGETS = 10;
 
 /** @type {Record<string, string>} */
 const BUDGET_TONES = { ok: "ok", low: "warning", exhausted: "critical" };
-const BUDGET_SCOPES = {
-  caller: "per caller per minute",
-  day: "per caller per day",
-  month: "per caller per month",
-  app: "per minute for all callers",
-};
 
 /** @param {import("../../core/router.js").Route} route */
 export function loadModels({ params, query }) {
@@ -131,20 +125,26 @@ const BUDGET_COLUMNS = [
 ];
 
 /**
- * @param {{app_id: string, budget: Record<string, number> | null}} app
+ * @param {{app_id: string, catalog: object | null, budget: Record<string, number> | null}} app
  * @param {{budgets: object[], complete: boolean} | null} report Null if it could not be loaded.
  */
-export function budgetsCard({ app_id: appId, budget }, report) {
-  const limits = Object.entries(BUDGET_SCOPES)
+export function budgetsCard({ app_id: appId, catalog, budget }, report) {
+  const scopes = {
+    caller: "per caller per minute",
+    day: "per caller per day",
+    month: "per caller per month",
+    app: catalog ? "per model per minute" : "per minute in total",
+  };
+  const limits = Object.entries(scopes)
     .filter(([name]) => budget?.[name])
-    .map(([name, scope]) => `${count(budget?.[name])} units ${scope}`);
+    .map(([name, scope]) => `${count(budget?.[name])} ${scope}`);
   const empty = report
     ? "No daily or monthly budget has been used this month"
     : "Remaining budgets are unavailable";
   const more = html`<p class="text-muted">These budgets are closest to their limits.</p>
     ${cli(command("budgets", "list", "--app", appId))}`;
   return card(
-    { title: "Budgets", subtitle: `${limits.join(", ") || "This app sets no budgets"}.` },
+    { title: "Budgets", subtitle: limits.length ? `Units: ${limits.join(", ")}.` : "" },
     html`${table({ label: "Budgets", columns: BUDGET_COLUMNS, rows: report?.budgets ?? [], empty })}
     ${report?.complete === false ? more : nothing}`,
   );

@@ -28,7 +28,8 @@ const OVERLAPS = [
  * @property {{name?: string}} labels
  * @property {string[]} [scopes]
  * @property {string[]} [models]
- * @property {{day: number}} [budget]
+ * @property {{day?: number, month?: number}} [budget]
+ * @property {string} [budget_group]
  * @property {string} [expires]
  * @property {string} [tenant]
  */
@@ -57,13 +58,15 @@ function daysFromNow(days) {
  * @param {Record<string, string>} values The values of the form.
  * @returns {NewKey}
  */
-function toNewKey({ labels, apps, scopes, models, budget, expires, tenant }) {
+function toNewKey({ labels, apps, scopes, models, day, month, budget_group, expires, tenant }) {
+  const budget = { day: Number(day) || undefined, month: Number(month) || undefined };
   return {
     apps: splitList(apps, /,/) ?? [],
     labels: { name: labels.trim() || undefined },
     scopes: splitList(scopes, /\n/),
     models: splitList(models, /,/),
-    budget: budget ? { day: Number(budget) } : undefined,
+    budget: day || month ? budget : undefined,
+    budget_group: budget_group.trim() || undefined,
     expires: expires ? daysFromNow(Number(expires)) : undefined,
     tenant: tenant?.trim() || undefined,
   };
@@ -88,6 +91,8 @@ function createCommand(key) {
     ...options("--scope", key.scopes),
     ...options("--model", key.models),
     ...options("--day", [key.budget?.day]),
+    ...options("--month", [key.budget?.month]),
+    ...options("--budget-group", [key.budget_group]),
     ...options("--expires", [key.expires]),
     ...options("--tenant", [key.tenant]),
   );
@@ -133,11 +138,17 @@ function restrictionFields() {
         help: "Names or patterns, separated by commas.",
       })}
       ${field({
-        name: "budget",
+        name: "day",
         label: "Daily budget",
         type: "number",
         min: 1,
         help: "Units per day at each app. By default, the app's own budget applies.",
+      })}
+      ${field({ name: "month", label: "Monthly budget", type: "number", min: 1 })}
+      ${field({
+        name: "budget_group",
+        label: "Budget group",
+        help: "An existing group, whose keys share its budgets.",
       })}
     </div>
   </details>`;
