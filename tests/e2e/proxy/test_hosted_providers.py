@@ -159,6 +159,17 @@ def test_status_shows_a_rejected_key(site: Site) -> None:
     wait_until(lambda: site.platform.call_ok("GET", f"apps/{app}")["status"]["state"] == "down")
 
 
+def test_each_provider_has_its_own_health_and_calls(site: Site) -> None:
+    app = site.create(site.hosted("/401/health"), site.hosted("/health"))
+    site.call(app)
+
+    def rows() -> list[tuple[str, int, int]]:
+        (model,) = site.platform.call_ok("GET", f"traffic/apps/{app}/models")["models"]
+        return [(row["state"], row["calls"], row["failed"]) for row in model["deployments"]]
+
+    wait_until(lambda: rows() == [("down", 1, 1), ("live", 1, 0)], description=rows)
+
+
 def test_a_stored_response_stays_with_its_provider(site: Site) -> None:
     app = site.create({"url": "https://localhost:9"}, site.hosted("/v1"))
     signed = json.loads(site.call(app, path="/v1/responses").body)["id"]
