@@ -99,7 +99,7 @@ PURE = _patterns("""
     smartgw.features.models.data: body_reader call call_reports caller_budgets cap_refusal
         decompression interruption ollama
         event_stream fallback field_reader held_body layouts model_list operations output_counter
-        plan providers requested_model response_ids salts spending usage
+        plan requested_model response_ids salts spending usage
     smartgw.features.rollouts.data: traffic
     smartgw.transport: body_memory grpc_web headers http2_frames limit_headers websocket
     smartgw.transport.upstream: fair_queue url_health

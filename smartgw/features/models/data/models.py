@@ -282,12 +282,13 @@ def _override(terms: LlmPolicy, settings: Mapping[str, Any], model: str) -> LlmP
     """Apply more specific settings. Their prices count only if they cover the model."""
     if not settings:
         return terms
-    names = (model, settings.get("model", model), ANY_MODEL)
-    price = next(
-        filter(None, (find_price(settings.get("prices", ()), name) for name in names)), None
-    )
-    prices = terms.prices if price is None else ((ANY_MODEL, *price[1:]),)
-    return replace(terms, **{**settings, "prices": prices})
+    prices = terms.prices
+    for name in (model, settings.get("model", model), ANY_MODEL):
+        if (price := find_price(settings.get("prices", ()), name)) is not None:
+            prices = ((ANY_MODEL, *price[1:]),)
+            break
+    changes: dict[str, Any] = {**settings, "prices": prices}
+    return replace(terms, **changes)
 
 
 def _allowed_models(catalog: ModelCatalog, consumer: Consumer | None) -> Iterator[str]:
