@@ -280,7 +280,7 @@ def _same_start(our_reading: Reading, other_reading: Reading) -> bool:
 
 
 _CORS_POLICY = AppPolicy(origins=frozenset((b"https://a.example",)))
-_MARKED = (b"set-cookie:", b"vary:", b"access-control-")
+_MARKED = (b"set-cookie:", b"vary:", b"access-control-", b"ratelimit", b"x-ratelimit")
 _OMITTED_HEADERS = frozenset((b"transfer-encoding", b"connection", b"upgrade", b"expect", b"host"))
 _FRAMING = (b"content-length", b"transfer-encoding")
 _NOT_NOMINATED = frozenset((b"content-length", b"close", b"keep-alive", b"te", b"via"))
