@@ -124,8 +124,10 @@ def _litellm(program: Path, folder: Path, server_port: int) -> Iterator[Target]:
     config = folder / "litellm.yaml"
     config.write_text(json.dumps(settings))
     parent = os.getpid()
+    # The default of five seconds closes idle connections just as LiteLLM's next turn begins.
+    options = ["--num_workers=1", "--keepalive_timeout=75"]
     with subprocess.Popen(
-        [program, f"--config={config}", "--host=127.0.0.1", f"--port={port}", "--num_workers=1"],
+        [program, f"--config={config}", "--host=127.0.0.1", f"--port={port}", *options],
         env=os.environ | _LITELLM_ENV,
         stdout=subprocess.DEVNULL,
         preexec_fn=lambda: die_with(parent),
