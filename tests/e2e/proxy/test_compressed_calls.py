@@ -70,6 +70,12 @@ def test_the_host_gets_the_content(metered: BudgetGateway, host: Host, coding: s
 def test_frames_are_concatenated(metered: BudgetGateway, host: Host, coding: str) -> None:
     body = b"".join(map(COMPRESSORS[coding], (chat()[:9], b"", chat()[9:])))
     assert status(metered, host, coding, body) == 200
+    assert status(metered, host, coding, body + COMPRESSORS[coding](b"") * 2_000) == 400
+
+
+def test_a_tiny_body_cannot_cause_a_long_parse(metered: BudgetGateway, host: Host) -> None:
+    body = zstd.compress(b'{"messages": [%b[]]}' % (b"[]," * 300_000))
+    assert status(metered, host, "zstd", body) == 413
 
 
 @each_coding
@@ -88,7 +94,7 @@ def test_a_large_window_is_rejected(metered: BudgetGateway, host: Host) -> None:
 
 @each_coding
 def test_a_bomb_gets_413_in_bounded_memory(metered: BudgetGateway, host: Host, coding: str) -> None:
-    bomb = COMPRESSORS[coding](bytes(64 * MIB))
+    bomb = COMPRESSORS[coding](chat(20_000) + bytes(64 * MIB))
     assert len(bomb) < MIB
     before = peak_memory(metered)
     assert status(metered, host, coding, bomb) == 413
@@ -99,5 +105,5 @@ def test_a_bomb_gets_413_in_bounded_memory(metered: BudgetGateway, host: Host, c
 
 def test_decompressed_bytes_count_toward_the_buffer_limit(metered: BudgetGateway) -> None:
     host = metered.app(max_body=128 * MIB)
-    assert status(metered, host, "zstd", zstd.compress(bytes(MIB)) * 100) == 503
+    assert status(metered, host, "zstd", zstd.compress(chat(12_000).ljust(MIB)) * 100) == 503
     assert status(metered, host, "zstd", zstd.compress(chat())) == 200

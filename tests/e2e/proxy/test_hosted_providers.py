@@ -44,7 +44,9 @@ def serve_provider(folder: Path) -> Upstream:
             while True:
                 request = connection.request()
                 if (status := request.raw_target[1:4].decode()).isdigit():
-                    connection.reply(request.head, f"{status} No", "Location: https://ai.example")
+                    # The key is repeated so that it also straddles the gateway's reads.
+                    quote = request.head + KEY.encode() * (50_000 if status == "200" else 1)
+                    connection.reply(quote, f"{status} No", f"Location: https://ai.example/{KEY}")
                 else:
                     headers = "Content-Type: application/json", "OpenAI-Organization: ours"
                     connection.reply(body, "200 OK", *headers)
@@ -141,11 +143,25 @@ def test_a_refusal_falls_back_and_is_never_relayed(site: Site, status: int) -> N
     assert KEY.encode() not in site.requests[1].head
 
 
-@pytest.mark.parametrize("status", [400, 429, 500])
-def test_other_errors_are_relayed_without_the_key(site: Site, status: int) -> None:
+@pytest.mark.parametrize("status", [200, 400, 429, 500])
+def test_other_responses_are_relayed_without_the_key(site: Site, status: int) -> None:
     answer = site.call(site.create(site.hosted(f"/{status}")))
     assert answer.status == status
     assert b"Authorization: Bearer ***" in answer.body
+    assert answer.body.count(KEY.encode()) == 0
+    assert KEY not in answer.header("location")
+
+
+def test_compression_cannot_hide_the_key_from_the_gateway(site: Site) -> None:
+    site.call(site.create(site.hosted()), "Accept-Encoding: gzip", path="/v1/tokenize")
+    assert site.requests[0].header_values("accept-encoding") == [b"identity"]
+
+
+def test_a_redirect_does_not_move_other_callers(site: Site) -> None:
+    app = site.create(site.hosted("/307"), {"url": site.url}, callers=["anyone", "keys"])
+    key = site.platform.call_ok("POST", "keys?wait=60", {"apps": [app]})["key"]
+    for headers in ([f"Authorization: Bearer {key}"], []):
+        assert (site.call(app, *headers).status, len(site.requests)) == (200, 2)
 
 
 def test_ollamas_paths_are_outside_the_version(site: Site) -> None:

@@ -64,6 +64,13 @@ def test_unlimited_output_gets_the_default_cap(metered: BudgetGateway, host: Hos
     body = {"max_tokens": -1, "n_predict": -1, "extra_body": {"max_tokens": -1}}
     assert metered.call(host, body).status == 200
     assert json.loads(host.upstream.requests[-1].body) == {"max_tokens": 4096, "extra_body": {}}
+    assert metered.call(host, {"max_tokens": -1}, "/v1/completions").status == 200
+    assert json.loads(host.upstream.requests[-1].body) == {"max_tokens": 4096}
+
+
+def test_chat_is_capped_on_servers_that_ignore_options(metered: BudgetGateway, host: Host) -> None:
+    assert call(metered, "/api/chat", options={"num_predict": 1}, max_tokens=-1).status == 200
+    assert json.loads(host.upstream.requests[-1].body)["max_tokens"] == 1
 
 
 @pytest.mark.parametrize(

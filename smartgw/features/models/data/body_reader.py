@@ -155,6 +155,7 @@ class BodyReader:
         end: the offset of the object's closing brace.
         text: total bytes of names and strings. File data is subtracted when the body ends.
         prose: the ASCII letters and spaces in `text`, except in names and encoded data.
+        digits: the digits in `text`, except in names.
         numbers: the count of numbers in arrays, which are token IDs.
         files: the number of objects that contain a file.
         has_item_reference: whether an input item refers to an item stored on the host.
@@ -178,7 +179,9 @@ class BodyReader:
         "_prefix",
         "_rest",
         "_start",
+        "_string_digits",
         "_values",
+        "digits",
         "end",
         "entries",
         "files",
@@ -197,6 +200,7 @@ class BodyReader:
         self.end = 0
         self.text = 0
         self.prose = 0
+        self.digits = 0
         self.numbers = 0
         self.files = 0
         self.has_item_reference = False
@@ -212,6 +216,7 @@ class BodyReader:
         self._is_name = False
         self._prefix = b""
         self._letters = 0
+        self._string_digits = 0
         self._length = 0
         self._is_base64 = True
         self._is_data_url = True
@@ -228,8 +233,12 @@ class BodyReader:
         return max(TEMPLATE_TOKENS + tokens + self.numbers + FILE_TOKENS * self.files, self._values)
 
     def likely_prompt(self, terms: LlmPolicy) -> int:
-        """Return a realistic estimate of the prompt's tokens. Prose needs half of the bound."""
-        return max(self.prompt(terms) - self.prose * 500 // terms.bytes_per_token, self._values)
+        """Return a realistic estimate of the prompt's tokens.
+
+        Prose needs half of what it reserves, whereas many models use a token for each digit.
+        """
+        correction = self.digits - (self.prose * 500 + self.digits * 1_000) // terms.bytes_per_token
+        return max(self.prompt(terms) + correction, self._values)
 
     def feed(self, data: bytes) -> None:
         """Parse the next chunk of the body. Raises BadCall."""
@@ -285,6 +294,7 @@ class BodyReader:
             self._prefix = b""
             self._length = 0
             self._letters = 0
+            self._string_digits = 0
             self._is_base64 = self._is_data_url = True
         elif octet == _COMMA and expects == _AFTER_VALUE:
             self._expects = _VALUE if self._open[-1].names is None else _NAME
@@ -418,7 +428,10 @@ class BodyReader:
     def _add_text(self, text: bytes) -> None:
         self._length += len(text)
         if not self._is_name:
-            self._letters += len(text) - len(text.translate(None, _PROSE))
+            others = text.translate(None, _PROSE)
+            self._letters += len(text) - len(others)
+            if others:
+                self._string_digits += len(others) - len(others.translate(None, b"0123456789"))
         if len(self._prefix) <= MAX_TEXT:
             self._prefix += text[: MAX_TEXT + 1]
         if self._is_data_url and not self._is_name:
@@ -456,6 +469,8 @@ class BodyReader:
             self.prose += self._letters
         if inner.child.is_data and self._is_file_data(text):
             inner.add_data(self._length)
+        else:
+            self.digits += self._string_digits
         if inner.child is BARE_FILE:
             self.files += 1
         if inner.name == b"type":

@@ -9,6 +9,7 @@ from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.model_list import ModelListFilter
 from smartgw.features.models.data.operations import CallFormat
 from smartgw.features.models.data.plan import CallPlan, with_reserved_cap
+from smartgw.features.models.data.providers import KeyMask
 from smartgw.features.models.data.response_ids import StoredCall
 from smartgw.features.models.data.usage import Settlement, UsageReader, settle
 from smartgw.routing.access_policy import (
@@ -50,6 +51,7 @@ class MeteredCall(PricedCall):
         stored: the state of a Responses API call, or None for other calls.
         usage: extracts usage from the host's response.
         model_list: filters the host's model list or model details.
+        key_mask: hides a provider's key if the response quotes it.
         cache_salt: the salt for the body, or empty.
         complete: whether the response has been received completely.
         settled: the final cost.
@@ -71,6 +73,7 @@ class MeteredCall(PricedCall):
         "denied",
         "fallback",
         "format",
+        "key_mask",
         "llm",
         "model",
         "model_list",
@@ -118,6 +121,7 @@ class MeteredCall(PricedCall):
         self.stored: StoredCall | None = None
         self.usage: UsageReader | None = None
         self.model_list: ModelListFilter | None = None
+        self.key_mask: KeyMask | None = None
         self.cache_salt = ""
         self.settled: Settlement | None = None
         self.model = ""
@@ -160,7 +164,7 @@ class MeteredCall(PricedCall):
             payload = self.usage.feed(payload)
         if self.stored is not None and self.stored.rewriter is not None:
             payload = self.stored.rewriter.feed(payload)
-        return payload
+        return payload if self.key_mask is None else self.key_mask.feed(payload)
 
     def finish_response(self) -> bytes:
         """Handle the end of the response, and return the remaining bytes to forward."""
@@ -170,7 +174,7 @@ class MeteredCall(PricedCall):
         rest = b"" if self.usage is None else self.usage.finish()
         if self.stored is not None and self.stored.rewriter is not None:
             rest = self.stored.rewriter.feed(rest) + self.stored.rewriter.finish()
-        return rest
+        return rest if self.key_mask is None else self.key_mask.finish(rest)
 
     def settle(self, status: int) -> int:
         """Compute the final cost, and return its difference from the reservation.

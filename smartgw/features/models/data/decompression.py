@@ -4,10 +4,15 @@ import sys
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from smartgw.features.models.data.body_reader import BadCall
 
+MAX_RATIO: Final = 100
+"""Without this limit, a kilobyte of input could cost seconds of parsing. Text reaches about 10."""
+_ANY_RATIO_BYTES: Final = 65_536
+_MAX_FRAMES: Final = 1_024
+"""Each frame needs a new decoder and a step of its own, even if it is empty."""
 _INPUT_STEP_BYTES: Final = 16_384
 _OUTPUT_STEP_BYTES: Final = 65_536
 _ZSTD_WINDOW_BITS: Final = 23
@@ -15,6 +20,8 @@ _ZSTD_WINDOW_BITS: Final = 23
 _BROTLI_WINDOW_BITS: Final = 22
 """The default of Brotli libraries. The decoder may fill its whole window in a single step."""
 _INVALID: Final = "the body is truncated or does not match its Content-Encoding"
+
+_Decoder = TypeVar("_Decoder")
 
 
 class Coding(NamedTuple):
@@ -29,6 +36,18 @@ class Coding(NamedTuple):
     window_bytes: int
 
 
+def max_content_bytes(compressed_bytes: int) -> int:
+    """Return the size to which a compressed body may expand."""
+    return max(_ANY_RATIO_BYTES, MAX_RATIO * compressed_bytes)
+
+
+def _frames(new_decoder: Callable[[], _Decoder]) -> Iterator[_Decoder]:
+    """Yield a decoder for each frame of a body. Raises BadCall."""
+    for _ in range(_MAX_FRAMES):
+        yield new_decoder()
+    raise BadCall(f"the body has more than {_MAX_FRAMES:,} compressed frames")
+
+
 def _slices(parts: Sequence[bytes]) -> Iterator[bytes]:
     for part in parts:
         for start in range(0, len(part), _INPUT_STEP_BYTES):
@@ -36,13 +55,14 @@ def _slices(parts: Sequence[bytes]) -> Iterator[bytes]:
 
 
 def _decode_zlib(parts: Sequence[bytes], *, window_bits: int) -> Iterator[bytes]:
-    decoder = zlib.decompressobj(window_bits)
+    frames = _frames(partial(zlib.decompressobj, window_bits))
+    decoder = next(frames)
     try:
         for data in _slices(parts):
             rest = data
             while rest:
                 if decoder.eof:  # gzip allows several members
-                    decoder = zlib.decompressobj(window_bits)
+                    decoder = next(frames)
                 yield decoder.decompress(rest, _OUTPUT_STEP_BYTES)
                 rest = decoder.unused_data if decoder.eof else decoder.unconsumed_tail
     except zlib.error:
@@ -78,13 +98,14 @@ def _decode_zstd(parts: Sequence[bytes]) -> Iterator[bytes]:
         from backports import zstd
 
     options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _ZSTD_WINDOW_BITS}
-    decoder = zstd.ZstdDecompressor(options=options)
+    frames = _frames(partial(zstd.ZstdDecompressor, options=options))
+    decoder = next(frames)
     try:
         for data in _slices(parts):
             rest = data
             while rest or not (decoder.eof or decoder.needs_input):
                 if decoder.eof:  # another frame follows
-                    decoder = zstd.ZstdDecompressor(options=options)
+                    decoder = next(frames)
                 yield decoder.decompress(rest, _OUTPUT_STEP_BYTES)
                 rest = decoder.unused_data
     except zstd.ZstdError:

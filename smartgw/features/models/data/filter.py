@@ -35,7 +35,7 @@ from smartgw.features.models.data.cap_refusal import (
     fit_limits,
     reported_limits,
 )
-from smartgw.features.models.data.decompression import CODINGS
+from smartgw.features.models.data.decompression import CODINGS, MAX_RATIO
 from smartgw.features.models.data.fallback import DECLINED, is_repeatable
 from smartgw.features.models.data.held_body import PARSE_STEP_BYTES, HeldBody
 from smartgw.features.models.data.interruption import StreamEstimator, estimator_for
@@ -55,11 +55,11 @@ from smartgw.features.models.data.operations import (
 )
 from smartgw.features.models.data.plan import CallPlan, fit_remaining, plan
 from smartgw.features.models.data.providers import (
+    mask_key,
     provider_request,
     remove_caller_account,
     remove_provider_account,
     request_uncompressed,
-    without_key,
 )
 from smartgw.features.models.data.requested_model import is_form, requested_model, with_model
 from smartgw.features.models.data.salts import remove_client_salts, takes_salt, with_salt
@@ -327,6 +327,9 @@ class CallMeter(CallHandler):
         if limit is not None and body.size > limit:
             exchange.detail = body_limit_detail(limit)
             return Reason.BODY_TOO_LARGE
+        if body.is_overinflated:
+            exchange.detail = f"the body expands more than {MAX_RATIO} times; send it uncompressed"
+            return Reason.BODY_TOO_LARGE
         return self._reserve_memory(exchange, call, body)
 
     def _reserve_memory(
@@ -569,8 +572,8 @@ class CallMeter(CallHandler):
         if call.body is None and stored is None and not to_provider:
             return request, pending
         lines = list(request.lines)
-        if call.plan is not None or stored is not None:
-            # The gateway has to read the usage and the ids in the response.
+        if call.plan is not None or stored is not None or to_provider:
+            # The gateway has to find the usage, the ids and the provider's key in the response.
             lines = [line for line in lines if _header_name(line) != b"accept-encoding"]
             lines.append(b"Accept-Encoding: identity")
         target = request.target if stored is None else stored.upstream_target(request.target)
@@ -679,8 +682,8 @@ class CallMeter(CallHandler):
                 call.model_list = None
             elif not done and head.length >= 0:
                 make_chunked(head)
-        if head.status >= _REDIRECT:
-            payload = without_key(exchange, payload)
+        if exchange.deployed is not None:
+            call.key_mask = mask_key(exchange, head)
         size = len(payload)
         payload = call.feed_response(payload)
         if done:
@@ -696,8 +699,6 @@ class CallMeter(CallHandler):
             self._hold_refusal(exchange, call.refusal, payload, done=False)
         elif call.fallback is not None and call.fallback.reading is not None:
             call.fallback.reading.feed(payload)
-        elif exchange.status >= _REDIRECT:
-            return call.feed_response(without_key(exchange, payload))
         else:
             return call.feed_response(payload)
         return b""
@@ -759,6 +760,9 @@ def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[byt
     changes: dict[str, object] = {} if call.stored is None else call.stored.body_changes
     if call.plan is not None:
         changes.update(call.plan.changes)
+        if call.format is not None and call.format.name == "api/chat":
+            # Some versions of llama.cpp serve this path as an OpenAI call, and ignore `options`.
+            changes["max_tokens"] = call.plan.cap
     elif call.renamed is not None:
         if not changes:
             return with_model(body, call.renamed, add=takes_model(target))

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, MutableSequence
 from typing import Final
 
 from smartgw.features.models.data.body_reader import BadCall, BodyReader
-from smartgw.features.models.data.decompression import Coding
+from smartgw.features.models.data.decompression import Coding, max_content_bytes
 from smartgw.features.models.data.layouts import PLAIN, Layout
 from smartgw.routing.access_policy import LlmPolicy
 
@@ -38,6 +38,7 @@ class HeldBody:
         "_decoder",
         "_decoder_bytes",
         "_is_json",
+        "_max_size",
         "_offset",
         "_reader",
         "_unread",
@@ -58,6 +59,7 @@ class HeldBody:
         self.coding = coding
         self._decoder: Iterator[bytes] | None = None
         self._decoder_bytes = 0
+        self._max_size = 0
         self.content_type = content_type
         self.parts: list[bytes] = []
         self.size = 0
@@ -82,9 +84,15 @@ class HeldBody:
         if self.size:
             self._decoder = self.coding.decode(self.parts)
             self._decoder_bytes = self.size + self.coding.window_bytes
+            self._max_size = max_content_bytes(self.size)
         self.coding = None
         self.parts = []
         self.size = 0
+
+    @property
+    def is_overinflated(self) -> bool:
+        """Whether decompression has produced too much content for the size of its input."""
+        return self._decoder is not None and self.size > self._max_size
 
     @property
     def effective_content_type(self) -> bytes:

@@ -171,8 +171,8 @@ class ModelRouter(Selector):
             f"the provider of deployment {deployed.deployment_id} responded with {status}; "
             "check its URL and secret"
         )
-        # Some providers answer 403 to a prompt that they dislike, which must not affect others.
-        self._cool_down(exchange, pool, only_caller=status == 403)
+        # A prompt can cause a 403, and an unknown path a redirect. Neither must affect others.
+        self._cool_down(exchange, pool, only_caller=status != 401)
         if status != 403:
             pool.last_error = detail
             _log(logging.WARNING, pool.address, f"Catalog {deployed.catalog_id}: {detail}")

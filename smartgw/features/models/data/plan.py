@@ -98,9 +98,10 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
     # reservation.
     other_limit = 0
     per_input = 1
+    unlimited: list[str] = []
     for path, name, value in _output_fields(body):
         if name in OUTPUT_LIMITS and type(value) is int and value in _UNLIMITED:
-            _remove_field(body, changes, path)
+            unlimited.append(path)
             continue
         may_be_zero = call.allows_zero_cap and path in call.caps
         number = _require_integer(
@@ -112,15 +113,17 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
             caps.append(number)
         else:
             other_limit = max(other_limit, number)
+    # The format's own cap is replaced below, and stays in the body for the next deployment's plan.
+    _remove_fields(body, changes, [path for path in unlimited if path != call.cap])
     answers = inputs * per_input
     cap_field = ""
     if any(caps):
         cap = max(*caps, other_limit)
     else:
         # Ollama treats a cap of 0 as unlimited, so reserve the app's default output in that case.
-        cap = (
-            _DEFAULT_COMPLETION_TOKENS if call.name == "completions" and not caps else terms.output
-        )
+        cap = terms.output
+        if call.name == "completions" and not caps and call.cap not in unlimited:
+            cap = _DEFAULT_COMPLETION_TOKENS
         if max_units is not None:
             cap = _affordable_cap(weights, prompt, answers, cap, max_units)
         cap = max(1, cap, other_limit)
@@ -188,14 +191,14 @@ def _with_field(changes: Mapping[str, object], path: str, value: int) -> dict[st
     return {**changes, group: {**fields, name: value}}
 
 
-def _remove_field(body: HeldBody, changes: dict[str, object], path: str) -> None:
-    group, _, name = path.rpartition("/")
-    if group:
-        fields = changes.setdefault(group, body.value(group))
-        assert isinstance(fields, dict)
-        fields.pop(name, None)
-    else:
-        body.remove([name])
+def _remove_fields(body: HeldBody, changes: dict[str, object], paths: list[str]) -> None:
+    for path in paths:
+        group, _, name = path.rpartition("/")
+        if group:
+            fields = changes.setdefault(group, body.value(group))
+            assert isinstance(fields, dict)
+            fields.pop(name, None)
+    body.remove([path for path in paths if "/" not in path])
 
 
 def _affordable_cap(weights: TokenWeights, prompt: int, answers: int, cap: int, units: int) -> int:

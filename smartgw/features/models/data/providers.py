@@ -2,6 +2,7 @@
 
 import logging
 import re
+from http import HTTPStatus
 from typing import Final, cast
 
 from smartgw.base.encryption import Encryptor, reveal
@@ -17,6 +18,8 @@ from smartgw_hosts.http.heads import RequestHead, ResponseHead
 from smartgw_hosts.http.syntax import LINE_BYTES
 from smartgw_hosts.protocol.addresses import has_api_version
 
+_MIN_UNIQUE_KEY_BYTES: Final = 12
+"""A shorter key, such as "ollama", may be an ordinary word, so it is masked only in errors."""
 _ACCEPT_ENCODING: Final = frozenset((b"accept-encoding",))
 _ACCOUNT_REQUEST_HEADERS: Final = frozenset(
     (
@@ -96,13 +99,44 @@ def provider_request(exchange: Exchange, request: RequestHead, size: int) -> Req
     return head
 
 
-def without_key(exchange: Exchange, payload: bytes) -> bytes:
-    """Mask a provider's key in a chunk of an error response, without changing its length."""
+class KeyMask:
+    """Masks a provider's key in a response, without changing the response's length."""
+
+    def __init__(self, key: bytes) -> None:
+        self._key = key
+        self._held = b""
+
+    def apply(self, data: bytes) -> bytes:
+        """Mask a complete value, such as a header line."""
+        return data.replace(self._key, b"*" * len(self._key))
+
+    def feed(self, payload: bytes) -> bytes:
+        """Mask the next chunk of the body, and return the bytes to forward.
+
+        The key may continue in the next chunk, so the end of an unfinished line is always held
+        back. Holding it back only when it begins the key would let a caller guess the key.
+        """
+        data = self.apply(self._held + payload)
+        end = max(data.rfind(b"\n"), len(data) - len(self._key)) + 1
+        self._held = data[end:]
+        return data[:end]
+
+    def finish(self, payload: bytes) -> bytes:
+        """Mask the last chunk of the body, and return all remaining bytes."""
+        return self.apply(self._held + payload)
+
+
+def mask_key(exchange: Exchange, head: ResponseHead) -> KeyMask | None:
+    """Mask a provider's key in a response head, and return the mask for its body, if any."""
     deployed = exchange.deployed
     if deployed is None or deployed.provider is None or not deployed.lines:
-        return payload
-    key = deployed.lines[0].rpartition(b" ")[2]
-    return payload.replace(key, b"*" * len(key))
+        return None
+    key = deployed.lines[0].partition(b":")[2].strip().rpartition(b" ")[2]
+    mask = KeyMask(key)
+    if len(key) < _MIN_UNIQUE_KEY_BYTES:
+        return mask if head.status >= HTTPStatus.BAD_REQUEST else None
+    head.lines = [mask.apply(line) for line in head.lines]
+    return mask
 
 
 def remove_caller_account(exchange: Exchange) -> None:

@@ -23,6 +23,7 @@ _RESPONSE_USAGE: Final = (b"response", b"usage")
 _ERROR: Final = (b"error",)
 _RESPONSE_ERROR: Final = (b"response", b"error")
 _CODE: Final = (b"code",)
+_MAX_ERROR_BYTES: Final = 1_024
 _FIELDS_BY_STYLE: Final = {
     EventStyle.CHAT: frozenset((_USAGE, _CHOICES, _TIMINGS, _ERROR)),
     EventStyle.MESSAGES: frozenset((_TYPE, _USAGE, _MESSAGE_USAGE, _ERROR, _CODE)),
@@ -187,8 +188,9 @@ class UsageReader:
         estimator = self.estimator
         if estimator is None or (output := estimator.max_output()) is None:
             return None
-        known = self.known or TokenCounts(estimator.prompt, 0, 0)
-        return TokenCounts(known.input, known.cached, max(known.output, output))
+        # A server that counts the prompt only at the end starts its stream with a count of 0.
+        known = self.known or _NO_TOKENS
+        return TokenCounts(known.input or estimator.prompt, known.cached, max(known.output, output))
 
     def feed(self, payload: bytes) -> bytes:
         """Parse the next chunk of the body, and return the bytes to forward to the client."""
@@ -288,7 +290,7 @@ def _parse_value(text: bytes | None) -> object:
 def _error_status(found: Mapping[Path, bytes]) -> int | None:
     """Return an error event's HTTP status, 0 if it has none, or None for any other event."""
     text = found.get(_ERROR, found.get(_RESPONSE_ERROR))
-    if text == TOO_LONG:
+    if text is not None and (text == TOO_LONG or len(text) > _MAX_ERROR_BYTES):
         return 500  # the message may quote the model's output
     error = _parse_value(text)
     # llama.cpp sends the bare error object in a `messages` stream, with a type like "server_error".

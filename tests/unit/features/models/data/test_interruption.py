@@ -66,7 +66,10 @@ def test_a_stopped_stream_costs_its_prompt_its_output_and_the_margin(operation: 
 
 def test_the_prompt_is_estimated_unless_the_server_has_reported_it() -> None:
     assert Stream(prompt="the " * 100).send(TEXT[CHAT]).cost() == BASE + 104
-    assert Stream(prompt="1234" * 100).send(TEXT[CHAT]).cost() == BASE + 204
+    assert Stream(prompt="1234" * 100).send(TEXT[CHAT]).cost() == BASE + 404
+    uncounted = START | {"message": {"usage": {"input_tokens": 0, "output_tokens": 1}}}
+    stream = Stream("messages", system="the " * 100)
+    assert stream.send(uncounted, TEXT["messages"]).cost() == BASE + 105
     assert Stream("messages").send(START, TEXT["messages"]).cost() == 9 + 2 + MARGIN_TOKENS
 
 
@@ -132,6 +135,7 @@ def test_a_server_that_has_gone_silent_may_be_withholding_output() -> None:
         (CHAT, {"error": {"message": "failed"}}, 1),
         (CHAT, {"error": {"code": 500}}, RESERVED),
         (CHAT, {"error": {"message": "x" * 20_000}}, RESERVED),
+        (CHAT, {"error": {"failed_generation": "x" * 2_000}}, RESERVED),
         ("completions", {"error": "failed"}, 1),
         ("messages", {"type": "error", "error": {"type": "overloaded_error"}}, 1),
         ("messages", {"type": "server_error", "code": 500}, RESERVED),
