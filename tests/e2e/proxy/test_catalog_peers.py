@@ -84,12 +84,13 @@ def test_peer_serves_call_when_no_local_host_is_available(clusters: Federation) 
 def test_peer_serves_compressed_call(clusters: Federation) -> None:
     """14.15: the forwarded head describes the decompressed body."""
     hostname = catalog(clusters, "zipped", REMOTE_DEPLOYMENT)
-    body = gzip.compress(json.dumps({"prompt": "x" * 100_000, "max_tokens": -1}).encode())
+    prompt = " ".join(map(str, range(20_000)))
+    body = gzip.compress(json.dumps({"prompt": prompt, "max_tokens": -1}).encode())
     answer = clusters.gateways["c1"].request(
         hostname, CHAT, "POST", "Content-Encoding: gzip", body=body
     )
     call = json.loads(answer.body)["call"]
-    assert (len(call["prompt"]), call["max_tokens"]) == (100_000, 4_096)
+    assert (call["prompt"], call["max_tokens"]) == (prompt, 4_096)
 
 
 def test_peer_charges_catalog_budgets(clusters: Federation) -> None:
