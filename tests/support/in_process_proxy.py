@@ -65,7 +65,8 @@ class InProcessProxy:
         pools = Pools(self.settings, loop, DeadlineChecker(loop, 1.0), HeadLimits(), lambda _: None)
         pools.pool_for = lambda host: self.host  # type: ignore[method-assign,assignment,return-value]
         self.proxy = Proxy(self.settings, pools, counters, None)
-        Metering(self.proxy, self.settings, random_key=bytes(32))
+        self.calls = Metering(self.proxy, self.settings, random_key=bytes(32)).calls
+        self.calls.gate.open()
         self.authenticator = self.proxy.filters.callers
         self.host = RecordingHost()
         self._verifier = ForwardVerifier(loop, counters, lambda _: None)

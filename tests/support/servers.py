@@ -363,3 +363,20 @@ class Valkey(Server):
         with socket.create_connection(("127.0.0.1", self.port), timeout=5) as client:
             client.sendall(" ".join(args).encode() + b"\r\n")
             return client.recv(1 << 20).decode("latin-1")
+
+
+class Sentinel(Valkey):
+    """A Sentinel with a quorum of one that monitors a server named `counters`."""
+
+    def __init__(self, watched: Valkey) -> None:
+        super().__init__("--sentinel")
+        self.conf = self.folder / "sentinel.conf"
+        self.conf.write_text(
+            f"port {self.port}\nbind 127.0.0.1\ndir {self.folder}\n"
+            f"sentinel monitor counters 127.0.0.1 {watched.port} 1\n"
+            "sentinel down-after-milliseconds counters 500\n"
+            "sentinel failover-timeout counters 3000\n"
+        )
+
+    def command(self) -> list[str]:
+        return [self.binary, str(self.conf), "--sentinel"]

@@ -7,15 +7,17 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.records import APPS, App
+from smartgw.features.credentials.keys.budget_groups import GROUPS
 from smartgw.features.credentials.keys.records import KEYS, api_key_record_key
 from smartgw.features.models.api import UsageApi
 from smartgw.features.models.balances_api import BalancesApi, BudgetEvents
-from smartgw.features.models.data.extension import SPENDING
+from smartgw.features.models.data.extension import SPENDING, SPENDING_LOADED
 from smartgw.features.models.data.spending import Spender
 from smartgw.features.models.remote_api import RemoteUsageApi
 from smartgw.features.models.service import UsageLedger
 from smartgw.features.models.spending import SpendingTracker
 from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.routing.access_policy import BudgetGroup
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.kinds import Record
@@ -52,7 +54,7 @@ class ModelsFeature(Feature):
         return (*reports.routes(), *balances.routes(), *remote.routes())
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        for key in (*changed.of(APPS), *changed.of(KEYS)):
+        for key in (*changed.of(APPS), *changed.of(KEYS), *changed.of(GROUPS.prefix)):
             if _has_period_budget(state.record(key)):
                 self._budgeted_records.add(key)
             else:
@@ -93,13 +95,15 @@ class ModelsFeature(Feature):
     def _publish_spending(self, spenders: Collection[Spender]) -> None:
         changes = {spender.id: self.spending.totals.get(spender) for spender in spenders}
         self.context.data_plane.publish(SPENDING, changes)
+        if self.spending.is_loaded:
+            self.context.data_plane.publish(SPENDING_LOADED, None)
 
 
 def _has_period_budget(record: Record | None) -> bool:
-    """Return whether an app or an API key is subject to a daily or monthly budget."""
+    """Return whether a record defines a daily or monthly budget."""
+    if isinstance(record, BudgetGroup):
+        return True
     if isinstance(record, ApiKey):
-        if record.budget_group is not None:
-            return True
         budget = record.budget
     elif isinstance(record, App) and record.access is not None:
         budget = record.access.budget

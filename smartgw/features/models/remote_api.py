@@ -92,6 +92,8 @@ class RemoteUsageApi(Endpoints, tag="gateways"):
     async def read_spending(self, call: ApiRequest, query: SpendingQuery) -> Reply:
         """Get this month's spending of a remote gateway's tenants."""
         gateway = remote_caller(self._context, call)
+        if self._spending.needed.is_set() and not self._spending.is_loaded:
+            raise unavailable("this month's usage has not been loaded yet; try again")
         return Reply(dict(self._spending.changes_since(query.cursor, gateway.tenants)))
 
     @endpoint(

@@ -173,12 +173,16 @@ class UsageLedger:
             raise UsageUnavailable("a remote gateway cannot store usage")
         # The keys of other gateways have five segments, so they never match. The key must not
         # depend on the source, or a change of source would count the document twice.
-        writer = f"remote.{document.gateway}.{document.account}.{document.run}"
-        key = f"{document.day}.{writer}.{document.number}"
+        prefix = f"{document.day}.remote.{document.gateway}"
+        suffix = f"{document.run}.{document.number}"
+        key = f"{prefix}.{document.account}.{suffix}"
+        account_keys = f"{document.day}.*.*.{document.account}.*.*"
         try:
             await self._ensure_bucket(self._kv)
-            keys = await self._kv.keys(f"{document.day}.*.*.{document.account}.*.*") or []
-            if key not in keys and len(keys) >= limit:
+            # A document keeps its key when a change of the gateway's tenants changes the account.
+            if stored := await self._kv.keys(f"{prefix}.*.{suffix}"):
+                key = stored[0]
+            elif len(await self._kv.keys(account_keys) or []) >= limit:
                 raise TooManyDocuments
             await self._kv.put(key, document.content)
         except (NatsUnavailable, JetStreamError) as error:

@@ -25,6 +25,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
 
 REFRESH_INTERVAL: Final = 5.0
+_LOAD_RETRY_INTERVAL: Final = 1.0
 MAX_SPENDERS: Final = 100_000
 """Maximum callers per tenant and month. Groups have a separate limit of the same size."""
 _GUARANTEED_SPENDERS: Final = 1_000
@@ -134,6 +135,7 @@ class SpendingTracker:
         totals: this month's spending in all clusters.
         is_loaded: whether `totals` has been read at least once.
         on_change: callbacks that get the spenders that changed in, or were removed from, `totals`.
+            They also run after the first read, even if it found nothing.
         needed: set while any daily or monthly budget exists. Nothing is read otherwise.
     """
 
@@ -198,7 +200,7 @@ class SpendingTracker:
                 log(logging.WARNING, "unavailable", message)
             except Exception:  # a bug must not separate the clusters' budgets for good
                 _log.exception("could not refresh the spending")
-            await asyncio.sleep(REFRESH_INTERVAL)
+            await asyncio.sleep(REFRESH_INTERVAL if self.is_loaded else _LOAD_RETRY_INTERVAL)
 
     def _start_month(self, first_day: date) -> None:
         removed = list(self.totals)
@@ -209,6 +211,8 @@ class SpendingTracker:
         self._notify(removed)
 
     def _update(self, changes: Mapping[Spender, Spent]) -> None:
+        if self.is_loaded and not changes:
+            return
         self.totals.update(changes)
         self.is_loaded = True
         self._version += 1
@@ -217,6 +221,5 @@ class SpendingTracker:
         self._notify(changes.keys())
 
     def _notify(self, spenders: Collection[Spender]) -> None:
-        if spenders:
-            for callback in self.on_change:
-                callback(spenders)
+        for callback in self.on_change:
+            callback(spenders)

@@ -8,10 +8,10 @@ import pytest
 
 from smartgw.cli.main import main
 from tests.support.api_keys import change_key, make_key
-from tests.support.budget_gateway import CHAT
+from tests.support.budget_gateway import CHAT, BudgetGateway
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, Publisher, wait_until
-from tests.support.servers import Valkey
+from tests.support.servers import Sentinel, Valkey
 from tests.support.tenant_gateways import run_platform
 from tests.support.upstreams import Connection, Request, per_request
 
@@ -47,6 +47,17 @@ def wait_for_balance(gateway: Gateway, app: str, key: str, expected: dict[str, i
     )
 
 
+def wait_for_refusal(gateway: Gateway, app: str, key: str) -> None:
+    """Call until a budget rejects the call, and fail if any call is served before that."""
+
+    def is_refused() -> bool:
+        status = call(gateway, app, key)
+        assert status != 200
+        return status == 429
+
+    wait_until(is_refused)
+
+
 def test_two_clusters_share_budgets_through_failures(tmp_path: Path) -> None:
     with (
         Valkey() as valkey,
@@ -80,14 +91,7 @@ def test_two_clusters_share_budgets_through_failures(tmp_path: Path) -> None:
         # A new primary without any data does not admit a single call.
         valkey.kill()
         valkey.start()
-        statuses = []
-
-        def is_refused() -> bool:
-            statuses.append(call(east, east_app, ann))
-            return statuses[-1] == 429
-
-        wait_until(is_refused)
-        assert 200 not in statuses
+        wait_for_refusal(east, east_app, ann)
 
         # Spending stays with a rotated key, with the group that a key left, and under a new limit.
         ann = change_key(east, "POST", f"{ann_id}/rotate", {})["key"]
@@ -130,3 +134,60 @@ def test_a_remote_gateway_shares_budgets_and_enforces_them_when_cut_off() -> Non
         assert [call(edge, "chat", key) for _ in range(2)] == [200, 429]
         source.start()
         wait_for_balance(source, "chat", key, {"caller-month": 0})
+
+
+def test_groups_at_a_remote_gateway_that_gains_a_tenant_and_restarts() -> None:
+    with run_platform() as platform:
+        keys = {}
+        for tenant in ("acme", "beta"):
+            app = {"tenant": tenant, "protocol": "llm", "callers": ["keys"]}
+            platform.call_ok("PUT", f"apps/{tenant}", app)
+            platform.call_ok("PUT", f"budget-groups/team?tenant={tenant}", {"month": 300})
+            fields = {"tenant": tenant, "apps": [tenant], "budget_group": "team"}
+            keys[tenant] = platform.call_ok("POST", "keys", fields)["key"]
+        source = platform.gateway
+        (edge,) = platform.cluster.start(platform.remote_gateway("edge-1", "beta"))
+        platform.cluster.host(hundred_tokens, "beta")
+        assert call(edge, "beta", keys["beta"]) == 200
+        wait_for_balance(source, "beta", keys["beta"], {"group-month": 200})
+
+        # The new tenant sorts first, so the gateway's documents now count against its account.
+        platform.call_ok("PUT", "gateways/edge-1", {"tenants": ["acme", "beta"]})
+        wait_for_balance(edge, "acme", keys["acme"], {"group-month": 300})
+        assert [call(edge, "beta", keys["beta"]) for _ in range(3)] == [200, 200, 429]
+        edge.terminate()
+        assert platform.call_ok("GET", "usage?app=beta")["total"]["units"] == 300
+
+        wait_for_balance(source, "beta", keys["beta"], {"group-month": 0})
+        edge.start()
+        wait_for_refusal(edge, "beta", keys["beta"])
+
+
+def test_a_group_survives_a_failover_to_a_replica_that_lacks_its_count(tmp_path: Path) -> None:
+    with Valkey() as primary, Valkey("--replicaof", "127.0.0.1", str(primary.port)) as replica:
+        wait_until(lambda: "state=online" in primary.request("INFO", "replication"))
+        with Sentinel(primary) as sentinel:
+            redis = {"mode": "sentinel", "servers": [sentinel.url], "sentinel_primary": "counters"}
+            with BudgetGateway(tmp_path, {"redis": redis}) as metered:
+                gateway = metered.gateway
+                gateway.internal("/api/v3/budget-groups/team", "PUT", {"month": 200})
+                key_id, key = make_key(gateway, "*", budget_group="team")
+                app = metered.app(hundred_tokens, callers=["keys"]).app
+
+                def is_recorded() -> bool:
+                    status, body = gateway.internal("/api/v3/budgets")
+                    return status == 200 and json.loads(body)["budgets"][0]["used"] == 200
+
+                assert [call(gateway, app, key) for _ in range(3)] == [200, 200, 429]
+                wait_until(is_recorded, timeout=40)
+                primary.request("FLUSHALL")
+                wait_until(lambda: "group-month" not in replica.request("KEYS", "*"))
+                primary.kill()
+                wait_for_refusal(gateway, app, key)
+                assert "group-month" in replica.request("KEYS", "*")
+
+                # A group without keys still shows its spending after a restart.
+                change_key(gateway, "PUT", key_id, {"apps": ["*"]})
+                gateway.terminate()
+                gateway.start()
+                wait_until(is_recorded)

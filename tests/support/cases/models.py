@@ -85,7 +85,7 @@ class Catalogs:
         hosts: dict[str, Any] = {}
         pools.pool_for = lambda host: hosts[host.host_id]  # type: ignore[method-assign]
         self._path = Proxy(settings, pools, counters, None)
-        Metering(self._path, settings, random_key=bytes(32))
+        Metering(self._path, settings, random_key=bytes(32)).calls.gate.open()
         self._verifier = ForwardVerifier(loop, counters, lambda _: None)
         self._keys: dict[str, str] = {}
         table = RoutingTable(settings.base_domains, ())

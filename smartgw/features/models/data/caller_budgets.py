@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.proxy.limits.budgets import Budget
 from smartgw.proxy.limits.window import last_day_of_month
@@ -47,6 +48,7 @@ class CallerBudgets:
         model: str = "-",
         tenant: str = "",
         *,
+        owner: str = DEFAULT_TENANT,
         spender: Spender | None = None,
         spending: dict[str, Spent] | None = None,
     ) -> None:
@@ -56,6 +58,7 @@ class CallerBudgets:
             caller: a key without spaces that uniquely identifies the caller.
             model: the same kind of key for a catalog model, because each model has its own budget.
             tenant: see `Budget`.
+            owner: the app's tenant, whose spending the next owner of the app ID must not inherit.
             spender: the caller in the usage ledger, or None for an anonymous caller.
             spending: a live view of `SPENDING`.
         """
@@ -68,8 +71,8 @@ class CallerBudgets:
         spender_id = "" if spender is None else spender.id
         self._add(("caller-units", app_id, caller), limits.caller, _MINUTE)
         self._add(("app-units", app_id, model), limits.app, _MINUTE)
-        self._add(("caller-day", app_id, caller), limits.day, _DAY, spender_id)
-        self._add(("caller-month", app_id, caller), limits.month, _MONTH, spender_id)
+        self._add(("caller-day", app_id, owner, caller), limits.day, _DAY, spender_id)
+        self._add(("caller-month", app_id, owner, caller), limits.month, _MONTH, spender_id)
         group = limits.group
         if group is not None:
             spender_id = Spender(group.tenant, group=group.name).id
@@ -96,6 +99,11 @@ class CallerBudgets:
         self.budgets = (*self.budgets, budget)
         self.policies.append(LimitPolicy(name, limit, seconds, prefix, refills=refills))
         self._spender_ids.append(spender_id)
+
+    @property
+    def spans_clusters(self) -> bool:
+        """Whether the recorded spending applies to any of the budgets."""
+        return any(self._spender_ids)
 
     def remaining(self, results: Sequence[int], *, refills: bool) -> int | None:
         """Return the units left in the emptiest bucket or quota, or None without one.
@@ -124,7 +132,7 @@ class CallerBudgets:
         Because every charge carries the floor, a counter that was lost is repaired on first use.
         """
         spending = self._spending
-        if units == 1 and not (spending and any(self._spender_ids)):
+        if units == 1 and not (spending and self.spans_clusters):
             return self.budgets
         charges: list[Budget] = []
         for index, budget in enumerate(self.budgets):

@@ -17,7 +17,7 @@ from smartgw.proxy.hooks import Filter, Recorder
 from smartgw.proxy.limits.budgets import Charged
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
-from smartgw.proxy.worker.topics import BUDGET_GROUPS, KeyedTopic, Stage, merge_into
+from smartgw.proxy.worker.topics import BUDGET_GROUPS, KeyedTopic, Stage, Topic, merge_into
 from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw.settings.core import Settings
 from smartgw.settings.keys import key_files, load_gateway_identity
@@ -26,6 +26,8 @@ from smartgw_hosts import keyfile
 
 SPENDING: Final = KeyedTopic[Spent]("spending", Stage.AFTER_APPS, size=lambda spent: 40)
 """This month's spending by `Spender.id`."""
+SPENDING_LOADED: Final = Topic[None]("spending loaded", Stage.COMPLETE)
+"""Follows the first complete `SPENDING`."""
 _PURPOSE: Final = b"smartgw-resp-key"
 
 
@@ -35,6 +37,7 @@ def install(plane: LocalDataPlane) -> None:
     plane.extensions.append(metering)
     plane.handlers.subscribe(BUDGET_GROUPS, partial(merge_into, metering.calls.groups))
     plane.handlers.subscribe(SPENDING, partial(merge_into, metering.calls.spending))
+    plane.handlers.subscribe(SPENDING_LOADED, lambda _: metering.calls.gate.open())
 
 
 class Metering(Extension):

@@ -64,6 +64,7 @@ from smartgw.features.models.data.providers import (
 from smartgw.features.models.data.requested_model import is_form, requested_model, with_model
 from smartgw.features.models.data.salts import remove_client_salts, takes_salt, with_salt
 from smartgw.features.models.data.spending import Spender, Spent
+from smartgw.features.models.data.spending_gate import SpendingGate
 from smartgw.features.models.data.stored_responses import (
     StoredResponses,
     deployment_of,
@@ -123,6 +124,7 @@ class CallMeter(CallHandler):
     ) -> None:
         self.groups: dict[str, BudgetGroup] = {}
         self.spending: dict[str, Spent] = {}
+        self.gate = SpendingGate()
         self._proxy = proxy
         self._meter = proxy.limits.meter
         self._catalogs = catalogs
@@ -491,7 +493,15 @@ class CallMeter(CallHandler):
         if not known.budgets:
             return True
         call.charged = known
-        return self._charge(exchange, call, known)
+        if self.gate.is_open or not known.spans_clusters:
+            return self._charge(exchange, call, known)
+        if not self.gate.wait(partial(self._proxy.run, exchange, self._charge_after_wait, known)):
+            self._proxy.fail(exchange, Reason.OVERLOADED)
+        return False
+
+    def _charge_after_wait(self, exchange: Exchange, budgets: CallerBudgets) -> None:
+        if not exchange.stopped and self._charge(exchange, call_of(exchange), budgets):
+            self._proxy.run(exchange, self._proxy.router.dispatch, None)
 
     def _charge(self, exchange: Exchange, call: MeteredCall, budgets: CallerBudgets) -> bool:
         result = self._meter.begin(budgets.charge(call.units), self._on_charged, exchange)
@@ -517,6 +527,7 @@ class CallMeter(CallHandler):
                 caller=exchange.caller_key,
                 model=model_key,
                 tenant=exchange.tenant,
+                owner=owner,
                 spender=None if consumer is None else Spender(owner, vhost.app_id, consumer.text),
                 spending=self.spending,
             )

@@ -19,29 +19,12 @@ from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.telemetry.counters import StoreFault
 from tests.support.paths import REPO
-from tests.support.servers import Valkey, free_port
+from tests.support.servers import Sentinel, Valkey, free_port
 from tests.support.shared_counters import counters_client
 from tests.support.state_stores import until
 from tests.support.tcp_servers import listening, stop_listening
 
 SLOT = redis_discovery.slot_of("c1")
-
-
-class Sentinel(Valkey):
-    """A Sentinel with a quorum of one that monitors a server named `counters`."""
-
-    def __init__(self, watched: Valkey) -> None:
-        super().__init__("--sentinel")
-        self.conf = self.folder / "sentinel.conf"
-        self.conf.write_text(
-            f"port {self.port}\nbind 127.0.0.1\ndir {self.folder}\n"
-            f"sentinel monitor counters 127.0.0.1 {watched.port} 1\n"
-            "sentinel down-after-milliseconds counters 500\n"
-            "sentinel failover-timeout counters 3000\n"
-        )
-
-    def command(self) -> list[str]:
-        return [self.binary, str(self.conf), "--sentinel"]
 
 
 class ClusterNode(Valkey):

@@ -1,21 +1,25 @@
 """Which requests share a budget, and what is charged to it (contract 14.11 to 14.15)."""
 
 import json
+import time
 
 import pytest
 
 from smartgw.base.clock import SECOND
+from smartgw.features.models.data import spending_gate
 from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.caller_budgets import CallerBudgets
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.operations import FORMATS
 from smartgw.features.models.data.plan import CallPlan, plan
+from smartgw.features.models.data.spending import Spender, Spent
+from smartgw.features.models.data.spending_gate import SpendingGate
 from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import DAY
 from smartgw.routing.access_policy import LlmPolicy, TokenWeights, UnitBudgets
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer
+from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer, key_id_of
 
 ONLY_ONE = {
     "caller": UnitBudgets(caller=1),
@@ -61,6 +65,41 @@ async def test_apps_do_not_share_budgets(proxy: InProcessProxy, budget: str) -> 
     for app in ("shop", "wiki"):
         proxy.put_app(app, callers=["keys"], budget={budget: 1})
         assert await admitted(proxy, app, key, key) == [True, False]
+
+
+@pytest.mark.parametrize("budget", ["day", "month"])
+async def test_the_next_owner_of_an_app_id_inherits_no_spending(
+    proxy: InProcessProxy, budget: str
+) -> None:
+    for tenant in ("acme", "beta"):
+        proxy.put_app("shop", tenant, budget={budget: 1})
+        assert [await proxy.send("shop") for _ in range(2)] == [ADMITTED, "rate_limited"]
+
+
+async def test_calls_wait_for_the_first_recorded_spending(proxy: InProcessProxy) -> None:
+    proxy.calls.gate = SpendingGate()
+    proxy.put_app("shop", callers=["keys"], budget={"month": 5})
+    proxy.put_app("wiki", callers=["keys"], budget={"caller": 5})
+    keys = [proxy.put_key(name, "*") for name in ("ann", "bob")]
+    calls = [proxy.exchange("shop", bearer(key)) for key in keys]
+    for call in calls:
+        proxy.proxy.accept(call)
+    assert await admitted(proxy, "wiki", *keys) == [True, True]
+
+    ann = Spender("default", "shop", key_id_of("ann"))
+    proxy.calls.spending[ann.id] = Spent(int(time.time()) // 86_400, 5, 5)
+    proxy.calls.gate.open()
+    assert [await proxy.outcome(call) for call in calls] == ["rate_limited", ADMITTED]
+
+
+async def test_a_gateway_that_is_cut_off_stops_waiting(
+    proxy: InProcessProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(spending_gate, "LOAD_TIMEOUT", 0)
+    proxy.calls.gate = SpendingGate()
+    proxy.put_app("shop", callers=["keys"], budget={"month": 1})
+    key = proxy.put_key("ann", "shop")
+    assert await admitted(proxy, "shop", key, key) == [True, False]
 
 
 @pytest.mark.parametrize("lowered", ["app", "key"])
