@@ -48,6 +48,8 @@ _REASONS_WITH_DETAIL = frozenset(
 _GRPC_REJECTION_STATUSES: Final = frozenset((400, 404, 405, 415, 426, 501, 505))
 """Statuses with which an HTTP/1 server rejects a gRPC call."""
 _NO_RESPONSE: Final = (Reason.UPSTREAM_MALFORMED, Reason.UPSTREAM_RESET)
+_MAX_SDK_WAIT: Final = 60
+"""The most seconds that a model SDK should wait. Anthropic's would sleep until the next month."""
 
 ALL_METHODS = b"GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
 
@@ -95,6 +97,8 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
         lines.append(b"Retry-After: 1")
     elif wait:
         lines.append(b"Retry-After: %d" % wait)
+        if wait > _MAX_SDK_WAIT and is_model_api(exchange):
+            lines.append(b"X-Should-Retry: false")
     elif reason in _BEARER:
         lines.append(b"WWW-Authenticate: Bearer")
     elif answer.status == 405:

@@ -27,6 +27,7 @@ EXPOSED: Final = (
     b"X-RateLimit-Limit-Tokens",
     b"X-RateLimit-Remaining-Tokens",
     b"X-RateLimit-Reset-Tokens",
+    b"X-Should-Retry",
 )
 """The gateway's response headers that scripts may read."""
 

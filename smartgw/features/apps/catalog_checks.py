@@ -1,22 +1,35 @@
 """Rejects writes that leave a catalog unable to use one of its deployments."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from ipaddress import ip_address, ip_network
 from typing import Final
 
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import secret_key
-from smartgw.features.apps.queries import SENDERS, bypasses_policy, get_app, get_rules
+from smartgw.features.apps.queries import (
+    SENDERS,
+    TENANT_POLICIES,
+    bypasses_policy,
+    get_app,
+    get_rules,
+)
 from smartgw.features.apps.records import App, app_of_key, app_of_rules_key
-from smartgw.routing.rules.document import HOSTS
+from smartgw.routing.rules.document import HOSTS, UpstreamUrl
+from smartgw.routing.rules.egress import Networks
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
+from smartgw_hosts.protocol.addresses import AddressRefused
+
+AddressFilter = Callable[[UpstreamUrl, Iterable[str], Networks | None], object]
+"""Raises AddressRefused if a URL may use none of these addresses. See `Dialer.allowed`."""
 
 _UNUSABLE: Final = "unusable_catalog"
 _ELSEWHERE: Final = frozenset(("urls", "app"))
 """The kinds of upstream that send requests somewhere other than the app's own hosts."""
 
 
-def check_catalogs(state: ConfigState, change: StateChange) -> None:
+def check_catalogs(allowed: AddressFilter, state: ConfigState, change: StateChange) -> None:
     """Raise ChangeRefused if a change to a catalog, or to an app that it deploys, breaks it.
 
     Existing faults are tolerated, so that they never block a suspension or a partial repair.
@@ -31,8 +44,8 @@ def check_catalogs(state: ConfigState, change: StateChange) -> None:
         old = get_app(state, app_id)
         if (new := get_app(after, app_id)) is None:
             continue
-        known = set(() if old is None else _faults(state, old))
-        for reason, message in sorted(set(_faults(after, new)) - known):
+        known = set(() if old is None else _faults(allowed, state, old))
+        for reason, message in sorted(set(_faults(allowed, after, new)) - known):
             if author.permissions.can_access(new.effective_tenant):
                 raise ChangeRefused(reason, f"catalog {app_id}: {message}")
             raise ChangeRefused(
@@ -51,7 +64,7 @@ def _affected_catalogs(state: ConfigState, change: StateChange) -> set[str]:
     return catalogs
 
 
-def _faults(state: ConfigState, catalog: App) -> Iterator[tuple[str, str]]:
+def _faults(allowed: AddressFilter, state: ConfigState, catalog: App) -> Iterator[tuple[str, str]]:
     """Yield an error reason and a message for each part of a catalog that cannot work."""
     tenant = catalog.effective_tenant
     deployments = catalog.deployments
@@ -66,10 +79,35 @@ def _faults(state: ConfigState, catalog: App) -> Iterator[tuple[str, str]]:
                 f"not exist; run: smartgw secrets set NAME --tenant {tenant}"
             )
             yield "unknown_secret", message
+        for url in () if deployment.provider is None else deployment.provider.upstream.urls:
+            if refusal := _address_refusal(allowed, state, tenant, url):
+                message = (
+                    f'deployment "{deployment.deployment_id}" of model "{model}" is unreachable, '
+                    f"because {refusal}; use a public https URL, or connect the server with "
+                    "`smartgw host` and deploy its app"
+                )
+                yield _UNUSABLE, message
     for app_id in {deployment.app_id for _, deployment in deployments} - {"", catalog.app_id}:
         # An app without a record is fine, because its first host will register it.
         if (app := get_app(state, app_id)) and (fault := _app_fault(state, catalog, app)):
             yield _UNUSABLE, f"app {app_id} cannot serve a deployment if {fault}"
+
+
+def _address_refusal(
+    allowed: AddressFilter, state: ConfigState, tenant: str, url: UpstreamUrl
+) -> str | None:
+    """Return why the gateway would refuse to dial a URL, if that is known without DNS."""
+    try:
+        address = ip_address("127.0.0.1" if url.host == "localhost" else url.host)
+    except ValueError:
+        return None
+    policy = state.index(TENANT_POLICIES).get(tenant)
+    granted = () if policy is None else tuple(map(ip_network, policy.networks))
+    try:
+        allowed(url, [str(address)], None if tenant == DEFAULT_TENANT else granted)
+    except AddressRefused as refusal:
+        return str(refusal)
+    return None
 
 
 def _app_fault(state: ConfigState, catalog: App, app: App) -> str | None:

@@ -70,7 +70,11 @@ class AppsFeature(Feature):
             context.store.checks.append(
                 lambda state, change: check_policies(state, change, time.time())
             )
-            context.store.checks.append(check_catalogs)
+            context.store.checks.append(
+                lambda state, change: check_catalogs(
+                    context.data_plane.local.pools.dialer.allowed, state, change
+                )
+            )
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context

@@ -165,7 +165,8 @@ class WebhooksApi(Endpoints, tag="webhooks"):
         try:
             check_ip_in_url(self._context, webhook)
         except ValueError as refusal:
-            raise BadBody(("/url", str(refusal))) from None
+            advice = "use a public https URL, or an address in an allowed network"
+            raise BadBody(("/url", f"{refusal}; {advice}")) from None
 
     async def _add_delivery(self, rows: Sequence[dict[str, Any]]) -> None:
         if not rows:

@@ -199,7 +199,10 @@ def test_a_tenant_is_confined_and_rotates_its_key_everywhere(site: Site) -> None
     assert site.outcome("apps/own", catalog(site.hosted()), ACME) == (409, "unknown_secret")
     assert site.outcome("apps/own", catalog({"url": "http://ai.example"}), ACME)[0] == 403
     site.put("secrets/key?tenant=acme", {"value": "first"})
+    assert site.outcome("apps/own", catalog(site.hosted()), ACME) == (409, "unusable_catalog")
+    site.put("tenants/acme", {"networks": ["127.0.0.0/8"]})
     app = site.create(site.hosted(), tenant="acme")
+    site.put("tenants/acme", {"networks": []})
     assert (site.call(app).status, site.requests) == (502, [])
     site.put("tenants/acme", {"networks": ["127.0.0.0/8"]})
     assert site.call(app).status == 200
@@ -251,6 +254,8 @@ def test_a_token_for_one_app_cannot_redirect_the_key(site: Site) -> None:
         {},
         {"app": "gpu", "url": "https://ai.example"},
         {"app": "gpu", "secret": "key"},
+        {"url": "http://203.0.113.9:11434"},
+        {"url": "https://[fe80::1]"},
         {"url": "https://ai.example", "header": "x-api-key"},
         {"url": "https://ai.example/v1/chat/completions"},
         {"url": f"https://me:{KEY}@ai.example"},

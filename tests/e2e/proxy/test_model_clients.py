@@ -179,6 +179,10 @@ def test_token_headers_describe_the_tightest_budget(metered: BudgetGateway, host
     assert answer.header("x-ratelimit-remaining-tokens") == "100"
     assert re.fullmatch(r"(\d+h)?(\d+m)?\d+s", answer.header("x-ratelimit-reset-tokens"))
     assert "the caller's daily budget has 100 of 1,000 left" in message(answer)
+    if int(answer.header("retry-after")) > 60:
+        assert answer.header("x-should-retry") == "false"
+        uncapped = post(metered, daily, {"messages": [{"role": "user", "content": "x" * 100}]})
+        assert re.search(r"needs 1\d\d tokens", message(uncapped))
 
 
 @pytest.mark.parametrize("is_catalog", [True, False])

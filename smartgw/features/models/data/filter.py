@@ -481,7 +481,9 @@ class CallMeter(CallHandler):
         call.charge_started = True
         limit = call.max_units
         if limit is not None and call.units > limit:
-            text = f"the request needs up to {_amount(call)}, but the limit is {limit:,}"
+            text = (
+                f"the request needs up to {_amount(call, call.units)}, but the limit is {limit:,}"
+            )
             if call.plan is not None and call.plan.cap is not None:
                 text += (
                     f"; shorten the prompt (estimated at {call.plan.prompt:,} tokens)"
@@ -566,8 +568,9 @@ class CallMeter(CallHandler):
         if left is not None and left < call.min_units:
             call.denied = call.min_units
         exchange.retry_after = -(-wait // SECOND)
+        needed = _amount(call, call.denied or call.units)
         exchange.detail = (
-            f"the request needs {_amount(call)}, but {call.charged.shortfall(results)}; "
+            f"the request needs {needed}, but {call.charged.shortfall(results)}; "
             f"retry in {exchange.retry_after} s"
         )
         self._proxy.fail(exchange, Reason.RATE_LIMITED)
@@ -904,11 +907,11 @@ def _invalid_body(exchange: Exchange, error: BadCall) -> Reason:
     return Reason.INVALID_REQUEST_BODY
 
 
-def _amount(call: MeteredCall) -> str:
+def _amount(call: MeteredCall, units: int) -> str:
     """Format a call's reservation, as tokens if each token costs one unit."""
     llm = call.llm
     in_tokens = call.format is not None and llm is not None and llm.weights == TokenWeights()
-    return pluralize(call.units, "token" if in_tokens else "unit")
+    return pluralize(units, "token" if in_tokens else "unit")
 
 
 def _forbidden_model(exchange: Exchange, model: str) -> Reason:

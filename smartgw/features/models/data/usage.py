@@ -188,9 +188,10 @@ class UsageReader:
         estimator = self.estimator
         if estimator is None or (output := estimator.max_output()) is None:
             return None
-        # A server that counts the prompt only at the end starts its stream with a count of 0.
+        # A server that counts the prompt only at the end starts its stream with 0 or a low guess.
         known = self.known or _NO_TOKENS
-        return TokenCounts(known.input or estimator.prompt, known.cached, max(known.output, output))
+        prompt = max(known.input, estimator.prompt)
+        return TokenCounts(prompt, known.cached, max(known.output, output))
 
     def feed(self, payload: bytes) -> bytes:
         """Parse the next chunk of the body, and return the bytes to forward to the client."""

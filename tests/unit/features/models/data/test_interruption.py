@@ -64,13 +64,15 @@ def test_a_stopped_stream_costs_its_prompt_its_output_and_the_margin(operation: 
     assert stream.cost(answers=2) == RESERVED
 
 
-def test_the_prompt_is_estimated_unless_the_server_has_reported_it() -> None:
+def test_the_prompt_is_estimated_unless_the_server_reports_more() -> None:
     assert Stream(prompt="the " * 100).send(TEXT[CHAT]).cost() == BASE + 104
     assert Stream(prompt="1234" * 100).send(TEXT[CHAT]).cost() == BASE + 404
     uncounted = START | {"message": {"usage": {"input_tokens": 0, "output_tokens": 1}}}
     stream = Stream("messages", system="the " * 100)
     assert stream.send(uncounted, TEXT["messages"]).cost() == BASE + 105
-    assert Stream("messages").send(START, TEXT["messages"]).cost() == 9 + 2 + MARGIN_TOKENS
+    assert Stream("messages").send(START, TEXT["messages"]).cost() == BASE + 2
+    start = START | {"message": {"usage": {"input_tokens": 900, "output_tokens": 1}}}
+    assert Stream("messages").send(start, TEXT["messages"]).cost() == 900 + 2 + MARGIN_TOKENS
 
 
 @pytest.mark.parametrize(
