@@ -6,10 +6,10 @@ from smartgw.features.models.data.caller_budgets import CallerBudgets
 from smartgw.features.models.data.cap_refusal import CapKey, HeldRefusal
 from smartgw.features.models.data.fallback import Fallback
 from smartgw.features.models.data.held_body import HeldBody
+from smartgw.features.models.data.key_mask import KeyMask
 from smartgw.features.models.data.model_list import ModelListFilter
 from smartgw.features.models.data.operations import CallFormat
 from smartgw.features.models.data.plan import CallPlan, with_reserved_cap
-from smartgw.features.models.data.providers import KeyMask
 from smartgw.features.models.data.response_ids import StoredCall
 from smartgw.features.models.data.usage import Settlement, UsageReader, settle
 from smartgw.routing.access_policy import (
