@@ -11,6 +11,9 @@ from smartgw.telemetry.model_counts import CallReport, ModelHistograms, ModelLab
 
 MAX_KEYS: Final = 1000
 """The maximum number of rows per tenant in each `TrafficCounts` table between two reports."""
+_MAX_API_KEY_ROWS: Final = 10_000
+"""Additional rows of `calls` for API keys, because a row's key determines its budget group."""
+_API_KEY_ID_LENGTH: Final = 12
 _SECTION_BITS: Final = 1024
 _SECTION_BYTES: Final = 64
 ANONYMOUS: Final = "(anonymous)"
@@ -164,8 +167,11 @@ class TrafficCounts:
         """Add usage numbers to a row of `calls`."""
         row = self.calls.get(key)
         if row is None:
-            app_id, _, status, refused, model = key
-            if not self._take_row("calls", app_id):
+            app_id, caller, status, refused, model = key
+            has_row = self._take_row("calls", app_id)
+            if not has_row and len(caller) == _API_KEY_ID_LENGTH and caller.isalnum():
+                has_row = self._take_row("api_key_calls", app_id, _MAX_API_KEY_ROWS)
+            if not has_row:
                 # Overflow rows keep the app id, because usage is billed. Reducing the status to its
                 # class limits these rows to a few per app.
                 key = (app_id, OTHER, status // 100 * 100, refused, model)
@@ -267,11 +273,11 @@ class TrafficCounts:
         if key in counts or self._take_row(table, key[0]):
             counts[key] = counts.get(key, 0) + count
 
-    def _take_row(self, table: str, app_id: str) -> bool:
+    def _take_row(self, table: str, app_id: str, capacity: int = MAX_KEYS) -> bool:
         """Charge a new row to the tenant of an app. Return False if its share is used up."""
         quota = self.quotas.get(table)
         if quota is None:
-            quota = TableQuota(MAX_KEYS)
+            quota = TableQuota(capacity)
             self.quotas[table] = quota
         tenant = self.tenants.get(app_id, "")
         if not quota.available(tenant):

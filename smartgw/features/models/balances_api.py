@@ -8,6 +8,7 @@ from typing import Any
 from pydantic import Field
 
 from smartgw.base import slices
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.models import MAX_PAGE, Model, Time
 from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope, Reply, endpoint
 from smartgw.control.api.resources import top_rows
@@ -133,7 +134,7 @@ class BudgetEvents:
         state = self._context.state
         day = _today()
         async for spender, spent in slices.sliced(dict(self._spending.totals).items()):
-            if None not in audiences and spender.tenant not in audiences:
+            if audiences.isdisjoint(audience_of(state, spender)):
                 continue
             for balance in balances_of(state, spender, spent, day):
                 if balance.state != "ok":
@@ -142,13 +143,23 @@ class BudgetEvents:
                     yield _observation(state, balance, "exhausted")
 
 
+def audience_of(state: ConfigState, spender: Spender) -> tuple[str | None, ...]:
+    """Return whose webhooks get a spender's events. None stands for the platform.
+
+    Quotas limit keys and groups, but a tenant's remote gateway or issuer can invent other callers.
+    """
+    if spender.tenant == DEFAULT_TENANT or spender.group or api_key_of(state, spender):
+        return None, spender.tenant
+    return (spender.tenant,)
+
+
 def _observation(state: ConfigState, balance: Balance, threshold: BalanceState) -> Observation:
     """Each threshold is a subject of its own, so that one large call reports both."""
     return Observation(
         subject=repr((*balance.spender, balance.period, balance.resets_at, threshold)),
         state=threshold,
         reason=str(balance.limit),
-        audience=(None, balance.spender.tenant),
+        audience=audience_of(state, balance.spender),
         identity={},
         details=partial(_balance_json, state, balance),
         # The next gateway to send events may have older totals, or a clock that is behind.

@@ -45,6 +45,8 @@ from smartgw.proxy.auth.api_keys import ApiKey
 DOCUMENTS_PER_TENANT: Final = 100
 DOCUMENTS_PER_GATEWAY: Final = 10
 """Together they limit the documents that a tenant's remote gateways can store for one day."""
+_MAX_CLOCK_SKEW: Final = 60
+"""Seconds by which a day may be reported early. A later day hides today's spending from budgets."""
 
 
 class UsageDocumentQuery(Model):
@@ -114,8 +116,8 @@ class RemoteUsageApi(Endpoints, tag="gateways"):
         """
         gateway = remote_caller(self._context, call)
         state = loaded_store(self._context).state
-        # Tomorrow is allowed because the clocks may differ around midnight.
-        if not -1 <= (today() - query.day).days <= MAX_DAYS:
+        midnight = calendar.timegm(query.day.timetuple())
+        if midnight > time.time() + _MAX_CLOCK_SKEW or (today() - query.day).days > MAX_DAYS:
             message = f"day: must be within the last {MAX_DAYS} days; check the gateway's clock"
             raise bad_parameter("day", message)
 
@@ -129,11 +131,11 @@ class RemoteUsageApi(Endpoints, tag="gateways"):
         except ValueError as error:
             raise BadBody(("", f"is not a valid usage document: {error}")) from None
         # A document covers a whole day, so the time of a use is not known.
-        midnight = min(calendar.timegm(query.day.timetuple()), time.time())
+        used_at = min(midnight, time.time())
         for row, _ in read_document(content):
             key = state.get(api_key_record_key(row.caller), ApiKey)
             if key is not None and key.tenant in gateway.tenants:
-                self._context.credential_use.note(key.key_id, midnight)
+                self._context.credential_use.note(key.key_id, used_at)
         # The limit is per tenant, because a tenant can register gateways under ever new names.
         account = gateway.tenants[0]
         registered = tokens_in(state, TokenRole.GATEWAY)

@@ -116,7 +116,8 @@ class _Day:
                 self._pairs.add(pair)
             if pair in self._pairs:
                 return pair
-        return UsageKey(OTHER, f"(tenant {tenant})" if tenant else OTHER, tenant=tenant)
+        caller = f"(tenant {tenant})" if tenant else OTHER
+        return UsageKey(OTHER, caller, tenant=tenant, group=key.group)
 
 
 class UsageBook:

@@ -5,6 +5,7 @@ import json
 import ssl
 import time
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -247,6 +248,8 @@ def test_submitted_usage_is_validated_and_limited(site: Site) -> None:
     assert [submit(*rows), submit(*rows)] == [204, 204]
     assert submit(("gone", "epsilon", -1)) == submit(("gone", "epsilon", [])) == 400
     assert submit(day="2001-01-01") == 400
+    # This is tomorrow, except shortly before midnight.
+    assert submit(day=(datetime.now(UTC) + timedelta(days=1, minutes=5)).date()) == 400
     assert usage_of(site, "caller=liar")["calls"] == 3
     limit = DOCUMENTS_PER_TENANT + DOCUMENTS_PER_GATEWAY
     assert {submit(number=number) for number in range(limit)} == {204}

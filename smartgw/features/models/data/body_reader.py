@@ -8,7 +8,14 @@ import json
 import re
 from typing import Final
 
-from smartgw.features.models.data.layouts import BARE_FILE, PLAIN, TOP_LEVEL_ONLY, Layout, fold
+from smartgw.features.models.data.layouts import (
+    BARE_FILE,
+    PLAIN,
+    ROUTING,
+    TOP_LEVEL_ONLY,
+    Layout,
+    fold,
+)
 from smartgw.routing.access_policy import LlmPolicy
 
 MAX_DEPTH: Final = 512
@@ -488,9 +495,13 @@ class BodyReader:
         child = layout.fields.get(name)
         if child is None and layout.spellings:
             known = layout.spellings.get(fold(name))
-            if known is not None:
+            if known is not None and layout.fields[known] is ROUTING:
+                child = ROUTING
+            elif known is not None:
                 detail = f'the field "{known.decode()}" must be spelled exactly like this'
                 raise BadCall(detail, _pointer(known, len(self._open)))
+        if child is ROUTING:
+            raise routing_error(name, len(self._open))
         if child is TOP_LEVEL_ONLY:
             detail = f"`{name.decode()}` must be a top-level field, not in `{self._field.decode()}`"
             raise BadCall(detail, _pointer(self._field, 1))
@@ -508,6 +519,12 @@ class BodyReader:
 
     def _syntax_error(self) -> BadCall:
         return BadCall(f"the body is not valid JSON at byte {self._base_offset + self._offset}")
+
+
+def routing_error(name: bytes, depth: int = 1) -> BadCall:
+    """Return the error for a field that would override the gateway's routing."""
+    detail = f"remove `{name.decode()[:64]}`, which could select another model, server or account"
+    return BadCall(detail, _pointer(name, depth))
 
 
 def _pointer(name: bytes, depth: int) -> str:

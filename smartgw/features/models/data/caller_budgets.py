@@ -66,6 +66,9 @@ class CallerBudgets:
         self.budgets: tuple[Budget, ...] = ()
         self.policies: list[LimitPolicy] = []
         self._tenant = tenant
+        if spender is None and (limits.day or limits.month):
+            # Anyone can create these long-lived counters, so they have their own counter quota.
+            self._tenant = f"{tenant}/anonymous"
         self._spending = spending
         self._spender_ids: list[str] = []
         spender_id = "" if spender is None else spender.id

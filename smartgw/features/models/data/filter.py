@@ -39,7 +39,7 @@ from smartgw.features.models.data.decompression import CODINGS, MAX_RATIO
 from smartgw.features.models.data.fallback import DECLINED, is_repeatable
 from smartgw.features.models.data.held_body import PARSE_STEP_BYTES, HeldBody
 from smartgw.features.models.data.interruption import StreamEstimator, estimator_for
-from smartgw.features.models.data.layouts import PLAIN, RESPONSES
+from smartgw.features.models.data.layouts import FIXED_COST, RESPONSES
 from smartgw.features.models.data.model_list import ModelListFilter, list_filter, retrieved_model
 from smartgw.features.models.data.model_router import ModelRouter
 from smartgw.features.models.data.models import Catalogs, content_type
@@ -232,7 +232,7 @@ class CallMeter(CallHandler):
             return Reason.UNSUPPORTED_ENCODING
         media_type = content_type(exchange.request)
         is_json = call.format is not None or not is_form(media_type)
-        layout = PLAIN if call.format is None else call.format.layout
+        layout = FIXED_COST if call.format is None else call.format.layout
         if call.stored is not None:
             is_json = True
             layout = RESPONSES

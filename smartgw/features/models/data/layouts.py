@@ -25,6 +25,50 @@ OPTION_GROUPS: Final = (
     "extra_body",
 )
 """Nested objects in which engines and other proxies also accept the fields above."""
+_ROUTING_FIELDS: Final = (
+    # OpenRouter and Vercel
+    "models",
+    "route",
+    "provider",
+    "preset",
+    "providerOptions",
+    # LiteLLM
+    "fallbacks",
+    "context_window_fallbacks",
+    "context_window_fallback_dict",
+    "content_policy_fallbacks",
+    "model_list",
+    "model_id",
+    "deployment_id",
+    "custom_llm_provider",
+    "user_config",
+    "router_settings_override",
+    "api_base",
+    "base_url",
+    "api_key",
+    "api_version",
+    "organization",
+    "headers",
+    "extra_headers",
+    "litellm_credential_name",
+    "azure_ad_token",
+    "aws_access_key_id",
+    "aws_secret_access_key",
+    "aws_session_token",
+    "aws_role_name",
+    "aws_profile_name",
+    "aws_region_name",
+    "aws_bedrock_runtime_endpoint",
+    "vertex_credentials",
+    "vertex_project",
+    "vertex_location",
+    "mock_response",  # can fake a 429, which starts a cooldown
+    "mock_testing_fallbacks",
+    "mock_testing_context_fallbacks",
+    "mock_testing_content_policy_fallbacks",
+    "mock_testing_rate_limit_error",
+)
+"""Fields that make a provider use another model, destination or account."""
 
 
 def fold(name: bytes) -> bytes:
@@ -78,6 +122,8 @@ PLAIN: Final = Layout()
 """A value that contains no files and no fields that the gateway reads."""
 TOP_LEVEL_ONLY: Final = Layout()
 """A field that must not appear at this position."""
+ROUTING: Final = Layout()
+"""A field that would bypass a key's model restrictions and the model's price."""
 BARE_FILE: Final = Layout(is_data=True)
 """A string that is a file by itself, without an object that describes it."""
 
@@ -154,10 +200,12 @@ _OPTIONS: Final = _plain((*OUTPUT_LIMITS, *OUTPUT_MINIMUMS, *ANSWER_COUNTS))
 _SETTINGS: Final = ("model", "stream", "store", "background")
 _STORED_STATE: Final = ("previous_response_id", "conversation", "request_id")
 _INPUTS: Final = ("input", "messages", "prompt", "prompt_embeds")
+_ROUTING: Final = dict.fromkeys(_ROUTING_FIELDS, ROUTING)
 # Proxies such as LiteLLM merge this object into the top level, after the gateway has checked it.
 _EXTRA_BODY: Final = Layout(
     {
         **_OPTIONS,
+        **_ROUTING,
         **dict.fromkeys(
             (*_SETTINGS, *_STORED_STATE, *_INPUTS, "stream_options", "extra_body"), TOP_LEVEL_ONLY
         ),
@@ -165,12 +213,14 @@ _EXTRA_BODY: Final = Layout(
 )
 _EVERY_CALL: Final = {
     **_plain(_SETTINGS),
+    **_ROUTING,
     "stream_options": Layout(_plain(("include_usage",))),
     "extra_body": _EXTRA_BODY,
 }
 _GENERATION: Final = {**_OPTIONS, **dict.fromkeys(OPTION_GROUPS, Layout(_OPTIONS)), **_EVERY_CALL}
 _DOCUMENTS: Final = Layout({"content": Layout(item=_CHAT_PART)}, item=_content(_CHAT_PART))
 
+FIXED_COST: Final = Layout({**_ROUTING, "extra_body": _EXTRA_BODY})
 CHAT: Final = Layout({**_GENERATION, "messages": _CHAT_MESSAGES})
 COMPLETIONS: Final = Layout({**_GENERATION, **_plain(("prompt", "prompt_embeds"))})
 RESPONSES: Final = Layout(

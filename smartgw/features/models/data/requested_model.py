@@ -8,8 +8,9 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from smartgw.features.models.data.body_reader import BadCall
+from smartgw.features.models.data.body_reader import BadCall, routing_error
 from smartgw.features.models.data.held_body import HeldBody
+from smartgw.features.models.data.layouts import FIXED_COST
 from smartgw_hosts.protocol.ids import check_text
 
 MAX_PARTS: Final = 1_000
@@ -91,7 +92,11 @@ def _delimiter(content_type: bytes) -> bytes:
 
 
 def _model_of_form(body: bytes, content_type: bytes, default: str | None) -> str:
-    parts = _parts(body, _delimiter(content_type))
+    parts = list(_parts(body, _delimiter(content_type)))
+    for part in parts:
+        name = part.name.partition(b"[")[0].lower()
+        if name in FIXED_COST.fields:
+            raise routing_error(name)
     matches = [part for part in parts if part.name.lower() == b"model"]
     if not matches:
         return _validate_model(default)

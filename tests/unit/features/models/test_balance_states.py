@@ -5,9 +5,11 @@ from datetime import date
 import pytest
 
 from smartgw.features.models.balances import Balance
+from smartgw.features.models.balances_api import audience_of
 from smartgw.features.models.data.spending import Spender
 from smartgw.features.models.spending import MonthSums
 from smartgw.features.models.usage import UsageBook, filter_document
+from smartgw.state.config_state import ConfigState
 from smartgw.telemetry.traffic_counts import TrafficCounts
 
 CALLER = Spender("acme", "chat", "alice")
@@ -43,3 +45,9 @@ def test_a_rejection_reaches_the_totals_on_a_day_without_spending() -> None:
     sums.put("1970-01-02.writer", filter_document(book.documents("1970-01-02")[0], bool))
     spent = sums.take_changes()[CALLER]
     assert (spent.denied_on(1), spent.denied_on(2)) == (90, 0)
+
+
+def test_callers_that_a_tenant_can_invent_do_not_reach_platform_webhooks() -> None:
+    state = ConfigState()
+    assert audience_of(state, CALLER) == ("acme",)
+    assert audience_of(state, Spender("acme", group="team")) == (None, "acme")

@@ -75,3 +75,14 @@ def test_a_full_day_keeps_usage_with_its_tenant(monkeypatch: pytest.MonkeyPatch)
     assert rows[UsageKey("app19", OTHER, tenant="noisy")].units == 1
     assert rows[UsageKey(OTHER, "(tenant noisy)", tenant="noisy")].units == 80
     assert rows[UsageKey("shop", "key", tenant="quiet")].units == 1
+
+
+def test_a_group_keeps_its_usage_when_the_tables_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(usage, "MAX_ROWS", 10)
+    counts = TrafficCounts()
+    for number in range(MAX_KEYS):
+        counts.count_call((f"app{number}", "issuer subject", 200, False, ""), [1, 1])
+    counts.count_call(("shop", key_id_of("anna"), 200, False, ""), [1, 7])
+    ledger = UsageBook()
+    ledger.add(DAY, counts.calls, groups={key_id_of("anna"): "team"})
+    assert [sums.units for key, sums in ledger.rows(DAY).items() if key.group] == [7]

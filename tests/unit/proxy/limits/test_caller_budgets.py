@@ -184,3 +184,14 @@ def test_a_client_cannot_avoid_usage_reporting_through_stream_options() -> None:
     assert "stream_options" not in plan_chat(LlmPolicy(), budget=None, stream=None).changes
     with pytest.raises(BadCall, match="stream_options"):
         plan_chat(LlmPolicy(), budget=None, stream=True, stream_options=[])
+
+
+def test_anonymous_counters_leave_room_for_key_holders(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("smartgw.proxy.limits.budgets.MAX_QUOTAS", 10)
+    memory = MemoryBudgets(Table(Span.of(60), 10))
+    limits = UnitBudgets(month=1)
+    for address in range(20):
+        memory.charge(CallerBudgets(limits, "shop", str(address)).budgets, 0, DAY)
+    holder = CallerBudgets(limits, "shop", "anna", spender=Spender("default", "shop", "anna"))
+    assert isinstance(memory.charge(holder.budgets, 0, DAY), Charged)
+    assert isinstance(memory.charge(holder.budgets, 0, DAY), Refused)

@@ -213,3 +213,12 @@ def test_a_missing_model_is_added_only_on_request() -> None:
     body = held(b'{"input": "hi"}', b"application/json")
     assert json.loads(b"".join(with_model(body, "a", add=False))) == {"input": "hi"}
     assert json.loads(b"".join(with_model(body, "a", add=True))) == {"input": "hi", "model": "a"}
+
+
+@pytest.mark.parametrize("field", ["models", "route", "api_base", "apiKey", "fallbacks"])
+def test_a_caller_cannot_override_the_providers_routing(field: str) -> None:
+    plan_call(CHAT, {"metadata": {field: "x"}})
+    with pytest.raises(BadCall, match=f"remove `{field}`"):
+        plan_call(CHAT, {field: "x"})
+    with pytest.raises(BadCall, match=f"remove `{field}`"):
+        plan_call("embeddings", {"extra_body": {field: "x"}})
