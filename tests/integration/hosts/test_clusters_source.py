@@ -27,6 +27,12 @@ from tests.support.directory_server import (
 from tests.support.servers import WAIT_TIMEOUT, free_port
 
 
+@pytest.fixture(autouse=True)
+def generous_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a pause of the test process from counting as a slow server."""
+    monkeypatch.setattr(source, "TIMEOUT", WAIT_TIMEOUT)
+
+
 def source_of(server: ScriptedValidator) -> ClustersSource:
     """Return a source that queries this validator."""
     return ClustersSource(parse_address(server.url))

@@ -46,7 +46,7 @@ def client(listening: Mock) -> Any:
 def test_a_response_is_held_back(client: Any) -> None:
     """3.6: a response is paused for a slow client instead of being buffered in full."""
     client.send_head(client.exchange, 200, b"", [], 1 << 40, b"", False)
-    assert client.exchange.upstream.pause_reading.called
+    assert client.exchange.pause_response.called
 
 
 def test_a_websocket_is_held_back(client: Any) -> None:

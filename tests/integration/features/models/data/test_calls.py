@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from smartgw.features.models.data.body_reader import (
@@ -85,7 +85,9 @@ def test_only_strict_json_is_accepted(body: dict[str, Any], data: st.DataObject)
         parse_object(bytes(text))
         is_valid = True
     except ValueError as error:
-        is_valid = "out of range" in str(error)  # a number such as 1e999, which is valid JSON
+        # The parser stops at a number such as 1e999, so the rest may or may not be valid JSON.
+        assume("out of range" not in str(error))
+        is_valid = False
     reader = BodyReader()
     try:
         reader.feed(bytes(text))
