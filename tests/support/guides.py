@@ -35,7 +35,9 @@ MARKS = [
 """The `pytestmark` of a test that uses simulated machines."""
 
 _BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
-_NEEDS_INTERNET = "needs the internet"
+_NEEDS_INTERNET = re.compile(
+    r"apt-get |docker (build|push) |(\S*pip|npm) install |\./install --role "
+)
 _LAST_OUTPUT = {"init": "smartgw invite gateway", "join": "firewall", "host": "https://"}
 """What the commands that keep running print when they are done."""
 
@@ -55,7 +57,7 @@ def documented_commands(text: str) -> Iterator[Command]:
         for line in re.sub(r" *\\\n *", " ", textwrap.dedent(block)).splitlines():
             if named := re.match(r"# On ([\w-]+)", line):
                 machine = named[1]
-            elif line and not line.startswith("#") and _NEEDS_INTERNET not in line:
+            elif line and not line.startswith("#") and not _NEEDS_INTERNET.match(line):
                 yield Command(re.sub(r"  +# .*", "", line), machine)
 
 

@@ -333,6 +333,12 @@ def test_commands_in_pages_exist(path: Path, words: list[str]) -> None:
         assert program in SYSTEM_PROGRAMS
 
 
+def test_each_shell_block_is_for_one_machine() -> None:
+    """Docs: the copy button copies a whole block, so only its first line may name a machine."""
+    mixed = [text for path in PAGES for text in blocks(path, "sh") if "\n# On " in text]
+    assert mixed == []
+
+
 def test_documented_owner_output_is_accurate(capsys: pytest.CaptureFixture[str]) -> None:
     """The `smartgw apps owner` output in docs/features/clusters.md matches the real output."""
     text = (REPO / "docs/features/clusters.md").read_text()
