@@ -284,11 +284,7 @@ PARTS: dict[str, dict[str, Callable[[], str]]] = {
         "flask": app("flask", "flask_app.py"),
         "django-settings": app("", "django_settings.py"),
         "django": app("django", "django_app.py"),
-        "fastapi": app("fastapi", "fastapi_app.py"),
         "express": app("express", "express_app.js"),
-        "socketio": app("socketio", "socketio_app.js"),
-        "tus": app("tus", "tus_app.js"),
-        "git": app("git", "git_app.py"),
         "nginx": app("", "nginx.conf"),
     },
 }
