@@ -26,7 +26,7 @@ services:
     build:
       context: ../..
       dockerfile: infra/docker/Dockerfile
-    command: init --domain ${DOMAIN:-apps.localhost} --address gateway --token-store /tokens --agent-hostname ${AGENT_HOSTNAME:-*}
+    command: init --domain ${DOMAIN:-apps.localhost} --address gateway --token-store /tokens
     hostname: gateway
     ports: ["80:80", "443:443"]
     volumes: ["gateway:/var/lib/smartgw", "tokens:/tokens"]

@@ -148,7 +148,8 @@ multicluster:
   # In every release but the first, a Secret whose key `token` is from `smartgw invite gateway`.
   tokenSecret: ""
   service:
-    # Required: the networks that the other clusters' connections come from.
+    # Required: the networks that the other clusters' connections come from. Add the load
+    # balancers' own subnets if they replace the source address or probe the pods directly.
     loadBalancerSourceRanges: []
     loadBalancerClass: ""
     annotations: {}

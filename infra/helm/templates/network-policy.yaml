@@ -46,8 +46,12 @@ spec:
               kubernetes.io/metadata.name: {{ required "Set metrics.serviceMonitor.prometheusNamespace, so that the NetworkPolicy admits Prometheus." .Values.metrics.serviceMonitor.prometheusNamespace | quote }}
     {{- end }}
     {{- if .Values.multicluster.enabled }}
-    # NATS, for other clusters. Their load balancers filter by source, and may then replace it.
+    # NATS, for other clusters. The load balancers' filter does not apply to this cluster's pods.
     - ports: [{ port: 4222 }, { port: 6222 }]
+      from:
+        {{- range .Values.multicluster.service.loadBalancerSourceRanges }}
+        - ipBlock: { cidr: {{ quote . }} }
+        {{- end }}
     {{- end }}
     # All other ports, such as those of NATS, Valkey and the internal listener.
     - from:

@@ -64,7 +64,7 @@ def run_with_compose(guide: Guide, operator: Operator, engine: Engine) -> None:
     operator.save("docker-1", "infra/docker/.env", guide.file("infra/docker/.env"))
     operator.internet.add_record("*.apps.example.com", "A", engine.machine.address)
     init = " ".join(guide.file(COMPOSE_FILE).partition("command: >-")[2].split())
-    assert f"{init.partition(' --email')[0]} hostname:" in " ".join(compose.split())
+    assert f"{init.partition(' --agent-app')[0]} hostname:" in " ".join(compose.split())
     use_test_ca(operator, init)
     change_directory = guide.next("cd ").line
 

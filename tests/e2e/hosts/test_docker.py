@@ -33,6 +33,10 @@ WORKERS = 2
 TIMEOUT = 120.0
 PATHS_FILE = """
 services:
+  gateway:
+    command: >-
+      init --domain apps.localhost --address gateway --token-store /tokens
+      --agent-hostname www.shop.example
   shop:
     hostname: web
     labels:
@@ -334,7 +338,7 @@ def test_the_compose_example_serves_two_apps_over_https(compose_engine: Engine) 
 
 
 def test_compose_services_share_a_hostname(compose_engine: Engine) -> None:
-    """13.35: paths, policies, several ports and HTTPS, next to the unedited example."""
+    """13.35: paths, policies, several ports and HTTPS, in an override of the example."""
     engine = compose_engine
     compose = install_compose()
     home = engine.machine.disk / "home"

@@ -250,6 +250,15 @@ def test_the_documented_values_connect_to_other_gateways() -> None:
     assert "smartgw.svc" not in str(objects)
 
 
+def test_only_the_listed_networks_reach_nats_in_a_second_release() -> None:
+    """19.17: other pods could otherwise bypass the load balancers' source ranges."""
+    objects = render({}, file=documented_values("# west.yaml"))
+    policies = [item["spec"] for item in objects if item["kind"] == "NetworkPolicy"]
+    rules = [rule for policy in policies for rule in policy.get("ingress", ())]
+    (nats,) = (rule for rule in rules if {"port": 4222} in rule.get("ports", ()))
+    assert nats["from"] == [{"ipBlock": {"cidr": "198.51.100.0/24"}}]
+
+
 def test_the_documented_values_for_a_second_release_are_all_required() -> None:
     file = documented_values("# west.yaml")
     services = {

@@ -94,6 +94,11 @@ def test_compose_commands_are_accepted() -> None:
     assert 'CMD ["serve", "--config", "/etc/smartgw/smartgw.toml"]' in dockerfile
 
 
+def test_compose_allows_no_hostnames_in_labels() -> None:
+    """Containers inherit labels, so the author of any image could otherwise claim a hostname."""
+    assert "--agent-hostname" not in COMPOSE
+
+
 def test_dockerfile_copies_only_existing_files() -> None:
     dockerfile = (INFRA / "docker/Dockerfile").read_text()
     copied = [line.split()[1:-1] for line in dockerfile.splitlines() if line.startswith("COPY ")]
