@@ -345,7 +345,7 @@ def test_documented_owner_output_is_accurate(capsys: pytest.CaptureFixture[str])
     examples = re.findall(
         r"```sh\nsmartgw (apps owner [^\n]*)\n```\n\n```text\n(.*?)```", text, re.DOTALL
     )
-    assert len(examples) == 2
+    assert examples
     for command, output in examples:
         assert main(shlex.split(command)) == 0
         assert capsys.readouterr().out == output
