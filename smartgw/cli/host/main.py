@@ -146,6 +146,12 @@ def _start(args: argparse.Namespace) -> int:
     if uses_tunnel:
         tunnel.fill_missing_options(args)
     else:
+        # With --check, the option also names the gateways to query for the host's state.
+        if args.gateway and (args.raw or args.http2) and not args.check:
+            args.usage_error(
+                "--gateway cannot guard the writes of a direct host with --raw or --http2; "
+                "use a tunnel, or omit --gateway to run without the write guard"
+            )
         _fill_missing_options(args)
     # A source explains in a warning why it cannot list containers.
     check_level = "warning" if args.source else "error"

@@ -294,6 +294,8 @@ def test_a_host_in_another_language_serves(tunnel_setup: TunnelSetup, tmp_path: 
     [
         (["--tunnel", "https://gw.example"], "--tunnel also requires: --app, --id, --key"),
         (["--join", "smartgw-join:bm90aGluZw"], "invalid join token"),
+        (["--key", "a", "--gateway", "http://10.0.0.2:9080", "--raw"], "cannot guard the writes"),
+        (["--key", "a", "--gateway", "http://10.0.0.2:9080", "--http2"], "cannot guard the writes"),
         (
             *(["--tunnel", "https://a.example", "--app", "a", "--id", "a", "--key", "a", "--raw"],),
             "--raw cannot be used with --tunnel, because tunnels carry HTTP/2",
