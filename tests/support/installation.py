@@ -5,7 +5,11 @@ from __future__ import annotations
 import json
 import os
 import signal
-from collections.abc import Mapping
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, Self
 
@@ -19,6 +23,21 @@ from tests.support.programs import SMARTGW, Program, run
 from tests.support.servers import WAIT_TIMEOUT, free_port
 
 DOMAIN = "apps.test"
+
+
+@contextmanager
+def static_site(folder: Path) -> Iterator[str]:
+    """Serve the page `hello` from a new subfolder, and yield its URL."""
+    site = folder / "site"
+    site.mkdir()
+    (site / "index.html").write_text("hello")
+    handler = partial(SimpleHTTPRequestHandler, directory=str(site))
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
 
 
 class InstalledMachine:

@@ -36,6 +36,7 @@ from tests.support.dashboard import (
 from tests.support.demo import Demo, demo_request
 from tests.support.demo_faults import RunningDemo, add_unverified_domain, unverified_host
 from tests.support.gateway import Cluster, wait_until
+from tests.support.installation import InstalledMachine, static_site
 from tests.support.programs import run
 from tests.support.servers import Nats
 
@@ -108,6 +109,7 @@ def main() -> None:
 
 async def capture_docs(traffic_seconds: float) -> None:
     """Replace the images in the README and the docs."""
+    await capture_first_app()
     with busy_demo(traffic_seconds) as demo, Chromium() as chromium:
         async with open_url(chromium, sign_in_link(demo)) as dashboard:
             await dashboard.go("?range=15m")
@@ -118,6 +120,21 @@ async def capture_docs(traffic_seconds: float) -> None:
             await dashboard.click("Review changes")
             await dashboard.fill("How to apply", "canary")
             await save_for_docs(dashboard, "dashboard-review.png", "dark", height=DIALOG_HEIGHT)
+
+
+async def capture_first_app() -> None:
+    """Show an installation like the one in the first-app tutorial."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        static_site(Path(folder)) as url,
+        InstalledMachine(Path(folder)) as machine,
+        Chromium() as chromium,
+    ):
+        machine.set_up("init", "--domain=apps.localhost", f"--app=shop={url}")
+        _, output, _ = machine.run("dashboard", "--json")
+        async with open_url(chromium, json.loads(output)["link"]) as dashboard:
+            await dashboard.go("apps/shop")
+            await save_for_docs(dashboard, "dashboard-first-app.png", "light", height=DIALOG_HEIGHT)
 
 
 async def save_for_docs(dashboard: Dashboard, name: str, theme: str, height: int | None) -> None:
