@@ -156,13 +156,17 @@ def removal(state: ConfigState, machine: Machine) -> StateChange:
     return {**_token_revocation(state, machine), **_put(replace(machine, state="removed"))}
 
 
+def gateway_token_revocation(state: ConfigState) -> StateChange:
+    """Return the change that revokes all gateway tokens."""
+    tokens = state.listed_records(TOKENS, EnrollmentToken)
+    return {token_key(token.token_id): None for token in tokens if token.role == "gateway"}
+
+
 def _token_revocation(state: ConfigState, machine: Machine) -> StateChange:
     """Revoke all gateway tokens, and the hosts that a machine runs for `init --app`."""
-    return {
-        token_key(token.token_id): None
-        for token in state.listed_records(TOKENS, EnrollmentToken)
-        if token.role == "gateway" or token.local_to == machine.id
-    }
+    tokens = state.listed_records(TOKENS, EnrollmentToken)
+    local = {token_key(token.token_id): None for token in tokens if token.local_to == machine.id}
+    return {**gateway_token_revocation(state), **local}
 
 
 def _deletion(state: ConfigState, machine: Machine) -> StateChange:

@@ -206,7 +206,10 @@ def test_suspension_survives_reapply_and_rollback(gateway_pair: list[Gateway]) -
     changes = [apply(gateway_pair[0], apps={"held": {"limit": limit}}) for limit in (5, 6)]
     suspended_app = {"limit": 6, "state": "suspended", "callers": ["keys"]}
     call(gateway_pair[0], "PUT", "/api/v3/apps/held", suspended_app)
-    assert apply(gateway_pair[0], apps={"held": {"limit": 6}})["warnings"][0]["code"] == "exposed"
+    assert (
+        apply(gateway_pair[0], apps={"held": {"limit": 6}}, force=True)["warnings"][0]["code"]
+        == "exposed"
+    )
     for change in changes:
         roll_back(gateway_pair[0], change, force=True)
     app = call(gateway_pair[0], "GET", "/api/v3/apps/held")

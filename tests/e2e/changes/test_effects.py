@@ -45,7 +45,7 @@ def patch(api: ApiClient, path: str, body: object, etag: str = "*") -> ApiRespon
 def test_every_way_to_make_a_change_has_the_same_warnings(api: ApiClient) -> None:
     path = f"{V3}/apps/vault"
     settings = {"callers": ["keys"], "hostnames": ["vault.example"], "budget": {"day": 9}}
-    change: dict[str, Any] = {"apps": {"vault": {}}}
+    change: dict[str, Any] = {"apps": {"vault": {"callers": ["anyone"]}}}
     api.put(path, {})
     protected = api.post(f"{V3}/changes", {"apps": {"vault": settings}})
     assert protected["warnings"] == []
@@ -67,6 +67,34 @@ def test_every_way_to_make_a_change_has_the_same_warnings(api: ApiClient) -> Non
         ], (method, target, body)
         if result.get("dry_run"):
             assert api.get(path) == before
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "default"),
+    [
+        ("callers", ["keys"], ["anyone"]),
+        ("exposure", "internal", "auto"),
+        ("policy", "office", None),
+        ("tenant", "omitted", None),
+    ],
+)
+def test_omitting_a_protection_needs_force(
+    api: ApiClient, field: str, value: object, default: object
+) -> None:
+    """16.2: a file that forgets a field neither opens an app nor takes it from its tenant."""
+    api.put(f"{V3}/policies/office", {"plugins": [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]})
+    path = f"{V3}/apps/{field}"
+    change = {"apps": {field: {"limit": 5}}}
+    api.put(path, {field: value})
+    for body in (change, {**change, "rollout": "canary"}):
+        assert api.request("POST", f"{V3}/changes", body).detail("reason") == "needs_force"
+        assert api.get(path)[field] == value
+    assert api.post(f"{V3}/changes", {**change, "dry_run": True})["warnings"][0]["needs_force"]
+
+    for deliberate in ({**change, "force": True}, {"apps": {field: {field: default}}}):
+        api.put(path, {field: value})
+        api.post(f"{V3}/changes", deliberate)
+        assert api.get(path)[field] == default
 
 
 def test_losing_a_guard_is_reported_without_a_body(api: ApiClient, cli: Cli) -> None:

@@ -208,6 +208,18 @@ def test_a_staged_rollout_on_one_gateway_waits_for_requests(platform: Platform) 
     wait_until(lambda: platform.call_ok("GET", path)["state"] == "rolled_back", 60)
 
 
+def test_pruning_a_zone_needs_force(platform: Platform, run: Run) -> None:
+    """16.2: a rollback cannot restore a zone, so a missing file must not delete it."""
+    write("dns/keep.json", manager="dns", apps={"beside-zone": {}})
+    write("dns/zone.json", zones={"pruned.example": {"text": ZONE}})
+    run("apply dns")
+    Path("dns/zone.json").unlink()
+    assert "zones/pruned.example is deleted" in run("apply dns --prune", code=1)
+    assert platform.call("GET", "dns/zones/pruned.example").status == 200
+    run("apply dns --prune --force")
+    assert platform.call("GET", "dns/zones/pruned.example").status == 404
+
+
 def test_apply_manages_domains_zones_and_tenants(platform: Platform, run: Run) -> None:
     """Each kind is created, diffed, skipped when unchanged, and pruned."""
     write("all/keep.json", manager="all", apps={"kept": {}})

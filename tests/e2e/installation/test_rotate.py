@@ -167,9 +167,12 @@ def test_offline_host_is_named_and_the_rotation_survives_a_power_loss(tmp_path: 
         machine.api.put("/api/v3/apps/shop", {})
         _enroll(machine, tmp_path / "laptop.seed")
         old_key = machine.directory.cluster_key.read_text()
+        token_id = machine.api.post("/api/v3/join-tokens", {"role": "gateway"})["token_id"]
+        assert token_id in json.dumps(machine.api.get("/api/v3/join-tokens"))
 
         code, output, _ = machine.run("gateways", "rotate", "cluster-key", "--timeout", "0")
         assert code == 1
+        assert token_id not in json.dumps(machine.api.get("/api/v3/join-tokens"))
         assert "continues by itself" in output
         wait_until(
             lambda: "lack the new key: laptop" in machine.run("gateways", "rotate", "--status")[1]

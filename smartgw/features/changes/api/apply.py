@@ -80,11 +80,12 @@ from smartgw.features.changes.managers import (
     is_live,
 )
 from smartgw.features.dns.api.zones import ZonesApi
-from smartgw.features.dns.records import head_key
+from smartgw.features.dns.records import head_key, origin_of_key
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim, claim_of_key
 from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.effects import Effect
 from smartgw.state.interface import (
     MAX_CHANGE,
     ChangeRefused,
@@ -95,6 +96,7 @@ from smartgw.state.interface import (
     StateUnavailable,
     authorship,
     note_unchanged,
+    warn,
 )
 from smartgw.state.kinds import encode, kind_at, path_of
 from smartgw.state.service import reserved_names
@@ -410,6 +412,9 @@ class ApplyApi(Endpoints, tag="changes"):
         }
         orphans = find_orphans(document, managed, manager, guard=body.prune and not body.force)
         if body.prune:
+            for key in filter(origin_of_key, orphans):
+                message = f"{path_of(key)} is deleted, and a rollback cannot restore it"
+                warn(desired, Effect(key, "removed", message, needs_force=True))
             document = document.without(orphans)
             orphans = []
         assignments = assignments_for_apply(document, desired, manager, rollout=is_rollout)

@@ -62,6 +62,7 @@ from smartgw.features.rollouts.api import RolloutView, RolloutWrite
 from smartgw.features.tenants.api import TenantWrite, tenant_of
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy import app_rules
+from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.rules.document import Rules, RulesRefused
 from smartgw.routing.rules.plugin_entry import check_policy_name
 from smartgw.state.config_state import ConfigState, StateChange
@@ -245,7 +246,7 @@ class ChangeDocument:
         errors: Validation errors that do not depend on the shared state.
         invalid: The keys of the records that have such errors.
         stateless: The keys of apps and tenants whose state is omitted and is therefore preserved.
-        with_owner: The keys of the apps that specify `owner`. All others keep their current owner.
+        app_fields: The fields that each app specifies, by key. A rollback has none.
         sources: Maps the key of each new domain claim to the app that the domain is moving from.
         expected: The ETag that each record must have, by key, or None if it must not exist.
         zones: The zones by origin. They are stored separately from `contents`.
@@ -260,7 +261,7 @@ class ChangeDocument:
     errors: list[BodyError] = field(default_factory=list)
     invalid: set[str] = field(default_factory=set)
     stateless: set[str] = field(default_factory=set)
-    with_owner: set[str] = field(default_factory=set)
+    app_fields: dict[str, set[str]] = field(default_factory=dict)
     undone: dict[str, Content] = field(default_factory=dict)
     undone_at: float = 0.0
     sources: dict[str, str] = field(default_factory=dict)
@@ -315,7 +316,18 @@ class ChangeDocument:
             elif content != get_rules(desired, app_id):
                 assert isinstance(content, bytes | None)
                 change |= _rules_records(desired, app_id, content)
+        self._warn_about_omissions(desired)
         return change
+
+    def _warn_about_omissions(self, desired: ConfigState) -> None:
+        """Require `force` if an app loses a protection only because a field is missing."""
+        for key, fields in self.app_fields.items():
+            old = desired.record(key)
+            new = self.contents[key]
+            if isinstance(old, App) and isinstance(new, App):
+                for name in sorted(_protections(old) - _protections(new) - fields):
+                    message = f'app {old.app_id} loses its "{name}" field, which the change omits'
+                    warn(desired, Effect(key, "exposed", message, needs_force=True))
 
     def _claims(self, desired: ConfigState, key: str, requested: Content) -> StateChange:
         """Return the claims to write. Only a rollback takes a token or a state from `requested`."""
@@ -356,7 +368,8 @@ class ChangeDocument:
         if isinstance(requested, App):
             if isinstance(undone, App) and not same_placement(requested, undone):
                 raise needs_move(current, requested.owner)
-            requested = keep_placement(requested, current, sets_owner=key in self.with_owner)
+            sets_owner = "owner" in self.app_fields.get(key, ())
+            requested = keep_placement(requested, current, sets_owner=sets_owner)
         if isinstance(undone, App) and with_facts(undone, current) != undone:
             return (
                 with_later_facts(requested, undone, current)
@@ -399,6 +412,18 @@ class ChangeDocument:
                 if not is_valid and app_key(other_id) not in self.invalid:
                     message = f"app {other_id} is not registered in the same tenant"
                     yield f"{pointer_to(key)}/upstreams/{name}/app", message
+
+
+def _protections(app: App) -> set[str]:
+    """Return the fields that restrict who can call or manage an app."""
+    access = app.access or OPEN_ACCESS
+    restricts = {
+        "callers": not access.anyone,
+        "exposure": access.internal,
+        "policy": app.policy is not None,
+        "tenant": app.effective_tenant != DEFAULT_TENANT,
+    }
+    return {name for name, is_set in restricts.items() if is_set}
 
 
 def _warn_about_restored_trust(desired: ConfigState, earlier: SharedSettings) -> None:
@@ -538,8 +563,7 @@ def _content(
         record = app_of(name, validated(AppWrite, data))
         if "state" not in value:
             document.stateless.add(app_key(name))
-        if "owner" in value:
-            document.with_owner.add(app_key(name))
+        document.app_fields[app_key(name)] = set(value)
     elif section == "tenants":
         tenant = validated(TenantWrite, data)
         record = tenant_of(name, tenant)
