@@ -24,10 +24,9 @@ from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.gateways.clusters.problems import directory_findings
 from smartgw.proxy.plugins.python.process import command
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw.settings.core import ANY_ADDRESS, Settings
+from smartgw.settings.core import Settings
 from smartgw.settings.load import ConfigError, ConfigProblem
 from smartgw.settings.scope import split_settings
-from smartgw.settings.values import split_host_port
 from smartgw.telemetry.problem import Subject, SubjectKind, render_finding
 from smartgw_hosts import keyfile
 from smartgw_hosts.ownership.clusters import MAX_BYTES, ListRefused, parse
@@ -178,10 +177,6 @@ def _summary(settings: Settings) -> Iterator[str]:
         f"internal {listen.internal}",
     ]
     yield from _labeled_lines("listens", listeners)
-    for address in settings.listen.private:
-        if split_host_port(address)[0] in ANY_ADDRESS:
-            text = f"listen.private is on every address: any client of {address} is trusted"
-            yield from _labeled_lines("WARNING", [text])
     yield from _labeled_lines("nats", settings.nats.servers)
     if settings.redis.servers:
         yield from _labeled_lines("redis", map(_without_credentials, settings.redis.servers))

@@ -152,6 +152,18 @@ class ListenConfig(Section):
         """The `host:port` of each port in `pool`."""
         return () if self.pool is None else expand_port_range(self.pool)
 
+    @field_validator("private")
+    @classmethod
+    def _check_private_addresses(cls, addresses: tuple[str, ...]) -> tuple[str, ...]:
+        for address in addresses:
+            host, port = split_host_port(address)
+            if not host.strip("0.:"):  # any spelling of 0.0.0.0 or ::
+                refuse(
+                    f"{address} would let every network call all apps without a credential",
+                    f'use the address of a private interface, such as "10.0.0.2:{port}"',
+                )
+        return addresses
+
     @field_validator("https", "peers", "edge", "private", "internal", "pool")
     @classmethod
     def _check_address_conflicts(cls, value: Addresses, info: ValidationInfo) -> Addresses:

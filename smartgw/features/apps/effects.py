@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from string import ascii_lowercase
 from typing import Final
 
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.deleted import get_marker
 from smartgw.features.apps.queries import (
     app_names,
@@ -43,7 +44,7 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
             "give it a label or a hostname"
         )
         yield Effect(key, "ineffective", message)
-    yield from _catalog_effects(after, old, new)
+    yield from _catalog_effects(before, after, old, new)
     if old is None or (old.policy, old.tenant) != (new.policy, new.tenant):
         yield from _policy_effects(before, after, new)
     if old is None:
@@ -122,18 +123,27 @@ def _lost_callers(old: App, new: App) -> Iterator[Effect]:
         yield Effect(key, "revoked", f"app {new.app_id} no longer accepts API keys")
 
 
-def _catalog_effects(after: ConfigState, old: App | None, new: App) -> Iterator[Effect]:
+def _catalog_effects(
+    before: ConfigState, after: ConfigState, old: App | None, new: App
+) -> Iterator[Effect]:
     """Say who can reach the new deployments of a catalog."""
-    added = deployments_of(new) - deployments_of(old)
-    for app_id in sorted(added):
-        if bypasses_policy(new, get_app(after, app_id)):
+    for app_id in sorted(deployments_of(new) - deployments_of(old)):
+        app = get_app(after, app_id)
+        if bypasses_policy(new, app):
             yield bypass_effect(new.app_id, app_id)
         elif not is_internal_app(after, app_id):
             message = f"app {app_id} is public, so catalog {new.app_id} does not protect it"
             yield Effect(app_key(app_id), "exposed", message)
-        else:
+        elif get_app(before, app_id) is not None and not is_internal_app(before, app_id):
             message = f"app {app_id} is internal: outside callers reach it only through a catalog"
             yield Effect(app_key(app_id), "notice", message)
+        if new.effective_tenant != (DEFAULT_TENANT if app is None else app.effective_tenant):
+            message = (
+                f"tenants that use app {app_id} share its prompt cache, unless its server "
+                "supports cache_salt (vLLM does; llama.cpp and Ollama do not)"
+            )
+            yield Effect(app_key(app_id), "notice", message)
+    added = _destinations(new) if old is None else _destinations(new) - _destinations(old)
     if added and not is_closed_app(after, new.app_id):
         message = f"anyone can call catalog {new.app_id}; to prevent that, set its callers to keys"
         yield Effect(app_key(new.app_id), "exposed", message)

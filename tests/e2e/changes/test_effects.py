@@ -179,12 +179,29 @@ def test_apps_set_changes_only_what_it_names(api: ApiClient, cli: Cli) -> None:
 
 
 def test_models_set_keeps_other_prices_and_the_default(api: ApiClient, cli: Cli) -> None:
-    output = cli("models set hub big one=gpu --default yes --price input=1 output=2")
+    output = cli(
+        "models set hub big one=gpu --callers anyone --default yes --price input=1 output=2"
+    )
     assert "anyone can call catalog hub" in output
     cli("models set hub small one=gpu --default no")
     cli("models set hub big --price output=3")
     app = api.get(f"{V3}/apps/hub")
     assert (app["catalog"]["default"], app["llm"]["prices"]["big"]["input"]) == ("big", 1)
+
+
+def test_a_new_catalog_requires_keys_and_warns_only_about_risks(api: ApiClient, cli: Cli) -> None:
+    assert "warning" not in cli("models set private-hub m one=new-gpu").lower()
+    assert api.get(f"{V3}/apps/private-hub")["callers"] == ["keys"]
+
+    cli("tenants set lender")
+    cli("apps set lent-gpu --tenant lender")
+    output = cli("models set private-hub other one=lent-gpu")
+    assert "lent-gpu is internal" in output
+    assert "share its prompt cache" in output
+
+    catalog = {"models": {"m": [{"id": "one", "url": "https://ai.example"}]}}
+    change = {"apps": {"open-hub": {"catalog": catalog}}, "dry_run": True}
+    assert "anyone can call" in str(api.post(f"{V3}/changes", change)["warnings"])
 
 
 def test_other_set_commands_edit_lists(api: ApiClient, cli: Cli) -> None:

@@ -147,7 +147,8 @@ def test_status_tells_a_public_gateway_how_to_use_compiled_code(
 ) -> None:
     """17.7: the problem names its fix, and the gateway stays ready."""
     monkeypatch.setenv("SMARTGW_NATIVE", "off")
-    gateway = cluster.gateway({"listen": {"private": [f"0.0.0.0:{free_port()}"]}})
+    listen = {"edge": [f"0.0.0.0:{free_port()}"], "edge_networks": ["127.0.0.0/8"]}
+    gateway = cluster.gateway({"listen": listen})
     try:
         wait_until(lambda: "not_compiled" in gateway.problems())
         assert gateway.internal("/readyz")[0] == 200

@@ -183,7 +183,9 @@ def test_each_deployment_of_a_model_gets_its_own_calls(
 
     def set_weights(*deployments: str) -> None:
         api = f"--endpoint=127.0.0.1:{gateway.internal_port}"
-        code, output, errors = run("models", "set", "acme", "chat", *deployments, api)
+        code, output, errors = run(
+            "models", "set", "acme", "chat", *deployments, "--callers=anyone", api
+        )
         assert code == 0, output + errors
 
     set_weights("stable=qwen:100", "canary=qwen:0")

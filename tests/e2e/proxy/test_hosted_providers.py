@@ -164,6 +164,16 @@ def test_a_redirect_does_not_move_other_callers(site: Site) -> None:
         assert (site.call(app, *headers).status, len(site.requests)) == (200, 2)
 
 
+@pytest.mark.parametrize("status", [401, 429])
+def test_one_rejected_caller_does_not_move_the_others(site: Site, status: int) -> None:
+    """13.28: the cooldown applies to everyone only after a second caller was rejected."""
+    app = site.create(site.hosted(f"/{status}"), {"url": site.url}, callers=["keys"])
+    keys = [site.platform.call_ok("POST", "keys?wait=60", {"apps": [app]})["key"] for _ in range(3)]
+    for key, attempts in zip(keys, (2, 2, 1), strict=True):
+        assert site.call(app, f"Authorization: Bearer {key}").status == 200
+        assert len(site.requests) == attempts
+
+
 def test_ollamas_paths_are_outside_the_version(site: Site) -> None:
     site.call(site.create(site.hosted("/base/v1")), path="/api/chat")
     assert site.requests[0].raw_target == b"/base/api/chat"

@@ -6,12 +6,13 @@ from __future__ import annotations
 
 import json
 import re
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
-from smartgw.cli.main import main
 from smartgw.features.models.data.model_list import MAX_BYTES
 from tests.support.api_keys import make_key
 from tests.support.budget_gateway import CHAT, BudgetGateway, stream
@@ -127,22 +128,6 @@ def test_a_client_cannot_choose_its_salt(metered: BudgetGateway, host: Host) -> 
     assert "`extra_body` must not contain `cache_salt`" in message(nested)
 
 
-def test_models_set_warns_about_shared_engine_caches(
-    metered: BudgetGateway,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    """13.19: `models set` warns about shared caches because a host's engine is unknown."""
-    monkeypatch.setenv("SMARTGW_ENDPOINT", f"http://127.0.0.1:{metered.gateway.internal_port}")
-    monkeypatch.setenv("SMARTGW_TOKEN", metered.gateway.operator_token())
-    catalog = metered.cluster.new_app()
-    assert main(["models", "set", catalog, "m", "gpu=llama"]) == 0
-    output = " ".join(capsys.readouterr().out.split())
-    assert "share its prompt cache, unless the engine supports cache_salt." in output
-    assert main(["models", "set", catalog, "m", "--price", "input=1"]) == 0
-    assert "cache_salt" not in capsys.readouterr().out
-
-
 def test_error_messages_give_the_reason_with_actual_values(
     metered: BudgetGateway, host: Host
 ) -> None:
@@ -183,6 +168,29 @@ def test_token_headers_describe_the_tightest_budget(metered: BudgetGateway, host
         assert answer.header("x-should-retry") == "false"
         uncapped = post(metered, daily, {"messages": [{"role": "user", "content": "x" * 100}]})
         assert re.search(r"needs 1\d\d tokens", message(uncapped))
+
+
+def test_a_call_that_only_reservations_block_is_retried_soon(metered: BudgetGateway) -> None:
+    """14.11: the client must not give up until the end of the month."""
+    received = threading.Event()
+    released = threading.Event()
+
+    def serve_slowly(connection: Connection) -> None:
+        connection.request()
+        received.set()
+        released.wait(60)
+        connection.reply(b"{}")
+
+    app = catalog(metered, metered.app(serve_slowly), callers=["keys"], budget={"month": 1_000})
+    key = key_for(metered, app, "small")
+    with ThreadPoolExecutor() as pool:
+        pool.submit(post, metered, app, {"max_tokens": 600}, key)
+        assert received.wait(60)
+        answer = post(metered, app, {"max_tokens": 600}, key)
+        released.set()
+    assert answer.status == 429
+    assert int(answer.header("retry-after")) <= 10
+    assert not answer.header_values("x-should-retry")
 
 
 @pytest.mark.parametrize("is_catalog", [True, False])

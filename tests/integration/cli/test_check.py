@@ -55,13 +55,14 @@ def test_the_summary_has_every_listener_and_service(
         assert expected in out
 
 
-def test_a_wildcard_private_listener_prints_a_warning(
-    file: Path, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("address", ["0.0.0.0:8082", "[::]:8082", "[0::0]:8082"])
+def test_a_wildcard_private_listener_is_rejected(
+    file: Path, capsys: pytest.CaptureFixture[str], address: str
 ) -> None:
-    """13.2: every client of `listen.private` is trusted, so it belongs on a private network."""
-    file.write_text(VALID_CONFIG + '[listen]\nprivate = ["0.0.0.0:8082"]\n')
-    assert main.main(["config", "check", "--config", str(file)]) == 0
-    assert "any client of 0.0.0.0:8082 is trusted" in capsys.readouterr().out
+    """13.14: every client of `listen.private` is trusted, so it belongs on a private network."""
+    file.write_text(VALID_CONFIG + f'[listen]\nprivate = ["{address}"]\n')
+    assert main.main(["config", "check", "--config", str(file)]) == 1
+    assert "without a credential" in capsys.readouterr().out
 
 
 def test_an_invalid_configuration_lists_every_error(

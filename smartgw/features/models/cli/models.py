@@ -26,8 +26,8 @@ from smartgw_hosts.protocol.ids import check_id
 EXAMPLES = """\
 A catalog is an app that has models instead of hosts. A client names a model, and the call goes to
 one of that model's deployments. A deployment has an ID, and either an app or a provider's URL.
-`set` creates the catalog if necessary. Deployments share the model's traffic, so list all of them
-or none. Changes apply within two seconds.
+`set` creates the catalog if necessary, and a new catalog requires API keys unless you pass
+--callers. Deployments share the model's traffic, so list all of them or none.
 
 Append options to a deployment with commas: `priority` (lower numbers are tried first, default 0),
 `model` (the name that its servers expect), and other `llm` settings such as `output`, `cap`,
@@ -41,7 +41,7 @@ The --llm-* options apply to the whole app. Without a model, `set` also changes 
 that has its own hosts.
 
 examples:
-  smartgw models create acme llama-3 stable=llama --callers keys --budget day=1000000
+  smartgw models create acme llama-3 stable=llama --budget day=1000000
   smartgw models set acme llama-3 stable=llama:90 canary=llama-next:10
   smartgw models set acme llama-3 gpu=llama spare=https://ai.example/v1,secret=ai,priority=1
   smartgw models set acme llama-3 --fallback-on 500,502
@@ -51,11 +51,6 @@ examples:
   smartgw models delete acme llama-3
 """
 
-_SHARED_CACHE = (
-    "Note: if several tenants use the same host, they share its prompt cache, unless the engine "
-    "supports cache_salt. vLLM does; llama.cpp and Ollama do not "
-    "(see docs/features/models.md)."
-)
 _DEPLOYMENT_FIELDS = ("secret", "header", "priority")
 _OPTION = re.compile(r",([a-z_.]+)=")
 
@@ -82,6 +77,8 @@ def _changes(args: argparse.Namespace, app: Item) -> dict[str, Any]:
     if args.default == "yes":
         catalog["default"] = args.model
     changes = changed_fields((CALLERS, BUDGET, *LLM_OPTIONS), args, app or {"callers": []})
+    if not app:
+        changes.setdefault("callers", ["keys"])
     if args.price is not None:
         llm = changes.get("llm", app.get("llm"))
         changes["llm"] = merge_patch(llm, {"prices": {args.model: optional_dict(args.price)}})
@@ -101,10 +98,6 @@ def _write(args: argparse.Namespace) -> int:
     lines = [f'Model "{args.model}" {text} catalog "{args.app}" ({names}).']
     if args.action != "delete":
         lines += response.changes
-        if any("app" in entry for entry in args.deployments):
-            lines.append(_SHARED_CACHE)
-        if "anyone" in app["callers"] and any("secret" in entry for entry in args.deployments):
-            lines.append("Warning: callers need no key to spend your credit. Add --callers keys.")
     return print_result(args, app["catalog"], lines)
 
 

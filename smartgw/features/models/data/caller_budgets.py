@@ -122,6 +122,22 @@ class CallerBudgets:
         ]
         return min(left) if left else None
 
+    def fits_recorded_spending(self, units: int, now: float) -> bool:
+        """Return whether the finished calls leave `units` in every daily and monthly budget.
+
+        `now` is Unix time. Anonymous callers have no recorded spending, so they get False.
+        """
+        if self._spending is None or not self.spans_clusters:
+            return False
+        day = int(now // _DAY)
+        for index, budget in enumerate(self.budgets):
+            spent = self._spending.get(self._spender_ids[index])
+            if spent is not None:
+                used = spent.in_month_of(day) if budget.monthly else spent.on(day)
+                if used + units > budget.limit:
+                    return False
+        return True
+
     def shortfall(self, results: Sequence[int]) -> str:
         """Describe the most depleted budget for an error message. See `LimitHeaders.results`."""
         index = tightest(self.policies, results)

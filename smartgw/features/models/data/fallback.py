@@ -166,6 +166,7 @@ class Cooldowns:
 
     def __init__(self) -> None:
         self._until: dict[CooldownKey, dict[str, float]] = {}
+        self._last_rejected: dict[CooldownKey, CooldownKey] = {}
 
     def start(self, key: CooldownKey, server: str, seconds: float, now: float) -> bool:
         """Start or extend a cooldown. Return whether the server was not cooling down already."""
@@ -178,6 +179,15 @@ class Cooldowns:
         if len(servers) > MAX_SERVERS:
             del servers[next(iter(servers))]
         return before <= now
+
+    def record_rejection(self, key: CooldownKey, now: float) -> bool:
+        """Record that a provider rejected a caller, and return whether it also rejects another."""
+        deployment = key._replace(caller="")
+        previous = self._last_rejected.pop(deployment, key)
+        self._last_rejected[deployment] = key
+        if len(self._last_rejected) > MAX_DEPLOYMENTS:
+            del self._last_rejected[next(iter(self._last_rejected))]
+        return previous != key and bool(self._active(previous, now))
 
     def active(self, key: CooldownKey, now: float) -> frozenset[str]:
         """Return the servers that are cooling down, for all callers or for the key's caller."""

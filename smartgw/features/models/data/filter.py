@@ -98,6 +98,7 @@ from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
 _MAX_CACHED_CALLERS: Final = 16_384
 """Maximum number of callers whose budget objects are cached."""
 _HTTP: Final[AppProtocol] = AppProtocol.HTTP
+_REFUND_WAIT_SECONDS: Final = 10
 _CONTINUE: Final = 100
 _REDIRECT: Final = 300
 _BODY_HEADERS: Final = frozenset((b"content-type", b"content-encoding"))
@@ -564,14 +565,18 @@ class CallMeter(CallHandler):
         if _refit(call, call.charged, results):
             self._meter.retract_refusal()
             return self._charge(exchange, call, call.charged)
+        exchange.retry_after = -(-wait // SECOND)
+        shortfall = call.charged.shortfall(results)
         left = call.charged.remaining(results, refills=False)
         if left is not None and left < call.min_units:
             call.denied = call.min_units
-        exchange.retry_after = -(-wait // SECOND)
+            reserves = call.terms.llm is not None
+            if reserves and call.charged.fits_recorded_spending(call.denied, time.time()):
+                exchange.retry_after = min(exchange.retry_after, _REFUND_WAIT_SECONDS)
+                shortfall += ", unless running calls use less than they reserved"
         needed = _amount(call, call.denied or call.units)
         exchange.detail = (
-            f"the request needs {needed}, but {call.charged.shortfall(results)}; "
-            f"retry in {exchange.retry_after} s"
+            f"the request needs {needed}, but {shortfall}; retry in {exchange.retry_after} s"
         )
         self._proxy.fail(exchange, Reason.RATE_LIMITED)
         return False

@@ -134,9 +134,7 @@ class ModelRouter(Selector):
             return True  # a 429 may be the peer's own limit, which must not be evaded
         pool = exchange.pool
         retry_after = headers.first_value(head.lines, b"retry-after")
-        # Some malformed calls cause a 500, so other callers must not avoid the server because of
-        # it.
-        self._cool_down(exchange, pool, retry_after, only_caller=head.status == 500)
+        self._cool_down(exchange, pool, retry_after, status=head.status)
         cause = FallbackCause.DECLINED if head.status in DECLINED else FallbackCause.ERROR
         if pool is None or not self._take_retry(exchange, cause):
             forwarded = exchange.forward_token is not None and exchange.deployed is not None
@@ -171,8 +169,7 @@ class ModelRouter(Selector):
             f"the provider of deployment {deployed.deployment_id} responded with {status}; "
             "check its URL and secret"
         )
-        # A prompt can cause a 403, and an unknown path a redirect. Neither must affect others.
-        self._cool_down(exchange, pool, only_caller=status != 401)
+        self._cool_down(exchange, pool, status=status)
         if status != 403:
             pool.last_error = detail
             _log(logging.WARNING, pool.address, f"Catalog {deployed.catalog_id}: {detail}")
@@ -226,10 +223,9 @@ class ModelRouter(Selector):
     def stream_failed(self, exchange: Exchange, status: int) -> None:
         """Avoid a server that sent an error event. `status` is 0 if the event has none."""
         if status in DECLINED:
-            self._cool_down(exchange, exchange.pool)
+            self._cool_down(exchange, exchange.pool, status=status)
         elif not 400 <= status < 500:
-            # A call can provoke such an error, so other callers keep using the server.
-            self._cool_down(exchange, exchange.pool, only_caller=True)
+            self._cool_down(exchange, exchange.pool, status=500)
 
     def _count_fallback(self, exchange: Exchange, cause: FallbackCause) -> None:
         _fallback_of(exchange).count += 1
@@ -241,14 +237,23 @@ class ModelRouter(Selector):
         pool: ConnectionPool | None,
         retry_after: bytes | None = None,
         *,
-        only_caller: bool = False,
+        status: int = 0,
     ) -> None:
-        """Make later calls avoid the model server behind a host or a peer."""
+        """Make later calls avoid the model server behind a host or a peer.
+
+        If the call itself may have caused the server's `status`, only its caller is affected.
+        """
         if pool is None or exchange.request.method != b"POST":
             return
         if pool.cluster_id and call_of(exchange).pinned_host is not None:
             return  # the call could use only one of the peer's hosts
         key = _cooldown_key(exchange, remote=pool.cluster_id not in ("", self._proxy.cluster))
+        deployed = exchange.deployed
+        if status in (401, 429) and deployed is not None and deployed.provider is not None:
+            # These usually concern the whole account, but an oversized call also gets 429.
+            only_caller = not self._cooldowns.record_rejection(key, self._loop.time())
+        else:
+            only_caller = status in (403, 500) or 300 <= status < 400
         if not only_caller:
             key = key._replace(caller="")
         seconds = cooldown_seconds(retry_after, time.time())

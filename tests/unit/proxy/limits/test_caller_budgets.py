@@ -195,3 +195,13 @@ def test_anonymous_counters_leave_room_for_key_holders(monkeypatch: pytest.Monke
     holder = CallerBudgets(limits, "shop", "anna", spender=Spender("default", "shop", "anna"))
     assert isinstance(memory.charge(holder.budgets, 0, DAY), Charged)
     assert isinstance(memory.charge(holder.budgets, 0, DAY), Refused)
+
+
+def test_only_the_current_periods_spending_rules_out_a_refund() -> None:
+    spender = Spender("default", "chat", "ann")
+    spending = {spender.id: Spent(day=0, day_units=90, month_units=90)}
+    limits = UnitBudgets(day=100, month=150)
+    budgets = CallerBudgets(limits, "chat", "ann", spender=spender, spending=spending)
+    for now, left in ((0.0, 10), (86_400.0, 60)):
+        assert budgets.fits_recorded_spending(left, now)
+        assert not budgets.fits_recorded_spending(left + 1, now)
