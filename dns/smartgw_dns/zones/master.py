@@ -48,6 +48,8 @@ from smartgw_dns.zones.zone import (
     within,
 )
 
+MAX_ZONE_FILE_BYTES = 32 << 20
+"""Maximum size of a zone file in bytes, enough for about 600,000 records."""
 MAX_ZONE_RECORDS = 1_000_000
 # Keeps one $GENERATE line from costing more than a large file. BIND has no limit, but this is
 # enough for a /16.
@@ -254,7 +256,7 @@ class Reader:
             self._generate()
             return
         elif word == "$INCLUDE":
-            raise self._error("$INCLUDE is refused; put the records in this file")
+            raise self._error("$INCLUDE is refused; inline the file, or use smartgw zones import")
         else:
             raise self._error(f"there is no directive {word[:64]}")
         self.tok.get_eol()

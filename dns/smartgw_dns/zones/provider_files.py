@@ -96,7 +96,7 @@ def read(text: str, origin: bytes, present: Zone | None = None) -> Zone:
 
     `present` is the zone being replaced. Its SOA and name servers are kept if the file has none.
     """
-    tokenizer = _Tokenizer(text, origin)
+    tokenizer = ProviderTokenizer(text, origin)
     zone = _read(text, tokenizer, origin, present)
     missing = [name for name in tokenizer.relative if not _name_exists(zone, name.key)]
     if not missing:
@@ -106,7 +106,7 @@ def read(text: str, origin: bytes, present: Zone | None = None) -> Zone:
     if {rdata.lower() for rdata in servers.rdatas} <= {name.key for name in missing}:
         # Read as relative names, none of the name servers would exist, so this provider evidently
         # omits all trailing dots.
-        tokenizer = _Tokenizer(text, origin, frozenset(name.text for name in missing))
+        tokenizer = ProviderTokenizer(text, origin, frozenset(name.text for name in missing))
         return _read(text, tokenizer, origin, present)
     first, lines = missing[0], sorted({name.line for name in missing})[1 : _MAX_REPORTED_LINES + 1]
     more = f"; also check line {', '.join(map(str, lines))}" if lines else ""
@@ -152,7 +152,7 @@ class _Relative:
         self.line = line
 
 
-class _Tokenizer(BoundedTokenizer):
+class ProviderTokenizer(BoundedTokenizer):
     """A tokenizer that completes names. `absolute_names` lists extra names to treat as absolute.
 
     Attributes:
@@ -205,9 +205,9 @@ class _Tokenizer(BoundedTokenizer):
 class _Reader(Reader):
     """Parses a provider's file."""
 
-    tok: _Tokenizer
+    tok: ProviderTokenizer
 
-    def __init__(self, text: str, tok: _Tokenizer, origin: bytes) -> None:
+    def __init__(self, text: str, tok: ProviderTokenizer, origin: bytes) -> None:
         super().__init__(tok, origin)
         self.automatic = any(marker in text for marker in _CLOUDFLARE)
         self.microsoft = bool(_MICROSOFT.match(text))
@@ -289,7 +289,7 @@ class _Reader(Reader):
         super()._add(owner, ttl, rdtype, rdata)
 
 
-def _read(text: str, tok: _Tokenizer, origin: bytes, present: Zone | None) -> Zone:
+def _read(text: str, tok: ProviderTokenizer, origin: bytes, present: Zone | None) -> Zone:
     reader = _Reader(text, tok, origin)
     changes = reader.changes()
     try:

@@ -429,8 +429,8 @@ class Domains(Endpoints, tag="domains"):
     async def delete_domain(self, call: ApiRequest) -> Reply:
         """Release a domain.
 
-        The domain is no longer served. If it is claimed again within 30 days, the same DNS records
-        apply.
+        The domain is no longer served. If it is claimed again within 30 days with unchanged labels,
+        the same DNS records apply.
         """
         app_id, domain = await self._subject(call)
         _, store = self._require_state()
@@ -577,6 +577,10 @@ def requested_claim(
     if labels is None:
         labels = {} if before is None else dict(before.labels)
     pairs = tuple(sorted(labels.items()))
+    if before is not None and before.state in lifecycle.ENDED_STATES and before.labels != pairs:
+        # Different labels may mean a different customer of the same app, who must not be verified
+        # by the DNS records that the previous customer left behind.
+        before = None
     now = time.time()
     after = lifecycle.request(
         None if before is None else before.life, now, new_token(), mapped=mapped, held=held

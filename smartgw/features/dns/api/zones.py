@@ -64,11 +64,10 @@ from smartgw_dns.zones.declarations import DEFAULT_TTL, Addresses
 from smartgw_dns.zones.edits import Change, build
 from smartgw_dns.zones.lint import Finding
 from smartgw_dns.zones.records import ALL_GATEWAYS, absolute, read_name, read_type
+from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
 from smartgw_dns.zones.zone import GATEWAYS, SOA, RRset, Zone, text_of, type_text
 
 MASTER = "text/dns"
-MAX_ZONE_FILE_BYTES = 32 << 20
-"""Maximum size of a zone file in bytes, enough for about 600,000 records."""
 
 _CONFLICT = ResponseSpec(
     409, "The change violates a zone rule or conflicts with a concurrent change."

@@ -1,7 +1,6 @@
 """`smartgw zones`: shows and changes DNS zones."""
 
 import argparse
-import re
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -25,8 +24,8 @@ from smartgw.client.output import (
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource, already_exists
 from smartgw.features.dns.cli import dnssec
+from smartgw.features.dns.cli.zone_files import ZoneFile
 from smartgw_dns.zones.declarations import DEFAULT_TTL
-from smartgw_dns.zones.provider_files import apex_of
 
 EXAMPLES = """\
 Every change prints the DNS answers that it affects, including those for other names. Use --dry-run
@@ -66,9 +65,6 @@ ZONES = Resource(
 )
 MASTER = "text/dns"
 PROGRESS_SECONDS = 1.0
-_ORIGIN = re.compile(rb"^\s*\$ORIGIN\s+([!-~]+)", re.IGNORECASE | re.MULTILINE)
-_RECORD = re.compile(rb"^[^\s;$]", re.MULTILINE)
-_FILE_NAME = re.compile(r"(?:db\.)?(.+?)(?:\.zone|\.db|\.dns|\.txt)?\Z")
 
 
 _ZONE = argument("zone", metavar="ZONE", help="zone name")
@@ -107,17 +103,21 @@ def _write(api: ApiClient, args: argparse.Namespace) -> ApiResponse:
             default_ttl = DEFAULT_TTL if args.type.upper() == "GATEWAYS" else 300
             body = {"ttl": default_ttl if args.ttl is None else args.ttl, "rdata": args.rdata}
             return api.request("PUT", f"{_rrset_path(args)}{query}", body)
-        case "delete" if args.name is None:
+        case "delete" if args.all and args.name is None:
             if args.force:
                 query += "&force=true" if query else "?force=true"
             return dnssec.check_unsign_response(api.request("DELETE", f"{path}{query}"), args.zone)
         case "delete":
-            if args.type is None:
+            if args.all or args.type is None:
                 raise CommandError(
-                    "specify a record type after the name, or omit both to delete the whole zone"
+                    "specify either a name and a record type, or --all to delete the whole zone, "
+"which cannot be undone"
                 )
             return api.request("DELETE", f"{_rrset_path(args)}{query}")
-    return _send_file(api, args.zone, _read(args.file), query)
+    file = ZoneFile(args.file, args.zone)
+    if (answer := _send_file(api, file, query)).detail("line"):
+        raise CommandError(file.locate(answer.error))
+    return answer
 
 
 # ---- reading ----
@@ -188,34 +188,27 @@ def _export(args: argparse.Namespace) -> int:
 def _import(args: argparse.Namespace) -> int:
     """Import zone files, reporting rejected files and continuing with the rest."""
     api = connect(args)
-    files = list(_files(args.files))
-    if args.zone is not None and len(files) != 1:
-        raise CommandError("--zone can be used only with a single file")
+    files = list(_zone_files(list(_files(args.files)), args.zone))
     results: list[dict[str, Any]] = []
     rejected = 0
     last_progress = time.monotonic()
-    for number, path in enumerate(files, 1):
-        data = _read(path)
-        zone = args.zone or infer_origin(path, data)
-        answer = _send_file(api, zone, data, _query(args))
+    for number, file in enumerate(files, 1):
+        answer = _send_file(api, file, _query(args))
         while answer.status == 429:
             # Services are rate limited, so wait and retry.
             time.sleep(float(answer.headers.get("retry-after", 1)))
-            answer = _send_file(api, zone, data, _query(args))
+            answer = _send_file(api, file, _query(args))
         if answer.status in (200, 201):
             results.append(answer.body)
         elif answer.status in (400, 409, 413):
             rejected += 1
-            line = answer.detail("line")
-            location = f"{path}:{line}" if line else str(path)
-            text = re.sub(r"^line \d+: ", "", answer.error)
-            print(sanitize(f"{location}: {text}"), file=sys.stderr)
+            print(sanitize(file.locate(answer.error)), file=sys.stderr)
         else:
             try:
                 response_body(answer)
             except CommandError as error:
                 progress = f" ({len(results)} of {len(files)} imported)" if len(files) > 1 else ""
-                raise CommandError(f"{path}: {error}{progress}") from None
+                raise CommandError(f"{file.path}: {error}{progress}") from None
         if len(files) > 1 and time.monotonic() > last_progress + PROGRESS_SECONDS:
             last_progress = time.monotonic()
             print(f"  {number:,} of {len(files):,} zones", file=sys.stderr, flush=True)
@@ -230,16 +223,17 @@ def _import(args: argparse.Namespace) -> int:
     return 1 if rejected else 0
 
 
-def infer_origin(path: Path, data: bytes) -> str:
-    """Infer a zone file's origin from its SOA record, its first $ORIGIN or its file name."""
-    apex = apex_of(data.decode("utf-8-sig", "replace"))
-    if apex is not None:
-        return apex
-    origin_match, first = _ORIGIN.search(data), _RECORD.search(data)
-    if origin_match is not None and (first is None or origin_match.start() < first.start()):
-        return origin_match[1].decode()
-    name_match = _FILE_NAME.match(path.name)
-    return name_match[1] if name_match else path.name
+def _zone_files(paths: Sequence[Path], zone: str | None) -> Iterator[ZoneFile]:
+    """Read zone files. Skip those that another includes, because a part would replace its zone."""
+    if zone is not None and len(paths) != 1:
+        raise CommandError("--zone can be used only with a single file")
+    files = [ZoneFile(path, zone) for path in paths]
+    parents = {included: file.path for file in files for included in file.included}
+    for file in files:
+        if parent := parents.get(file.path.resolve()):
+            print(sanitize(f"{file.path}: skipped, because {parent} includes it"), file=sys.stderr)
+        else:
+            yield file
 
 
 def _files(paths: Iterable[Path]) -> Iterator[Path]:
@@ -250,16 +244,9 @@ def _files(paths: Iterable[Path]) -> Iterator[Path]:
             yield path
 
 
-def _read(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        raise CommandError(f"{path}: {error.strerror}") from None
-
-
-def _send_file(api: ApiClient, zone: str, data: bytes, query: str) -> ApiResponse:
+def _send_file(api: ApiClient, file: ZoneFile, query: str) -> ApiResponse:
     headers = {"Content-Type": MASTER}
-    return api.request("PUT", f"{_path(zone)}/file{query}", data, headers=headers)
+    return api.request("PUT", f"{_path(file.zone)}/file{query}", file.data, headers=headers)
 
 
 # ---- output ----
@@ -378,9 +365,10 @@ COMMAND = Command(
             _DRY_RUN,
             _ZONE,
             argument(
-                "name", metavar="NAME", nargs="?", help="record name (default: the entire zone)"
+                "name", metavar="NAME", nargs="?", help="record name"
             ),
             argument("type", metavar="TYPE", nargs="?", help="record type (required with NAME)"),
+            argument("--all", action="store_true", help="permanently delete the entire zone"),
             argument(
                 "--force",
                 action="store_true",

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.dns.api.zones import MAX_ZONE_FILE_BYTES
-from smartgw.features.dns.cli.zones import infer_origin
+from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
+from smartgw.features.dns.cli.zone_files import infer_origin
 from smartgw.settings.core import RateLimitsConfig
 from tests.support.api.fakes import FakeGateway
 from tests.support.paths import DATA_DIR
@@ -60,7 +60,11 @@ async def test_a_zone_is_created_edited_shown_and_deleted(run: Run) -> None:
     assert out == "no such records\n"
     assert (await run("zones", "delete", "example.com", "a.www", "TXT"))[0] == 0
     assert (await run("zones", "list"))[1].splitlines()[1].split()[:1] == ["example.com."]
-    code, out, _ = await run("zones", "delete", "example.com")
+    for ambiguous in ((), ("--force",), ("*", "A", "--all")):
+        code, _, err = await run("zones", "delete", "example.com", *ambiguous)
+        assert code == 1
+        assert "--all" in err
+    code, out, _ = await run("zones", "delete", "example.com", "--all")
     assert out.startswith("example.com. is deleted\n")
     code, _, err = await run("zones", "show", "example.com")
     assert (code, err) == (1, "smartgw zones: zone example.com. does not exist\n")

@@ -77,7 +77,7 @@ async def test_the_ds_is_managed_automatically_in_a_local_parent(
     assert "is unchanged" in await zones("import parent")
     assert "none is in progress" in await zones("rotate-key a.z --force", 1)
     assert "anchored" in await zones("list")
-    for line in ("unsign a.z", "delete a.z", "delete a.z --dry-run"):
+    for line in ("unsign a.z", "delete a.z --all", "delete a.z --all --dry-run"):
         assert "--graceful" in await zones(line, 1)
     new = json.loads(await zones("rotate-key a.z --json"))["keys"][1]
     assert "has not ended" in await zones("rotate-key a.z", 1)
@@ -125,7 +125,7 @@ async def test_no_write_breaks_a_signed_zone(zones: Run) -> None:
     await zones("set a.z x TXT x")
     await zones("import plain")
     assert "RRSIG" in await zones("export a.z --signed")
-    await zones("delete a.z --force")
+    await zones("delete a.z --all --force")
     assert await zones("show z --type DS") == "no such records"
 
 

@@ -145,3 +145,14 @@ async def test_claims_by_sessions_are_limited_per_app(
     other = PATH.replace("shop.example", "blog.example")
     assert (await call("session", "PUT", other, RESERVED))[0] == 403
     assert (await call("service", "PUT", other, RESERVED))[0] == 201
+
+
+@pytest.mark.parametrize(("customer", "same_records"), [("42", True), ("43", False)])
+async def test_only_the_same_customer_gets_the_records_of_a_deleted_domain(
+    call: Caller, customer: str, *, same_records: bool
+) -> None:
+    """7.4: leftover DNS records do not verify a domain for another customer of the app."""
+    _, first = await call("service", "PUT", body={"labels": {"customer": "42"}})
+    assert await call("service", "DELETE") == (204, None)
+    _, second = await call("service", "PUT", body={"labels": {"customer": customer}})
+    assert (second["target"] == first["target"]) is same_records
