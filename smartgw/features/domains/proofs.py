@@ -265,7 +265,11 @@ class AliasCheck:
         if target in self._targets:
             return PROVEN
         if self._reserved.has_hostname(target):
-            proof_suffixes = tuple(f".{label}{zone}" for label in (PROOF_LABEL, _DELEGATION_ZONE) for zone in self._reserved.zones)
+            proof_suffixes = tuple(
+                f".{label}{zone}"
+                for label in (PROOF_LABEL, _DELEGATION_ZONE)
+                for zone in self._reserved.zones
+            )
             is_claim_target = target.endswith(proof_suffixes)
             return _gone(
                 ProofFailure.OTHER_VALUE if is_claim_target else ProofFailure.SHARED_TARGET, target

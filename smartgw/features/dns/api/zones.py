@@ -63,8 +63,8 @@ from smartgw_dns.dnssec.signed_zone import keep_ds
 from smartgw_dns.zones.declarations import DEFAULT_TTL, Addresses
 from smartgw_dns.zones.edits import Change, build
 from smartgw_dns.zones.lint import Finding
-from smartgw_dns.zones.records import ALL_GATEWAYS, absolute, read_name, read_type
 from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
+from smartgw_dns.zones.records import ALL_GATEWAYS, absolute, read_name, read_type
 from smartgw_dns.zones.zone import GATEWAYS, SOA, RRset, Zone, text_of, type_text
 
 MASTER = "text/dns"

@@ -111,7 +111,7 @@ def _write(api: ApiClient, args: argparse.Namespace) -> ApiResponse:
             if args.all or args.type is None:
                 raise CommandError(
                     "specify either a name and a record type, or --all to delete the whole zone, "
-"which cannot be undone"
+                    "which cannot be undone"
                 )
             return api.request("DELETE", f"{_rrset_path(args)}{query}")
     file = ZoneFile(args.file, args.zone)
@@ -364,9 +364,7 @@ COMMAND = Command(
             "delete records or an entire zone",
             _DRY_RUN,
             _ZONE,
-            argument(
-                "name", metavar="NAME", nargs="?", help="record name"
-            ),
+            argument("name", metavar="NAME", nargs="?", help="record name"),
             argument("type", metavar="TYPE", nargs="?", help="record type (required with NAME)"),
             argument("--all", action="store_true", help="permanently delete the entire zone"),
             argument(

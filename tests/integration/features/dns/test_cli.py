@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
 from smartgw.features.dns.cli.zone_files import infer_origin
 from smartgw.settings.core import RateLimitsConfig
+from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
 from tests.support.api.fakes import FakeGateway
 from tests.support.paths import DATA_DIR
 
@@ -289,8 +289,8 @@ async def test_usage_errors_are_reported(run: Run) -> None:
     assert (code, err) == (
         1,
         (
-            "smartgw zones: specify a record type after the name, or omit both to delete the "
-            "whole zone\n"
+            "smartgw zones: specify either a name and a record type, or --all to delete the whole "
+            "zone, which cannot be undone\n"
         ),
     )
     code, _, err = await run("zones", "set", "example.com", "www", "A", "::1")

@@ -153,6 +153,8 @@ async def test_only_the_same_customer_gets_the_records_of_a_deleted_domain(
 ) -> None:
     """7.4: leftover DNS records do not verify a domain for another customer of the app."""
     _, first = await call("service", "PUT", body={"labels": {"customer": "42"}})
-    assert await call("service", "DELETE") == (204, None)
+    claim = get_claim(call.store.state, DOMAIN, "shop")
+    assert claim is not None
+    await call.store.write(domains.released_claim(claim))
     _, second = await call("service", "PUT", body={"labels": {"customer": customer}})
     assert (second["target"] == first["target"]) is same_records

@@ -20,8 +20,8 @@ from smartgw.features.domains.proofs import (
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw_dns.dns_answer import DnsAnswer
-from tests.support.cases import domains as domain_cases
 from smartgw_dns.zones.zone import MatchKind
+from tests.support.cases import domains as domain_cases
 from tests.support.dns.zones import wire, zone
 from tests.support.paths import REPO
 
