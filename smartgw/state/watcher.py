@@ -392,7 +392,7 @@ class BucketFollower:
         """
         bucket = await self.kv.info()
         if self.bucket is None or bucket.identity != self.bucket.identity:
-            raise WatchInterrupted("the bucket was recreated")
+            raise WatchInterrupted("NATS reports another creation time, so it must be read again")
         self.bucket = bucket
         full_sync = FullSync(bucket.identity, bucket.revision, replace=replace)
         self._sink.begin_sync(full_sync)

@@ -40,7 +40,7 @@ _HEADER: Final = """\
 """
 _COMMENTS: Final = {
     "host_networks": "Where hosts that announce themselves on NATS may be. Tunnels work anywhere.",
-    "log.access": 'Use "stdout", or the absolute path of a file that you rotate.',
+    "log.access": 'Use "stdout" or an absolute path. Only logs/access.log is rotated for you.',
     "processes.shutdown_delay": "Raise this if a load balancer needs time to notice a shutdown.",
 }
 
@@ -81,7 +81,6 @@ def settings(
             "url": None if is_name(machine.address) else own_url,
             "server_names": _unique(*machine.public_addresses, machine.address, *loopback),
         },
-        # An access log would eventually fill the disk of an unattended machine.
         "log": {"access": "off"},
         "processes": {
             "workers": workers,

@@ -266,7 +266,9 @@ class MachineServices:
         return {name: error for name, error in errors.items() if error is not None}
 
     def logs(self) -> list[Path]:
-        return [service.log for service in self._services.values()]
+        """Return the files to rotate, which may not exist."""
+        outputs = [service.log for service in self._services.values()]
+        return [*outputs, self._directory.log("access")]
 
     def export(self) -> dict[str, Any]:
         """Return the JSON fields with which the next supervisor continues. See `adopt`."""

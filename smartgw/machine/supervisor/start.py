@@ -73,7 +73,7 @@ def wait_until_ready(directory: MachineDirectory, timeout: float = START_SECONDS
 
 
 def check_config(directory: MachineDirectory) -> None:
-    """Raise CommandError if the gateway would reject smartgw.toml."""
+    """Raise CommandError if the gateway or the supervisor cannot use smartgw.toml."""
     # Imported lazily, because the supervisor's own process does not need every feature's settings.
     from smartgw.settings.load import ConfigError, load
     from smartgw.settings.model import settings_model
@@ -81,9 +81,21 @@ def check_config(directory: MachineDirectory) -> None:
     # Some of the files that the settings name exist only once the supervisor has written them.
     is_running = read_status(directory) is not None
     try:
-        load(settings_model(), directory.config, os.environ, check_files=is_running)
+        settings = load(settings_model(), directory.config, os.environ, check_files=is_running)
     except ConfigError as error:
         raise CommandError(f"the configuration is invalid:\n{error}") from None
+    required = {
+        "state.dir": (settings.state.dir, directory.data / "gateway"),
+        "processes.handover_socket": (
+            settings.processes.handover_socket,
+            directory.run / "handover.sock",
+        ),
+    }
+    for name, (value, generated) in required.items():
+        if value is None:
+            raise CommandError(
+                f'{directory.config}: the supervisor needs {name}; set it to "{generated}"'
+            )
 
 
 def check_servers() -> None:

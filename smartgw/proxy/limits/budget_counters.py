@@ -197,6 +197,10 @@ class BudgetCounters(SharedCounters):
         if len(self._retired) > _MAX_RETIRED:
             self._retired.popleft().close()
 
+    async def _wait_until_lost(self, connection: RedisConnection) -> None:
+        # A retired connection would mistake the reply to a PING for the reply to its batch.
+        await self._lost.wait()
+
     async def _probe(self, connection: RedisConnection) -> None:
         # Skip the probe on the first connection: a call is waiting, and it costs two round trips.
         if self.tried.is_set():

@@ -28,6 +28,7 @@ from smartgw.proxy.limits.redis_connection import (
 from smartgw.proxy.limits.redis_discovery import RedisTarget
 from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.telemetry.counters import StoreFault
+from smartgw_hosts.tasks import wait_at_most
 
 if TYPE_CHECKING:
     from smartgw.telemetry.counters import Counters
@@ -42,6 +43,8 @@ _MAX_BATCH_SIZE: Final = 256
 """Maximum checks per batch, which takes Redis about half a millisecond."""
 _MAX_QUEUED: Final = 8_192
 _CONNECT_TIMEOUT: Final = 0.5
+_PING_INTERVAL: Final = 5.0
+"""Seconds between PINGs, each of which must be answered before the next one is due."""
 _BACKGROUND_TIMEOUT: Final = 1.0
 """Seconds allowed for checks that no request waits for. Leases in lease.lua must last longer."""
 _STARTUP_TIMEOUTS: Final = 3
@@ -337,11 +340,23 @@ class SharedCounters:
                 delay = self._on_connect_failed(error.fault, str(error))
             else:
                 self._on_connected(connection)
-                await self._lost.wait()
+                await self._wait_until_lost(connection)
                 _log.warning("lost the Redis connection for %s: %s", self._purpose, breaker.fault)
                 delay = breaker.delay()
             # Add jitter so that gateways do not all reconnect at once.
             await asyncio.sleep(delay * random.uniform(0.8, 1.2))
+
+    async def _wait_until_lost(self, connection: RedisConnection) -> None:
+        """Ping the server until the connection fails, so that an idle process notices a hang."""
+        answered = asyncio.Event()
+        await wait_at_most(self._lost, _PING_INTERVAL)
+        while not self._lost.is_set():
+            answered.clear()
+            connection.send(pack(["PING"]), lambda reply: answered.set())
+            await wait_at_most(self._lost, _PING_INTERVAL)
+            await wait_at_most(answered, GRACE)
+            if not answered.is_set() and not self._lost.is_set():
+                self._fail(StoreFault.TIMEOUT)
 
     async def _probe(self, connection: RedisConnection) -> None:
         """Send a probe charge, which must succeed in time for the breaker to close."""

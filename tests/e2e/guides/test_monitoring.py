@@ -1,17 +1,19 @@
-"""Follows the monitoring guide with a real Prometheus and logrotate."""
+"""Follows the monitoring guide with a real Prometheus."""
 
 import json
+import os
 import shlex
 from dataclasses import replace
 
 import pytest
 import yaml
 
+from smartgw.machine.supervisor.processes import MAX_LOG_BYTES
 from tests.support.gateway import wait_until
 from tests.support.guides import MARKS, Command, Guide, Operator, follow
 from tests.support.paths import REPO
 
-pytestmark = [*MARKS, pytest.mark.needs("prometheus", "promtool", "logrotate")]
+pytestmark = [*MARKS, pytest.mark.needs("prometheus", "promtool")]
 
 PRIVATE_ADDRESS = "10.0.0.11"
 SHOP = "shop.apps.example.com"
@@ -90,14 +92,11 @@ def log_requests(operator: Operator, guide: Guide) -> None:
     example = next(text for text in guide.text.splitlines() if text.startswith('{"method"'))
     assert json.loads(example).items() <= json.loads(line).items()
 
-    # The simulated machine shares /etc with the real one, and runs the gateway as root.
-    operator.type("gw-1", "mount -t tmpfs none /etc/logrotate.d && mkdir /var/lib/logrotate")
-    name = "/etc/logrotate.d/smartgw"
-    operator.save("gw-1", name, guide.file(name).replace("su smartgw smartgw", ""))
-    operator.run(guide.next("logrotate"))
     log = operator["gw-1"].disk / "smartgw/logs/access.log"
-    assert line in log.with_suffix(".log.1").read_text()
-    wait_until(lambda: operator.get(SHOP) == "shop-1" and log.exists() and SHOP in log.read_text())
+    os.truncate(log, MAX_LOG_BYTES + 1)
+    wait_until(lambda: log.stat().st_size < MAX_LOG_BYTES)
+    assert SHOP in log.with_suffix(".log.1").read_text()
+    wait_until(lambda: operator.get(SHOP) == "shop-1" and SHOP in log.read_text())
 
 
 def export_a_trace(operator: Operator, guide: Guide) -> None:

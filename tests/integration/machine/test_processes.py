@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.supervisor import native, processes, systemd
 from smartgw.machine.supervisor.processes import Process, Service
 from smartgw.machine.supervisor.services import MachineServices
+from smartgw.machine.supervisor.start import check_config
 from tests.support.paths import REPO
 from tests.support.state_stores import until
 from tests.support.syscall_filter import allowed_syscalls
@@ -77,6 +79,22 @@ def test_a_full_log_is_rotated_under_its_writer(tmp_path: Path) -> None:
         writer.write(b"next")
     assert (tmp_path / "gateway.log.1").read_bytes() == b"23456789ab"
     assert log.read_bytes() == b"next"
+
+
+@pytest.mark.parametrize("missing", ["state.dir", "processes.handover_socket"])
+def test_settings_that_the_supervisor_needs_are_required(tmp_path: Path, missing: str) -> None:
+    directory = MachineDirectory(tmp_path)
+    lines = [
+        'cluster = "east"',
+        'host_networks = ["10.0.0.0/8"]',
+        'state.dir = "/var/lib/smartgw/data/gateway"',
+        'processes.handover_socket = "/run/handover.sock"',
+    ]
+    directory.config.write_text("\n".join(lines))
+    check_config(directory)
+    directory.config.write_text("\n".join(line for line in lines if missing not in line))
+    with pytest.raises(CommandError, match=f"the supervisor needs {missing}"):
+        check_config(directory)
 
 
 def test_a_checkout_is_never_compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

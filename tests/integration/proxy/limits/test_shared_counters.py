@@ -98,6 +98,17 @@ async def test_requests_do_not_wait_for_a_frozen_redis() -> None:
             assert client.shared.breaker.doubted_until > time.monotonic()
 
 
+async def test_an_idle_process_notices_a_frozen_redis(monkeypatch: pytest.MonkeyPatch) -> None:
+    """17.4: Redis is reported as down even if no request needs it."""
+    monkeypatch.setattr(shared_counters, "_PING_INTERVAL", 0.05)
+    with Valkey() as server:
+        async with counters_client(direct_endpoints(server)) as client:
+            server.freeze()
+            await until(lambda: client.counters.redis_disconnected == 1)
+            server.thaw()
+            await until(lambda: client.counters.redis_disconnected == 0)
+
+
 async def test_a_stalled_process_reads_its_reply_before_timing_out() -> None:
     with Valkey() as server:
         async with counters_client(direct_endpoints(server)) as client:
