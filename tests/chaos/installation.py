@@ -58,6 +58,22 @@ def find_token(output: str) -> str:
     return match[0]
 
 
+def find_processes(machine: LinuxMachine) -> Iterator[tuple[str, int]]:
+    """Yield the role and ID of each process on a machine, oldest first."""
+    network = Path(machine.network.path).stat().st_ino
+    for pid in sorted(int(path.name) for path in Path("/proc").glob("[0-9]*")):
+        with contextlib.suppress(OSError):  # The process has exited.
+            if Path(f"/proc/{pid}/ns/net").stat().st_ino != network:
+                continue
+            command = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
+            if command.startswith(("nsenter", "sh ")):
+                continue
+            for role, pattern in _ROLES.items():
+                if re.search(pattern, command):
+                    yield role, pid
+                    break
+
+
 class Installation:
     """The machines under test. Its methods may be called from several threads.
 
@@ -218,28 +234,13 @@ class Installation:
         }[name]
         self[name].start(f"exec {command} --join {self.join_tokens[name]}")
 
-    def processes(self, name: str) -> Iterator[tuple[str, int]]:
-        """Yield the role and ID of each process on a machine, oldest first."""
-        network = Path(self[name].network.path).stat().st_ino
-        for pid in sorted(int(path.name) for path in Path("/proc").glob("[0-9]*")):
-            with contextlib.suppress(OSError):  # The process has exited.
-                if Path(f"/proc/{pid}/ns/net").stat().st_ino != network:
-                    continue
-                command = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
-                if command.startswith(("nsenter", "sh ")):
-                    continue
-                for role, pattern in _ROLES.items():
-                    if re.search(pattern, command):
-                        yield role, pid
-                        break
-
     def send_signal(self, name: str, role: str, number: signal.Signals) -> int:
         """Signal the newest process with a role, waiting for it if it is restarting."""
         signaled: list[int] = []
 
         def attempt() -> bool:
             with contextlib.suppress(KeyError, ProcessLookupError):
-                pid = dict(self.processes(name))[role]
+                pid = dict(find_processes(self[name]))[role]
                 os.kill(pid, number)
                 signaled.append(pid)
             return bool(signaled)

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.chaos.app import LEDGER
 from tests.chaos.clients import CLIENT_ERRORS, Clients
 from tests.chaos.history import Delivery, Event, History, Usage
-from tests.chaos.installation import Installation
+from tests.chaos.installation import Installation, find_processes
 from tests.chaos.nemesis import Nemesis
 from tests.chaos.schedule import Episode, Step
 from tests.chaos.topology import CERTIFICATE_SECONDS, CUSTOM_DOMAIN, GATEWAYS, HOSTS
@@ -123,7 +123,7 @@ class _Run:
     def _sample(self) -> None:
         self._installation.save_logs()
         for name in (*GATEWAYS, *HOSTS):
-            for role, pid in self._installation.processes(name):
+            for role, pid in find_processes(self._installation[name]):
                 with contextlib.suppress(OSError):  # The process has exited.
                     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
                     descriptors = len(list(Path(f"/proc/{pid}/fd").iterdir()))
