@@ -1,15 +1,16 @@
 """The stored bytes of every kind of record stay the same across versions (contract 7.5)."""
 
 import json
-from pathlib import Path
 
 import pytest
 
 from smartgw.features.certificates.data.records import CERTIFICATES, CertificateRecord
-from smartgw.state.kinds import UnreadableRecord, decode, encode, kind_of
+from smartgw.state.kinds import UnreadableRecord, all_kinds, decode, encode, kind_of
+from tests.support.golden import GOLDEN, RELEASES
 
 # Each line is a key and its stored value. Never edit a line that was part of a release.
-LINES = (Path(__file__).parents[2] / "data" / "records.txt").read_text("utf-8").splitlines()
+FILES = [GOLDEN.parent / "records.txt", *(release / "state.txt" for release in RELEASES)]
+LINES = [line for path in FILES for line in path.read_text("utf-8").splitlines()]
 RECORDS = [(key, value.encode()) for key, value in (line.split(" ", 1) for line in LINES)]
 SHARED = [(key, value) for key, value in RECORDS if kind_of(key) != CERTIFICATES]
 CERTIFICATE_RECORDS = [record for record in RECORDS if record not in SHARED]
@@ -17,6 +18,12 @@ CERTIFICATE_RECORDS = [record for record in RECORDS if record not in SHARED]
 
 def kind_id(value: object) -> str:
     return kind_of(value) if isinstance(value, str) else ""
+
+
+def test_every_kind_has_a_golden_record() -> None:
+    """If this fails, add a record of the new kind or version to tests/data/records.txt."""
+    stored = {(kind_of(key), json.loads(value)["v"]) for key, value in SHARED}
+    assert {(kind.prefix, kind.version) for kind in all_kinds()} - stored == set()
 
 
 @pytest.mark.parametrize(("key", "value"), SHARED, ids=kind_id)

@@ -1,0 +1,122 @@
+"""The current code reads the files and tokens that each release wrote."""
+
+import json
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from smartgw.base.encryption import Encryptor
+from smartgw.features.certificates.data.records import CERTIFICATES, CertificateRecord
+from smartgw.features.changes.backup.archive import read_backup
+from smartgw.features.gateways.invitation import Invitation
+from smartgw.features.gateways.local.directory import MachineDirectory
+from smartgw.features.gateways.local.keys import load_keys
+from smartgw.features.models.usage import read_document
+from smartgw.machine.supervisor.nats.journal import Journal
+from smartgw.settings.load import load
+from smartgw.settings.model import settings_model
+from smartgw.state.buckets import BucketKind
+from smartgw.state.kinds import decode, kind_of, map_secrets
+from smartgw_hosts import keyfile
+from smartgw_hosts.joining.identity import beside, ensure_identity
+from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.ownership import clusters
+from smartgw_hosts.tunnel.known_gateways import KnownGateways
+from smartgw_hosts.tunnel.pins import PinnedKeys
+from tests.support.golden import GOLDEN, RELEASES, backup_in, private_copy
+from tests.support.paths import REPO
+
+
+@pytest.fixture(params=RELEASES, ids=lambda path: path.name)
+def release(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    return private_copy(request.param, tmp_path)
+
+
+@pytest.fixture
+def machine(release: Path) -> MachineDirectory:
+    return MachineDirectory(release / "machine")
+
+
+@pytest.fixture
+def tokens(release: Path) -> dict[str, str]:
+    return dict(json.loads((release / "tokens.json").read_text()))
+
+
+def test_the_current_version_is_recorded() -> None:
+    """If this fails, run `./run python -m tests.support.golden`."""
+    version = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]["version"]
+    assert GOLDEN / version in RELEASES
+
+
+def test_a_machine_keeps_its_settings_and_identity(machine: MachineDirectory) -> None:
+    assert load(settings_model(), machine.config, {}, check_files=False).cluster == "east"
+    saved = machine.load()
+    assert saved is not None
+    machine_id, membership = saved
+    (member,) = membership.machines
+    assert machine_id == member.id == "gw-1"
+    assert load_keys(machine).public == member.keys
+    assert clusters.parse(machine.cluster_directory.read_bytes(), strict=True).voters == ("east",)
+
+
+def test_a_machine_finds_its_nats_store(machine: MachineDirectory) -> None:
+    root = machine.data / "nats"
+    server = json.loads((root / "journal.json").read_text())["server"]
+    journal = Journal(root, server, alone=False)
+    assert journal.store(journal.layout) == root / "store-1"
+
+
+def test_a_backup_and_its_secrets_can_be_decrypted(
+    release: Path, machine: MachineDirectory
+) -> None:
+    encryptor = Encryptor([keyfile.load(machine.encryption_key)])
+    backup = backup_in(release)
+    assert read_backup(release / "backup", encryptor) == backup
+    secrets = []
+
+    def reveal(name: str, sealed: str) -> str:
+        secrets.append(encryptor.open(name, sealed))
+        return sealed
+
+    for key, entry in backup.state.items():
+        map_secrets(decode(key, entry.value or b""), reveal)
+    assert b"correct-horse" in secrets
+
+
+def test_issued_certificates_are_readable(release: Path) -> None:
+    records = backup_in(release).buckets[BucketKind.CERTS].records
+    certificates = [
+        CertificateRecord.decode(key, entry.value or b"")
+        for key, entry in records.items()
+        if kind_of(key) == CERTIFICATES
+    ]
+    assert any("*.apps.test" in each.names and each.chain for each in certificates)
+
+
+def test_usage_is_readable(release: Path) -> None:
+    records = backup_in(release).buckets[BucketKind.USAGE].records
+    (document,) = (entry.value for key, entry in records.items() if ".east.gw-1." in key)
+    assert {key.app_id for key, _ in read_document(document or b"")} == {"shop"}
+
+
+def test_join_tokens_are_readable(tokens: dict[str, str]) -> None:
+    assert Invitation.find(tokens["gateway"]).encode() == tokens["gateway"]
+    assert JoinToken.parse(tokens["host"]).encode() == tokens["host"]
+
+
+def test_a_host_finds_its_key_and_what_it_has_learned(
+    release: Path,
+    machine: MachineDirectory,
+    tokens: dict[str, str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(release / "host"))
+    files = set(release.rglob("*"))
+    token = JoinToken.parse(tokens["host"])
+    key_file, _ = ensure_identity(token, "http://127.0.0.1:3000", None, "shop-1")
+    assert set(release.rglob("*")) == files
+    rotated_key = keyfile.load(machine.cluster_key).public_key
+    assert rotated_key not in token.pins
+    assert rotated_key in PinnedKeys(token.pins, beside(key_file, "pins")).keys
+    assert KnownGateways(beside(key_file, "gateways"), token.urls).urls
