@@ -213,7 +213,7 @@ _INVITE_HOST = action(
         const="kubernetes",
         dest="agent",
         one_of="agent",
-        help=f"invite a DaemonSet of agents (--ephemeral --uses {MAX_USES} --expires 3650d)",
+        help=f"invite a DaemonSet of agents (--ephemeral --uses {MAX_USES})",
     ),
     argument(
         "--hostname",
@@ -229,7 +229,7 @@ _INVITE_HOST = action(
         type=int_in_range(1, MAX_USES),
         help="number of hosts that can join with the token (default: 1)",
     ),
-    expires_option("24h"),
+    expires_option("24h, or 3650d with --ephemeral"),
     argument("--prefix", metavar="TEXT", help="prefix for the IDs of the hosts that join"),
     argument(
         "--ephemeral",

@@ -121,7 +121,10 @@ class JoinTokenWrite(Model):
         default=None,
         ge=1,
         le=FLEET_TTL,
-        description="How long they can join. Defaults to a day, or an hour for gateways.",
+        description=(
+            "How long they can join. Defaults to a day, an hour for gateways, or ten years for "
+            "ephemeral hosts."
+        ),
     )
     cluster: Id | None = Field(default=None, description="Defaults to this gateway's cluster.")
     policy: PolicyName | None = Field(default=None, examples=[None], description=_POLICY)
@@ -260,7 +263,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         now = time.time()
         token_id = ID_PREFIXES[body.role] + secrets.token_hex(6)
         secret = body.secret or token_text(token_id, secrets.token_bytes(SECRET_BYTES))
-        ttl = body.ttl_seconds or (_GATEWAY_TTL if body.role == "gateway" else DEFAULT_TTL)
+        ttl = body.ttl_seconds or _default_ttl(body)
         token = EnrollmentToken(
             token_id=secret.partition(".")[0],
             digest=digest_of(secret.partition(".")[2]),
@@ -409,6 +412,12 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
 def _require_role(call: ApiRequest, role: Role) -> None:
     if role == "gateway":
         require_permission(call.service.permissions, Permission.ADMIN)
+
+
+def _default_ttl(body: JoinTokenWrite) -> int:
+    if body.role == "gateway":
+        return _GATEWAY_TTL
+    return FLEET_TTL if body.ephemeral else DEFAULT_TTL
 
 
 def _check_options(body: JoinTokenWrite) -> None:

@@ -162,6 +162,8 @@ class ZoneKeys:
             version.zone, new.serial
         )
         view = self._view(origin, before, await self.survey.parent(origin))
+        # This measures NATS's clock again, which jumps along with ours after a suspension.
+        await self._store.state_store.sync()
         after = steps.advance(before, view, self._now(), propagated=propagated)
         await self._store.put_signing(origin, before, after)
         if after is None or not (after.ending or after.wanted):

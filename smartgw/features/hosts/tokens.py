@@ -18,9 +18,9 @@ MAX_USES: Final = 400
 MAX_HOSTNAME_PATTERNS: Final = 20
 DEFAULT_TTL: Final = 86_400
 FLEET_TTL: Final = 3_650 * DEFAULT_TTL
-"""The lifetime of a token for a DaemonSet, whose pods enroll again whenever they are replaced."""
+"""The lifetime of an ephemeral token, which its hosts need again after every restart or outage."""
 
-FLEET_OPTIONS: Final = {"uses": MAX_USES, "ttl_seconds": FLEET_TTL, "ephemeral": True}
+FLEET_OPTIONS: Final = {"uses": MAX_USES, "ephemeral": True}
 MAX_GATEWAY_USES: Final = 20
 MAX_GATEWAY_TTL: Final = 7 * DEFAULT_TTL
 JOIN_TOKENS_PATH: Final = "/api/v3/join-tokens"

@@ -4,6 +4,7 @@ import io
 import json
 import socket
 import stat
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -66,6 +67,24 @@ def create(platform: Platform, name: str, **fields: Any) -> str:
 
 def revoke(platform: Platform, name: str) -> None:
     platform.call_ok("DELETE", f"tokens/{name}", token=platform.gateway.operator_token())
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "lasts"),
+    [
+        ("tokens", {"name": "ingress", "permissions": ["read", "write", "controller"]}, True),
+        ("tokens", {"name": "all", "permissions": ["read", "write", "controller", "admin"]}, False),
+        ("join-tokens", {"apps": ["fleet"], "ephemeral": True}, True),
+        ("join-tokens", {"apps": ["fleet"]}, False),
+    ],
+)
+def test_only_tokens_that_services_depend_on_last_for_years(
+    platform: Platform, path: str, body: dict[str, Any], lasts: bool
+) -> None:
+    operator = platform.gateway.operator_token()
+    token = platform.call_ok("POST", path, body, operator)
+    platform.call_ok("DELETE", f"{path}/{body.get('name') or token['token_id']}", token=operator)
+    assert (int(token["expires"][:4]) > time.gmtime().tm_year + 2) == lasts
 
 
 def test_log_in_over_https_and_revoke(installation: tuple[Platform, str], run: Run) -> None:

@@ -96,8 +96,9 @@ class ApiTokenWrite(Model):
         le=MAX_TTL,
         examples=[86_400],
         description=(
-            "Seconds until the token expires. By default, it expires after 90 days or with the "
-            "caller's own token, whichever comes first."
+            "Seconds until the token expires. By default, it expires after 90 days, or ten years "
+            "if its permissions are exactly read, write and controller. It never outlives the "
+            "caller's own token."
         ),
     )
 
@@ -152,7 +153,9 @@ def new_token(
             "one on a gateway's machine"
         )
         raise ApiError(403, "not_allowed", message)
-    expires = now + (request.ttl or DEFAULT_TTL)
+    # A controller cannot renew its token, and without one it stops uploading renewed certificates.
+    is_controller = permissions == {Permission.READ, Permission.WRITE, Permission.CONTROLLER}
+    expires = now + (request.ttl or (MAX_TTL if is_controller else DEFAULT_TTL))
     if request.ttl is not None and expires > creator.ends:
         message = (
             f"the new token would outlive your own, which expires at {rfc3339(creator.ends)}; "

@@ -194,7 +194,7 @@ COMMAND = Command(
                 action="append",
                 help="restrict the token to this app (repeatable; allows read, write and domains)",
             ),
-            expires_option("90d"),
+            expires_option("90d, or 3650d for a controller"),
             run=_create,
         ),
         "revoke": action(
