@@ -37,6 +37,9 @@ settings.load_profile("smartgw")
 # Commands under test must never use the contexts that the developer saved with `smartgw login`.
 os.environ["XDG_CONFIG_HOME"] = str(Path(tempfile.gettempdir(), f"smartgw-config-{os.getpid()}"))
 os.environ.pop("SMARTGW_CONTEXT", None)
+# No test may reach the default CA. The ACME client uses `requests`, which accepts a proxy for a
+# single origin, and nothing listens on this port. Machines in namespaces have no route to the CA.
+os.environ["https://acme-v02.api.letsencrypt.org_proxy"] = "http://127.0.0.1:1"  # noqa: SIM112
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -465,7 +465,7 @@ def _network_cause(error: BaseException) -> str:
     while error.__context__ is not None and not getattr(error, "strerror", None):
         error = error.__context__
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not trusted: {error.verify_message}; see acme.ca_file"
+        return f"its certificate is not trusted: {error.verify_message}; see acme.tls_ca"
     return getattr(error, "strerror", None) or type(error).__name__
 
 

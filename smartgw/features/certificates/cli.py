@@ -86,7 +86,8 @@ def _account(args: argparse.Namespace) -> int:
     response = _ca_details(args, _PATH)
     if not response["automatic"]:
         raise CommandError("no CA is configured; set acme.directories")
-    return print_result(args, response, map("  ".join, sorted(response["accounts"].items())))
+    lines = ["  ".join(account) for account in sorted(response["accounts"].items())]
+    return print_result(args, response, lines or ["No account has been registered with a CA yet."])
 
 
 def _run_dns_provider(args: argparse.Namespace) -> int:

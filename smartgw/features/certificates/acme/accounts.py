@@ -105,13 +105,26 @@ class CaAccounts:
         write_atomic(path, pem, sync=False)
         return path
 
-    async def register(self) -> None:
-        """Register an account with every CA and update its contact address.
+    def needing_accounts(self) -> tuple[str, ...]:
+        """Return the CAs to register with.
+
+        An installation whose own names are all private does not contact a public CA until it
+        orders a certificate for a custom domain, which creates the account key.
+        """
+        settings = self._settings()
+        names = (*settings.base_domains, *settings.hostnames)
+        has_key = self._bucket.records.get(ACCOUNT) is not None
+        issuers = {ca for name in names for ca in self.candidates(name)}
+        unused: set[str] = set() if has_key else PUBLIC_CAS.keys() - issuers
+        cas = settings.section(AcmeConfig).directories
+        return tuple(ca for ca in cas if ca != LOCAL and ca not in unused)
+
+    async def register(self, cas: tuple[str, ...]) -> None:
+        """Register an account with each CA and update its contact address.
 
         This happens ahead of the first order, because CAA records may need the account URL.
         """
-        cas = self._settings().section(AcmeConfig).directories
-        await asyncio.gather(*(self._register(name) for name in cas if name != LOCAL))
+        await asyncio.gather(*(self._register(ca) for ca in cas))
 
     async def _register(self, ca: str) -> None:
         while True:

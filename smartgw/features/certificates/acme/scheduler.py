@@ -206,7 +206,7 @@ class OrderScheduler:
         self._slots = FairSlots(MAX_ATTEMPTS)
         self._task: asyncio.Task[None] | None = None
         self._registering: asyncio.Task[None] | None = None
-        self._registered_with: AcmeConfig | None = None
+        self._registered_with: tuple[AcmeConfig, tuple[str, ...]] | None = None
 
     @property
     def is_planning(self) -> bool:
@@ -418,13 +418,14 @@ class OrderScheduler:
             await wait_at_most(self._wake, wait)
 
     def _register_accounts(self) -> None:
-        """Register with the CAs once, and again when the ACME settings change."""
+        """Register with the CAs once, and again when they or the ACME settings change."""
         acme = self._settings().section(AcmeConfig)
-        if self._registering is None or acme != self._registered_with:
+        cas = self._runner.authorities.needing_accounts()
+        if self._registering is None or (acme, cas) != self._registered_with:
             if self._registering is not None:
                 self._registering.cancel()
-            self._registered_with = acme
-            registering = self._runner.authorities.register()
+            self._registered_with = (acme, cas)
+            registering = self._runner.authorities.register(cas)
             self._registering = asyncio.create_task(registering, name="acme accounts")
 
     def _start_due(self, now: float) -> None:

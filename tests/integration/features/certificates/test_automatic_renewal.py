@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import acme.client
 import dns.message
@@ -31,7 +31,12 @@ from smartgw.features.certificates.acme.order_lease import OrderLease
 from smartgw.features.certificates.acme.status import hint
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
-from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
+from smartgw.features.certificates.data.records import (
+    ACCOUNT,
+    CertificateRecord,
+    certificate_key,
+    root_key,
+)
 from smartgw.features.certificates.problems import CERTIFICATE_MISSING, CERTIFICATE_RATE_LIMITED
 from smartgw.features.certificates.service import CertificateService
 from smartgw.features.certificates.settings import AcmeConfig
@@ -567,6 +572,31 @@ async def test_account_registration_is_retried(
     await until(lambda: gateway.orders.authorities._accounts)
     async with ca:
         await until(lambda: ca.directory in gateway.orders.authorities.urls())
+
+
+async def test_private_names_need_no_account_with_a_public_ca(
+    fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """9.5: the first public name creates the account, and other gateways then know it too."""
+    monkeypatch.setitem(authorities.PUBLIC_CAS, pebble.directory, pebble.directory)
+    gateway = await fleet.start(pebble, hostnames=[PRIVATE_CA_NAME])
+    await gateway.certificate(PRIVATE_CA_NAME)
+    assert gateway.bucket.records.get(ACCOUNT) is None
+
+    gateway.serve_hostnames(NAME)
+    await until(gateway.orders.authorities.urls)
+    other = await fleet.start(pebble, hostnames=[PRIVATE_CA_NAME], name="second")
+    await until(lambda: other.orders.authorities.urls() == gateway.orders.authorities.urls())
+
+
+@pytest.mark.parametrize("directory", authorities.PUBLIC_CAS.values())
+def test_tests_cannot_reach_a_public_ca(directory: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The proxy in tests/conftest.py applies to the ACME client."""
+    lookup = Mock(side_effect=OSError)
+    monkeypatch.setattr("socket.getaddrinfo", lookup)
+    with pytest.raises(account.OrderFailed):
+        account.Account(directory=directory, key=account.new_account_key()).ensure_registered()
+    assert {call.args[0] for call in lookup.call_args_list} == {"127.0.0.1"}
 
 
 async def test_a_failed_check_is_repeated_without_placing_an_order(
