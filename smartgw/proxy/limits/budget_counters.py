@@ -29,6 +29,10 @@ import math
 
 TIMEOUT: Final = 1.0
 """Seconds that a call waits for Redis."""
+RECONNECT_SECONDS: Final = 8.0
+"""How long after the loss of a connection calls wait for the next one. This covers a change of
+primary, and the upgrade of a supervisor that relays the connection.
+"""
 _MAX_RETIRED: Final = 8
 """Maximum timed-out connections that are kept open to receive a late reply."""
 _TRANSIENT: Final = (None, StoreFault.TIMEOUT, StoreFault.CLOSED)
@@ -80,16 +84,21 @@ class BudgetCounters(SharedCounters):
     def submit(
         self, checks: Sequence[Check], callback: CheckCallback, context: object, tenant: str = ""
     ) -> bool:
-        """Apply all of these charges or none. `callback` runs once, within the timeout.
+        """Apply all of these charges or none. `callback` runs once, even if Redis is silent.
 
         Returns:
-            False if Redis is down rather than slow, or if the queue is full.
+            False if Redis has been down for `RECONNECT_SECONDS`, or if the queue is full.
         """
         breaker = self._limits.breaker
         is_down = not breaker.closed and breaker.fault not in _TRANSIENT
-        if self._connection is None and is_down:
-            return False
-        charge = _Charge(checks, callback, context, tenant, self._loop.time() + self._timeout)
+        now = self._loop.time()
+        deadline = now + self._timeout
+        if self._connection is None:
+            reconnect_by = self._lost_at() + RECONNECT_SECONDS
+            if is_down and now >= reconnect_by:
+                return False
+            deadline = max(deadline, reconnect_by)
+        charge = _Charge(checks, callback, context, tenant, deadline)
         if not self._enqueue((checks, self._on_charged, charge, charge.deadline, tenant)):
             return False
         if self._connection_task is None:
@@ -102,6 +111,11 @@ class BudgetCounters(SharedCounters):
     def correct(self, checks: Sequence[Check], tenant: str) -> None:
         """Correct an earlier charge. During an outage, the correction waits in the queue."""
         self._enqueue((checks, ignore_reply, None, math.inf, tenant))
+
+    def _lost_at(self) -> float:
+        """Return when Redis was lost. Before the first call, only the rate limiter notices."""
+        breaker = self._limits.breaker
+        return self.breaker.since if breaker.closed else breaker.since
 
     def _on_charged(self, charge: _Charge, wait: int, results: Sequence[int]) -> None:
         if charge.callback is not None:

@@ -8,11 +8,13 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
+from smartgw.proxy.limits import budget_counters
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, Charged, ChargeOutcome, Unavailable
 from smartgw.proxy.limits.filter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
+from smartgw.telemetry.counters import StoreFault
 from tests.support.servers import WAIT_TIMEOUT, Valkey
 from tests.support.shared_counters import CountersClient, counters_client, direct_endpoints
 from tests.support.state_stores import until
@@ -24,6 +26,11 @@ DAY = 100_000
 def server() -> Iterator[Valkey]:
     with Valkey() as server:
         yield server
+
+
+@pytest.fixture(autouse=True)
+def short_reconnect_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(budget_counters, "RECONNECT_SECONDS", 0.1)
 
 
 @contextlib.asynccontextmanager
@@ -85,7 +92,24 @@ async def test_a_charge_that_timed_out_is_refunded(server: Valkey) -> None:
         await until_used(meter, 100)
 
 
-async def test_a_call_does_not_wait_for_a_redis_that_is_down(server: Valkey) -> None:
+@pytest.mark.parametrize("is_first_call", [False, True])
+async def test_a_call_waits_for_a_redis_that_restarts(
+    server: Valkey, monkeypatch: pytest.MonkeyPatch, is_first_call: bool
+) -> None:
+    monkeypatch.setattr(budget_counters, "RECONNECT_SECONDS", 10 * WAIT_TIMEOUT)
+    async with metering(server, WAIT_TIMEOUT) as (meter, client):
+        if not is_first_call:
+            await until_used(meter, 0)
+        server.kill()
+        await until(lambda: client.shared.breaker.fault is StoreFault.REFUSED)
+        call = asyncio.create_task(charge(meter, 100))
+        await asyncio.sleep(0)
+        server.start()
+        assert isinstance(await call, Charged)
+        await until_used(meter, 100)
+
+
+async def test_a_call_does_not_wait_for_a_redis_that_stays_down(server: Valkey) -> None:
     async with metering(server, 10 * WAIT_TIMEOUT) as (meter, client):
         await until_used(meter, 0)
         server.kill()
