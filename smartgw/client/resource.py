@@ -127,6 +127,8 @@ class Resource:
             return change(before)
 
         api, query = connect_for_write(args)
+        if getattr(args, "force", False):
+            query += "&force=true" if query else "?force=true"
         path = self.item_path(api, args.name)
         return api.update(path, checked_change, create=create, query=query, name=args.name)
 

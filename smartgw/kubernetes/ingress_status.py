@@ -23,8 +23,9 @@ class IngressStatuses:
     """The statuses that follow from one reconciliation.
 
     An Ingress has no conditions. A served one gets its class's addresses, which external-dns
-    publishes, and a rejected one gets no address and a port with an error. While clusters
-    disagree it gets both, because its hostname is still served and must stay in DNS.
+    publishes, and a rejected one gets a port with an error. It keeps any addresses that it has, so
+    that a bad edit does not delete its DNS records. While clusters disagree, it gets both the
+    class's addresses and the error, because its hostname is still served.
     """
 
     def __init__(
@@ -58,13 +59,13 @@ class IngressStatuses:
             verdict = failure
         addresses = self._own_addresses.get(source, self._shared_addresses)
         served = [_address_entry(address) for address in addresses]
+        current = (ingress.status.get("loadBalancer") or {}).get("ingress") or []
         if verdict.ok or verdict.type != "Accepted":
             entries = served
         elif verdict is failure and verdict.reason in (CONFLICTED, GUARD_NOT_ENFORCED, NO_ADDRESS):
             entries = [entry | _error_entry(verdict) for entry in served or [{}]]
         else:
-            entries = [_error_entry(verdict)]
-        current = (ingress.status.get("loadBalancer") or {}).get("ingress") or []
+            entries = [entry | _error_entry(verdict) for entry in current or [{}]]
         return None if current == entries else {"loadBalancer": {"ingress": entries}}
 
 

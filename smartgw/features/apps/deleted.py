@@ -8,16 +8,17 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import attrgetter
-from typing import Final
+from typing import Annotated, Final
 
-from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.base.codec import OPTIONAL
 from smartgw.control.api.models import AppId, Id
 from smartgw.features.apps.holders import SITE_PREFIX
-from smartgw.features.apps.queries import app_tenant
-from smartgw.features.apps.records import App, app_of_key
+from smartgw.features.apps.queries import app_tenant, get_app
+from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
+from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
 DELETED_APPS: Final = "deleted_apps"
@@ -32,13 +33,15 @@ class DeletedApp:
     """The marker of a deleted app.
 
     Attributes:
-        tenant: The app's last owner.
+        tenant: The app's last tenant.
         announced: Whether a host has announced the app since. Such markers are kept the longest.
+        owner: The cluster that the app was pinned to, which may still have its data.
     """
 
     app_id: AppId
     tenant: Id
     announced: bool = False
+    owner: Annotated[Id | None, OPTIONAL] = None
 
     @property
     def key(self) -> str:
@@ -59,6 +62,21 @@ def get_marker(state: ConfigState, app_id: str) -> DeletedApp | None:
     return state.get(_marker_key(app_id), DeletedApp)
 
 
+def marker_for(app: App) -> DeletedApp:
+    """Return the marker that deleting an app leaves."""
+    # The next app with this ID may have a database, so it must not inherit `any`.
+    owner = None if app.owner == ANY_CLUSTER else app.owner
+    return DeletedApp(app.app_id, app.effective_tenant, owner=owner)
+
+
+def with_former_owner(state: ConfigState, app: App) -> App:
+    """Pin an app that its tenant creates again to the cluster that it was last pinned to."""
+    marker = None if app_key(app.app_id) in state.records else get_marker(state, app.app_id)
+    if marker is None or marker.tenant != app.effective_tenant:
+        return app
+    return replace(app, owner=marker.owner)
+
+
 @contextmanager
 def without_markers() -> Iterator[None]:
     """Let hosts register the apps that this block deletes again."""
@@ -75,7 +93,7 @@ def deletion_markers(state: ConfigState, change: StateChange) -> StateChange:
         return {}
     deleted = (key for key, record in change.items() if record is None and key in state.records)
     markers = (
-        DeletedApp(app_id, app_tenant(state, app_id) or DEFAULT_TENANT)
+        marker_for(get_app(state, app_id) or App(app_id, tenant=app_tenant(state, app_id)))
         for app_id in filter(None, map(app_of_key, deleted))
         if not app_id.startswith(CONTROLLER_PREFIXES)
     )

@@ -1,7 +1,7 @@
 """Describes what a change to an app exposes or removes."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from string import ascii_lowercase
 from typing import Final
 
@@ -23,6 +23,7 @@ from smartgw.features.apps.rule_effects import bypass_effect, guard_effects
 from smartgw.routing.access_policy import BUDGET_SCOPES, OPEN_ACCESS, UnitBudgets
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
+from smartgw.state.interface import warn
 
 _TYPED_ID: Final = re.compile("[a-z-]{3,24}")
 """Longer IDs and those with digits are usually generated, and are similar on purpose."""
@@ -147,6 +148,27 @@ def _catalog_effects(
     if added and not is_closed_app(after, new.app_id):
         message = f"anyone can call catalog {new.app_id}; to prevent that, set its callers to keys"
         yield Effect(app_key(new.app_id), "exposed", message)
+
+
+def warn_about_omissions(state: ConfigState, new: App, fields: Set[str]) -> None:
+    """Require `force` if an app loses a protection that is not among the request's `fields`."""
+    if (old := get_app(state, new.app_id)) is None:
+        return
+    for name in sorted(_protections(old) - _protections(new) - fields):
+        message = f'app {new.app_id} loses its "{name}" field, which the change omits'
+        warn(state, Effect(app_key(new.app_id), "exposed", message, needs_force=True))
+
+
+def _protections(app: App) -> set[str]:
+    """Return the fields that restrict who can call or manage an app."""
+    access = app.access or OPEN_ACCESS
+    restricts = {
+        "callers": not access.anyone,
+        "exposure": access.internal,
+        "policy": app.policy is not None,
+        "tenant": app.effective_tenant != DEFAULT_TENANT,
+    }
+    return {name for name, is_set in restricts.items() if is_set}
 
 
 def likely_typos(state: ConfigState, app_id: str) -> Iterator[Effect]:

@@ -298,7 +298,9 @@ class TenantsApi(Endpoints, tag="tenants"):
         _TENANT_PATH,
         ResponseSpec(200, "Replaced or unchanged.", TenantResource),
         ResponseSpec(201, "Created.", TenantResource),
+        ResponseSpec(409, "A deleted tenant had this name, and `force` is not set."),
         versioned=True,
+        previews=True,
     )
     async def put_tenant(self, call: ApiRequest, body: TenantWrite) -> Reply:
         """Set a tenant's quotas and entitlements.

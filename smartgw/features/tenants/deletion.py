@@ -3,9 +3,9 @@
 import time
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.features.tenants.records import DeletedTenant, Tenant
+from smartgw.features.tenants.records import DeletedTenant, Tenant, is_tenant_deleted, tenant_key
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.credentials import credentials_in
+from smartgw.state.credentials import credential_of, credentials_in
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Credential, Record, all_kinds
 
@@ -53,6 +53,20 @@ def _without_credentials(state: ConfigState, tenant: str) -> StateChange:
             rest = tuple(other for other in credential.tenants if other != tenant)
             tokens[key] = credential.with_tenants(rest) if rest else None
     return tokens | others
+
+
+def check_tenant_reuse(state: ConfigState, change: StateChange) -> None:
+    """Reject an API token for a deleted tenant, because it could read that tenant's usage."""
+    for credential in map(credential_of, change.values()):
+        if credential is None or credential.with_tenants is None:
+            continue
+        for name in filter(None, credential.tenants):
+            if is_tenant_deleted(state, name) and tenant_key(name) not in state.records:
+                message = (
+                    f"tenant {name} was deleted; choose a new name, or to inherit its usage, "
+                    f"first run: smartgw tenants create {name} --force"
+                )
+                raise ChangeRefused("name_taken", message)
 
 
 def check_tenant_deletion(state: ConfigState, change: StateChange) -> None:

@@ -13,7 +13,7 @@ from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.api import SecretsApi, TenantsApi
 from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
-from smartgw.features.tenants.deletion import check_tenant_deletion
+from smartgw.features.tenants.deletion import check_tenant_deletion, check_tenant_reuse
 from smartgw.features.tenants.entitlements import Entitlements, PendingChanges
 from smartgw.features.tenants.host_quota import StoredTenancy
 from smartgw.features.tenants.records import KINDS, is_tenant_deleted
@@ -92,6 +92,7 @@ def tenant_checks(
         SelfService(hosted, has_file).check,
         Entitlements(pending).check,
         check_tenant_deletion,
+        check_tenant_reuse,
         record_affected_tenants,
     )
 

@@ -231,8 +231,11 @@ def _tenant_effects(before: ConfigState, after: ConfigState, key: str) -> Iterat
 
 def _marker_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
     if (marker := before.get(key, DeletedTenant)) is not None and key not in after.records:
-        message = f"any JWTs and sign-in grants for the deleted tenant {marker.tenant} work again"
-        yield Effect(tenant_key(marker.tenant), "exposed", message)
+        message = (
+            f"tenant {marker.tenant} inherits the usage, JWTs and sign-in grants of the deleted "
+            "tenant with that name; give a new customer a new name"
+        )
+        yield Effect(tenant_key(marker.tenant), "exposed", message, needs_force=True)
 
 
 KINDS: Final = (

@@ -212,7 +212,7 @@ def test_deleting_a_tenant_revokes_its_credentials(site: Site, suspended: bool) 
     else:
         assert site.call("GET", f"tenants/{name}").status == 404
         assert site.roll_back(deletion).status == 200
-    site.ok("PUT", f"tenants/{name}", {"suspended": False})
+    site.ok("PUT", f"tenants/{name}?force=true", {"suspended": False})
     assert not site.is_valid(token)
     assert site.is_revoked(key)
     assert site.ok("GET", f"gateways/{name}")["tenants"] == ["acme"]
@@ -242,7 +242,7 @@ def test_a_jwt_cannot_act_for_a_deleted_tenant(site: Site, name: str) -> None:
         site.ok("DELETE", f"tenants/{name}")
     assert not site.is_valid(own)
     assert site.ok("GET", "whoami", token=shared)["tenants"] == ["acme"]
-    created = site.ok("PUT", f"tenants/{name}", {"suspended": False})
+    created = site.ok("PUT", f"tenants/{name}?force=true", {"suspended": False})
     assert created["warnings"][0]["code"] == "exposed"
     assert site.is_valid(own)
 

@@ -305,7 +305,7 @@ def test_internal_app_is_indistinguishable_from_unknown_app(
         assert heads[0] == heads[1]
     assert request_private_listener(host.hostname).status == 200
     assert b"listen.private" in gateway.internal(f"/api/v3/explain?host={host.hostname}")[1]
-    register(gateway, host.app)
+    register(gateway, host.app, callers=["anyone"], exposure="auto")
     wait_until(lambda: gateway.request(host.hostname).status == 200, description="public again")
 
 

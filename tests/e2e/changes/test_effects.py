@@ -50,10 +50,10 @@ def test_every_way_to_make_a_change_has_the_same_warnings(api: ApiClient) -> Non
     protected = api.post(f"{V3}/changes", {"apps": {"vault": settings}})
     assert protected["warnings"] == []
     for method, target, body in (
-        ("PUT", f"{path}?dry_run=true", {}),
+        ("PUT", f"{path}?dry_run=true", {"callers": ["anyone"]}),
         ("POST", f"{V3}/changes", {**change, "dry_run": True}),
         ("POST", f"{V3}/rollbacks", {"generation": protected["generation"]}),
-        ("PUT", path, {}),
+        ("PUT", path, {"callers": ["anyone"]}),
         ("PATCH", path, dict.fromkeys(settings)),
         ("POST", f"{V3}/changes", change),
         ("POST", f"{V3}/changes", {**change, "rollout": "canary"}),
@@ -81,11 +81,12 @@ def test_every_way_to_make_a_change_has_the_same_warnings(api: ApiClient) -> Non
 def test_omitting_a_protection_needs_force(
     api: ApiClient, field: str, value: object, default: object
 ) -> None:
-    """16.2: a file that forgets a field neither opens an app nor takes it from its tenant."""
+    """16.2: a write that forgets a field neither opens an app nor takes it from its tenant."""
     api.put(f"{V3}/policies/office", {"plugins": [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]})
     path = f"{V3}/apps/{field}"
     change = {"apps": {field: {"limit": 5}}}
     api.put(path, {field: value})
+    assert api.request("PUT", path, {"limit": 5}).detail("reason") == "needs_force"
     for body in (change, {**change, "rollout": "canary"}):
         assert api.request("POST", f"{V3}/changes", body).detail("reason") == "needs_force"
         assert api.get(path)[field] == value
@@ -95,6 +96,56 @@ def test_omitting_a_protection_needs_force(
         api.put(path, {field: value})
         api.post(f"{V3}/changes", deliberate)
         assert api.get(path)[field] == default
+    api.put(path, {field: value})
+    assert api.put(f"{path}?force=true", {})[field] == default
+    api.put(path, {field: value})
+    assert patch(api, f"apps/{field}", {field: None}).body[field] == default
+
+
+def test_a_catalog_that_spends_a_provider_key_must_name_its_callers(api: ApiClient) -> None:
+    api.put(f"{V3}/secrets/paid?tenant=default", {"value": "hidden"})
+    deployment = {"id": "one", "url": "https://ai.example", "secret": "paid"}
+    app = {"catalog": {"models": {"m": [deployment]}}}
+    for response in (
+        api.request("PUT", f"{V3}/apps/paid", app),
+        api.request("POST", f"{V3}/changes", {"apps": {"paid": app}}),
+    ):
+        assert response.status == 400
+        assert "/callers" in str(response.body)
+    api.put(f"{V3}/apps/paid", {**app, "callers": ["anyone"]})
+
+
+def test_reusing_the_name_of_a_deleted_tenant_needs_force(api: ApiClient, cli: Cli) -> None:
+    cli("tenants create reused")
+    cli("tenants delete reused")
+    assert "inherits the usage" in cli("tenants create reused", 1)
+    assert "was deleted" in cli("tokens create heir --tenant reused", 1)
+    change = api.request("POST", f"{V3}/changes", {"tenants": {"reused": {}}})
+    assert change.detail("reason") == "needs_force"
+    cli("tenants create reused --force")
+    cli("tokens create heir --tenant reused")
+
+
+@pytest.mark.parametrize("applied", [False, True])
+def test_a_recreated_app_returns_to_its_owner(api: ApiClient, applied: bool) -> None:
+    """4.19: the former owner still has the app's data."""
+    path = f"{V3}/apps/ledger"
+    cluster = api.get(f"{V3}/discovery/owner?app=ledger")["owner"]
+    cases: list[tuple[str, dict[str, object], str | None]] = [
+        (cluster, {}, cluster),
+        (cluster, {"owner": None}, None),
+        (cluster, {"tenant": "stranger"}, None),
+        ("any", {}, None),
+    ]
+    for former, body, expected in cases:
+        api.put(path, {"owner": former})
+        api.delete(path)
+        if applied:
+            api.post(f"{V3}/changes", {"apps": {"ledger": body}})
+        else:
+            api.put(path, body)
+        assert api.get(path)["owner"] == expected
+        api.delete(path)
 
 
 def test_losing_a_guard_is_reported_without_a_body(api: ApiClient, cli: Cli) -> None:

@@ -93,6 +93,21 @@ def test_a_restore_lists_the_credentials_that_it_revives(
     wait_until(lambda: api.request("DELETE", "/api/v3/tokens/revoked").status < 300)
 
 
+def test_a_restore_keeps_the_zones_that_the_backup_lacks(
+    machine: InstalledMachine, tmp_path: Path
+) -> None:
+    file = str(tmp_path / "backup")
+    api = machine.api
+    zone = "/api/v3/dns/zones/later.example."
+    _succeeds(machine.run("backup", "create", file))
+    api.put("/api/v3/apps/later", {})
+    api.put(zone, {"nameservers": ["ns.example.com."]})
+    serial = api.get(zone)["serial"]
+    _succeeds(machine.run("backup", "restore", "--force", file))
+    wait_until(lambda: api.request("GET", "/api/v3/apps/later").status == 404)
+    assert api.get(zone)["serial"] == serial
+
+
 def test_a_restore_says_what_it_exposes_and_removes(
     machine: InstalledMachine, tmp_path: Path
 ) -> None:

@@ -75,9 +75,9 @@ def test_callers_and_platform_plugins(plugged: PluginGateway) -> None:
     host = plugged.app({})
     plugged.put(host.app, "", {"callers": ["keys"]})
     expect(plugged, host, "private", [])
-    plugged.put(host.app, "", {"exposure": "internal"})
+    plugged.put(host.app, "", {"callers": ["anyone"], "exposure": "internal"})
     expect(plugged, host, "internal", [])
-    plugged.put(host.app, "", {"callers": ["keys", "anyone"]})
+    plugged.put(host.app, "", {"callers": ["keys", "anyone"], "exposure": "auto"})
     expect(plugged, host, "public", BOTH)
     call(plugged, "PUT", "plugins", {"plugins": [PASSWORD]})
     try:

@@ -94,7 +94,7 @@ def test_an_app_follows_its_policy(platform: Platform) -> None:
     expect(gateway, "wiki", 403)
 
     assert platform.call("DELETE", "policies/staff").outcome == (409, "in_use")
-    assert "app wiki loses the guard ip_filter" in put(platform, "apps/wiki", {})
+    assert "app wiki loses the guard ip_filter" in put(platform, "apps/wiki", {"policy": None})
     platform.call_ok("DELETE", "policies/staff")
     assert "192.0.2.0" not in (platform.folder / "audit.jsonl").read_text()
 

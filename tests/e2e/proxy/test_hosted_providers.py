@@ -86,7 +86,7 @@ class Site:
 
 def catalog(*deployments: dict[str, Any], **fields: Any) -> dict[str, Any]:
     entries = [{"id": f"d{n}", "priority": n, **entry} for n, entry in enumerate(deployments)]
-    return {"catalog": {"models": {"m": entries}}, **fields}
+    return {"catalog": {"models": {"m": entries}}, "callers": ["anyone"], **fields}
 
 
 @pytest.fixture(scope="module")
@@ -290,7 +290,7 @@ def test_a_catalog_cannot_be_broken_in_either_order(site: Site) -> None:
         ("/rules", TO_URL),
     ):
         assert site.outcome(f"apps/used{path}", body) == refused
-        site.put("apps/unused", {})
+        site.put("apps/unused", {"policy": None})
         site.put(f"apps/unused{path}", body)
         assert site.outcome("apps/invalid", catalog({"app": "unused"})) == refused
     assert site.outcome(f"apps/{app}/rules", TO_URL) == refused

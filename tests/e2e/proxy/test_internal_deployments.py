@@ -136,7 +136,7 @@ def test_tenant_cannot_change_exposure_of_another_tenants_app(platform: Platform
 
     for drop in (lambda: put(platform, "acme", catalog(), ACME), drop_by_change):
         put(platform, "acme", catalog("shared", tenant="acme"))
-        put(platform, "shared", {})
+        put(platform, "shared", {"exposure": "auto"})
         drop()
         assert status(platform, "shared") == 404
 
@@ -173,7 +173,7 @@ def test_the_default_catalog_is_served_at_the_gateways_address(platform: Platfor
     assert (listing("rebound.example"), listing("127.0.0.1", "/")) == (404, 404)
     put(platform, "default", catalog(callers=["keys"]))
     assert listing("127.0.0.1") == 401
-    put(platform, "default", catalog(exposure="internal"))
+    put(platform, "default", catalog(callers=["anyone"], exposure="internal"))
     assert listing("127.0.0.1") == 404
 
 
@@ -186,5 +186,5 @@ def test_a_catalog_cannot_skip_the_policy_of_a_deployment(platform: Platform) ->
     put(platform, "private-gpu", {"policy": "local"})
     put(platform, "private-models", catalog("private-gpu", policy="local"))
     wait_until(lambda: status(platform, "private-models") == 200)
-    refused = platform.call("PUT", "apps/private-models", catalog("private-gpu"))
+    refused = platform.call("PUT", "apps/private-models", catalog("private-gpu", policy=None))
     assert refused.outcome == (409, "unusable_catalog")

@@ -294,7 +294,7 @@ def _check_ingress(ingress: Object, error: str) -> None:
     entries = ingress["status"]["loadBalancer"]["ingress"]
     errors = [port["error"] for entry in entries for port in entry.get("ports", ())]
     assert [text.rpartition("/")[2] for text in errors] == ([error] if error else []), entries
-    assert any("ip" in entry or "hostname" in entry for entry in entries) != bool(error), entries
+    assert error or any("ip" in entry or "hostname" in entry for entry in entries), entries
 
 
 def _check_headers(actual: Mapping[str, str], expected: Mapping[str, str | bool]) -> None:

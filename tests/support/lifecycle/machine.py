@@ -359,7 +359,7 @@ class Lifecycle(RuleBasedStateMachine):
 
     def _set_tenant(self, tenant: str, *, suspended: bool) -> None:
         body = {"suspended": suspended, "networks": ["127.0.0.0/8"]}
-        assert self._write(tenant, "PUT", f"tenants/{self.prefix}{tenant}", body)
+        assert self._write(tenant, "PUT", f"tenants/{self.prefix}{tenant}?force=true", body)
 
     def _update_app(self, token: Credential, app: str, fields: dict[str, Any]) -> Change | None:
         current = self.site.call("GET", f"apps/{app}")
@@ -413,7 +413,11 @@ class Lifecycle(RuleBasedStateMachine):
 
     def _issue_token(self, tenant: str) -> None:
         name = f"{tenant}-{next(self.site.numbers)}"
-        response = self.site.call("POST", "tokens", {"name": name, "tenant": self.prefix + tenant})
+        body = {"name": name, "tenant": self.prefix + tenant}
+        response = self.site.call("POST", "tokens", body)
+        if response.detail("reason") == "name_taken":  # the tenant was deleted
+            self._set_tenant(tenant, suspended=False)
+            response = self.site.call("POST", "tokens", body)
         if response.status < 300:
             secret = response.body["token"]
             token = Credential(

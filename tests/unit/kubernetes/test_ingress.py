@@ -471,6 +471,12 @@ def test_status() -> None:
         assert statuses.of(parse("Ingress", item)) == {
             "loadBalancer": {"ingress": [{"ports": ports}]}
         }
+        # external-dns would delete the records of an Ingress that lost its address.
+        published = {"loadBalancer": {"ingress": [{"ip": "192.0.2.9"}]}}
+        kept = statuses.of(parse("Ingress", item | {"status": published}))
+        assert kept == {"loadBalancer": {"ingress": [{"ip": "192.0.2.9", "ports": ports}]}}
+        assert statuses.of(parse("Ingress", item | {"status": kept})) is None
+        assert statuses.of(parse("Ingress", served | {"status": kept})) == status
 
 
 @pytest.mark.parametrize(

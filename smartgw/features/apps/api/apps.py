@@ -19,6 +19,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import (
     DELETED,
     Records,
+    store_of,
 )
 from smartgw.control.api.responses import BadBody, resolve_tenant
 from smartgw.control.context import Context
@@ -29,10 +30,11 @@ from smartgw.features.apps.access_policy import (
     parse_access_policy,
     write_access_policy,
 )
-from smartgw.features.apps.effects import likely_typos
+from smartgw.features.apps.deleted import with_former_owner
+from smartgw.features.apps.effects import likely_typos, warn_about_omissions
 from smartgw.features.apps.exposure import AccessView, access_view
 from smartgw.features.apps.placement import keep_placement
-from smartgw.features.apps.queries import app_names, is_internal_app
+from smartgw.features.apps.queries import app_names, is_internal_app, providers_of
 from smartgw.features.apps.records import (
     APP_CODEC,
     APPS,
@@ -49,6 +51,7 @@ from smartgw.features.apps.records import (
 )
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import warn
+from smartgw.state.kinds import Record
 
 
 class AppWrite(request_model(App), AccessPolicySpec):  # type: ignore[misc]
@@ -188,8 +191,9 @@ class AppsApi(Endpoints, tag="apps"):
         """Register or replace an app.
 
         Replaces the entire app, so omitted fields are reset to their defaults, except for `owner`,
-        which only a move can change. The request is idempotent, and the change takes effect on
-        every gateway within two seconds.
+        which only a move can change. Removing `callers`, internal `exposure`, `policy` or `tenant`
+        by omitting the field requires `force`. The change takes effect on every gateway within two
+        seconds.
         """
         app_id = call.path["app_id"]
         app = app_of(app_id, body)
@@ -204,7 +208,16 @@ class AppsApi(Endpoints, tag="apps"):
         if app_key(app_id) not in state.records:
             for effect in likely_typos(state, app_id):
                 warn(state, effect)
-        make = partial(keep_placement, app, sets_owner="owner" in body.model_fields_set)
+
+        def make(current: Record | None) -> App:
+            latest = store_of(self._context).state
+            # A patch resets a field only by naming it.
+            if call.request.method == "PUT":
+                warn_about_omissions(latest, app, body.model_fields_set)
+            sets_owner = "owner" in body.model_fields_set
+            requested = app if sets_owner else with_former_owner(latest, app)
+            return keep_placement(requested, current, sets_owner=sets_owner)
+
         return await self._apps.change(
             call, app_key(app_id), make, {"app_id": app_id}, pointer_of=pointer_for
         )
@@ -255,6 +268,9 @@ def app_of(app_id: str, body: AppWrite) -> App:
     except ValueError as error:
         field_name, _, text = str(error).partition(": ")
         raise BadBody((f"/{field_name}", text)) from None
-    return register(
-        app_id=app_id, access=access, **body.model_dump(exclude={*ACCESS_POLICY_FIELDS})
-    )
+    app = register(app_id=app_id, access=access, **body.model_dump(exclude={*ACCESS_POLICY_FIELDS}))
+    spends_key = any(provider.secret for provider in providers_of(app))
+    if spends_key and "callers" not in body.model_fields_set:
+        text = 'is required when a deployment has a secret; use ["keys"] to require API keys'
+        raise BadBody(("/callers", text))
+    return app

@@ -25,6 +25,8 @@ from smartgw.control.settings import updated_settings
 from smartgw.features.apps.api.apps import AppWrite, app_of
 from smartgw.features.apps.api.policies import policy_of
 from smartgw.features.apps.api.rules import canonical_json
+from smartgw.features.apps.deleted import with_former_owner
+from smartgw.features.apps.effects import warn_about_omissions
 from smartgw.features.apps.placement import keep_placement, needs_move, same_placement
 from smartgw.features.apps.queries import get_app, get_rules, name_holder
 from smartgw.features.apps.records import (
@@ -62,7 +64,6 @@ from smartgw.features.rollouts.api import RolloutView, RolloutWrite
 from smartgw.features.tenants.api import TenantWrite, tenant_of
 from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy import app_rules
-from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.rules.document import Rules, RulesRefused
 from smartgw.routing.rules.plugin_entry import check_policy_name
 from smartgw.state.config_state import ConfigState, StateChange
@@ -316,18 +317,12 @@ class ChangeDocument:
             elif content != get_rules(desired, app_id):
                 assert isinstance(content, bytes | None)
                 change |= _rules_records(desired, app_id, content)
-        self._warn_about_omissions(desired)
-        return change
-
-    def _warn_about_omissions(self, desired: ConfigState) -> None:
-        """Require `force` if an app loses a protection only because a field is missing."""
         for key, fields in self.app_fields.items():
-            old = desired.record(key)
-            new = self.contents[key]
-            if isinstance(old, App) and isinstance(new, App):
-                for name in sorted(_protections(old) - _protections(new) - fields):
-                    message = f'app {old.app_id} loses its "{name}" field, which the change omits'
-                    warn(desired, Effect(key, "exposed", message, needs_force=True))
+            if isinstance(app := change[key], App):
+                warn_about_omissions(desired, app, fields)
+                if "owner" not in fields:
+                    change[key] = with_former_owner(desired, app)
+        return change
 
     def _claims(self, desired: ConfigState, key: str, requested: Content) -> StateChange:
         """Return the claims to write. Only a rollback takes a token or a state from `requested`."""
@@ -412,18 +407,6 @@ class ChangeDocument:
                 if not is_valid and app_key(other_id) not in self.invalid:
                     message = f"app {other_id} is not registered in the same tenant"
                     yield f"{pointer_to(key)}/upstreams/{name}/app", message
-
-
-def _protections(app: App) -> set[str]:
-    """Return the fields that restrict who can call or manage an app."""
-    access = app.access or OPEN_ACCESS
-    restricts = {
-        "callers": not access.anyone,
-        "exposure": access.internal,
-        "policy": app.policy is not None,
-        "tenant": app.effective_tenant != DEFAULT_TENANT,
-    }
-    return {name for name, is_set in restricts.items() if is_set}
 
 
 def _warn_about_restored_trust(desired: ConfigState, earlier: SharedSettings) -> None:

@@ -9,12 +9,13 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from smartgw.features.apps.deleted import CONTROLLER_PREFIXES, DELETED_APPS, DeletedApp
+from smartgw.features.apps.deleted import CONTROLLER_PREFIXES, DELETED_APPS, marker_for
 from smartgw.features.apps.records import APPS, App
 from smartgw.features.certificates.records import expiry_of
 from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records
 from smartgw.features.changes.backup.client import BucketClient, for_each
 from smartgw.features.changes.backup.sources import data_of
+from smartgw.features.dns.records import head_key, origin_of_key
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state import jetstream
@@ -110,7 +111,7 @@ def with_deletion_markers(backup: BucketSnapshot, current: Records) -> BucketSna
             if not isinstance(record, App):
                 markers.setdefault(key, entry)
             elif not record.app_id.startswith(CONTROLLER_PREFIXES):
-                marker = DeletedApp(record.app_id, record.effective_tenant)
+                marker = marker_for(record)
                 markers[marker.key] = KeyValueEntry(marker.key, encode(marker), 0, entry.time)
     return replace(backup, records={**markers, **backup.records})
 
@@ -136,9 +137,27 @@ def with_later_revocations(backup: BucketSnapshot, current: Records) -> BucketSn
     return replace(backup, records=records)
 
 
+def with_later_zones(backup: BucketSnapshot, current: Records) -> BucketSnapshot:
+    """Return a backup of the state together with the DNS zones that it lacks.
+
+    Their parents still delegate to the gateways, and deleted DNSSEC keys cannot be recovered.
+    """
+    later = {
+        key: entry
+        for key, entry in current.items()
+        if (origin := origin_of_key(key)) is not None and head_key(origin) not in backup.records
+    }
+    return replace(backup, records={**backup.records, **later})
+
+
 def with_lasting_changes(backup: BucketSnapshot, current: Records) -> BucketSnapshot:
     """Return a backup of the state together with the later changes that a restore must keep."""
-    for keep in (with_later_placements, with_deletion_markers, with_later_revocations):
+    for keep in (
+        with_later_placements,
+        with_deletion_markers,
+        with_later_revocations,
+        with_later_zones,
+    ):
         backup = keep(backup, current)
     return backup
 

@@ -9,7 +9,7 @@ from smartgw.client.client import ApiClient, action, connect, print_list, respon
 from smartgw.client.edits import Option, changed_fields, option_arguments, or_unset
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result
-from smartgw.client.parser import Command, int_in_range
+from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.resource import Columns, Item, Resource, item_table
 from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS
 
@@ -135,6 +135,9 @@ def _words(text: str) -> list[str]:
 
 
 _COUNT: Final = int_in_range(0, 1_000_000)
+_FORCE: Final = argument(
+    "--force", action="store_true", help="reuse a deleted tenant's name, and inherit its usage"
+)
 _OPTIONS: Final = (
     Option("apps", "N", "maximum number of apps, or `default`", or_unset(_COUNT)),
     Option("routes", "N", "maximum routes per app, or `any`", or_unset(_COUNT, "any")),
@@ -170,14 +173,18 @@ COMMAND = Command(
     actions={
         "list": action("list tenants and their limits", run=_list),
         "show": action("show a tenant's state, quotas and usage", TENANTS.name, run=_show),
-        "create": action("add a tenant", TENANTS.name, *option_arguments(_OPTIONS, edits=False)),
-        "set": action("change a tenant's limits", TENANTS.name, *option_arguments(_OPTIONS)),
+        "create": action(
+            "add a tenant", TENANTS.name, *option_arguments(_OPTIONS, edits=False), _FORCE
+        ),
+        "set": action(
+            "change a tenant's limits", TENANTS.name, *option_arguments(_OPTIONS), _FORCE
+        ),
         "delete": TENANTS.delete_action("delete a tenant that has no apps"),
         "suspend": action(
             "stop serving a tenant's apps and reject its changes",
             TENANTS.name,
             run=_suspend_or_resume,
         ),
-        "resume": action("resume a suspended tenant", TENANTS.name, run=_suspend_or_resume),
+        "resume": action("resume a suspended tenant", TENANTS.name, _FORCE, run=_suspend_or_resume),
     },
 )
