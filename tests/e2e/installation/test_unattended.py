@@ -187,6 +187,7 @@ def test_two_years_while_running(site: Site) -> None:
     # The other machines and the hosts must accept new connections without a restart of their own.
     site.machines[1].stop()
     site.machines[1].start()
+    site.check()
     site.add_host("late", "--listen", f"127.0.0.1:{free_port()}")
     site.join("--cluster", "east")
     site.check()
