@@ -33,6 +33,8 @@ def nearest(
     for synonym in (word for group in _SYNONYMS if text in group for word in group):
         if synonym in folded:
             return folded[synonym]
+    if text.startswith("--"):
+        cutoff = max(cutoff, 0.7)  # the dashes alone make any two options look alike
     matches = difflib.get_close_matches(text.casefold(), folded, cutoff=cutoff)
     matches = [name for name in matches if name not in risky or sorted(name) == sorted(text)]
     # Prefer transposed letters, the most likely typo. difflib rates `esat` as equally close to

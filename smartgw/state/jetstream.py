@@ -35,6 +35,7 @@ NOT_FOUND: Final = 10_059
 NO_MESSAGE: Final = 10_037
 IN_USE: Final = 10_058
 WRONG_SEQUENCE: Final = frozenset((10_070, 10_071, 10_164))
+_NO_LEADER: Final = 10_008
 _DISABLED: Final = frozenset((10_039, 10_076, 10_023))
 _LAST_SEQUENCE = re.compile(r"wrong last sequence: ([0-9]+)")
 _STATUS = re.compile(rb"NATS/1\.0 ([0-9]{3})(?: ([^\r\n]{0,100}))?")
@@ -132,6 +133,9 @@ def parse_response(payload: bytes) -> dict[str, Any]:
     if isinstance(error, dict):
         text = str(error.get("description", ""))[:200]
         code = error.get("err_code", 0)
+        if code == _NO_LEADER:
+            # The server says "temporarily unavailable", even if the other machines never return.
+            text = "it has no leader, which needs a majority of the machines (see `smartgw status`)"
         raise JetStreamError(code if type(code) is int else 0, text)
     return response
 

@@ -1,8 +1,9 @@
 """`smartgw invite`: prints the command with which a gateway or a host joins."""
 
 import argparse
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from smartgw.cli.host.enroll import APPS_OPTION, CLUSTER_OPTION, gateway_cluster, print_notes
@@ -94,7 +95,8 @@ def _create(api: ApiClient, args: argparse.Namespace) -> Any:
 
 def _token(args: argparse.Namespace) -> int:
     """Create a join token and print the command that uses it."""
-    result = _create(connect(args, exact=not args.cluster), args)
+    api = connect(args, exact=not args.cluster)
+    result = _create(api, args)
     # A pod's image already has the program.
     installer = None if args.agent == "kubernetes" else result["installer"]
     if not args.json:
@@ -106,12 +108,25 @@ def _token(args: argparse.Namespace) -> int:
         "",
         *_INSTRUCTIONS[args.agent],
         *([_REQUIREMENTS] if installer else []),
-        *([f"Policy {args.policy} guards every app of the host."] if args.policy else []),
         f"The token expires at {result['expires']}.",
         "New hosts also cannot use it after the cluster key has been rotated.",
         f"The host will join cluster {result['cluster']}.",
     ]
-    return print_result(args, result, lines)
+    return print_result(args, result, chain(lines, _access_notes(api, args)))
+
+
+def _access_notes(api: ApiClient, args: argparse.Namespace) -> Iterator[str]:
+    """Say who can reach the apps, because a mistyped private app is a new public one."""
+    if args.policy:
+        yield f"Policy {args.policy} guards every app of the host."
+        return
+    if args.agent:
+        return  # a container's labels can still attach a policy
+    for app in (app for app in args.apps if "*" not in app):
+        response = api.request("GET", f"/api/v3/apps/{segment(app)}")
+        if response.status == 200 and response.body["access"]["level"] == "public":
+            yield f'App "{app}" is public. To require an API key, first run:'
+            yield f"  smartgw apps set {app} --callers keys"
 
 
 def host_token(
@@ -182,12 +197,20 @@ def _pattern_note(cluster: str, patterns: Sequence[str], *, registers: bool) -> 
 def _token_cluster(placement: Placement, args: argparse.Namespace) -> str:
     """Return the cluster that owns a new token's apps."""
     cluster = placement.default_cluster(args.apps)
-    if args.url and cluster not in (None, gateway_cluster(placement.api)):
+    local = gateway_cluster(placement.api)
+    if cluster is None or cluster == local:
+        return local
+    if args.url:
         raise CommandError(
             f"cluster {cluster} owns the app, so add --cluster to say which cluster --url "
             "belongs to"
         )
-    return cluster or gateway_cluster(placement.api)
+    note = (
+        f"This token is for {cluster}, which owns the app and receives its writes. For a host in "
+        f"{local}, repeat the command with --cluster {local}."
+    )
+    print_notes([note])
+    return cluster
 
 
 _INVITE_HOST = action(

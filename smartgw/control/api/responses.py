@@ -238,7 +238,11 @@ async def catch_errors(
         return rejection.response(request_id)
     except web.HTTPException as error:
         reason = "not_found" if error.status == 404 else "bad_request"
-        return ApiError(error.status, reason, f"no API endpoint at {path}").response(request_id)
+        advice = "/api/v3/openapi.json lists the endpoints"
+        if path == "/":
+            advice = "to open the dashboard, run: smartgw dashboard"
+        message = f"no API endpoint at {path}; {advice}"
+        return ApiError(error.status, reason, message).response(request_id)
     except Exception:
         _log.exception("API: %s %s failed", request.method, path)
         message = "internal error; see the gateway's log for details"

@@ -140,9 +140,21 @@ def _read_pem(path: Path) -> str:
         raise CommandError(f"cannot read {path}: {error}") from None
 
 
-def _reason(certificate: Item) -> object:
+def _is_optional_wildcard(certificate: Item) -> bool:
     has_wildcard = any(name.startswith("*.") for name in certificate["hostnames"])
-    if has_wildcard and not certificate["app_id"] and certificate["reason"] == "no_challenge":
+    return has_wildcard and not certificate["app_id"] and certificate["reason"] == "no_challenge"
+
+
+def _next_order(certificate: Item) -> str | None:
+    """Return the date of a renewal, or the time of a retry."""
+    at: str | None = certificate["next_order_at"]
+    if not at or _is_optional_wildcard(certificate):
+        return None
+    return at[:10] if certificate["state"] == "valid" else at[:16].replace("T", " ") + " UTC"
+
+
+def _reason(certificate: Item) -> object:
+    if _is_optional_wildcard(certificate):
         return "optional wildcard; needs a DNS provider"
     return certificate["reason"]
 
@@ -177,8 +189,8 @@ _CERTIFICATES = Resource(
         "SOURCE": "source",
         "LISTENER": "listener",
         "HOSTNAMES": lambda item: None if item["renew"] else item["hostnames"],
-        "EXPIRES": "not_after",
-        "NEXT ORDER": "next_order_at",
+        "EXPIRES": lambda item: (item["not_after"] or "")[:10],
+        "NEXT ORDER": _next_order,
         "REASON": _reason,
     },
     optional=("LISTENER", "HOSTNAMES", "NEXT ORDER", "REASON"),

@@ -20,7 +20,7 @@ def run(args: argparse.Namespace) -> int:
     lines = [
         "",
         f"Run this as root on the new machine, which joins cluster {cluster}. To join or create "
-        "another cluster, add --cluster NAME.",
+        "another cluster, add --cluster NAME to that line.",
         "Keep the token secret, because it is as powerful as root on every gateway. It admits "
         f"{plural(args.uses, 'machines')} until {result['expires']}, or until the cluster key is "
         "rotated. To revoke it, run:",

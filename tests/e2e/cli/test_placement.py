@@ -113,12 +113,20 @@ def test_the_first_post_works_with_a_join_token(
     _, token, notes = run("invite", "host", "--app", app, "--json", *options)
     assert json.loads(token)["cluster"] == (chosen or "west")
     assert (f'Pinned app "{app}" to cluster north' in notes) == bool(chosen)
+    assert ("repeat the command with --cluster east" in notes) == (not chosen)
     with joined(tmp_path, upstream, token):
         wait_for_writes(federation, app)
     _, _, notes = run("invite", "host", "--app", app, "--cluster=east")
     assert f"apps move {app} --to east" in notes
     assert placement(federation, app)[0] == chosen
     assert run("tokens", "revoke", json.loads(token)["token_id"])[0] == 0
+
+
+def test_an_invitation_says_that_its_app_is_public(run: Run) -> None:
+    app = new_app("east")
+    assert f'App "{app}" is public' in run("invite", "host", "--app", app)[1]
+    assert run("apps", "set", app, "--callers", "keys")[0] == 0
+    assert "is public" not in run("invite", "host", "--app", app)[1]
 
 
 def test_a_wildcard_token_pins_only_apps_that_are_new(

@@ -35,7 +35,7 @@ def test_missing_nats_permission_for_reports_is_reported() -> None:
 
 
 def test_unreachable_cluster_lists_only_affected_apps(tmp_path: Path) -> None:
-    """17.3: an unreachable cluster's problem omits retired and suspended apps."""
+    """17.3: an unreachable cluster's problem omits inactive apps and models."""
     apps = [app for app in map("app-{}".format, range(20)) if owner(app, ("c1", "c2")) == "c2"]
     states = dict(zip(apps, ("retired", "suspended", "active"), strict=False))
     path, local_cluster = tmp_path / "clusters.json", cluster_list_entry("c1", 1)
@@ -45,6 +45,9 @@ def test_unreachable_cluster_lists_only_affected_apps(tmp_path: Path) -> None:
         gateway = cluster.gateway(config(tmp_path, "c1", file=str(path)))
         change = {"apps": {app: {"state": state} for app, state in states.items()}}
         assert gateway.internal("/api/v3/changes", "POST", change)[0] == 200
+        catalog = {"models": {"m": [{"id": "a", "app": apps[4]}]}}
+        models = {"apps": {apps[3]: {"catalog": catalog}, apps[4]: {}}}
+        assert gateway.internal("/api/v3/changes", "POST", models)[0] == 200
         unreachable_cluster = cluster_list_entry(
             "c2", 2, gateways=[f"http://127.0.0.1:{free_port()}"]
         )

@@ -94,6 +94,7 @@ def test_examples_can_be_copied() -> None:
             "hosts list --stat healthy --endpont x",
             "arguments: --endpont x; did you mean --endpoint?",
         ),
+        ("invite gateway --cluster west", "--dir, --json"),
         ("apps set shop --orgins x", "; did you mean --origins?"),
         ("hosts list --state unhelthy", "drained; did you mean unhealthy?"),
         (

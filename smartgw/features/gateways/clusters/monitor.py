@@ -95,10 +95,12 @@ class ClusterMonitor:
 
     def _apps_of(self, cluster: str) -> tuple[str, list[str]]:
         """Describe and list the active apps that a cluster owns. Others return 503 anyway."""
-        context = self._context
+        apps = self._context.apps
         owned: list[str] = []
-        for count, app_id in enumerate(context.apps.ids(), 1):
-            if context.apps.is_active(app_id) and context.apps.owner(app_id) == cluster:
+        for count, app_id in enumerate(apps.ids(), 1):
+            # Model calls go to any cluster that has a host, regardless of the owner.
+            is_model = apps.is_catalog(app_id) or apps.is_catalog_only(app_id)
+            if not is_model and apps.is_active(app_id) and apps.owner(app_id) == cluster:
                 owned.append(app_id)
             if count == MAX_SAMPLED_APPS:
                 return f"its apps, {100 * len(owned) // count} % of all,", owned

@@ -232,7 +232,7 @@ def _parse_statuses(text: str) -> list[int]:
 def _parse_target(text: str) -> dict[str, Any]:
     deployment_id, equals, target = text.partition("=")
     if not equals:
-        raise ValueError(f"{text!r} is not ID=APP, ID=APP:WEIGHT or ID=URL")
+        raise ValueError(f"{text!r} is not ID=APP, ID=APP:WEIGHT or ID=URL, such as gpu=qwen-gpu")
     check_id("deployment", deployment_id)
     kind = "url" if "://" in target else "app"
     name, colon, weight = target.rpartition(":")
