@@ -92,7 +92,7 @@ def test_an_invitation_guards_named_and_later_apps(
         for entry in clusters.gateways.values():
             wait_served(entry, "pr-1", server)
         wait_rejected(agent, "container b: not served, because the agent's join token requires")
-        assert "attach it again" in put(gateway, "apps/pr-1", {"owner": "c1"})
+        assert "attach it again" in put(gateway, "apps/pr-1", {"owner": "c1", "policy": None})
         wait_served(gateway, "pr-1", server)
     assert stamps(server) == {"staff"}
 
