@@ -22,7 +22,6 @@ PROOF_PATH_PREFIX: Final = "/.well-known/smartgw-challenge/"
 MAX_ALIASES: Final = 8
 MAX_REDIRECTS: Final = 3
 MAX_FILE_BYTES: Final = 1_024
-_DELEGATION_ZONE: Final = "_acme"
 _LENGTHS: Final = range(1, HOSTNAME_BYTES + 1)
 _PORTS: Final = {"http": 80, "https": 443}
 _REDIRECTS: Final = frozenset((301, 302, 303, 307, 308))
@@ -118,9 +117,7 @@ def cname_target(token: str, base: str) -> str:
 
 def delegation_target(token: str, base: str) -> str:
     """Return the CNAME target for ACME challenges."""
-    # A challenge record under PROOF_LABEL would stop the base domain's wildcard from matching the
-    # CNAME targets of all other domains (RFC 4592 2.2.2).
-    return f"{token}.{_DELEGATION_ZONE}.{base}"
+    return f"{token}.acme.{PROOF_LABEL}.{base}"
 
 
 def file_content(token: str, app_id: str) -> str:
@@ -265,11 +262,7 @@ class AliasCheck:
         if target in self._targets:
             return PROVEN
         if self._reserved.has_hostname(target):
-            proof_suffixes = tuple(
-                f".{label}{zone}"
-                for label in (PROOF_LABEL, _DELEGATION_ZONE)
-                for zone in self._reserved.zones
-            )
+            proof_suffixes = tuple(f".{PROOF_LABEL}{zone}" for zone in self._reserved.zones)
             is_claim_target = target.endswith(proof_suffixes)
             return _gone(
                 ProofFailure.OTHER_VALUE if is_claim_target else ProofFailure.SHARED_TARGET, target

@@ -414,6 +414,24 @@ def test_a_site_migrates_without_downtime(site: Site, tmp_path: Path) -> None:
     assert seen_issuers[external.address]
 
 
+def test_a_delegated_order_waits_for_the_wildcard_of_cname_targets(site: Site) -> None:
+    """7.2: without *.verify.BASE, the challenge record would hide every domain's CNAME target."""
+    name, wildcard = "delegating.example.com", f"*.verify.{BASE_DOMAIN}"
+    site.call("DELETE", f"/api/v3/dns/zones/{BASE_DOMAIN}/rrsets/{wildcard}/A", None)
+    site.call("PUT", "/api/v3/apps/delegating", {})
+    domain = f"/api/v3/apps/delegating/domains/{name}"
+    claim = site.call("PUT", domain, {})
+    record = next(entry for entry in claim["records"] if entry["proof"] == "delegation")
+    site.record(record["name"], "CNAME", f"{record['value']}.")
+    site.call("POST", f"{domain}/check", None)
+    wait_until(lambda: site.reason(name).startswith(f"dns_wildcard: create {wildcard} "))
+    assert name not in site.pebble.log()
+
+    site.call("PUT", "/api/v3/dns/app-wildcards", {"addresses": ["127.0.0.1"]})
+    site.renew(name)
+    site.wait_until_valid(name)
+
+
 def test_status_and_metrics_count_certificates(site: Site) -> None:
     """9.9, 11.3: they report counts by state and the time until the earliest expiry."""
     site.app("nowhere.example.com")

@@ -258,6 +258,8 @@ class Orderer:
                 error.startswith(ProofFailure.ADDRESS_REFUSED) and not public
             ):
                 error = ""
+        if site.txt_name is not None:
+            error = await self._proofs.shadowing_error(site.txt_name, self._settings().base_domains)
         if not error and (site.challenge_type is ChallengeType.HTTP or site.txt_name is not None):
             usable_types.add(site.challenge_type)
         decision = admit(

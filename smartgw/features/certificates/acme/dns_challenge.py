@@ -8,10 +8,11 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
+from smartgw.base.reserved_names import PROOF_LABEL
 from smartgw.features.certificates.acme.dns_providers import DnsProviders
 from smartgw.features.certificates.acme.order_lease import PreflightFailed
 from smartgw.features.dns.service import Nameserver
-from smartgw.features.domains.proofs import ProofFailure
+from smartgw.features.domains.proofs import ProofFailure, cname_target, delegation_target
 from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.dns_provider import ProviderFailed
@@ -69,6 +70,27 @@ class DnsChallengePublisher:
             name = target
         is_managed = self._origin(name) is not None or self._external_zone(name) is not None
         return name if is_managed else None
+
+    async def shadowing_error(self, name: str, base_domains: Sequence[str]) -> str:
+        """Return an error if a record at this name could hide domains' CNAME targets, or "".
+
+        Any record under `verify.BASE` stops `*.BASE` from matching there (RFC 4592 2.2.2).
+        """
+        bases = (base for base in base_domains if f".{name}".endswith(f".{PROOF_LABEL}.{base}"))
+        if (base := next(bases, None)) is None:
+            return ""
+        if name != delegation_target(name.partition(".")[0], base):
+            return f"dns_wildcard: create the domain's delegation record; {LABEL} leads to {name}"
+        # Both wildcards give the same answer for a CNAME target. A name below `*.verify.BASE` tells
+        # them apart, because it has records only while `*.BASE` matches it (RFC 4592 2.2.1).
+        wildcard = cname_target("*", base)
+        result = await self._resolver.query(f"probe.{wildcard}", "A", registered_domain(base))
+        rcodes = {answer.rcode for answer in result.servers.values() if answer.is_definitive}
+        if not rcodes:
+            return f"{ProofFailure.NO_ANSWER}: cannot look up {wildcard}"
+        if "NOERROR" in rcodes:
+            return f"dns_wildcard: create {wildcard} with the same records as *.{base}"
+        return ""
 
     async def put(self, name: str, values: Sequence[str]) -> None:
         """Replace the TXT values of a name. An empty list removes the record.

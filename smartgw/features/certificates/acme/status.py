@@ -62,6 +62,7 @@ HINTS: Final = MappingProxyType(
         ),
         "dns_update": "allow the key in acme.dns_updates to change TXT records on this server",
         "dns_provider": "check the credentials, and store them with `smartgw certs dns-provider`",
+        "dns_wildcard": "create this record, so that the challenge does not hide CNAME targets",
         "connection": "forward port 80 of the domain to a gateway",
         "unauthorized": "a different server answers for this domain; remove its address from DNS",
         "rateLimited": "wait for the next order, which is planned for when the CA allows it",

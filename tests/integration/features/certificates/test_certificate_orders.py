@@ -32,6 +32,7 @@ from smartgw_certs.schedule import DAY, HOUR, NextAction, RetryDecision
 from smartgw_dns.authority import NameServerClient
 from smartgw_dns.update import UpdatedZone
 from smartgw_dns.zones.catalog import ZoneCatalog
+from tests.support.dns import zones
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.dns.servers import KEY_NAME, SECRET, DynamicKnot
 
@@ -256,6 +257,35 @@ async def test_a_zone_at_another_server_is_updated() -> None:
         updated = replace(updated, secret=SECRET[::-1])
         with pytest.raises(PreflightFailed, match=r"^dns_update: "):
             await proofs.put(challenge_name, ["one"])
+    resolver.close()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("hosted", [True, False], ids=["hosted", "external"])
+async def test_a_challenge_that_would_hide_cname_targets_is_refused(*, hosted: bool) -> None:
+    """7.2: a record under verify.BASE stops *.BASE from matching there (RFC 4592)."""
+    bases = ["ready.example.com", "ipv4.example.com", "ipv6.example.com"]
+    records = "*.ready A 192.0.2.1\n*.verify.ready A 192.0.2.1\n"
+    records += "*.ipv4 A 192.0.2.1\n*.ipv6 AAAA 2001:db8::1\n"
+    catalog = ZoneCatalog.of([zones.zone(records, "example.com.")] if hosted else [])
+    resolver = Resolver(_resolve_to_loopback)
+    async with DynamicKnot({"example.com.": f"$TTL 60\n{zones.SOA}{zones.NS}{records}"}) as primary:
+        authority = NameServerClient(
+            lambda: catalog, [resolver.address], lambda _: None, port=primary.port
+        )
+        proofs = DnsChallengePublisher(lambda: cast(Nameserver, None), authority)
+
+        async def error(labels: str) -> str:
+            return await proofs.shadowing_error(f"{labels}.example.com", bases)
+
+        assert await error("token.acme.verify.ready") == ""
+        assert await error("_acme-challenge.ipv4") == ""
+        assert "create *.verify.ipv4.example.com" in await error("token.acme.verify.ipv4")
+        assert "create *.verify.ipv6.example.com" in await error("token.acme.verify.ipv6")
+        # A wildcard domain's CNAME record also matches its _acme-challenge name.
+        assert "delegation record" in await error("token.verify.ready")
+        unanswered = await proofs.shadowing_error("token.acme.verify.example.net", ["example.net"])
+        assert unanswered.startswith("no_answer: ")
     resolver.close()
 
 

@@ -11,18 +11,14 @@ from smartgw.features.domains.proofs import (
     ProofFailure,
     ProofFinding,
     ProofVerdict,
-    cname_target,
     decisive_finding,
-    delegation_target,
     detect_misplaced,
     evaluate_servers,
     proof_file,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw_dns.dns_answer import DnsAnswer
-from smartgw_dns.zones.zone import MatchKind
 from tests.support.cases import domains as domain_cases
-from tests.support.dns.zones import wire, zone
 from tests.support.paths import REPO
 
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
@@ -128,9 +124,3 @@ def test_original_proof_method_decides() -> None:
         DomainProof.CNAME,
         PROVEN,
     )
-
-
-def test_a_delegated_challenge_does_not_hide_other_domains_targets() -> None:
-    """7.2: one wildcard record keeps all CNAME targets resolving during a certificate order."""
-    base = zone(f"* A 192.0.2.1\n{delegation_target(TOKEN, 'z.')} TXT challenge\n")
-    assert base.match(wire(cname_target("other", "z."))).fit is MatchKind.WILDCARD

@@ -721,8 +721,8 @@ async def test_the_app_wildcard_points_to_the_gateways(api: Api) -> None:
     )
     (repeated,) = (await api.expect_success("PUT", "/api/v3/dns/app-wildcards", payload))["zones"]
     assert not repeated["changed"]
-    # A record beside the names that verified domains point to.
-    path = f"{ZONES}/smart-app.test/rrsets/other.verify.smart-app.test/TXT"
+    # A certificate record below the names that verified domains point to.
+    path = f"{ZONES}/smart-app.test/rrsets/token.acme.verify.smart-app.test/TXT"
     await api.expect_success("PUT", path, {"ttl": 30, "rdata": ["x"]})
     assert "192.0.2.10" in api.lookup("token.verify.smart-app.test. A")
     moved = {"addresses": ["192.0.2.20"]}
