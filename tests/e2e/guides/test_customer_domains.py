@@ -96,16 +96,31 @@ def move_shared_name(operator: Operator, guide: Guide) -> None:
     hostname = f"legacy.{ZONE}"
     operator.internet.add_record(hostname, "CNAME", "customers.example.com.")
     target = operator.run(guide.next("domains target")).split()[-1]
-    operator.internet.add_record("customers.example.com", "CNAME", target)
-    operator.type("gw-1", f"smartgw domains create {hostname} --app shop")
+    old_server = operator["old-server"]
+    operator.internet.add_record("customers.example.com", "A", old_server.address)
+    old_server.start("exec python -m http.server 80")
+
+    operator.type("gw-1", f"smartgw domains create {hostname} --app shop --no-wait")
+    output = operator.type("gw-1", f"smartgw domains show {hostname} --json")
+    (domain,) = json.loads(output)["domains"]
+    file = next(record for record in domain["records"] if record["type"] == "file")
+    operator.save("old-server", file["name"].removeprefix(f"http://{hostname}/"), file["value"])
+    operator.repeat(Command(f"curl {file['name']}", "gw-1"), file["value"])
+    operator.type("gw-1", f"smartgw domains check {hostname} || true")
+    create_old_certificate(operator, hostname)
+    operator.type("gw-1", f"smartgw certs upload {hostname} --certificate blog.pem --key blog.key")
+    operator.wait_until_served({hostname: "shop-1"}, gateways=("gw-1",))
+
+    operator.internet.add_record("customers.example.com", "CNAME", target, replace=True)
     assert operator.get(hostname) == "shop-1"
+    operator.repeat(Command(f"smartgw domains check {hostname}", "gw-1"), "is live")
 
 
 def create_old_certificate(operator: Operator, hostname: str) -> None:
     """Write blog.pem and blog.key on gw-1, signed by a CA that every machine trusts."""
     gateway = operator["gw-1"]
     create = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
-    gateway.run(f"{create} -subj /CN=old-ca -out ca.pem -keyout ca.key")
+    gateway.run(f"{create} -subj /CN=ca.{hostname} -out ca.pem -keyout ca.key")
     gateway.run(
         f"{create} -subj /CN={hostname} -out blog.pem -keyout blog.key -CA ca.pem -CAkey ca.key "
         f"-addext subjectAltName=DNS:{hostname} -addext basicConstraints=CA:FALSE"
