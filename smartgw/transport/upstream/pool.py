@@ -558,6 +558,13 @@ class HostPool(ExchangePool):
             self.adopt(self._endpoint, connection)
         return room
 
+    def enqueue(self, exchange: Exchange) -> None:
+        if self._endpoint.retired:
+            # A retired pool opens no connections, so the request would wait until its deadline.
+            self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
+        else:
+            super().enqueue(exchange)
+
     def done(self, exchange: Exchange) -> None:
         super().done(exchange)
         if self._endpoint.retired:

@@ -9,9 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.api_keys import make_key
-from tests.support.budget_gateway import CHAT, BudgetGateway, remaining_budget
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.budget_gateway import CHAT, BudgetGateway, model, remaining_budget
+from tests.support.gateway import BASE_DOMAIN, Gateway, Host, wait_until
+from tests.support.resources import metrics
 from tests.support.servers import Valkey
 from tests.support.upstreams import Connection, Request, per_request
 
@@ -214,3 +216,51 @@ def test_a_call_that_redis_charged_too_late_costs_nothing(
         )
 
     wait_until(refunded, description="the refund")
+
+
+def leave(metered: BudgetGateway, host: Host) -> None:
+    """Take a host out of service, but leave its server running."""
+    metered.cluster.heartbeating.discard(host)
+    host.publish(MessageKind.LEAVE)
+    wait_until(lambda: metered.gateway.reason(host.host_id) == "left")
+    metered.gateway.wait_for_routing_table()
+
+
+def test_a_call_is_not_sent_to_a_host_that_left_during_its_charge(
+    metered: BudgetGateway, valkey: Valkey
+) -> None:
+    gateway = metered.gateway
+    host = metered.app(budget={"day": DAILY_BUDGET})
+    wait_until(lambda: gateway.request(host.hostname, "/v1/models").status == 200)
+    with gateway.downstream() as client:
+        valkey.freeze()
+        try:
+            metered.start_call(host, {}, client)
+            wait_until(lambda: metrics(gateway)["smartgw_requests_in_flight"] or client.readable(0))
+            leave(metered, host)
+        finally:
+            valkey.thaw()
+        metered.cluster.host(per_request(model), host.app)
+        # On a slow machine, the charge times out instead.
+        assert client.read_response().status in (200, 503)
+    assert [request.method for request in host.upstream.requests] == ["GET"]
+
+
+def test_a_corrected_call_does_not_wait_for_a_host_that_has_left(metered: BudgetGateway) -> None:
+    has_left = threading.Event()
+
+    def small_context(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        if request.method == "POST":
+            has_left.wait()
+        connection.reply(b"This model supports at most 500 tokens", "400 Bad Request")
+
+    host = metered.app(per_request(small_context), budget={"day": DAILY_BUDGET})
+    wait_until(lambda: metered.gateway.request(host.hostname, "/v1/models").status == 400)
+    with metered.gateway.downstream() as client:
+        metered.start_call(host, {}, client)
+        wait_until(lambda: host.upstream.requests[-1].method == "POST")
+        metered.cluster.host(per_request(model), host.app)
+        leave(metered, host)
+        has_left.set()
+        assert client.read_response().status == 200

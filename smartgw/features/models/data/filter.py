@@ -504,7 +504,14 @@ class CallMeter(CallHandler):
 
     def _charge_after_wait(self, exchange: Exchange, budgets: CallerBudgets) -> None:
         if not exchange.stopped and self._charge(exchange, call_of(exchange), budgets):
-            self._proxy.run(exchange, self._proxy.router.dispatch, None)
+            self._proxy.run(exchange, self._dispatch_after_wait)
+
+    def _dispatch_after_wait(self, exchange: Exchange) -> None:
+        # A host may have left or lost its enrollment while the call was being charged.
+        if self._proxy.targets.refresh(exchange) is None:
+            self._proxy.fail(exchange, Reason.NO_UPSTREAM)
+        else:
+            self._proxy.router.dispatch(exchange, None)
 
     def _charge(self, exchange: Exchange, call: MeteredCall, budgets: CallerBudgets) -> bool:
         result = self._meter.begin(budgets.charge(call.units), self._on_charged, exchange)
@@ -545,7 +552,7 @@ class CallMeter(CallHandler):
             if not wait:
                 self._meter.settle(call.charged.budgets, -call.units, self._meter.now)
         elif self._handle_charge(exchange, call, wait, results):
-            self._proxy.run(exchange, self._proxy.router.dispatch, None)
+            self._proxy.run(exchange, self._dispatch_after_wait)
 
     def _handle_charge(
         self, exchange: Exchange, call: MeteredCall, wait: int, results: Sequence[int]
