@@ -101,11 +101,11 @@ class Site:
     def restore(self) -> set[tuple[str, str]]:
         """Go back to the last backup, and return the kind and ID of each listed credential."""
         marker = "tenants/after-backup"
-        assert self.call("PUT", marker, {"apps": 1}).status < 300
+        assert self.call("PUT", f"{marker}?force=true", {"apps": 1}).status < 300
         report = self._command("backup", "restore", "--force")
         assert "after-backup" not in str(self.call("GET", "tenants").body)
         # A write returns once the workers have applied it, and so everything before it.
-        assert self.call("PUT", marker, {"apps": 1}).status < 300
+        assert self.call("PUT", f"{marker}?force=true", {"apps": 1}).status < 300
         assert self.call("DELETE", marker).status < 300
         return {(each["kind"], each["id"]) for each in report["revived"]}
 
