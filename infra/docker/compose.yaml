@@ -18,6 +18,8 @@ x-smartgw: &smartgw
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  # By default, Docker lets a log grow until the disk is full.
+  logging: { driver: json-file, options: { max-size: 50m } }
 
 services:
   # Runs the gateway, NATS and Valkey, and writes the agent's join token to /tokens/agent.
