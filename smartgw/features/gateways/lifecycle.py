@@ -20,7 +20,7 @@ from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.nats_plan import membership_settled
 from smartgw.features.gateways.ownership import forecast_moves, pin_apps
 from smartgw.features.gateways.records import CLUSTERS, MACHINES, Machine
-from smartgw.features.gateways.rotation.plan import after_removal
+from smartgw.features.gateways.rotation.plan import after_removal, gateway_token_revocation
 from smartgw.features.gateways.service import membership_of
 from smartgw.features.hosts.records import TOKENS, token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -154,12 +154,6 @@ def removal(state: ConfigState, machine: Machine) -> StateChange:
     It also revokes all gateway tokens, because the machine may have used or created any of them.
     """
     return {**_token_revocation(state, machine), **_put(replace(machine, state="removed"))}
-
-
-def gateway_token_revocation(state: ConfigState) -> StateChange:
-    """Return the change that revokes all gateway tokens."""
-    tokens = state.listed_records(TOKENS, EnrollmentToken)
-    return {token_key(token.token_id): None for token in tokens if token.role == "gateway"}
 
 
 def _token_revocation(state: ConfigState, machine: Machine) -> StateChange:

@@ -13,7 +13,6 @@ from smartgw.control.api.operations import ApiRequest, Endpoints, Reply, Respons
 from smartgw.control.api.resources import store_of
 from smartgw.control.api.responses import ApiError, BadBody, rfc3339
 from smartgw.control.context import Context
-from smartgw.features.gateways.lifecycle import gateway_token_revocation
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import (
     INSTALLATION_KEY,
@@ -118,7 +117,7 @@ class RotationApi(Endpoints, tag="gateways"):
             change = dict(plan.request(membership, body.keys, force=body.force))
             if "cluster-key" in body.keys:
                 # These tokens pin the old key, so only a thief who ignores the pin could use them.
-                change |= gateway_token_revocation(state)
+                change |= plan.gateway_token_revocation(state)
             if body.backup_key is not None and body.backup_signer is not None:
                 encryptor = self._service.reencryption.encryptor
                 assert encryptor is not None  # every machine has an encryption key

@@ -12,7 +12,9 @@ from typing import Final
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine, RotatedKey, Rotation, RotationPhase
 from smartgw.features.gateways.sealing import seal
-from smartgw.state.config_state import StateChange
+from smartgw.features.hosts.records import TOKENS, token_key
+from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Record, key_of
 from smartgw_hosts import keyfile
@@ -196,3 +198,9 @@ def _label(rotation: Rotation) -> str:
 
 def _change(records: Iterable[Record]) -> StateChange:
     return {key_of(record): record for record in records}
+
+
+def gateway_token_revocation(state: ConfigState) -> StateChange:
+    """Return the change that revokes all gateway tokens."""
+    tokens = state.listed_records(TOKENS, EnrollmentToken)
+    return {token_key(token.token_id): None for token in tokens if token.role == "gateway"}
