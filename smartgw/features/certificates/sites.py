@@ -33,6 +33,7 @@ class Site:
         names: The hostnames. The first one identifies the certificate.
         app_id: The app that it is for, or None for the gateway's own hostnames.
         txt_name: The name of the DNS challenge record if a tenant delegated it, or None.
+        allowed_alias: For a custom domain, the only name to which it may delegate that record.
         under_base: Whether it stands in for the missing wildcard certificate of a base domain.
         tenant: If `under_base`, the tenant to charge even if the app has just been deleted.
     """
@@ -41,6 +42,7 @@ class Site:
     challenge_type: ChallengeType
     app_id: str | None = None
     txt_name: str | None = None
+    allowed_alias: str | None = None
     under_base: bool = False
     tenant: str | None = None
 
@@ -161,10 +163,9 @@ def is_retired(site: Site, state: ConfigState) -> bool:
 
 
 def _site_for_claim(claim: DomainClaim, base: str) -> Site:
+    target = delegation_target(claim.token, base)
     if claim.proof is DomainProof.DELEGATION:
-        target = delegation_target(claim.token, base)
         return Site((claim.domain,), ChallengeType.DNS, claim.app_id, target)
-    challenge_type = (
-        ChallengeType.DNS if claim.domain != proof_domain(claim.domain) else ChallengeType.HTTP
-    )
-    return Site((claim.domain,), challenge_type, claim.app_id)
+    if claim.domain != proof_domain(claim.domain):
+        return Site((claim.domain,), ChallengeType.DNS, claim.app_id, allowed_alias=target)
+    return Site((claim.domain,), ChallengeType.HTTP, claim.app_id)

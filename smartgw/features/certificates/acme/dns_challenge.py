@@ -12,7 +12,7 @@ from smartgw.base.reserved_names import PROOF_LABEL
 from smartgw.features.certificates.acme.dns_providers import DnsProviders
 from smartgw.features.certificates.acme.order_lease import PreflightFailed
 from smartgw.features.dns.service import Nameserver
-from smartgw.features.domains.proofs import ProofFailure, cname_target, delegation_target
+from smartgw.features.domains.proofs import ProofFailure, cname_target
 from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.dns_provider import ProviderFailed
@@ -58,8 +58,12 @@ class DnsChallengePublisher:
         self._external_zones = external_zones
         self._resolver = resolver
 
-    async def record_name(self, domain: str) -> str | None:
-        """Return the name of a domain's challenge record, or None if its zone is not writable."""
+    async def record_name(self, domain: str, allowed_alias: str | None = None) -> str | None:
+        """Return the name of a domain's challenge record, or None if it cannot be written.
+
+        If `allowed_alias` is given, CNAME records may lead only to that name. A customer's CNAME
+        record could otherwise make the gateways overwrite any TXT record in the operator's zones.
+        """
         name = f"{LABEL}.{domain}"
         if self._has_provider(name):
             return name
@@ -68,6 +72,10 @@ class DnsChallengePublisher:
             if target is None:
                 break
             name = target
+            if name == allowed_alias:
+                break
+        if allowed_alias is not None and name not in (f"{LABEL}.{domain}", allowed_alias):
+            return None
         is_managed = self._origin(name) is not None or self._external_zone(name) is not None
         return name if is_managed else None
 
@@ -79,8 +87,6 @@ class DnsChallengePublisher:
         bases = (base for base in base_domains if f".{name}".endswith(f".{PROOF_LABEL}.{base}"))
         if (base := next(bases, None)) is None:
             return ""
-        if name != delegation_target(name.partition(".")[0], base):
-            return f"dns_wildcard: create the domain's delegation record; {LABEL} leads to {name}"
         # Both wildcards give the same answer for a CNAME target. A name below `*.verify.BASE` tells
         # them apart, because it has records only while `*.BASE` matches it (RFC 4592 2.2.1).
         wildcard = cname_target("*", base)

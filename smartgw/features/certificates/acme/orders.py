@@ -214,9 +214,9 @@ class OrderRunner:
         ca = self._available(candidates, tenant) or candidates[0]
         if site.challenge_type is ChallengeType.DNS and site.txt_name is None and ca != LOCAL:
             changes = self.zone_changes
-            site = replace(
-                site, txt_name=await self._proofs.record_name(name.removeprefix(WILDCARD))
-            )
+            domain = name.removeprefix(WILDCARD)
+            txt_name = await self._proofs.record_name(domain, site.allowed_alias)
+            site = replace(site, txt_name=txt_name)
             if site.txt_name is None and not await self._orderer.preflight.persistent_records(name):
                 inventory.obstacles[name] = Obstacle.NO_CHALLENGE
                 return RECHECK_SECONDS if changes == self.zone_changes else PROPAGATION_SECONDS

@@ -282,11 +282,30 @@ async def test_a_challenge_that_would_hide_cname_targets_is_refused(*, hosted: b
         assert await error("_acme-challenge.ipv4") == ""
         assert "create *.verify.ipv4.example.com" in await error("token.acme.verify.ipv4")
         assert "create *.verify.ipv6.example.com" in await error("token.acme.verify.ipv6")
-        # A wildcard domain's CNAME record also matches its _acme-challenge name.
-        assert "delegation record" in await error("token.verify.ready")
         unanswered = await proofs.shadowing_error("token.acme.verify.example.net", ["example.net"])
         assert unanswered.startswith("no_answer: ")
     resolver.close()
+
+
+async def test_a_customer_can_delegate_challenges_only_to_its_own_target() -> None:
+    """9.1: publishing a challenge replaces the TXT records of its name, and hides a wildcard."""
+    own = "token.acme.verify.example.com"
+    records = (
+        f"_acme-challenge.own CNAME {own}.\n"
+        "_acme-challenge.mail CNAME _dmarc.example.com.\n"
+        "_acme-challenge.rival CNAME other.acme.verify.example.com.\n"
+    )
+    catalog = ZoneCatalog.of([zones.zone("", "example.com."), zones.zone(records, "example.net.")])
+    nameserver = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=catalog)))
+    resolver = NameServerClient(lambda: catalog, [], lambda _: None)
+    proofs = DnsChallengePublisher(lambda: nameserver, resolver)
+
+    assert await proofs.record_name("own.example.net", own) == own
+    assert await proofs.record_name("shop.example.net", own) == "_acme-challenge.shop.example.net"
+    assert await proofs.record_name("mail.example.net", own) is None
+    assert await proofs.record_name("rival.example.net", own) is None
+    # The operator's base domains may delegate to any name.
+    assert await proofs.record_name("mail.example.net") == "_dmarc.example.com"
 
 
 async def test_the_ca_is_notified_after_the_last_name_server_has_the_record(
