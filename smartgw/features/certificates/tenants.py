@@ -24,7 +24,10 @@ _HINTS: Final = MappingProxyType(
         "covered": "nothing to do, because another certificate covers this hostname",
         "retired": "resume the app",
         "busy": None,
-        "no_challenge": "add the CNAME record that `smartgw domains show` lists for this domain",
+        "no_challenge": (
+            "add the _acme-challenge CNAME record that `smartgw domains show` lists for this "
+            "domain; if it exists, ask the operator to set up delegation"
+        ),
         "caa": "allow the CA in the domain's CAA records, or remove them",
         "limits": _WAIT,
         "rateLimited": _WAIT,

@@ -66,7 +66,7 @@ def check_tenant_reuse(state: ConfigState, change: StateChange) -> None:
                     f"tenant {name} was deleted; choose a new name, or to inherit its usage, "
                     f"first run: smartgw tenants create {name} --force"
                 )
-                raise ChangeRefused("name_taken", message)
+                raise ChangeRefused("name_taken", message, {"tenant": name})
 
 
 def check_tenant_deletion(state: ConfigState, change: StateChange) -> None:

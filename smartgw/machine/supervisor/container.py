@@ -195,15 +195,19 @@ def _renew_controller_token(
     tenants = {DEFAULT_TENANT, *sharing.controller_tenants}
     # The controller must be able to delete what it created for a tenant that it no longer serves.
     tenants |= {tenant for tenant in granted - tenants if _has_controller_records(api, tenant)}
-    if not plan.create and tenants == granted:
-        return None
-    body = {
-        "name": prefix + secrets.token_hex(4),
-        "permissions": ["read", "write", "controller"],
-        "tenant": sorted(tenants),
-        "ttl": controller_token.LIFETIME_SECONDS,
-    }
-    return str(api.post("/api/v3/tokens", body)["token"])
+    while plan.create or tenants != granted:
+        body = {
+            "name": prefix + secrets.token_hex(4),
+            "permissions": ["read", "write", "controller"],
+            "tenant": sorted(tenants),
+            "ttl": controller_token.LIFETIME_SECONDS,
+        }
+        response = api.request("POST", "/api/v3/tokens", body)
+        if response.detail("reason") != "name_taken" or response.detail("tenant") not in tenants:
+            return str(api.result(response)["token"])
+        # This tenant was deleted, which must not make the token expire for all the others.
+        tenants.remove(response.detail("tenant"))
+    return None
 
 
 def _has_controller_records(api: ApiClient, tenant: str) -> bool:

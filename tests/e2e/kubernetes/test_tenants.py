@@ -307,6 +307,23 @@ def test_the_token_keeps_a_former_tenant_while_it_has_records(controller: Contro
     wait_until(lambda: tenants() == ["acme", "default", "guest"], description=tenants)
 
 
+def test_a_deleted_tenant_does_not_block_the_next_token(controller: Controller) -> None:
+    """18.48: otherwise, the token would expire for all the other tenants."""
+    machine = controller.machine
+    machine.api.put("/api/v3/tenants/gone", {})
+    machine.api.delete("/api/v3/tenants/gone")
+    sharing = TokenSharing.load(machine.directory)
+    assert sharing is not None
+    wanted = [*sharing.controller_tenants, "gone", "new"]
+    replace(sharing, controller_tenants=wanted).save(machine.directory)
+
+    def tenants() -> object:
+        return controller.client().get("/api/v3/whoami")["tenants"]
+
+    wait_until(lambda: tenants() == ["acme", "default", "guest", "new"], description=tenants)
+    sharing.save(machine.directory)
+
+
 def test_an_ingress_is_closed_until_its_tenant_has_the_policy(controller: Controller) -> None:
     api = controller.machine.api
     guarded = site("wiki", "shop")

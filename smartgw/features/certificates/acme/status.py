@@ -32,8 +32,9 @@ HINTS: Final = MappingProxyType(
         **CDN_FIXES,
         Obstacle.OFF.value: "set acme.custom_domains = true",
         Obstacle.NO_CHALLENGE.value: (
-            "for a wildcard certificate, run `smartgw certs dns-provider`, or host a zone that "
-            "contains this domain's _acme-challenge record"
+            "for a base domain, run `smartgw certs dns-provider`, or host a zone that contains its "
+            "_acme-challenge record; for a custom domain, add the _acme-challenge CNAME record "
+            "that `smartgw domains show` lists, and host its target"
         ),
         Obstacle.LIMITS.value: (
             "wait for the CA's rate limit; apps under a base domain can instead share a wildcard "

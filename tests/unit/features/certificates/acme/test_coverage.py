@@ -4,8 +4,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from smartgw.features.certificates.acme.status import CertificateStatus
+from smartgw.features.certificates.acme.status import CertificateStatus, hint
 from smartgw.features.certificates.data.records import CertificateRecord
+from smartgw_certs.admission import Obstacle
 
 
 @pytest.mark.parametrize(
@@ -23,3 +24,13 @@ def test_only_the_code_of_a_failure_is_shown(reason: str, fix: str) -> None:
     coverage = CertificateStatus(inventory, Mock(), Mock()).coverage("shop.example.com")
     assert "SECRET" not in repr(coverage)
     assert fix in coverage.fix
+
+
+def test_a_wildcard_without_delegation_is_told_which_record_to_add() -> None:
+    """7.2: the domain already has another CNAME record, which routes its traffic."""
+    name = "*.example.com"
+    inventory = Mock(obstacles={name: Obstacle.NO_CHALLENGE})
+    inventory.get.return_value.record = CertificateRecord((name,))
+    coverage = CertificateStatus(inventory, Mock(), Mock()).coverage(name)
+    assert "_acme-challenge CNAME record" in coverage.fix
+    assert "_acme-challenge CNAME record" in str(hint(coverage.error))
