@@ -78,7 +78,10 @@ def _root(args: argparse.Namespace) -> int:
         raise CommandError(
             f"no private root certificate exists for {args.name}; see: smartgw certs"
         )
-    hint = "run `smartgw config set acme.directories=local`, or name a HOSTNAME"
+    hint = (
+        "run `smartgw config set acme.directories=local`, or name a HOSTNAME. "
+        "If the gateway has only just started, try again in a few seconds"
+    )
     raise CommandError(f"the base domains have no private root certificate; {hint}")
 
 

@@ -77,7 +77,7 @@ class Site:
         self.first = self._new_machine()
         self.first.init("--cluster", "east", "--app", f"local={self._app.address}")
         self._root = folder / "root.pem"
-        self._root.write_text(self.first.run("certs", "root")[1])
+        eventually(self._save_root)
         self._anchor = folder / "anchor.conf"
         self._sign_zone()
         self.join("--cluster", "east")
@@ -91,6 +91,10 @@ class Site:
         machine = InstalledMachine(self._folder, f"gw-{number}", address=f"127.0.0.{number}")
         self.machines.append(self._stack.enter_context(machine))
         return machine
+
+    def _save_root(self) -> None:
+        """Save the root certificate, which is created with the first certificate."""
+        self._root.write_text(cli(self.first, "certs", "root")["roots"][DOMAIN])
 
     def _sign_zone(self) -> None:
         config = self.first.directory.config
