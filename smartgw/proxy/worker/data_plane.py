@@ -260,6 +260,7 @@ class LocalDataPlane:
             on_stale_clusters=partial(control.notify, topics.CLUSTERS_STALE, None),
         )
         self.proxy.router.on_write_refused = partial(control.notify, topics.WRITE_REFUSED)
+        self._api = api
         self.proxy.targets.own_vhost = _api_vhost(api)
         self.listeners = ClientListeners(
             settings, sockets, self.proxy, self._deadlines, self.bounds
@@ -322,7 +323,10 @@ class LocalDataPlane:
         self.settings = settings
         self._set_bounds()
         self._deadlines.configure(_shortest_timeout(settings))
-        self.proxy.targets.own_vhost = _api_vhost(api)
+        if api != self._api:
+            # Requests in flight recognize the API's virtual host by its identity.
+            self._api = api
+            self.proxy.targets.own_vhost = _api_vhost(api)
         for part in (self.pools, self.proxy, self.listeners, self.routes):
             part.configure(settings)
         for extension in self.extensions:

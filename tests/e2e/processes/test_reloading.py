@@ -127,3 +127,24 @@ def test_socket_activation(reload_cluster: Cluster) -> None:
     finally:
         reload_cluster.gateways = []
         clean_up_gateways(gateway)
+
+
+def test_an_api_request_in_flight_survives_a_reload(reload_cluster: Cluster) -> None:
+    """The request is waiting for the rate limiter when the new settings are applied."""
+    valkey = reload_cluster.start_valkey()
+    gateway = Gateway(reload_cluster, {"redis": {"servers": [valkey.url]}})
+    request = f"GET /api/v3/apps HTTP/1.1\r\nHost: api.{BASE_DOMAIN}\r\n\r\n".encode()
+    try:
+        gateway.start()
+        wait_until(lambda: "connected to Redis" in gateway.log())
+        with gateway.downstream() as client:
+            client.send(request)
+            assert client.read_response().status == 401
+            valkey.freeze()
+            client.send(request)
+            send_sighup(gateway, "configuration reloaded")
+            valkey.thaw()
+            assert client.read_response().status == 401
+    finally:
+        valkey.thaw()
+        gateway.stop()
