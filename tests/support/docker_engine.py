@@ -171,7 +171,9 @@ class Engine:
 
     def remove_containers(self) -> None:
         # Newest first, because Podman keeps a container whose network another one uses.
-        self.run("docker ps -aq | xargs -r -n 1 docker rm -f")
+        # In batches, because removing hundreds can take longer than one command may.
+        while self.run("docker ps -aq"):
+            self.run("docker ps -aq | sed -n 1,20p | xargs -r -n 1 docker rm -f")
 
     def start_daemon(self) -> None:
         """Start the daemon and wait until it responds."""
