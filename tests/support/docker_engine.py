@@ -170,10 +170,11 @@ class Engine:
         self.run(f"docker run -d --name {name} {hostname} {flags} {options} {APP_IMAGE}")
 
     def remove_containers(self) -> None:
-        # Newest first, because Podman keeps a container whose network another one uses.
         # In batches, because removing hundreds can take longer than one command may.
-        while self.run("docker ps -aq"):
-            self.run("docker ps -aq | sed -n 1,20p | xargs -r -n 1 docker rm -f")
+        while containers := self.run("docker ps -aq").split()[:20]:
+            # Podman keeps a container whose network another one uses, until a later round.
+            output = self.run(f"docker rm -f {' '.join(containers)} || true")
+            assert set(containers) & set(output.split()), output
 
     def start_daemon(self) -> None:
         """Start the daemon and wait until it responds."""
