@@ -169,11 +169,15 @@ class ServerCertificates:
         for certificate in removed:
             self._index.remove(certificate)
             self._notify(certificate)
-            for group in GROUPS:
-                self._contexts.pop((certificate, group), None)
+            self.drop_contexts(certificate)
         for certificate in added:
             self._index.add(certificate)
             self._notify(certificate)
+
+    def drop_contexts(self, certificate: Certificate) -> None:
+        """Release the contexts of a certificate that new clients no longer get."""
+        for group in GROUPS:
+            self._contexts.pop((certificate, group), None)
 
     def _notify(self, certificate: Certificate) -> None:
         for listener in self.on_change:

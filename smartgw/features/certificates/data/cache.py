@@ -8,7 +8,7 @@ import logging
 import sqlite3
 import time
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -31,12 +31,15 @@ _log = logging.getLogger(__name__)
 class CertificateCache:
     """An LRU cache of the certificates in the file at `path`.
 
-    `decrypt_error` describes the last private key that could not be decrypted.
+    Attributes:
+        decrypt_error: Describes the last private key that could not be decrypted.
+        on_replaced: Receives a cached certificate when a lookup finds that it has been replaced.
     """
 
     def __init__(self, path: Path, encryptor: Encryptor) -> None:
         self.path = path
         self.decrypt_error = ""
+        self.on_replaced: Callable[[Certificate], None] = lambda _: None
         self._records = RecordFile(path)
         self._encryptor = encryptor
         self._loaded: OrderedDict[str, tuple[int, Certificate | None]] = OrderedDict()
@@ -88,6 +91,8 @@ class CertificateCache:
         if certificate is not None and previous and previous.chain == certificate.chain:
             # Only the state of the renewal order changed, so keep the loaded certificate.
             certificate = previous
+        elif previous:
+            self.on_replaced(previous)
         self._loaded[key] = revision, certificate
         return certificate
 

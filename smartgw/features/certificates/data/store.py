@@ -102,6 +102,7 @@ class Https(Extension):
             encryptor = self._make_encryptor()
             assert encryptor is not None, "an encryption key must be configured"
             self._managed = CertificateCache(records, encryptor)
+            self._managed.on_replaced = self._certificates.drop_contexts
             self._certificates.set_lookup(self._managed.find)
 
     def update_orders(self, changes: Mapping[str, PendingOrder | None]) -> None:

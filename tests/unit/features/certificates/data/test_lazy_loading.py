@@ -1,6 +1,8 @@
 """Tests certificates that stay on disk until a client needs them (contract 9.8, 9.9)."""
 
+import ssl
 import time
+import weakref
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,7 @@ from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
 from smartgw.proxy.worker.topics import Handlers
 from smartgw.settings.model import settings_model
 from smartgw.state.config_state import KeyValueEntry
+from smartgw.transport.downstream.certificates import ServerCertificates
 from tests.support.gateway import identity_of, seed_file
 from tests.support.tls import shared_ca
 
@@ -50,6 +53,25 @@ class StoredCertificates:
         self._records.close()
 
 
+def _serve_records(tmp_path: Path) -> tuple[Https, ServerCertificates]:
+    settings = settings_model().model_validate(
+        {
+            "cluster": "east",
+            "base_domains": ["apps.test"],
+            "host_networks": ["127.0.0.0/8"],
+            "listen": {"https": ["127.0.0.1:443"]},
+            "encryption": {"key_file": str(seed_file(tmp_path / "encryption.seed", "vault"))},
+            "log": {"access": "off"},
+        }
+    )
+    plane = LocalDataPlane(settings, (), ProcessConfig(), Handlers())
+    https = Https(plane)
+    https.serve_records(tmp_path / "records.db")
+    certificates = plane.listeners.certificates
+    assert certificates is not None
+    return https, certificates
+
+
 def test_only_requested_certificates_are_decrypted(tmp_path: Path) -> None:
     """9.9: certificates are decrypted on demand to keep startup fast (caddyserver/caddy 3678)."""
     stored = StoredCertificates(tmp_path / "records.db")
@@ -83,24 +105,34 @@ async def test_a_certificate_is_served_once_its_order_ends(
     """An earlier lookup, by a client or by the gateway's own probe, must not hide it."""
     monkeypatch.setattr(cache, "_LOOKUP_TTL_SECONDS", 3600.0)
     stored = StoredCertificates(tmp_path / "records.db")
-    settings = settings_model().model_validate(
-        {
-            "cluster": "east",
-            "base_domains": ["apps.test"],
-            "host_networks": ["127.0.0.0/8"],
-            "listen": {"https": ["127.0.0.1:443"]},
-            "encryption": {"key_file": str(seed_file(tmp_path / "encryption.seed", "vault"))},
-            "log": {"access": "off"},
-        }
-    )
-    plane = LocalDataPlane(settings, (), ProcessConfig(), Handlers())
-    https = Https(plane)
-    https.serve_records(tmp_path / "records.db")
-    certificates = plane.listeners.certificates
-    assert certificates is not None
+    https, certificates = _serve_records(tmp_path)
     assert not certificates.has_valid("shop.test")
     stored.put("shop.test")
     https.update_orders({certificate_key("shop.test"): None})
     assert certificates.has_valid("shop.test")
+    await https.stop()
+    stored.close()
+
+
+async def test_a_replaced_certificate_is_freed_with_its_last_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cache, "_LOOKUP_TTL_SECONDS", 0.0)
+    stored = StoredCertificates(tmp_path / "records.db")
+    https, certificates = _serve_records(tmp_path)
+    monkeypatch.setattr(certificates, "_is_served", lambda _: True)
+    sent = ssl.MemoryBIO()
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    with pytest.raises(ssl.SSLWantReadError):
+        client.wrap_bio(ssl.MemoryBIO(), sent, server_hostname="shop.test").do_handshake()
+    hello = sent.read()
+    contexts = []
+    for _ in range(3):
+        chain = stored.put("shop.test")
+        connection = certificates.accept(hello, ssl.MemoryBIO(), ssl.MemoryBIO())
+        assert connection.certificate is not None
+        assert connection.certificate.chain == chain
+        contexts.append(weakref.ref(connection.context))
+    assert [context() for context in contexts] == [None, None, connection.context]
     await https.stop()
     stored.close()
