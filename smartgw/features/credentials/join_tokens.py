@@ -251,7 +251,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         }
         return Reply(body)
 
-    @endpoint("POST", JOIN_TOKENS_PATH, *_CREATED)
+    @endpoint("POST", JOIN_TOKENS_PATH, *_CREATED, ResponseSpec(404, "The app does not exist."))
     async def create_join_token(self, call: ApiRequest, body: JoinTokenWrite) -> Reply:
         """Create a join token.
 

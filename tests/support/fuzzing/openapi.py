@@ -25,6 +25,19 @@ CHECKS = (
 )
 # The approximate number of cases added by one more example per operation, across all phases.
 _CASES_PER_EXAMPLE = 25
+_CONFIG = """
+hooks = "hooks.py"
+
+# No generated domain goes live, so a longer wait would outlast the request timeout.
+[[operations]]
+include-operation-id = "read_domain"
+parameters = { "query.wait" = 1 }
+"""
+_HOOKS = """
+import schemathesis
+
+schemathesis.serializer.alias("application/dns-message", "application/octet-stream")
+"""
 
 
 def arguments(
@@ -63,9 +76,11 @@ def run(gateway: Gateway, cases: int, seed: int | None) -> tuple[int, int]:
         command = arguments(address, issuing.token(), examples=examples, seed=seed, drains=drains)
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "openapi.json").write_text(json.dumps(openapi(undocumented=True)))
+            Path(folder, "schemathesis.toml").write_text(_CONFIG)
+            Path(folder, "hooks.py").write_text(_HOOKS)
             process = subprocess.run(command, cwd=folder, capture_output=True, text=True)
         counts = outcome(process.stdout)
-        if counts[1]:
+        if process.returncode:
             print("\n".join(line[:200] for line in process.stdout.splitlines()))
         total, failures = total + counts[0], failures + counts[1]
     gateway.internal("/api/v3/drain", "POST", {"undo": True})
