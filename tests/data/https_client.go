@@ -85,9 +85,11 @@ func main() {
 	var waiting sync.WaitGroup
 	faults := make(chan error, requests)
 	places := make(chan struct{}, atOnce)
-	for number := range requests {
+	for number := 0; number < requests; number++ {
 		places <- struct{}{}
-		waiting.Go(func() {
+		waiting.Add(1)
+		go func(number int) {
+			defer waiting.Done()
 			defer func() { <-places }()
 			path := fmt.Sprintf("/echo?%d", number)
 			told, err := ask("GET", path, nil)
@@ -97,7 +99,7 @@ func main() {
 			if err != nil {
 				faults <- err
 			}
-		})
+		}(number)
 	}
 	waiting.Wait()
 	close(faults)
@@ -112,11 +114,8 @@ func main() {
 func webSocket(
 	url string, dial func(context.Context, string, string) (net.Conn, error), roots *x509.CertPool,
 ) {
-	protocols := new(http.Protocols)
-	protocols.SetHTTP1(true)
-	transport := &http.Transport{
-		DialContext: dial, TLSClientConfig: &tls.Config{RootCAs: roots}, Protocols: protocols,
-	}
+	// A transport with its own dialer does not offer HTTP/2 unless it is forced to.
+	transport := &http.Transport{DialContext: dial, TLSClientConfig: &tls.Config{RootCAs: roots}}
 	request, err := http.NewRequest("GET", url+"/ws", nil)
 	check(err)
 	request.Header.Set("Connection", "Upgrade")

@@ -94,9 +94,9 @@ async def add_domain(dashboard: Dashboard, domain: str, internet: Internet) -> N
     await dashboard.click("Add domain")
     await dashboard.fill("Domain", domain)
     await dashboard.click("Add domain")
-    await dashboard.wait_text("No record has been found yet")
+    await dashboard.wait_text("no record was found yet")
     internet.add_record(domain, "CNAME", find(r"\w+\.verify\.\S+", await dashboard.text("main")))
-    await dashboard.wait_text(f"The gateways serve {domain} over HTTPS.", timeout=COMMAND_TIMEOUT)
+    await dashboard.wait_text("Visitors can reach this name.", timeout=COMMAND_TIMEOUT)
     assert any(response.url.endswith("/check") for response in await dashboard.responses())
 
 

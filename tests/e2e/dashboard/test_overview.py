@@ -314,6 +314,11 @@ async def test_a_problem_has_a_runbook_and_a_fix(
     federation.host("c2", app)
     call(gateway, "PUT", f"apps/{app}?wait=20", {"tenant": "acme", "state": "suspended"})
     async with traffic(gateway, app), open_as("operator", chromium, gateway) as dashboard:
+        # Notices are collapsed, and their number depends on the other tests.
+        await dashboard.wait_text(" notice", "main")
+        await dashboard.page.evaluate(
+            "document.querySelectorAll('.more-problems > summary').forEach((item) => item.click())"
+        )
         await dashboard.wait_text(f"smartgw apps resume {app}")
         await assert_accessible(dashboard)
         await dashboard.click("Runbook for app_suspended")

@@ -362,9 +362,11 @@ async def test_suspend_resume_and_delete(app: App, user: str) -> None:
         app.wait_for_marker("503")
         await confirm(dashboard, "Resume app")
         app.wait_for_marker("old")
+        wait_until(lambda: app.api("GET")["status"]["live"])
         resumed = app.api("GET")
         assert {name for name in resumed if resumed[name] != changed[name]} <= {
             "etag",
+            "status",
             "updated_at",
         }
 
