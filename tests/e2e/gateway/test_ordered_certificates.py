@@ -106,6 +106,8 @@ class Site:
                     "tls_ca": self.pebble.ca_file.read_text(),
                     "http_port": self.web,
                 },
+                # Preflight checks ignore a failure to connect to the gateway's own address.
+                "dns": {"public_addresses": None},
                 "domains": {"private_networks": ["127.0.0.0/8", "::1/128"]},
                 "encryption": {"key_file": str(self.encryption_key_file)},
                 "state": {"dir": str(folder / f"state-{number}")},
@@ -116,7 +118,7 @@ class Site:
                 "processes": {"workers": 1 + number},
             }
             if number == 0:
-                changes["dns"] = {"listen": [f"127.0.0.1:{self.dns}"], "response_rate_limit": 0}
+                changes["dns"] |= {"listen": [f"127.0.0.1:{self.dns}"], "response_rate_limit": 0}
             new_gateway = Gateway(self.clusters[number], changes)
             self.clusters[number].gateways.append(new_gateway)
             self.gateways.append(new_gateway)
@@ -324,7 +326,10 @@ def test_preflight_must_also_pass_in_another_cluster(site: Site) -> None:
         site.gateways[0].changed_settings({"acme": {"http_port": firewall.port}}),
     ):
         site.app(name)
-        wait_until(lambda: "http_unreachable" in site.reason(name))
+        wait_until(
+            lambda: "http_unreachable" in site.reason(name),
+            description=partial(site.certificate_status, name),
+        )
         assert site.reason(name).endswith(("(from one)", "(from two)"))
         assert name not in site.pebble.log()
     site.renew(name)

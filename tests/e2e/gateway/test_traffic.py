@@ -201,7 +201,8 @@ def test_lists_are_sorted_and_paged(installation: Installation) -> None:
 
     east.call_ok("POST", "drain", {"host": hosts[2].host_id, "cluster": "west"})
     wait_until(lambda: ids("hosts?limit=1") == [hosts[2].host_id])
-    assert ids("traffic/apps?limit=1") == [hosts[2].app]
+    # Apps are ranked by their status, which the other cluster reports separately from its hosts.
+    wait_until(lambda: ids("traffic/apps?limit=1") == [hosts[2].app])
     assert east.get("hosts?limit=1", "lists")["hosts"][0]["state"] == "drained"
 
 

@@ -34,6 +34,11 @@ STREAMS = 60
 Headers = dict[str, str]
 COUNT_GENERATIONS = """\
 from pathlib import Path
+from smartgw.base.build import native
+
+# Like `smartgw`, install this before importing any module that may be compiled.
+native.install()
+
 from smartgw.control.api import openapi
 
 def counted(*args, generate=openapi.document, **options):

@@ -166,6 +166,11 @@ class Installation(ExitStack):
         assert status in (200, 201, 202), body
         return len(json.loads(body)["acked"]) == len(self.gateways)
 
+    def has_saved_hosts(self, gateway: str) -> bool:
+        """Return whether a gateway's snapshot, which is written periodically, lists the app."""
+        snapshot = self._folder / gateway / "snapshot"
+        return snapshot.exists() and APP.encode() in snapshot.read_bytes()
+
     def record(self) -> dict[str, Any]:
         """Return the app's record."""
         status, body = self.gateways[CONTROL].internal(f"/api/v3/apps/{APP}")
@@ -349,6 +354,7 @@ class Operator:
 
     def outdated(self, gateway: str) -> None:
         """Move without a dead gateway, which then starts from its snapshot, without NATS."""
+        wait_until(partial(self._installation.has_saved_hosts, gateway))
         with self._without_nats(gateway):
             with self._down(gateway):
                 self._complete(self._start("--force"))

@@ -68,6 +68,8 @@ def test_only_changes_of_its_own_tenant_reach_the_gateway(
     platform.gateway.kill()
     fill(cluster, chain(apps(OWN, 5_000), apps(FOREIGN, 100)))
     platform.gateway.start()
+    # The gateway is ready with its saved state, but accepts changes only after reading the bucket.
+    wait_until(platform.gateway.revision)
     edge = platform.remote_gateway(
         "edge-1", OWN, nats={"nkey_seed_file": str(tmp_path / "nats.seed")}
     )
