@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -30,7 +31,9 @@ def test_ollama_clients_work_and_are_charged_exactly(tmp_path: Path) -> None:
         CommandServer(["env", *variables, "ollama", "serve"]) as server,
         BudgetGateway(tmp_path, {"proxy": {"default_catalog": "team"}}) as metered,
         Sidecar(metered.cluster, metered.cluster.new_host_id(), ["gpu"], server.port, raw=False),
+        ExitStack() as cleanup,
     ):
+        cleanup.callback(server.terminate)  # Killing it would leave its model runners behind.
         environment["OLLAMA_HOST"] = f"127.0.0.1:{server.port}"
         for name in ("chat", "embed"):
             run(sys.executable, DATA_DIR / "models/tiny_model.py", f"{name}.gguf")
