@@ -79,6 +79,7 @@ def populate(platform: Platform, tenant: str, app: str, domain: str, bearer: str
         "PUT", "policies/staff", {"plugins": [{"body_limit": {"max_bytes": 1}}]}, bearer
     )
     platform.call_ok("PUT", f"gateways/{app}", {"tenants": [tenant]}, bearer)
+    platform.call_ok("PUT", f"budget-groups/{app}", {"day": 1}, bearer)
     key = platform.call_ok("POST", "keys", {"apps": [app], "labels": {"team": app}}, bearer)
     platform.call_ok("POST", f"apps/{app}/join-tokens", {}, bearer)
     rules = {"routes": [{"name": "all", "to": "hosts"}]}
@@ -86,6 +87,8 @@ def populate(platform: Platform, tenant: str, app: str, domain: str, bearer: str
     held = {"apps": {f"{app}-2": {"tenant": tenant}}, "rollout": "canary", "note": HIDDEN}
     rollout = platform.call_ok("POST", "changes", held, OPERATOR)["rollout"]
     names = {"tenant": tenant, "app_id": app, "gateway": app, "domain": domain, "hostname": domain}
+    webhook = platform.call_ok("POST", "webhooks", {"url": f"https://{app}.invalid/"}, bearer)
+    names |= {"budget_group": app, "webhook_id": webhook["id"]}
     return names | {"key_id": key["id"], "rollout_id": rollout["id"], "request_id": "same"}
 
 
@@ -396,7 +399,7 @@ def test_renewals_are_limited_and_stop_with_a_suspension(world: World) -> None:
         ("history", "anna"),
         (f"explain {DOMAIN}", "a gateway of cluster c1: served"),
         ("explain shop", "app shop, active"),
-        ("explain shop-down", "has no healthy host"),
+        ("explain shop-down", "No healthy host is available"),
         ("status", "shop-down is down"),
         ("usage", "no usage recorded"),
         ("apps", "shop-down"),
