@@ -194,6 +194,7 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
         self._files = HostsFolder(folder, cluster, seed_file)
         super().__init__(self._files, interval=interval, refresh=REFRESH_INTERVAL, wall=wall)
         self.tunneled = 0
+        self.has_tunnels = False
         self._records = records
         self._clock = clock
         self._resolver = CachingResolver()
@@ -227,12 +228,17 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
             self._any_verified = any(record.state is HostState.HEALTHY for record in records)
 
     def can_serve(self, record: Callable[[str], HostRecord | None]) -> bool:
-        """Return whether enough restored hosts have been verified for the gateway to serve."""
-        if self.restored is None or not self._any_verified:
+        """Return whether the gateway has enough verified or tunneled hosts to serve."""
+        if self.restored is None:
+            return False
+        timed_out = self._clock() >= self._started + VERIFICATION_TIMEOUT
+        if self.has_tunnels and timed_out:
+            return True  # tunneled hosts are not restored, because they reconnect without NATS
+        if not self._any_verified:
             return False
         known = [record(host.host_id) for host in self.restored.hosts]
         waiting = any(host is not None and host.reason == "restored" for host in known)
-        if waiting and self._clock() < self._started + VERIFICATION_TIMEOUT:
+        if waiting and not timed_out:
             return False
         return any(host is not None and host.state is HostState.HEALTHY for host in known)
 
@@ -364,10 +370,17 @@ class DiscoveryState:
         snapshot = self._snapshot
         return 0 if snapshot is None or snapshot.restored is None else snapshot.restored.tunneled
 
-    def set_tunneled_count(self, count: int) -> None:
-        """Update the number of tunneled hosts, and schedule a write if it has changed."""
+    def set_tunneled_count(self, connected: int, expected: int) -> None:
+        """Update the number of tunneled hosts, and schedule a write if it has changed.
+
+        `expected` counts the hosts from before a restart, which may not have reconnected yet.
+        """
         snapshot = self._snapshot
-        if snapshot is not None and snapshot.tunneled != count:
+        if snapshot is None:
+            return
+        snapshot.has_tunnels = connected > 0
+        count = max(connected, expected)
+        if snapshot.tunneled != count:
             snapshot.tunneled = count
             snapshot.mark_dirty()
 

@@ -94,6 +94,7 @@ def test_app_is_never_reported_as_unknown_while_nats_is_down(
         gateway.terminate()
         gateway.spawn()
         assert _statuses(gateway, host.hostname, lambda status: status == 200) <= {200, 503}
+        wait_until(lambda: gateway.internal("/readyz")[0] == 200, description=gateway.readiness)
 
         gateway.terminate()
         shutil.rmtree(folder)

@@ -13,10 +13,17 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.features.hosts.cache import HostsFolder, encode, encode_host
+from smartgw.features.hosts.cache import (
+    VERIFICATION_TIMEOUT,
+    HostsFolder,
+    HostSnapshotWriter,
+    encode,
+    encode_host,
+)
 from smartgw.state.disk.bundle import FileRejectReason
 from smartgw.state.disk.folder import retired_key_file
 from smartgw_hosts import keyfile
+from smartgw_hosts.resolver import CachingResolver
 from tests.support.gateway import identity_of, seed_file
 from tests.support.paths import REPO
 from tests.support.snapshots import HOST
@@ -268,3 +275,19 @@ def test_a_snapshot_from_another_identity_is_ignored(folder: HostsFolder) -> Non
     fresh = reopen(folder)
     assert fresh.load() is None
     assert fresh.refused is FileRejectReason.FOREIGN_KEY
+
+
+@pytest.mark.parametrize("tunneled", [0, 1])
+async def test_tunneled_hosts_suffice_without_nats(folder: HostsFolder, tunneled: int) -> None:
+    """11.2: a gateway becomes ready even if all of its hosts use tunnels."""
+    folder.write([], 1001.0, 1)
+    folder.close()
+    now = 0.0
+    writer = HostSnapshotWriter(folder.path, "c1", None, lambda: (), clock=lambda: now)
+    await writer.load(CachingResolver())
+    writer.tunneled = 1
+    writer.has_tunnels = bool(tunneled)
+    assert not writer.can_serve(lambda _: None)
+    now += VERIFICATION_TIMEOUT
+    assert writer.can_serve(lambda _: None) == bool(tunneled)
+    await writer.stop()

@@ -977,9 +977,7 @@ class HostTunnels:
             self._replicas = replicas
             gateway.data_plane.publish(REPLICAS, replicas)
         if local:  # don't save the count during a drain, when it is dropping
-            self._state.set_tunneled_count(
-                max(self.hosts.connected_count, self._count_before_restart())
-            )
+            self._state.set_tunneled_count(self.hosts.connected_count, self._count_before_restart())
         updates, removed = self.hosts.changes()
         if updates or removed:
             self._on_hosts(updates, removed)
