@@ -45,7 +45,7 @@ def cli(
         ("tenants", "fresh", "--apps 0", "delete fresh"),
         ("secrets", "fresh", "--platform", "delete fresh --platform"),
         ("tokens", "fresh", "--expires 30d", "revoke fresh"),
-        ("zones", "fresh.example", "-n ns.example.net", "delete fresh.example"),
+        ("zones", "fresh.example", "-n ns.example.net", "delete fresh.example --all"),
         ("models", "hub", "big one=gpu", "delete hub big"),
     ],
 )

@@ -215,5 +215,5 @@ def test_the_contact_address_is_set_and_updated(pebble: Pebble) -> None:
 
 
 def test_an_untrusted_ca_is_named_as_the_cause(pebble: Pebble) -> None:
-    with pytest.raises(OrderFailed, match=r"not trusted.*acme\.ca_file"):
+    with pytest.raises(OrderFailed, match=r"not trusted.*acme\.tls_ca"):
         Account(pebble.directory, new_account_key()).ensure_registered()
