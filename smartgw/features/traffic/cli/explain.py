@@ -67,8 +67,11 @@ def run(args: argparse.Namespace) -> int:
     responses = [gateway for gateway in results if "error" not in gateway]
     suggested_host = None
     is_unknown = all(response["reason"] in _UNKNOWN_HOST_REASONS for response in responses)
-    # A default app accepts every hostname, including one that is meant as an ID.
-    may_be_id = _ID.fullmatch(host) and any(response["app_id"] for response in responses)
+    # A default app accepts every hostname, including one that is meant as an ID, and a gateway
+    # that has just started does not call any hostname unknown.
+    may_be_id = _ID.fullmatch(host) and any(
+        response["app_id"] or response["reason"] == "not_ready" for response in responses
+    )
     if responses and not args.listener and (is_unknown or may_be_id):
         first_gateway = gateways[results.index(responses[0])]
         api = ApiClient(first_gateway)
