@@ -82,6 +82,8 @@ def run(gateway: Gateway, cases: int, seed: int | None) -> tuple[int, int]:
         counts = outcome(process.stdout)
         if process.returncode:
             print("\n".join(line[:200] for line in process.stdout.splitlines()))
+            if not counts[1]:
+                raise ValueError("schemathesis could not run all of its cases")
         total, failures = total + counts[0], failures + counts[1]
     gateway.internal("/api/v3/drain", "POST", {"undo": True})
     return total, failures
