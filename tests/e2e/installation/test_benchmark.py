@@ -54,8 +54,10 @@ def measured_programs(running: RunningProxy) -> Counter[str]:
 @pytest.mark.parametrize("machines", [1, 3])
 def test_every_process_of_an_installation_is_measured(machines: int) -> None:
     with after_load(f"smartgw_init-{machines}") as running:
+        # Valkey forks briefly to save its data or to synchronize a replica.
+        wait_until(lambda: measured_programs(running)["valkey-server"] == machines)
         programs = measured_programs(running)
-        assert programs["nats-server"] == programs["valkey-server"] == machines
+        assert programs["nats-server"] == machines
         # Each machine also has a supervisor and a gateway, and there is one host.
         assert programs.total() >= 4 * machines + 1
         host = Path(f"/proc/{running.pid}")
