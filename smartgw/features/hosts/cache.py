@@ -194,7 +194,6 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
         self._files = HostsFolder(folder, cluster, seed_file)
         super().__init__(self._files, interval=interval, refresh=REFRESH_INTERVAL, wall=wall)
         self.tunneled = 0
-        self.has_tunnels = False
         self._records = records
         self._clock = clock
         self._resolver = CachingResolver()
@@ -227,12 +226,14 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
         if not self._any_verified:
             self._any_verified = any(record.state is HostState.HEALTHY for record in records)
 
-    def can_serve(self, record: Callable[[str], HostRecord | None]) -> bool:
+    def can_serve(
+        self, record: Callable[[str], HostRecord | None], *, has_tunnels: bool = False
+    ) -> bool:
         """Return whether the gateway has enough verified or tunneled hosts to serve."""
         if self.restored is None:
             return False
         timed_out = self._clock() >= self._started + VERIFICATION_TIMEOUT
-        if self.has_tunnels and timed_out:
+        if has_tunnels and timed_out:
             return True  # tunneled hosts are not restored, because they reconnect without NATS
         if not self._any_verified:
             return False
@@ -331,6 +332,7 @@ class DiscoveryState:
 
     def __init__(self, settings: Settings, pool: PoolSettings) -> None:
         self._routed: set[str] = set()
+        self.has_tunnels: Callable[[], bool] = lambda: False
         self.pool = Pool(settings.cluster, pool)
         self._snapshot: HostSnapshotWriter | None = None
         if settings.state.dir is not None:
@@ -370,17 +372,10 @@ class DiscoveryState:
         snapshot = self._snapshot
         return 0 if snapshot is None or snapshot.restored is None else snapshot.restored.tunneled
 
-    def set_tunneled_count(self, connected: int, expected: int) -> None:
-        """Update the number of tunneled hosts, and schedule a write if it has changed.
-
-        `expected` counts the hosts from before a restart, which may not have reconnected yet.
-        """
+    def set_tunneled_count(self, count: int) -> None:
+        """Update the number of tunneled hosts, and schedule a write if it has changed."""
         snapshot = self._snapshot
-        if snapshot is None:
-            return
-        snapshot.has_tunnels = connected > 0
-        count = max(connected, expected)
-        if snapshot.tunneled != count:
+        if snapshot is not None and snapshot.tunneled != count:
             snapshot.tunneled = count
             snapshot.mark_dirty()
 
@@ -402,7 +397,9 @@ class DiscoveryState:
 
     def can_serve(self) -> bool:
         """Return whether enough hosts were restored for the gateway to start without NATS."""
-        return self._snapshot is not None and self._snapshot.can_serve(self.pool.record)
+        if self._snapshot is None:
+            return False
+        return self._snapshot.can_serve(self.pool.record, has_tunnels=self.has_tunnels())
 
     def missing(self) -> Sequence[str]:
         """Return the reasons why the gateway cannot start without NATS.

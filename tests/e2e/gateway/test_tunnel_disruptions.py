@@ -17,7 +17,7 @@ import pytest
 
 from smartgw_hosts.joining.token import JoinToken
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, seed_file, wait_until
-from tests.support.generations import metric
+from tests.support.generations import Successor, metric
 from tests.support.raw_http import InvalidResponse
 from tests.support.restarting_gateway import PersistentGateway
 from tests.support.servers import WAIT_TIMEOUT, Nats, Server, find_binary
@@ -101,6 +101,31 @@ def test_app_is_never_reported_as_unknown_while_nats_is_down(
         gateway.spawn()
         assert _statuses(gateway, host.hostname, lambda _: _refused(gateway) > 0) == {503}
     finally:
+        host.stop()
+
+
+class _SupervisedSuccessor(Successor):
+    def command(self) -> list[str]:
+        return [*super().command(), "--require-ready"]
+
+
+def test_a_gateway_can_be_replaced_while_nats_is_down(cluster: Cluster, tmp_path: Path) -> None:
+    """11.2: a successor does not wait for tunnels, which reconnect only after the takeover."""
+    folder = tmp_path / "state"
+    gateway = PersistentGateway(cluster, folder, state={"dir": str(folder), "bucket": BUCKET})
+    gateway.start()
+    _enroll(gateway, cluster.cluster_id, "far", by_token=False)
+    host = TunneledHost(cluster, "far", "far", serve, [f"http://127.0.0.1:{gateway.port}"])
+    successor = _SupervisedSuccessor(gateway)
+    try:
+        wait_until(lambda: gateway.request(host.hostname).status == 200)
+        cluster.nats.kill()
+        gateway.terminate()
+        gateway.start()
+        successor.start()
+        assert successor.request(host.hostname).status == 200
+    finally:
+        successor.stop()
         host.stop()
 
 

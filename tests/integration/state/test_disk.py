@@ -286,8 +286,7 @@ async def test_tunneled_hosts_suffice_without_nats(folder: HostsFolder, tunneled
     writer = HostSnapshotWriter(folder.path, "c1", None, lambda: (), clock=lambda: now)
     await writer.load(CachingResolver())
     writer.tunneled = 1
-    writer.has_tunnels = bool(tunneled)
-    assert not writer.can_serve(lambda _: None)
+    assert not writer.can_serve(lambda _: None, has_tunnels=bool(tunneled))
     now += VERIFICATION_TIMEOUT
-    assert writer.can_serve(lambda _: None) == bool(tunneled)
+    assert writer.can_serve(lambda _: None, has_tunnels=bool(tunneled)) == bool(tunneled)
     await writer.stop()

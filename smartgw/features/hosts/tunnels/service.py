@@ -92,7 +92,7 @@ from smartgw_hosts.protocol.messages import (
 from smartgw_hosts.protocol.placement import MAX_TUNNEL_NOTICE_BYTES
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.registry.grants import Grant
-from smartgw_hosts.registry.records import HostRecord, KnownHost
+from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import next_tick
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused, TunnelHandshake
@@ -272,6 +272,7 @@ class HostTunnels:
         settings = gateway.settings
         self._gateway = gateway
         self._state = state
+        state.has_tunnels = self._can_serve
         self._pool = state.pool
         self.hosts = hosts
         self.siblings = Siblings(gateway)
@@ -299,6 +300,7 @@ class HostTunnels:
         self._poll_task: asyncio.Task[None] | None = None
         self._started_at = self._complete_at = math.inf
         self.is_successor = False
+        self._has_taken_over = False
         self._successors: Sequence[TunnelReplica] = ()
         self._successors_until = 0.0
         self._inherited: dict[str, Enrollment] = {}
@@ -396,6 +398,13 @@ class HostTunnels:
     def _counts(self) -> Mapping[str, int]:
         """Return how many hosts have tunnels to each process."""
         return self.hosts.count_by_replica(replica.replica_id for replica in self.own_replicas)
+
+    def _can_serve(self) -> bool:
+        """Return whether tunneled hosts give the gateway something to serve without NATS."""
+        if self.is_successor and not self._has_taken_over:
+            # Hosts reconnect only after the takeover. With NATS, it waits for discovery instead.
+            return self._state.tunneled_before > 0 and not self._gateway.nats_client.connected
+        return any(record.state is HostState.HEALTHY for record in self.hosts.records())
 
     def wait_reasons(self) -> Sequence[str]:
         """Return the reasons why a newly started gateway is still waiting for hosts."""
@@ -521,6 +530,7 @@ class HostTunnels:
 
     def expect(self, known: Sequence[object], agents: Sequence[object] = ()) -> None:
         """Hold requests for the previous generation's hosts and containers while they reconnect."""
+        self._has_taken_over = True
         for host_id, boot, fields in cast("Sequence[tuple[str, int, dict[str, object]]]", known):
             description = read_description(fields)
             self._expect(KnownHost(host_id, boot, description), description.apps)
@@ -977,7 +987,9 @@ class HostTunnels:
             self._replicas = replicas
             gateway.data_plane.publish(REPLICAS, replicas)
         if local:  # don't save the count during a drain, when it is dropping
-            self._state.set_tunneled_count(self.hosts.connected_count, self._count_before_restart())
+            self._state.set_tunneled_count(
+                max(self.hosts.connected_count, self._count_before_restart())
+            )
         updates, removed = self.hosts.changes()
         if updates or removed:
             self._on_hosts(updates, removed)
