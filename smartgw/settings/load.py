@@ -28,10 +28,11 @@ from smartgw.settings.values import REFUSED, FileRule, readable_hint, refuse, sh
 PREFIX = "SMARTGW_"
 FILE_VARIABLE = "SMARTGW_CONFIG"
 # Variables that a gateway may inherit but that are not settings: the config file path, the CLI's
-# endpoint and token, the programs that the demo and tests start, and the options of `smartgw host`
-# (except names that could be a misspelling of host_networks).
+# endpoint and token, the installer's options, the programs that the demo and tests start, and the
+# options of `smartgw host` (except names that could be a misspelling of host_networks).
 OTHER_VARIABLES = re.compile(
-    r"SMARTGW_(CONFIG|CONTEXT|DIR|ENDPOINT|TOKEN(_FILE)?|NATIVE|NATS_SERVER|VALKEY_SERVER|CHROMIUM|HOST_(?!NET)[A-Z0-9_]+)"
+    r"SMARTGW_(CONFIG|CONTEXT|DIR|ENDPOINT|TOKEN(_FILE)?|INSTALL_DIR|COMPILE|NATIVE"
+    r"|NATS_SERVER|VALKEY_SERVER|CHROMIUM|HOST_(?!NET)[A-Z0-9_]+)"
 )
 SHARED_SOURCE = "shared settings"
 MAX_FILE_BYTES = 1 << 20

@@ -159,7 +159,7 @@ class Run:
             if proxy.name in requested_proxies
             or (not requested_proxies and (proxy.quick or not quick))
         ]
-        if not requested_proxies and "SMARTGW_BEFORE" not in os.environ:
+        if not requested_proxies and "BENCH_BEFORE" not in os.environ:
             self.proxies = [proxy for proxy in self.proxies if proxy.name != "smartgw_before"]
         self._has_requested_proxies = bool(requested_proxies)
         self._dns_servers = [

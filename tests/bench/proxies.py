@@ -324,10 +324,10 @@ def traefik(site: Site) -> Launch:
 
 def previous_version(site: Site) -> Launch:
     """Launch an earlier version of our gateway. Raises MissingDependency if none is set."""
-    checkout = os.environ.get("SMARTGW_BEFORE")
+    checkout = os.environ.get("BENCH_BEFORE")
     if checkout is None or not Path(checkout, ".venv/bin/python").exists():
         raise MissingDependency(
-            "set SMARTGW_BEFORE to the checkout to compare with; see docs/concepts/performance.md"
+            "set BENCH_BEFORE to the checkout to compare with; see docs/concepts/performance.md"
         )
     return from_checkout(site, Path(checkout).resolve())
 
@@ -428,7 +428,7 @@ PROXIES = (
     ),
     Proxy(
         "smartgw_before",
-        "the version in the checkout that $SMARTGW_BEFORE names",
+        "the version in the checkout that $BENCH_BEFORE names",
         previous_version,
         False,
     ),

@@ -1,7 +1,7 @@
 """Builds the infra/docker image and runs it as its own user with a read-only root.
 
 Buildah builds the image without a container engine, on a minimal Debian that substitutes for the
-Dockerfile's base image. The upgrade starts from the archive that SMARTGW_PREVIOUS_IMAGE names, or
+Dockerfile's base image. The upgrade starts from the archive that PREVIOUS_IMAGE names, or
 from the new image if the variable is not set.
 """
 
@@ -242,7 +242,7 @@ def successful_traffic(hostname: str, ready: Sequence[Gateway]) -> Iterator[None
 def test_upgrade_rollback_and_restore_fail_no_request(
     cluster: Cluster, images: Images, built: LoadedImage
 ) -> None:
-    archive = os.environ.get("SMARTGW_PREVIOUS_IMAGE")
+    archive = os.environ.get("PREVIOUS_IMAGE")
     previous = images.load(Path(archive).resolve()) if archive else built
     ready = [ContainerGateway(cluster, *previous) for _ in range(2)]
     cluster.start(*ready)

@@ -3,6 +3,7 @@
 import json
 import math
 import os
+import re
 from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
@@ -18,6 +19,7 @@ from smartgw.settings.core import DiscoveryConfig
 from smartgw.settings.load import ConfigError, ConfigProblem
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import setting_scopes
+from tests.support.paths import REPO
 from tests.support.settings import combined_settings
 
 VALID_SETTINGS: dict[str, Any] = {
@@ -345,6 +347,19 @@ def test_environment_errors_name_the_variable(tmp_path: Path) -> None:
     assert fixes["SMARTGW_NATS__SERVRS"] == (
         "did you mean SMARTGW_NATS__SERVERS? Otherwise, unset it"
     )
+
+
+def test_documented_variables_are_not_mistaken_for_unknown_settings() -> None:
+    """A gateway inherits the variables that its user has exported for other commands."""
+    names = {
+        name
+        for page in (REPO / "docs").rglob("*.md")
+        for name in re.findall(r"\bSMARTGW_[A-Z0-9]+(?:_[A-Z0-9]+)*\b", page.read_text())
+    }
+    assert "SMARTGW_INSTALL_DIR" in names
+    names -= {"SMARTGW_READ_TOKEN", "SMARTGW_WRITE_TOKEN"}  # CI secrets, which are not exported
+    problems = load_problems(None, dict.fromkeys(names, ""))
+    assert [p.source for p in problems if p.fault == "is not a known setting"] == []
 
 
 def test_empty_configuration_lists_the_required_keys() -> None:

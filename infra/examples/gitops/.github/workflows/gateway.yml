@@ -10,8 +10,8 @@ permissions:
   contents: read
 env:
   SMARTGW_ENDPOINT: https://api.apps.example.com
-  SMARTGW_SOURCE: ${{ vars.SMARTGW_SOURCE }}
-  SMARTGW_COMMIT: ${{ vars.SMARTGW_COMMIT }}
+  GATEWAY_SOURCE: ${{ vars.GATEWAY_SOURCE }}
+  GATEWAY_COMMIT: ${{ vars.GATEWAY_COMMIT }}
 
 jobs:
   diff:
@@ -20,9 +20,9 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: |
-          git clone "$SMARTGW_SOURCE" "$RUNNER_TEMP/smartgw"
+          git clone "$GATEWAY_SOURCE" "$RUNNER_TEMP/smartgw"
           cd "$RUNNER_TEMP/smartgw"
-          git checkout "$SMARTGW_COMMIT"
+          git checkout "$GATEWAY_COMMIT"
           sudo ./install --role host
       - name: Preview
         if: github.event_name == 'pull_request'
@@ -45,9 +45,9 @@ jobs:
         with:
           ref: main  # so that a delayed or repeated job never applies an old commit
       - run: |
-          git clone "$SMARTGW_SOURCE" "$RUNNER_TEMP/smartgw"
+          git clone "$GATEWAY_SOURCE" "$RUNNER_TEMP/smartgw"
           cd "$RUNNER_TEMP/smartgw"
-          git checkout "$SMARTGW_COMMIT"
+          git checkout "$GATEWAY_COMMIT"
           sudo ./install --role host
       - name: Apply
         run: smartgw apply gateway/ --prune --wait --note "$(git rev-parse --short HEAD)"
