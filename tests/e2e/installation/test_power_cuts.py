@@ -132,13 +132,18 @@ class Writer:
             self.machine.api.delete(f"/api/v3/tokens/{name}")
             self.revoked[name] = token
 
-    def wait_until_writable(self) -> None:
-        """Also check the gateway's disk cache, which is in use until NATS is back."""
+    def wait_until_writable(self, restarted: bool) -> None:
+        """Also check a restarted gateway's disk cache, which is in use until NATS is back.
+
+        The other gateways may apply a revocation late while they recover from the loss of a NATS
+        server (contract 20.3), so only `assert_intact` checks them.
+        """
+        cached = list(self.revoked.items())[-3:] if restarted else []
         deadline = time.monotonic() + START_TIMEOUT
         while True:
             try:
                 self.machine.api.request("GET", "/readyz")
-                for name, token in list(self.revoked.items())[-3:]:
+                for name, token in cached:
                     assert not accepts(self.machine, token), f"the revoked token {name} works again"
                 return self.create_app()
             except CommandError as error:
@@ -156,9 +161,11 @@ def damage(machine: InstalledMachine, writers: Sequence[Writer]) -> list[str]:
     apps = names(machine, "apps", "app_id")
     tokens = names(machine, "tokens", "name")
     batches = Counter(app.partition("-part")[0] for app in apps if "-part" in app)
+    latest = [token for writer in writers for token in list(writer.revoked.items())[-3:]]
     return [
         *(f"lost {app}" for writer in writers for app in writer.apps - apps),
         *(f"revived {token}" for writer in writers for token in tokens & writer.revoked.keys()),
+        *(f"accepts {name}" for name, secret in latest if accepts(machine, secret)),
         *(f"incomplete {batch}" for batch, size in batches.items() if size != BATCH_SIZE),
     ]
 
@@ -186,7 +193,8 @@ def test_acknowledged_changes_survive_power_cuts(size: int) -> None:
                 machine.start()
             for future in running:
                 future.result()
-            list(pool.map(Writer.wait_until_writable, writers))
+            restarted = [writer.machine in victims for writer in writers]
+            list(pool.map(Writer.wait_until_writable, writers, restarted))
             for machine in site:
                 assert_intact(machine, writers)
             print(
