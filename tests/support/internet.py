@@ -46,6 +46,12 @@ _BOOT = """\
 set -e
 hostname "$1"
 mount --bind "$2/resolv.conf" /etc/resolv.conf
+# A gateway tells a power loss from a crash by the new boot ID.
+boot_id=$(mktemp)
+cat /proc/sys/kernel/random/uuid >"$boot_id"
+chmod 444 "$boot_id"
+mount --bind "$boot_id" /proc/sys/kernel/random/boot_id
+rm -f "$boot_id"
 mount --rbind "$2" /var/lib
 if [ -d /run/systemd/system ]; then mount -t tmpfs none /run/systemd; fi
 echo booted
