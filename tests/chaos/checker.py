@@ -254,7 +254,15 @@ def liveness(history: History) -> Verdicts:
             differs_since.pop(key, None)
             seconds = 0.0
         else:
-            seconds = sample.time - differs_since.setdefault(key, sample.time)
+            since = differs_since.setdefault(key, sample.time)
+            # A gateway that fails in the meantime leaves its last report behind until it expires.
+            failures = [
+                event.start
+                for event in history.during(since, sample.time)
+                if event.step.machine in GATEWAYS
+                and event.step.kind in ("freeze-gateway", "kill-gateway", "power-loss")
+            ]
+            seconds = sample.time - max([since, *failures])
         if not is_excused:
             text = f"{sample} has been wrong for {seconds:.0f} s"
             yield _verdict(seconds <= RECOVERY_SECONDS, sample.time, text)
@@ -419,7 +427,10 @@ def _names(problem: Problem, step: Step) -> bool:
     if f"{GATEWAYS.get(step.machine)}/{step.machine}" not in problem.reporters:
         return False
     # A partition has two ends, and either end may report that it has lost the other.
-    return problem.id in _ABOUT_THE_REPORTER or any(peer in problem.text for peer in step.peers)
+    others = list(step.peers)
+    if problem.id == "cluster_unreachable":
+        others += [f"Cluster {GATEWAYS[peer]} " for peer in step.peers if peer in GATEWAYS]
+    return problem.id in _ABOUT_THE_REPORTER or any(other in problem.text for other in others)
 
 
 def _expected_problems(step: Step) -> tuple[str, ...]:

@@ -39,6 +39,13 @@ def test_a_status_may_be_wrong_only_briefly(live: bool, seconds: int, expected: 
     assert violated(app_statuses=samples) == expected
 
 
+@pytest.mark.parametrize(("seconds", "expected"), [(28, []), (36, ["liveness"])])
+def test_a_gateway_failure_restarts_the_status_deadline(seconds: int, expected: list[str]) -> None:
+    samples = [AppStatus(time, "gw-1", "shop", True, None, works=False) for time in range(seconds)]
+    events = [fault("freeze-gateway", "gw-2", start=10)]
+    assert violated(app_statuses=samples, events=events) == expected
+
+
 def test_rejecting_every_request_does_not_pass() -> None:
     assert violated(requests=[request("read", status=401)]) == ["availability"]
     results = checker.check(History(requests=[request("model", status=429)]))
@@ -143,6 +150,13 @@ def test_status_names_the_right_machine_and_then_clears() -> None:
 def test_either_end_may_report_a_partition(reporter: str, expected: list[str]) -> None:
     events = [fault("partition", "gw-3", duration=30, peers=("gw-2",))]
     problem = Problem("gateway_not_reporting", "gw-2 has not reported", [reporter])
+    assert violated(events=events, statuses=[Status(100, "gw-1", [problem])]) == expected
+
+
+@pytest.mark.parametrize(("cluster", "expected"), [("west", []), ("east", ["status"])])
+def test_a_partition_may_be_reported_by_cluster(cluster: str, expected: list[str]) -> None:
+    events = [fault("partition", "gw-2", duration=30, peers=("gw-3",))]
+    problem = Problem("cluster_unreachable", f"Cluster {cluster} is unreachable", ["east/gw-2"])
     assert violated(events=events, statuses=[Status(100, "gw-1", [problem])]) == expected
 
 
