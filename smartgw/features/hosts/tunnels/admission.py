@@ -86,12 +86,13 @@ def authorize_handshake(
     if handshake.cluster != trust.cluster:
         detail = f"this gateway belongs to cluster {trust.cluster}"
         raise HandshakeRefused(HandshakeReason.WRONG_CLUSTER, detail)
+    # The names come from the shared state too, and a host gives up if its address is wrong.
+    if trust.enrollments is None:
+        raise HandshakeRefused(HandshakeReason.NOT_READY, "enrollments have not been loaded yet")
     dialed = parse_address(description.address).host
     if dialed not in trust.names:
         detail = f"{dialed} is not a name of this gateway"
         raise HandshakeRefused(HandshakeReason.WRONG_ADDRESS, detail)
-    if trust.enrollments is None:
-        raise HandshakeRefused(HandshakeReason.NOT_READY, "enrollments have not been loaded yet")
     enrollment = trust.enrollments.get(host_id)
     if enrollment is not None and enrollment.cluster != trust.cluster:
         enrollment = None

@@ -106,12 +106,11 @@ class Gateway:
         capacity: int = 1_000,
         check_in: bool = False,
         nats_user: str | None = None,
+        address: str = "http://127.0.0.1:8080",
     ) -> AdmittedTunnel | bytes | HandshakeReason:
         """Evaluate a handshake from the host with the given key."""
         identity = identity_of(key)
-        description = Description(
-            "http://127.0.0.1:8080", (app_id,), identity.public_key, 100, "", ""
-        )
+        description = Description(address, (app_id,), identity.public_key, 100, "", "")
         announcement = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, description)
         data = encode_handshake(announcement, GREETING, identity, token)
         handshake = replace(read_handshake(data, len(data)), nats_user=nats_user)
@@ -131,6 +130,18 @@ def with_enrolled_hosts(folder: Path, *others: str) -> Gateway:
     enrollments = [Enrollment(host_id, key, CLUSTER, ("*",)) for host_id in (HOST, *others)]
     gateway.discovery.pool.enroll(enrollments, time.monotonic(), time.time())
     return gateway
+
+
+@pytest.mark.parametrize("check_in", [False, True])
+async def test_a_name_is_wrong_only_once_the_state_is_known(tmp_path: Path, check_in: bool) -> None:
+    """A host that starts before its gateway has loaded the shared settings must keep trying."""
+    gateway = with_enrolled_hosts(tmp_path)
+    address = "https://api.example.com:443"
+    gateway.shared.known = False
+    assert await gateway.open(address=address, check_in=check_in) is HandshakeReason.NOT_READY
+    gateway.shared.known = True
+    assert await gateway.open(address=address, check_in=check_in) is HandshakeReason.WRONG_ADDRESS
+    await gateway.tunnels.stop()
 
 
 async def test_a_check_in_needs_an_enrollment(tmp_path: Path) -> None:
