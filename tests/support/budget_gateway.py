@@ -8,7 +8,16 @@ from pathlib import Path
 from typing import Any, Self
 
 from smartgw.cli.demo.model import MODELS, respond
-from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Host, wait_until
+from tests.support.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Config,
+    Gateway,
+    Host,
+    wait_for_log_entries,
+    wait_until,
+)
+from tests.support.process_logs import read_json_log
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import Nats
 from tests.support.upstreams import Connection, Request, Script, per_request
@@ -102,7 +111,7 @@ class BudgetGateway:
         entries_by_id: dict[str, dict[str, Any]] = {}
 
         def is_logged() -> bool:
-            lines = map(json.loads, self.log.read_text().splitlines())
+            lines = read_json_log(self.log)
             entries_by_id.update({line["request_id"]: line for line in lines})
             return all(name in entries_by_id for name in ids)
 
@@ -111,15 +120,7 @@ class BudgetGateway:
 
     def entries(self, app: str, count: int) -> list[dict[str, Any]]:
         """Wait for `count` access log entries of an app and return them."""
-        found: list[dict[str, Any]] = []
-
-        def is_logged() -> bool:
-            lines = map(json.loads, self.log.read_text().splitlines())
-            found[:] = [line for line in lines if line["app_id"] == app]
-            return len(found) >= count
-
-        wait_until(is_logged, description="the access log")
-        return found
+        return wait_for_log_entries(self.log, count, app_id=app)
 
     def remaining(self, host: Host, name: str = "caller-units") -> int:
         """Return the remaining budget as reported by `smartgw explain`."""

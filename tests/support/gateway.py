@@ -43,6 +43,7 @@ from tests.support.machine_setup import Config as Config
 from tests.support.machine_setup import merge, render, set_up_machine
 from tests.support.machine_setup import seed_file as seed_file
 from tests.support.machine_setup import toml as toml
+from tests.support.process_logs import read_json_log
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import WAIT_TIMEOUT, Nats, Server, Valkey, free_port, poll_interval
 from tests.support.shared_state import settings_records, write_records
@@ -69,6 +70,16 @@ def wait_until(
             detail = description() if callable(description) else description
             raise TimeoutError(f"not within {timeout} s: {detail or condition}")
         time.sleep(poll_interval(started_at))
+
+
+def wait_for_log_entries(log: Path, count: int = 1, **fields: object) -> list[dict[str, Any]]:
+    """Wait until at least `count` entries of a JSON log have these fields, and return them."""
+
+    def matching() -> list[dict[str, Any]]:
+        return [entry for entry in read_json_log(log) if fields.items() <= entry.items()]
+
+    wait_until(lambda: len(matching()) >= count, description=f"{fields} in {log.name}")
+    return matching()
 
 
 def identity_of(name: str) -> Identity:

@@ -1,4 +1,4 @@
-"""Finds tracebacks in the logs of test processes, for the plugin in `tracebacks.py`."""
+"""Reads the logs of test processes, and finds tracebacks for the plugin in `tracebacks.py`."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import re
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 HEADER = "Traceback (most recent call last):"
 
@@ -20,6 +21,15 @@ _lock = threading.Lock()
 _open_logs: set[ProcessLog] = set()
 _found: list[str] = []
 _enabled = False
+
+
+def read_json_log(path: Path) -> list[dict[str, Any]]:
+    """Return the complete entries of a JSON Lines log that a process may still be writing.
+
+    Linux extends a file one page at a time, so a reader can see part of a single `write`.
+    """
+    *complete, _partial = path.read_bytes().split(b"\n")
+    return [json.loads(line) for line in complete]
 
 
 def find_tracebacks(text: str) -> Iterator[str]:

@@ -15,6 +15,7 @@ from tests.support.api.services import Service, reason
 from tests.support.faulty_networks import respond_as
 from tests.support.fuzzing import openapi as api_cases
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.process_logs import read_json_log
 from tests.support.servers import Nats
 
 CLIENT = "127.0.0.1"
@@ -181,7 +182,7 @@ def test_concurrent_changes_are_applied_in_full_or_refused(gateways: list[Gatewa
 def audit(gateway: Gateway) -> list[dict[str, Any]]:
     """Return the entries in the gateway's audit log."""
     log = gateway.config.read_text().split('audit = "')[1].partition('"')[0]
-    return [json.loads(line) for line in Path(log).read_text().splitlines()]
+    return read_json_log(Path(log))
 
 
 def test_lagging_gateway_loses_no_change(gateways: list[Gateway]) -> None:

@@ -24,6 +24,7 @@ from tests.support.config_changes import (
 )
 from tests.support.gateway import Gateway, wait_until
 from tests.support.paths import REPO
+from tests.support.process_logs import read_json_log
 from tests.support.raw_peer import cluster_key
 
 GATEWAY_NAMES = ["c1/gw-0", "c1/gw-1"]
@@ -245,7 +246,7 @@ def test_rejected_change_is_reported_everywhere(
     assert (
         b'smartgw_gateway_degraded{reporter="c1/gw-1"} 1' in gateway_pair[0].internal("/metrics")[1]
     )
-    lines = map(json.loads, (folder / "gw-0/audit.log").read_text().splitlines())
+    lines = read_json_log(folder / "gw-0/audit.log")
     *records, end = (line for line in lines if line.get("generation") == answer["generation"])
     assert [(child["record"], child["note"]) for child in records] == [
         ("rules/a", "geo"),

@@ -13,6 +13,7 @@ import pytest
 from smartgw.cli import main
 from tests.support.gateway import Host, wait_until
 from tests.support.plugin_gateway import PluginGateway
+from tests.support.process_logs import read_json_log
 
 pytestmark = pytest.mark.smoke
 
@@ -48,8 +49,8 @@ def run(plugged: PluginGateway, host: Host, name: str) -> list[dict[str, Any]]:
         plugged.gateway.request(host.hostname, path, method, *headers)
 
     def lines() -> list[dict[str, Any]]:
-        texts = [text for text in plugged.log.read_text().splitlines() if f'"{name}-' in text]
-        return [json.loads(text) for text in texts]
+        entries = read_json_log(plugged.log)
+        return [entry for entry in entries if entry["request_id"].startswith(f"{name}-")]
 
     wait_until(lambda: len(lines()) == len(REQUESTS))
     return lines()
@@ -79,6 +80,28 @@ def test_rules_test_lists_rerouted_requests(
         for entry in report["elsewhere"]
     }
     assert (reported, report["unsure"], report["requests"]) == (moved, 0, len(REQUESTS))
+
+
+def test_rules_test_ignores_only_an_unfinished_last_entry(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """15.8: the log of a running gateway may end in the middle of an entry."""
+    with PluginGateway(tmp_path) as plugged:
+        host = plugged.app(BEFORE)
+        entry = json.dumps(run(plugged, host, "first")[0])
+    rules, log = tmp_path / "after.json", tmp_path / "copy.log"
+    rules.write_text(json.dumps(AFTER))
+    command = ["apps", "rules", "test", host.app, str(rules), "--log", str(log)]
+
+    for last_line, requests in ((entry[:1], 1), (entry[:-1], 1), (entry, 2)):
+        log.write_text(f"{entry}\n{last_line}")
+        assert main.main([*command, "--json"]) == 0
+        assert json.loads(capsys.readouterr().out)["requests"] == requests
+
+    for last_line in (f"{entry[:-1]}\n", "plain text", "[]\n"):
+        log.write_text(f"{entry}\n{last_line}")
+        assert main.main(command) == 1
+        assert "line 2 is not an access log entry" in capsys.readouterr().err
 
 
 def test_evaluation_order_lists_plugins(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -12,6 +12,7 @@ import pytest
 from tests.support.browser import Chromium, Page
 from tests.support.gateway import BROWSER_DOMAIN, Cluster, Host, MakeHost, wait_until
 from tests.support.policy_gateway import PolicyGateway
+from tests.support.process_logs import read_json_log
 from tests.support.upstreams import Connection, Request, per_request
 
 PAGE, UNLISTED_APP, API, PASSTHROUGH_APP = "cors-page", "cors-unlisted", "cors-api", "cors-own-api"
@@ -97,7 +98,7 @@ async def fetch_in_page(page: Page, address: str, **options: Any) -> Any:
 
 def logged_methods(log: Path, path: str) -> list[str]:
     """Return the methods of the logged requests for this path, in order."""
-    entries = map(json.loads, log.read_text().splitlines())
+    entries = read_json_log(log)
     return [entry["method"] for entry in entries if entry["uri"] == path]
 
 

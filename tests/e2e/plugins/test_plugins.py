@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.gateway import Host, wait_until
+from tests.support.gateway import Host, wait_for_log_entries, wait_until
 from tests.support.plugin_gateway import PluginGateway
 from tests.support.raw_http import RawResponse
 from tests.support.servers import WAIT_TIMEOUT, Valkey
@@ -451,9 +451,7 @@ def test_access_log_shows_original_request(plugged: PluginGateway) -> None:
 
 def log_entry(log: Path, request_id: str) -> dict[str, Any]:
     """Wait for a request's access log entry and return it."""
-    wait_until(lambda: request_id in log.read_text())
-    lines = map(json.loads, log.read_text().splitlines())
-    return next(line for line in lines if line["request_id"] == request_id)
+    return wait_for_log_entries(log, request_id=request_id)[0]
 
 
 def test_path_variable_cannot_cause_path_traversal(plugged: PluginGateway) -> None:

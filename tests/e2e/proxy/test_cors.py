@@ -9,7 +9,14 @@ from typing import Any
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
+from tests.support.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    Host,
+    MakeHost,
+    wait_for_log_entries,
+)
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.raw_http import RawResponse
 from tests.support.upstreams import (
@@ -226,9 +233,7 @@ def test_preflights_are_logged(policy_gateway: PolicyGateway, make_host: MakeHos
         *PREFLIGHT_HEADERS,
     )
     send_request(policy_gateway, host, *lines, method="OPTIONS")
-    wait_until(lambda: "logged-preflight" in log.read_text(), description="the line in the log")
-    (line,) = [line for line in log.read_text().splitlines() if "logged-preflight" in line]
-    entry = json.loads(line)
+    (entry,) = wait_for_log_entries(log, request_id="logged-preflight")
     assert (entry["method"], entry["status"], entry["app_id"]) == ("OPTIONS", 204, ALLOWLIST_APP)
     assert (entry["user_agent"], entry["host_id"], entry["reason"]) == ("tests", None, None)
 

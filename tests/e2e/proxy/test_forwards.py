@@ -4,7 +4,6 @@ and 5).
 
 from __future__ import annotations
 
-import json
 import threading
 import time
 from collections import Counter
@@ -25,7 +24,7 @@ from tests.support.faulty_networks import (
     request_count,
     respond_as,
 )
-from tests.support.gateway import wait_until
+from tests.support.gateway import wait_for_log_entries, wait_until
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.raw_peer import Forwarder, list_text, write_list
 from tests.support.servers import WAIT_TIMEOUT
@@ -68,10 +67,7 @@ def peers_of(mesh: FaultyFederation, app: str) -> list[str]:
 
 def log_entry(mesh: FaultyFederation, cluster: str, target: str) -> dict[str, Any]:
     """Return the cluster's access log entry for a request target."""
-    file = mesh.folder / f"{cluster}.log"
-    wait_until(lambda: f'"uri":"{target}"' in file.read_text(), description=f"{target} logged")
-    lines = [json.loads(line) for line in file.read_text().splitlines()]
-    return next(line for line in reversed(lines) if line["uri"] == target)
+    return wait_for_log_entries(mesh.folder / f"{cluster}.log", uri=target)[-1]
 
 
 # ---- 3.4: disabled apps ----
@@ -748,9 +744,8 @@ def test_unresponsive_peer_opens_circuit_breaker(mesh: FaultyFederation) -> None
                 threads.submit(mesh.request, "c1", app, target, method) for _ in range(count)
             ]
         assert all(member.result().status for member in futures)
-        file = mesh.folder / "c1.log"
-        wait_until(lambda: file.read_text().count(f'"uri":"{target}"') == count)
-        lines = [json.loads(line) for line in file.read_text().splitlines() if target in line]
+        lines = wait_for_log_entries(mesh.folder / "c1.log", count, uri=target)
+        assert len(lines) == count
         return Counter((line["status"], line["attempts"]) for line in lines)
 
     assert send("/first", "GET", 20).keys() <= {(200, 2), (200, 1)}

@@ -4,7 +4,6 @@ other connections.
 
 from __future__ import annotations
 
-import json
 import signal
 import threading
 from collections.abc import Callable
@@ -26,6 +25,7 @@ from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import HeadLimits
 from tests.support.gateway import Gateway, MakeHost, wait_until
 from tests.support.http2_frames import PREFACE, SETTINGS, frame
+from tests.support.process_logs import read_json_log
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection, Request, per_request
 
@@ -36,7 +36,7 @@ MAX_CHUNKS_PER_ITERATION = 6_000
 
 def paths(log: Path) -> list[str]:
     """Return the request targets in the access log, in response order."""
-    return [json.loads(line)["uri"] for line in log.read_text().splitlines()]
+    return [entry["uri"] for entry in read_json_log(log)]
 
 
 def test_pipelined_requests_do_not_starve_other_clients(

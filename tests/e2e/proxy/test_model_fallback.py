@@ -15,7 +15,7 @@ from smartgw.cli.main import main
 from tests.support.api_keys import make_key, register
 from tests.support.budget_gateway import CHAT, remaining_budget, stream
 from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_for_log_entries, wait_until
 from tests.support.raw_http import RawResponse
 from tests.support.tunnel_hosts import tunneled_host
 from tests.support.upstreams import Connection, Upstream
@@ -119,14 +119,7 @@ class Models:
     def logged(self, answer: RawResponse) -> dict[str, Any]:
         """Return the first cluster's access log entry for a response, once it is written."""
         log = self.clusters.folder / "access.log"
-
-        def entries() -> list[str]:
-            complete = log.read_text().split("\n")[:-1]
-            return [line for line in complete if answer.header("x-request-id") in line]
-
-        wait_until(entries, description="the access log")
-        entry: dict[str, Any] = json.loads(entries()[0])
-        return entry
+        return wait_for_log_entries(log, request_id=answer.header("x-request-id"))[0]
 
     def spent(self, hostname: str, cluster: str = "c1") -> int:
         """Return the units that a cluster has charged. The token count used to check costs

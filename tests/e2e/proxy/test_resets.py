@@ -7,7 +7,6 @@ memory.
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 import socket
 import struct
@@ -19,6 +18,7 @@ from pathlib import Path
 
 from tests.support.federation import Federation
 from tests.support.gateway import wait_until
+from tests.support.process_logs import read_json_log
 from tests.support.resources import metrics
 from tests.support.servers import Valkey
 from tests.support.upstreams import Connection, Request, per_request
@@ -169,10 +169,9 @@ class ResetScenario:
         """Check against the owner's log that each client was charged for its own requests."""
         charged: Counter[tuple[str, str]] = Counter()
         for cluster_id in self.clusters.gateways:
-            for line in (self.clusters.folder / f"{cluster_id}.log").read_text().splitlines():
-                entry = json.loads(line)
+            for entry in read_json_log(self.clusters.folder / f"{cluster_id}.log"):
                 if entry["client_ip"] != entry["uri"].split("/")[1]:
-                    self.misattributed.append(f"{cluster_id} has logged {line}")
+                    self.misattributed.append(f"{cluster_id} has logged {entry}")
                 if self.owners.get(entry["app_id"]) == cluster_id:
                     charged[entry["client_ip"], entry["app_id"]] += 1
         for client in clients:

@@ -19,6 +19,7 @@ from tests.support.cases.files import Outcome, lines
 from tests.support.cases.former_names import translate_rules, translate_write
 from tests.support.cases.reasons import with_current_reason
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
+from tests.support.process_logs import read_json_log
 from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats, free_port
 from tests.support.tls import TlsDownstream
@@ -115,7 +116,7 @@ class RouteGateway:
         entries_by_id: dict[str, dict[str, Any]] = {}
 
         def is_logged() -> bool:
-            entries = map(json.loads, self.log.read_text().splitlines())
+            entries = read_json_log(self.log)
             entries_by_id.update((entry["request_id"], entry) for entry in entries)
             return all(request_id in entries_by_id for request_id in ids)
 

@@ -212,11 +212,17 @@ def _replay(
     from smartgw.features.apps.route_analysis import outcomes, past_outcome
 
     rerouted: Counter[tuple[str, str, str]] = Counter()
-    uncertain = total = 0
+    uncertain = total = line_number = 0
     try:
-        with args.log.open(encoding="ascii") as log:
+        with args.log.open("rb") as log:
             for text in log:
-                line: Mapping[str, Any] = json.loads(text)
+                line_number += 1
+                try:
+                    line: Mapping[str, Any] = json.loads(text)
+                except ValueError:
+                    if text.startswith(b"{") and not text.endswith(b"\n"):
+                        break  # The gateway is still writing this entry.
+                    raise
                 before = past_outcome(line) if line["app_id"] == args.app else None
                 if before is None:
                     continue
@@ -227,8 +233,13 @@ def _replay(
                     rerouted[request, before or "-", " or ".join(after) or "-"] += 1
                 elif len(after) > 1:
                     uncertain += 1
-    except (OSError, ValueError, KeyError) as error:
-        raise CommandError(f"{args.log}: is not an access log: {error}") from None
+    except OSError as error:
+        raise CommandError(f"{args.log}: cannot be read ({error.strerror})") from None
+    except (ValueError, KeyError, TypeError):
+        raise CommandError(
+            f"{args.log}: line {line_number} is not an access log entry; "
+            "use the file that log.access names"
+        ) from None
     return rerouted, uncertain, total
 
 
