@@ -104,13 +104,13 @@ def _entry(
 
 
 def read(
-    data: bytes, changes: bytes, seen: HighestSeen, cluster: str, key: PublicKey
+    data: bytes, changes: bytes, seen: HighestSeen, cluster: str, *keys: PublicKey
 ) -> SavedState:
     """Load the state from a bundle and its journal. Raises SnapshotRefused.
 
     Unreadable records are not an error here, and are treated as they are in the bucket.
     """
-    bundle = read_bundle(data, (key,))
+    bundle = read_bundle(data, keys)
     # Don't check the gateway ID, which may be a hostname that changes with each container.
     bundle.head.check_scope(cluster, None)
     if bundle.head.scope.tenants != ALL_TENANTS:
@@ -119,7 +119,9 @@ def read(
     saved: SavedState | None = None
     for entry in JOURNAL_ENTRY_FORMAT.split(changes):
         before = ConfigState() if saved is None else saved.state
-        saved = _apply_entry(before, JOURNAL_ENTRY_FORMAT.body(entry, key), bundle.values, cluster)
+        saved = _apply_entry(
+            before, JOURNAL_ENTRY_FORMAT.body(entry, *keys), bundle.values, cluster
+        )
     if saved is None:
         draft = Draft(ConfigState())
         for name, value in yielding_gil(bundle.values.items()):
@@ -190,9 +192,9 @@ class StateFileWriter(BundleWriter[SavedState]):
         self._journal_bytes_left = 0
 
     def read(self) -> SavedState | None:
-        cluster, key = self._scope.cluster, self._files.identity().public_key
+        cluster, keys = self._scope.cluster, self._files.trusted_keys()
         saved = self._files.load(
-            lambda data, changes, seen: read(data, changes, seen, cluster, key)
+            lambda data, changes, seen: read(data, changes, seen, cluster, *keys)
         )
         if saved is not None:
             count, age = len(saved.state.records), self._wall() - saved.time

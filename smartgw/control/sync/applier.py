@@ -25,8 +25,8 @@ from smartgw.control.sync.nacks import ChangeFilter, NackReason, TrackedChange
 from smartgw.settings.core import Settings
 from smartgw.settings.keys import load_encryptor, load_gateway_identity
 from smartgw.state.config_state import ConfigState, Skipped, StateDiff, linked_kinds
-from smartgw.state.disk.bundle import SignedFormat
-from smartgw.state.disk.folder import predates_rotation
+from smartgw.state.disk.bundle import MAX_HEADER_BYTES, SignedFormat, signer_of
+from smartgw.state.disk.folder import retired_keys
 from smartgw.state.interface import without_authorship
 from smartgw.state.kinds import decode, describe_key, encode
 from smartgw.state.settings import SETTINGS_KEY
@@ -58,7 +58,7 @@ class TrackedChangeFile:
     def __init__(self, path: Path, identity: Identity, seed_file: Path | None = None) -> None:
         self.predates_boot = False
         self._boot = _boot_id()
-        self._seed_file = seed_file
+        self._retired_keys = retired_keys(seed_file)
         self._path = path
         self._identity = identity
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
@@ -80,24 +80,25 @@ class TrackedChangeFile:
             if data := os.pread(self._descriptor, size, 0):
                 # Leftover bytes from a longer previous write may follow.
                 body = _FILE_FORMAT.body(
-                    next(_FILE_FORMAT.split(data), data), self._identity.public_key
+                    next(_FILE_FORMAT.split(data), data),
+                    self._identity.public_key,
+                    *self._retired_keys,
                 )
                 entries = json.loads(body)
                 self._written = tuple(map(_change_from_json, entries))
                 self.predates_boot = any(entry.get("boot") != self._boot for entry in entries)
         except (OSError, ValueError) as error:
-            if not predates_rotation(error, self._seed_file):
-                _log.warning("ignoring %s: %s", self._path, error)
+            _log.warning("ignoring %s: %s", self._path, error)
             self._stale = isinstance(error, ValueError)
         return [*self._written]
 
     def write(self, *changes: TrackedChange) -> None:
         """Replace the contents if they differ. Failures are logged instead of raised."""
-        if changes == self._written and not self._stale and not self.predates_boot:
-            return
-        entries = [_change_to_json(change) | {"boot": self._boot} for change in changes]
-        data = _FILE_FORMAT.seal(json.dumps(entries).encode(), self._identity)
         try:
+            if changes == self._written and not self._needs_rewrite():
+                return
+            entries = [_change_to_json(change) | {"boot": self._boot} for change in changes]
+            data = _FILE_FORMAT.seal(json.dumps(entries).encode(), self._identity)
             os.pwrite(self._descriptor, data, 0)
             if os.lseek(self._descriptor, 0, os.SEEK_END) > len(data):
                 os.ftruncate(self._descriptor, len(data))
@@ -107,6 +108,12 @@ class TrackedChangeFile:
             self.predates_boot = False
         except OSError as error:
             self._log(logging.ERROR, "write", f"cannot write {self._path}: {error.strerror}")
+
+    def _needs_rewrite(self) -> bool:
+        # During a handover, the previous process can still write with the retired key.
+        signer = signer_of(os.pread(self._descriptor, MAX_HEADER_BYTES, 0))
+        has_retired_key = any(key.key_id == signer for key in self._retired_keys)
+        return self._stale or self.predates_boot or has_retired_key
 
     async def sync(self) -> None:
         """Wait until the content is on disk. Raises OSError."""

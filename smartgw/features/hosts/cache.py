@@ -81,13 +81,15 @@ def encode(
     return HOST_SNAPSHOT_FORMAT.seal(body, identity)
 
 
-def decode(data: bytes, *, cluster: str, key: PublicKey, min_generation: int) -> HostSnapshot:
+def decode(
+    data: bytes, *, cluster: str, keys: Sequence[PublicKey], min_generation: int
+) -> HostSnapshot:
     """Parse and verify a snapshot. `min_generation` is the highest generation written locally.
 
     Raises:
         SnapshotRefused: the file is incomplete or outdated, or its signature or version is wrong.
     """
-    body = HOST_SNAPSHOT_FORMAT.body(data, key)
+    body = HOST_SNAPSHOT_FORMAT.body(data, *keys)
     try:
         fields = parse_object(body)
         stamp = stamp_of(fields)
@@ -142,11 +144,14 @@ class HostsFolder(StateFolder):
 
     def load(self) -> HostSnapshot | None:
         """Read the snapshot. An invalid file is renamed and logged."""
-        key = self.identity().public_key
+        keys = self.trusted_keys()
         min_generation = self._read_generation()[0]
         contents = self._load(
             lambda: decode(
-                self._read(self.name), cluster=self._cluster, key=key, min_generation=min_generation
+                self._read(self.name),
+                cluster=self._cluster,
+                keys=keys,
+                min_generation=min_generation,
             )
         )
         if contents is not None:

@@ -55,6 +55,7 @@ class RotationStep:
                 await _obstacle(machine, rotation, in_use)
                 or self._host_obstacle(machine, rotation, in_use)
                 or self._drain_obstacle(machine, rotation, in_use)
+                or _drop_retired_key(machine, rotation, in_use)
                 for rotation in rotations
             ]
         except CommandError:  # the gateway is starting, or NATS is unavailable
@@ -133,9 +134,24 @@ def _install_keys(machine: LocalMachine, rotation: Rotation) -> None:
 def _install_cluster_key(directory: MachineDirectory, content: str) -> None:
     current = directory.cluster_key
     if current.read_text() != content:
-        # The next gateway then knows why its files on disk are signed by another key.
-        write_if_changed(retired_key_file(current), f"{_key_id(current)}\n")
+        # The next gateway needs the previous public key to verify its saved state.
+        write_if_changed(retired_key_file(current), f"{keyfile.load(current).public_key.text}\n")
         write_if_changed(current, content)
+
+
+def _drop_retired_key(
+    machine: LocalMachine, rotation: Rotation, in_use: KeysInUse | None
+) -> str | None:
+    """Stop trusting files signed by the previous cluster key, or return why that must wait."""
+    if in_use is None or rotation.phase != "drop" or rotation.cluster != machine.record.cluster:
+        return None
+    if in_use["needs_retired_key"]:
+        return "saving its state with the new key (if this persists, read logs/gateway.log)"
+    retired = retired_key_file(machine.directory.cluster_key)
+    if retired.exists():
+        retired.unlink()
+        sync_path(retired.parent)
+    return None
 
 
 def _install_encryption_key(directory: MachineDirectory, rotation: Rotation) -> None:

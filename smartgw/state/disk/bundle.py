@@ -20,7 +20,7 @@ from typing import Any, Final
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
 from smartgw_hosts.protocol.strict_json import check_exact_fields, parse_object
 
-_MAX_HEADER_BYTES: Final = 200
+MAX_HEADER_BYTES: Final = 200
 SAFE_INTEGERS: Final = range(1 << 53)
 
 
@@ -43,16 +43,12 @@ class FileRejectReason(StrEnum):
 
 
 class SnapshotRefused(ValueError):
-    """A file is invalid. `fault` is the reason, and `detail` is a one-line explanation.
+    """A file is invalid. `fault` is the reason, and `detail` is a one-line explanation."""
 
-    `signer` is the unverified ID of the key that the file names, if that key is not accepted.
-    """
-
-    def __init__(self, fault: FileRejectReason, detail: str, *, signer: str = "") -> None:
+    def __init__(self, fault: FileRejectReason, detail: str) -> None:
         super().__init__(f"{fault}: {detail}")
         self.fault = fault
         self.detail = detail
-        self.signer = signer
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +91,6 @@ class SignedFormat:
             raise SnapshotRefused(
                 FileRejectReason.FOREIGN_KEY,
                 f"signed by key {key_id}, but this cluster's key is {expected_ids}",
-                signer=key_id,
             )
         signed = b"\n".join((data[: head.start(4) - 1], body))
         if not key.verify(self.context, signed, decode64(head[4].decode())):
@@ -131,7 +126,7 @@ class SignedFormat:
             )
         if head is None:
             has_magic = (self.magic + b" ").startswith(data[: len(self.magic) + 1])
-            if len(data) < _MAX_HEADER_BYTES and b"\n" not in data and has_magic:
+            if len(data) < MAX_HEADER_BYTES and b"\n" not in data and has_magic:
                 raise SnapshotRefused(FileRejectReason.TRUNCATED, f"ends after {len(data)} bytes")
             raise SnapshotRefused(FileRejectReason.MALFORMED, "the header line is invalid")
         format_version, length, body = int(head[1]), int(head[3]), data[head.end() :]
@@ -163,9 +158,10 @@ def malformed(error: ValueError) -> SnapshotRefused:
     return SnapshotRefused(FileRejectReason.MALFORMED, ascii(str(error)[:200])[1:-1])
 
 
-def signer_of(data: bytes) -> bytes:
-    """Return the ID of the key that signed a valid file."""
-    return data[:_MAX_HEADER_BYTES].split()[2]
+def signer_of(data: bytes) -> str | None:
+    """Return the unverified ID of the key that signed a file, or None if it has no header."""
+    fields = data[:MAX_HEADER_BYTES].split()
+    return fields[2].decode("latin-1") if len(fields) > 2 else None
 
 
 VERSION_DIGITS: Final = 24

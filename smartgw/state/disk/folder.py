@@ -24,15 +24,17 @@ from smartgw.settings.keys import SEED
 from smartgw.state import predecessor
 from smartgw.state.disk.bundle import (
     BUNDLE,
+    MAX_HEADER_BYTES,
     SAFE_INTEGERS,
     FileRejectReason,
     HighestSeen,
     SnapshotRefused,
+    signer_of,
 )
 from smartgw_hosts import keyfile, system
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.keyfile import KeyFileError
-from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.system import sync_path
 from smartgw_hosts.tasks import cancel_and_wait
@@ -110,21 +112,22 @@ def check_format(path: Path) -> None:
 
 
 def retired_key_file(seed_file: Path) -> Path:
-    """Return the file that holds the ID of the key which a planned rotation has replaced."""
+    """Return the file that holds the previous public key while a rotation is replacing it."""
     return seed_file.with_suffix(".retired")
 
 
-def predates_rotation(error: Exception, seed_file: Path | None) -> bool:
-    """Return whether a file was rejected because it names the key that a rotation replaced.
+def retired_keys(seed_file: Path | None) -> tuple[PublicKey, ...]:
+    """Return the key that a rotation is replacing, if there is one.
 
-    Such a file is expected, but it is still not used, because the old key may be compromised.
+    Files signed by it stay valid until they have been rewritten. Otherwise, a gateway that restarts
+    during the rotation could not serve without NATS.
     """
-    if seed_file is None or not isinstance(error, SnapshotRefused) or not error.signer:
-        return False
+    if seed_file is None:
+        return ()
     try:
-        return retired_key_file(seed_file).read_bytes().strip() == error.signer.encode()
-    except OSError:
-        return False
+        return (PublicKey.parse(retired_key_file(seed_file).read_text().strip()),)
+    except (OSError, ValueError):
+        return ()
 
 
 T = TypeVar("T")
@@ -175,17 +178,14 @@ class StateFolder:
         except FileNotFoundError:
             pass
         except SnapshotRefused as refused:
-            if predates_rotation(refused, self._seed_file):
-                _log.info("%s: predates the key rotation, and will be replaced", self.name)
-            else:
-                self._quarantine(refused.fault, str(refused))
+            self._quarantine(refused.fault, str(refused))
         except OSError as error:
             self._quarantine(FileRejectReason.UNREADABLE, f"cannot be read ({error.strerror})")
         return None
 
-    def _read(self, name: str) -> bytes:
+    def _read(self, name: str, size: int | None = None) -> bytes:
         with open(self.path / name, "rb", opener=system.open_nonblocking) as file:
-            return file.read(self._kind.max_bytes + 1)
+            return file.read(size or self._kind.max_bytes + 1)
 
     def close(self) -> None:
         """Release the lock, so that another process can write."""
@@ -206,6 +206,18 @@ class StateFolder:
                 self._identity = keyfile.load(path)
                 (self.path / f"{SEED}.new").unlink(missing_ok=True)
         return self._identity
+
+    def trusted_keys(self) -> tuple[PublicKey, ...]:
+        """Return the keys that may have signed the files."""
+        return self.identity().public_key, *retired_keys(self._seed_file)
+
+    def needs_retired_key(self) -> bool:
+        """Return whether the file has yet to be rewritten after a key rotation. Never raises."""
+        try:
+            signer = signer_of(self._read(self.name, MAX_HEADER_BYTES))
+        except OSError:
+            return False
+        return any(key.key_id == signer for key in retired_keys(self._seed_file))
 
     def _make_identity(self, path: Path) -> Identity:
         identity = keyfile.load_or_generate(path)

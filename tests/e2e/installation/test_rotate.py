@@ -14,6 +14,7 @@ import pytest
 from smartgw.app import load_kinds
 from smartgw.features.changes.backup.archive import read_backup
 from smartgw.features.gateways.local.backup_key import BackupKey
+from smartgw.state.disk.folder import retired_key_file
 from smartgw_hosts import keyfile
 from tests.support.cli.host import host
 from tests.support.gateway import wait_until
@@ -134,6 +135,7 @@ def test_every_key_is_replaced_without_failing_a_request(tmp_path: Path) -> None
         assert "Take a new one with: smartgw backup create" in " ".join(output.split())
         assert not old_files & _key_files(machine)
         assert "foreign_key" not in machine.directory.log("gateway").read_text()
+        assert not retired_key_file(machine.directory.cluster_key).exists()
         assert not list(machine.directory.data.rglob("*.refused-*"))
         new_id = keyfile.load(machine.directory.encryption_key).public_key.key_id
         assert _keys_for_backup(machine, backup).keys() == {new_id}
@@ -215,6 +217,30 @@ def machines(tmp_path: Path) -> Iterator[list[InstalledMachine]]:
         options = ("--join", invitation["join"], "--listen", f"127.0.0.1:{free_port()}")
         stack.enter_context(host(app.address, *options, XDG_STATE_HOME=str(tmp_path / "host")))
         yield found
+
+
+@pytest.mark.timeout(600)
+def test_a_gateway_serves_alone_after_a_power_loss_during_the_switch(
+    machines: list[InstalledMachine],
+) -> None:
+    first, *others = machines
+    directory = first.directory
+    wait_until(lambda: any(b'"shop"' in p.read_bytes() for p in directory.data.rglob("snapshot")))
+    old_key = directory.cluster_key.read_text()
+    first.run("gateways", "rotate", "cluster-key", "--timeout", "0")
+    wait_until(lambda: directory.cluster_key.read_text() != old_key)
+    for machine in machines:
+        machine.stop(signal.SIGKILL)
+
+    first.start()
+    wait_until(lambda: _request_shop(first) == 200)
+
+    for machine in others:
+        machine.start()
+    wait_until(lambda: not first.membership.rotating, timeout=180)
+    for machine in machines:
+        assert not retired_key_file(machine.directory.cluster_key).exists()
+        assert not list(machine.directory.data.rglob("*.refused-*"))
 
 
 @pytest.mark.timeout(600)

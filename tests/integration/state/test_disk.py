@@ -56,7 +56,7 @@ def quarantined_files(folder: HostsFolder) -> list[str]:
 
 
 @pytest.mark.parametrize("planned", [True, False])
-def test_only_a_planned_key_change_is_quiet(
+def test_a_snapshot_survives_only_a_planned_key_change(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, planned: bool
 ) -> None:
     seed = tmp_path / "cluster.seed"
@@ -65,16 +65,19 @@ def test_only_a_planned_key_change_is_quiet(
     folder.write(HOSTS, 1000.0)
     folder.close()
     retired = old if planned else keyfile.generate(tmp_path / "other.seed")
-    retired_key_file(seed).write_text(f"{retired.public_key.key_id}\n")
+    retired_key_file(seed).write_text(f"{retired.public_key.text}\n")
     seed.unlink()
     keyfile.generate(seed)
 
     folder = make_hosts_folder(folder.path, seed)
-    assert folder.load() is None
+    assert (folder.load() is not None) == planned
+    assert folder.needs_retired_key() == planned
     assert quarantined_files(folder) == ([] if planned else ["snapshot.refused-foreign_key-1"])
     assert ("foreign_key" not in caplog.text) == planned
     folder.write(HOSTS, 1001.0)
     folder.close()
+    assert not folder.needs_retired_key()
+    retired_key_file(seed).unlink()
     assert folder.load() is not None
 
 

@@ -1,6 +1,7 @@
 """Tests when a machine reports that it has switched to a new cluster key."""
 
 import asyncio
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -9,6 +10,7 @@ from smartgw.features.gateways.records import Cluster, Rotation
 from smartgw.features.gateways.rotation.plan import progress_line
 from smartgw.machine.supervisor import rotation as step_module
 from smartgw.machine.supervisor.rotation import RotationStep
+from smartgw.state.disk.folder import retired_key_file
 
 
 @pytest.mark.parametrize(("elapsed", "draining"), [(19.0, False), (20.0, True)])
@@ -34,6 +36,27 @@ def test_switch_waits_until_the_previous_process_takes_no_more_requests(
     assert not is_ready(0, draining=True)
     assert not is_ready(18, draining=True)
     assert is_ready(elapsed, draining=draining)
+
+
+def test_the_retired_key_is_kept_until_the_saved_state_no_longer_needs_it(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    rotation = Rotation(key="cluster-key", cluster="east", phase="drop", new_key="new")
+    machine = Mock(record=Mock(state="active", cluster="east"))
+    machine.membership.rotating = [rotation]
+    machine.membership.cluster.return_value = Cluster(id="east", keys=("new",))
+    machine.directory.cluster_key = tmp_path / "cluster.seed"
+    retired = retired_key_file(machine.directory.cluster_key)
+    retired.touch()
+    for needed in (True, False):
+        in_use = {
+            "cluster_key": "new",
+            "listed_keys": {"east": ["new"]},
+            "needs_retired_key": needed,
+        }
+        monkeypatch.setattr(RotationStep, "_load_keys", AsyncMock(return_value=in_use))
+        is_ready = asyncio.run(RotationStep().reconcile(machine)) == progress_line(rotation, None)
+        assert (retired.exists(), is_ready) == (needed, not needed)
 
 
 @pytest.mark.parametrize(

@@ -149,10 +149,8 @@ def from_gateway(kind: BucketKind, settings: Settings) -> BucketSnapshot:
         else:
             files = BundleFolder(directory, settings.identity.seed_file)
             bundle, changes = files.read_files()
-            key = files.identity().public_key
-            state = cache.read(
-                data=bundle, changes=changes, seen=HighestSeen(), cluster=settings.cluster, key=key
-            ).state
+            keys = files.trusted_keys()
+            state = cache.read(bundle, changes, HighestSeen(), settings.cluster, *keys).state
             entries = [
                 KeyValueEntry(
                     key=name,

@@ -74,6 +74,7 @@ class KeysInUse(Model):
     hosts_behind: list[str] = Field(description="The first 1,000 hosts that lack a listed key.")
     encryption_keys: list[str] = Field(description="The key IDs, beginning with the primary key.")
     reencrypted: bool = Field(description="Whether all secrets use the primary key.")
+    needs_retired_key: bool = Field(description="Whether saved state has the old key's signature.")
 
 
 class NextMachineKeys(Model):

@@ -14,9 +14,11 @@ from smartgw.features.gateways.records import INSTALLATION_KEY, ROTATIONS, Rotat
 from smartgw.features.gateways.rotation import plan
 from smartgw.features.gateways.rotation.reencryption import Reencryption
 from smartgw.features.gateways.service import membership_of
+from smartgw.features.hosts.cache import HostsFolder
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.features.hosts.tunnels.service import PinState
 from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.disk.folder import BundleFolder
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -74,7 +76,16 @@ class RotationService:
             "hosts_behind": list(islice(behind, _MAX_HOSTS)),
             "encryption_keys": list(self.reencryption.key_ids),
             "reencrypted": self.reencryption.is_complete,
+            "needs_retired_key": self._needs_retired_key(),
         }
+
+    def _needs_retired_key(self) -> bool:
+        settings = self._context.settings
+        path, seed_file = settings.state.dir, settings.identity.seed_file
+        if path is None:
+            return False
+        folders = BundleFolder(path, seed_file), HostsFolder(path, settings.cluster, seed_file)
+        return any(folder.needs_retired_key() for folder in folders)
 
     def _has_work(self) -> bool:
         state = self._context.state

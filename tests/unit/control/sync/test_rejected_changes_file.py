@@ -7,11 +7,12 @@ import pytest
 from smartgw.control.sync import applier
 from smartgw.control.sync.applier import TrackedChangeFile
 from smartgw.control.sync.nacks import TrackedChange
+from smartgw.state.disk.folder import retired_key_file
 from smartgw_hosts import keyfile
 from tests.support.gateway import seed_file
 
 
-def test_a_file_of_the_previous_cluster_key_is_reported_once(
+def test_a_file_of_an_unknown_key_is_reported_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "changes.probation"
@@ -25,6 +26,23 @@ def test_a_file_of_the_previous_cluster_key_is_reported_once(
         file.write()
         file.close()
     assert caplog.text.count("ignoring") == 1
+
+
+def test_rejected_changes_survive_a_key_rotation(tmp_path: Path) -> None:
+    path, seed = tmp_path / "changes.rejected", tmp_path / "new"
+    old, new = (keyfile.load(seed_file(tmp_path / name, name)) for name in ("old", "new"))
+    change = TrackedChange((2,), 1, {})
+    file = TrackedChangeFile(path, old)
+    file.write(change)
+    file.close()
+
+    retired_key_file(seed).write_text(old.public_key.text)
+    for _ in range(2):
+        file = TrackedChangeFile(path, new, seed)
+        assert file.read() == [change]
+        file.write(change)
+        file.close()
+        retired_key_file(seed).unlink(missing_ok=True)
 
 
 def test_only_the_first_start_after_a_boot_is_excused(

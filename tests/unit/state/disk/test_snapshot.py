@@ -28,7 +28,7 @@ def snapshot_bytes(*hosts: KnownHost, cluster: str = "c1", generation: int = 7) 
 
 
 def read(data: bytes, seen: int = 0) -> HostSnapshot:
-    return decode(data, cluster="c1", key=CLUSTER_IDENTITY.public_key, min_generation=seen)
+    return decode(data, cluster="c1", keys=[CLUSTER_IDENTITY.public_key], min_generation=seen)
 
 
 def rejection_reason(data: bytes, seen: int = 0) -> FileRejectReason:
@@ -92,7 +92,7 @@ def test_foreign() -> None:
     """11.2: A snapshot from another cluster or signed by another key is rejected."""
     assert rejection_reason(snapshot_bytes(HOST, cluster="c2")) is FileRejectReason.FOREIGN_CLUSTER
     with pytest.raises(SnapshotRefused) as refused:
-        decode(DATA, cluster="c1", key=identity_of("another").public_key, min_generation=0)
+        decode(DATA, cluster="c1", keys=[identity_of("another").public_key], min_generation=0)
     assert refused.value.fault is FileRejectReason.FOREIGN_KEY
 
 
