@@ -4,13 +4,14 @@ import ast
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from smartgw.base.encryption import Encryptor
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import app_key, register
-from smartgw.features.changes.backup import archive
+from smartgw.features.changes.backup import archive, sources
 from smartgw.features.changes.backup.archive import (
     Backup,
     BackupError,
@@ -62,6 +63,24 @@ def settings_for(*servers: str) -> Settings:
             "nats": {"servers": servers},
         }
     )
+
+
+async def test_a_first_record_during_a_backup_is_not_mistaken_for_a_lost_bucket(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bucket = snapshot()
+
+    def read_copy(*_: object) -> BucketSnapshot:
+        nonlocal bucket
+        bucket = apps("first", 1)
+        return bucket
+
+    async def read(kind: BucketKind) -> BucketSnapshot | None:
+        return bucket if kind is STATE else None
+
+    monkeypatch.setattr(sources, "from_gateway", read_copy)
+    backup = await from_nats(Mock(read=read), settings_for("nats://127.0.0.1:1"))
+    assert backup.state.keys() == {app_key("first-0")}
 
 
 def test_only_the_list_of_buckets_can_create_a_stream() -> None:

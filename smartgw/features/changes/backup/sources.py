@@ -57,8 +57,13 @@ async def from_nats(client: BucketClient, settings: Settings) -> Backup:
     created = time.time()
     buckets = {}
     for kind in DURABLE_BUCKETS:
-        live = await client.read(kind)
-        if _is_lost(kind, live, settings):
+        # Try twice, because a new bucket looks lost if its first record arrives between reading
+        # the bucket and reading this gateway's copy.
+        for _ in range(2):
+            live = await client.read(kind)
+            if not _is_lost(kind, live, settings):
+                break
+        else:
             raise BackupError(
                 f"the bucket {client.name(kind)} is missing or incomplete, so no backup was "
                 "written. Run `smartgw backup restore FILE` or `smartgw backup restore "
