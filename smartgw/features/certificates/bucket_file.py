@@ -14,6 +14,7 @@ from typing import Final
 
 from smartgw.base.os.record_file import RecordFile, connect
 from smartgw.state.config_state import KeyValueEntry
+from smartgw_hosts.system import sync_path
 
 FILE: Final = "certificates.db"
 """The name of the file in `state.dir`."""
@@ -56,6 +57,13 @@ class RecordReader(RecordFile):
         """Return the keys of the records whose secret is encrypted with this key."""
         query = "SELECT key FROM records WHERE instr(value, ?)"
         return [key for (key,) in self._connection.execute(query, (f'"key":"{key_id}'.encode(),))]
+
+    def sync(self) -> None:
+        """Make all committed records survive a loss of power. Raises OSError."""
+        # Checkpoints sync the database file. Opening it here would release SQLite's POSIX locks.
+        with contextlib.suppress(FileNotFoundError):
+            sync_path(self.path.with_name(f"{self.path.name}-wal"))
+        sync_path(self.path.parent)
 
 
 class RecordCache(RecordReader):

@@ -186,7 +186,7 @@ class CertificatesFeature(Feature):
     def encrypted_with(self, key_id: str) -> list[str] | None:
         """Return the keys in the certificate bucket that need an encryption key. Blocks.
 
-        Returns None if that is not known yet. Raises sqlite3.Error.
+        Returns None if that is not known yet. Raises OSError or sqlite3.Error.
         """
         settings = self.context.settings
         if self._enabled:
@@ -200,7 +200,10 @@ class CertificatesFeature(Feature):
         if path is None:
             return None
         with closing(RecordReader(path)) as reader:
-            return reader.encrypted_with(key_id)
+            keys = reader.encrypted_with(key_id)
+            if not keys:
+                reader.sync()  # The caller may now delete the key.
+            return keys
 
     @property
     def _enabled(self) -> bool:

@@ -145,8 +145,8 @@ def _drop_retired_key(
     """Stop trusting files signed by the previous cluster key, or return why that must wait."""
     if in_use is None or rotation.phase != "drop" or rotation.cluster != machine.record.cluster:
         return None
-    if in_use["needs_retired_key"]:
-        return "saving its state with the new key (if this persists, read logs/gateway.log)"
+    if obstacle := _disk_obstacle(rotation, in_use):
+        return obstacle
     retired = retired_key_file(machine.directory.cluster_key)
     if retired.exists():
         retired.unlink()
@@ -184,7 +184,15 @@ async def _obstacle(
         return "it has not received the new key"
     if rotation.phase == "switch" and not in_use["reencrypted"]:
         return "re-encrypting secrets (if this persists, check that acme.directories lists a CA)"
-    return None
+    return _disk_obstacle(rotation, in_use) if rotation.phase == "switch" else None
+
+
+def _disk_obstacle(rotation: Rotation, in_use: KeysInUse) -> str | None:
+    """Keep the previous key while the gateway needs it to restart without NATS."""
+    # A removed machine knows even the new key, so a broken disk must not delay the next rotation.
+    if in_use["state_saved"] or (rotation.urgent and rotation.repeat):
+        return None
+    return "saving its state with the new key (if this persists, read logs/gateway.log)"
 
 
 def _cluster_key_obstacle(

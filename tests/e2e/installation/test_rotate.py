@@ -163,6 +163,23 @@ def test_rotation_waits_for_stored_certificates_while_no_ca_is_set(tmp_path: Pat
         assert _keys_for_backup(machine, backup).keys() == {new_id}
 
 
+@pytest.mark.parametrize("key", ["encryption-key", "cluster-key"])
+def test_rotation_waits_until_the_state_is_saved(tmp_path: Path, key: str) -> None:
+    with InstalledMachine(tmp_path) as machine:
+        machine.init()
+        machine.api.put("/api/v3/secrets/token", {"value": "hunter2"})
+        # The next gateway process cannot open this file, and therefore cannot save its state.
+        lock = machine.directory.data / "gateway/desired.lock"
+        wait_until(lock.exists)
+        lock.unlink()
+        lock.mkdir()
+        machine.run("gateways", "rotate", key, "--timeout", "0")
+        wait_until(lambda: "saving its state" in machine.run("gateways", "rotate", "--status")[1])
+
+        lock.rmdir()
+        wait_until(lambda: not machine.membership.rotating)
+
+
 def test_offline_host_is_named_and_the_rotation_survives_a_power_loss(tmp_path: Path) -> None:
     with InstalledMachine(tmp_path) as machine:
         machine.init("--cluster", "east")

@@ -38,21 +38,25 @@ def test_switch_waits_until_the_previous_process_takes_no_more_requests(
     assert is_ready(elapsed, draining=draining)
 
 
+@pytest.mark.parametrize("exposed", [False, True])
 def test_the_retired_key_is_kept_until_the_saved_state_no_longer_needs_it(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, exposed: bool
 ) -> None:
-    rotation = Rotation(key="cluster-key", cluster="east", phase="drop", new_key="new")
+    rotation = Rotation(
+        key="cluster-key", cluster="east", phase="drop", new_key="new", urgent=True, repeat=exposed
+    )
     machine = Mock(record=Mock(state="active", cluster="east"))
     machine.membership.rotating = [rotation]
     machine.membership.cluster.return_value = Cluster(id="east", keys=("new",))
     machine.directory.cluster_key = tmp_path / "cluster.seed"
     retired = retired_key_file(machine.directory.cluster_key)
     retired.touch()
-    for needed in (True, False):
+    for saved in (False, True):
+        needed = not saved and not exposed
         in_use = {
             "cluster_key": "new",
             "listed_keys": {"east": ["new"]},
-            "needs_retired_key": needed,
+            "state_saved": saved,
         }
         monkeypatch.setattr(RotationStep, "_load_keys", AsyncMock(return_value=in_use))
         is_ready = asyncio.run(RotationStep().reconcile(machine)) == progress_line(rotation, None)

@@ -74,7 +74,9 @@ class KeysInUse(Model):
     hosts_behind: list[str] = Field(description="The first 1,000 hosts that lack a listed key.")
     encryption_keys: list[str] = Field(description="The key IDs, beginning with the primary key.")
     reencrypted: bool = Field(description="Whether all secrets use the primary key.")
-    needs_retired_key: bool = Field(description="Whether saved state has the old key's signature.")
+    state_saved: bool = Field(
+        description="Whether the state is on disk, signed by the current key."
+    )
 
 
 class NextMachineKeys(Model):
@@ -147,7 +149,7 @@ class RotationApi(Endpoints, tag="gateways"):
 
         The supervisor compares them with the key files during a rotation.
         """
-        return Reply(self._service.keys_in_use())
+        return Reply(await self._service.keys_in_use())
 
     @endpoint(
         "PUT",

@@ -154,5 +154,5 @@ def _retried_later() -> Iterator[None]:
         yield
     except Conflict:
         pass  # usually, another gateway has converted the record
-    except (ChangeRefused, StateUnavailable, ValueError, sqlite3.Error) as error:
+    except (ChangeRefused, StateUnavailable, OSError, ValueError, sqlite3.Error) as error:
         _log(logging.WARNING, "failed", f"cannot re-encrypt all secrets yet: {error}")

@@ -57,7 +57,7 @@ class RotationService:
         await cancel_and_wait(self._task)
         await self.reencryption.stop()
 
-    def keys_in_use(self) -> dict[str, Any]:
+    async def keys_in_use(self) -> dict[str, Any]:
         """Return the keys that this gateway has loaded, and what still depends on older keys."""
         own_key = self._tunnels.own_key
         behind = (
@@ -76,16 +76,22 @@ class RotationService:
             "hosts_behind": list(islice(behind, _MAX_HOSTS)),
             "encryption_keys": list(self.reencryption.key_ids),
             "reencrypted": self.reencryption.is_complete,
-            "needs_retired_key": self._needs_retired_key(),
+            # This comes last, so that it covers the state that the other fields describe.
+            "state_saved": await self._save_state(),
         }
 
-    def _needs_retired_key(self) -> bool:
+    async def _save_state(self) -> bool:
+        """Save the state, and return whether a restart could load it without the previous keys."""
+        try:
+            await self._context.shared.wait_until_saved(retry=False)
+        except OSError:
+            return False
         settings = self._context.settings
         path, seed_file = settings.state.dir, settings.identity.seed_file
         if path is None:
-            return False
+            return True
         folders = BundleFolder(path, seed_file), HostsFolder(path, settings.cluster, seed_file)
-        return any(folder.needs_retired_key() for folder in folders)
+        return not any(folder.needs_retired_key() for folder in folders)
 
     def _has_work(self) -> bool:
         state = self._context.state
