@@ -110,10 +110,13 @@ class TrackedChangeFile:
             self._log(logging.ERROR, "write", f"cannot write {self._path}: {error.strerror}")
 
     def _needs_rewrite(self) -> bool:
+        if self._stale or self.predates_boot:
+            return True
         # During a handover, the previous process can still write with the retired key.
-        signer = signer_of(os.pread(self._descriptor, MAX_HEADER_BYTES, 0))
-        has_retired_key = any(key.key_id == signer for key in self._retired_keys)
-        return self._stale or self.predates_boot or has_retired_key
+        return any(
+            key.key_id == signer_of(os.pread(self._descriptor, MAX_HEADER_BYTES, 0))
+            for key in self._retired_keys
+        )
 
     async def sync(self) -> None:
         """Wait until the content is on disk. Raises OSError."""

@@ -238,7 +238,7 @@ def _replay(
     except (ValueError, KeyError, TypeError):
         raise CommandError(
             f"{args.log}: line {line_number} is not an access log entry; "
-            "use the file that log.access names"
+            "pass the file configured in log.access"
         ) from None
     return rerouted, uncertain, total
 
