@@ -7,20 +7,9 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
+from smartgw.base.os.servers import stop_listening
+
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any]
-
-
-async def stop_listening(server: asyncio.Server) -> None:
-    """Close a server after its accepted sockets have become connections.
-
-    Calling `Server.close` between an accept and its handler task leaks a transport, which is then
-    garbage collected with a warning during a later test.
-    """
-    loop = asyncio.get_running_loop()
-    for sock in server.sockets:
-        loop.remove_reader(sock.fileno())
-    await asyncio.sleep(0)
-    server.close()
 
 
 @asynccontextmanager

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import gc
 import shutil
+import socket
 import ssl
 import tempfile
 import time
@@ -22,6 +24,7 @@ from smartgw.machine.supervisor.credentials import write_credentials
 from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.steps import LocalMachine
 from smartgw.machine.supervisor.valkey import step
+from smartgw.machine.supervisor.valkey.links import Links
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, Charged
 from smartgw.proxy.limits.filter import Meter
@@ -242,6 +245,26 @@ async def test_a_machine_cannot_reconfigure_another_machines_server(site: Site) 
         writer.write(f"{command}\r\n".encode())
         assert (await reader.readline()).startswith(b"-NOPERM"), command
     writer.transport.abort()
+
+
+async def test_closing_the_listener_during_an_accept_leaks_no_socket(site: Site) -> None:
+    node = await site.join("a")
+    await node.power_off()
+    (record,) = site.membership.machines
+    for iterations in range(5):
+        links = Links(node.directory, node.id)
+        await links.update([record])
+        with socket.create_connection((record.address, record.ports.redis)) as client:
+            client.setblocking(False)
+            client.shutdown(socket.SHUT_WR)
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            await links.close()
+            await asyncio.sleep(0)
+            gc.collect()  # A leaked socket causes a ResourceWarning, which fails the test.
+            with contextlib.suppress(ConnectionError):
+                async with asyncio.timeout(WAIT_TIMEOUT):
+                    assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
 
 
 async def test_the_step_fails_while_the_local_server_hangs(

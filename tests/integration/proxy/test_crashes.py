@@ -14,6 +14,7 @@ from typing import Any, cast
 import pytest
 
 from smartgw.base.errors import Reason
+from smartgw.base.os.servers import stop_listening
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import app_key, register
 from smartgw.proxy.worker.topics import CLUSTERS
@@ -29,7 +30,6 @@ from tests.support.gateway import identity_of, seed_file
 from tests.support.local_plane import data_plane, register_apps
 from tests.support.raw_peer import cluster_key, entry, list_text
 from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tcp_servers import stop_listening
 
 RESPONSE_PARTS = (
     b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n",

@@ -14,6 +14,7 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from smartgw.base.os.servers import stop_listening
 from smartgw.features.gateways.addresses import bind_address
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.records import Machine
@@ -65,9 +66,9 @@ class Links:
         self._client_context = self._context(ssl.PROTOCOL_TLS_CLIENT, roots)
         server_context = self._context(ssl.PROTOCOL_TLS_SERVER, roots)
         # A context cannot forget a CA. Replacing the listener keeps the established connections.
-        if self._peer_listener is not None:
-            self._peer_listener.close()
         self._listening_with = None
+        if self._peer_listener is not None:
+            await stop_listening(self._peer_listener)
         self._peer_listener = await asyncio.start_server(
             self._accept_peer,
             bind_address(own.address),
@@ -115,7 +116,7 @@ class Links:
     async def close(self) -> None:
         for listener in (self._peer_listener, self._gateway_listener):
             if listener is not None:
-                listener.close()
+                await stop_listening(listener)
         await cancel_and_wait(*self._incoming, *self._outgoing)
 
     def _accept_peer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
+from smartgw.base.os.servers import stop_listening
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import App, RulesHead, app_key, register
 from smartgw.proxy.worker.channel import Ack, Message, Signal
@@ -26,7 +27,6 @@ from smartgw.transport.downstream.http1_server import Http1Downstream
 from tests.support.gateway import identity_of
 from tests.support.local_plane import data_plane, register_apps
 from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.tcp_servers import stop_listening
 
 if TYPE_CHECKING:
     from smartgw.proxy.worker.channel import Channel

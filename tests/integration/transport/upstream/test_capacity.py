@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from smartgw.base.capacity import CapacityLimit
+from smartgw.base.os.servers import stop_listening
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.snapshot import HostEntry
@@ -25,7 +26,6 @@ from smartgw_hosts.ownership.clusters import Gateway, parse
 from tests.support.gateway import identity_of
 from tests.support.raw_peer import cluster_key, entry, list_text
 from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.tcp_servers import stop_listening
 
 SETTINGS = {
     "cluster": "c1",

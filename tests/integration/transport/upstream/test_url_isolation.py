@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from smartgw.base.os.servers import stop_listening
 from smartgw.features.apps.records import register
 from smartgw.state.kinds import Record
 from smartgw.transport.upstream import url_checks
 from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, until
-from tests.support.tcp_servers import stop_listening
 
 
 class Server:

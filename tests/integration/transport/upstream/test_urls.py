@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from smartgw.base.os.servers import stop_listening
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.settings.core import Settings
 from smartgw.telemetry.counters import Counters
@@ -18,7 +19,6 @@ from smartgw.transport.upstream.url_health import UrlHealth
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.resolver import CachingResolver
-from tests.support.tcp_servers import stop_listening
 
 
 def test_five_consecutive_failures_eject_a_url_temporarily() -> None:
