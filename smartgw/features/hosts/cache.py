@@ -204,6 +204,8 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
         self._resolver = CachingResolver()
         self._started = clock()
         self._any_verified = False
+        self._awaited: set[str] = set()
+        """The restored hosts whose verification result has not reached the routing table."""
         self._encoded: dict[str, tuple[HostRecord, str]] = {}
 
     async def load(self, resolver: CachingResolver) -> tuple[KnownHost, ...]:
@@ -217,6 +219,7 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
         if restored is None:
             return ()
         for host in restored.hosts:
+            self._awaited.add(host.host_id)
             name = parse_address(host.description.address).host
             resolver.learn(name, host.resolved, host.host_id)
         age = self._wall() - restored.time
@@ -226,10 +229,12 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
         return restored.hosts
 
     def changed(self, records: Iterable[HostRecord]) -> None:
-        """Schedule a snapshot write after hosts have changed."""
+        """Schedule a snapshot write after hosts have changed in the routing table."""
         self.mark_dirty()
-        if not self._any_verified:
-            self._any_verified = any(record.state is HostState.HEALTHY for record in records)
+        for record in records:
+            self._any_verified |= record.state is HostState.HEALTHY
+            if record.reason != "restored":
+                self._awaited.discard(record.host_id)
 
     def can_serve(
         self, record: Callable[[str], HostRecord | None], *, has_tunnels: bool = False
@@ -242,10 +247,9 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
             return True  # tunneled hosts are not restored, because they reconnect without NATS
         if not self._any_verified:
             return False
-        known = [record(host.host_id) for host in self.restored.hosts]
-        waiting = any(host is not None and host.reason == "restored" for host in known)
-        if waiting and not timed_out:
+        if not timed_out and any(record(host_id) is not None for host_id in self._awaited):
             return False
+        known = (record(host.host_id) for host in self.restored.hosts)
         return any(host is not None and host.state is HostState.HEALTHY for host in known)
 
     def missing(self) -> str:

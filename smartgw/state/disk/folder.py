@@ -410,6 +410,7 @@ class SnapshotWriter(ABC, Generic[T]):
         self._last_duration = 0.0
         self._written_at: float | None = None
         self._write_lock = threading.Lock()
+        self._background_write = asyncio.Lock()
         self._stopped = self._closed = False
         self._is_complete: Callable[[], bool] = lambda: False
         self._task: asyncio.Task[None] | None = None
@@ -445,13 +446,15 @@ class SnapshotWriter(ABC, Generic[T]):
             return
         self._stopped = True
         if self._task is not None:
-            await cancel_and_wait(self._task)
+            # Canceling a write that is still waiting for a thread would lose its changes.
+            async with self._background_write:
+                await cancel_and_wait(self._task)
             if self._dirty and self._is_complete():
                 await self._write()
         await asyncio.to_thread(self._close)
 
     def _close(self) -> None:
-        # Wait for the writer thread, which keeps running after its task is canceled.
+        # Wait for any flush that is still running in another thread.
         with self._write_lock:
             self._closed = True
             self.folder.close()
@@ -475,7 +478,8 @@ class SnapshotWriter(ABC, Generic[T]):
             written = self._written_at
             stale = written is None or not 0 <= self._wall() - written < self._refresh
             if (self._dirty or stale) and self._is_complete():
-                await self._write()
+                async with self._background_write:
+                    await self._write()
 
     async def _write(self) -> None:
         self._dirty = False

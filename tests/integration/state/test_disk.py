@@ -1,5 +1,6 @@
 """Tests that the snapshot file is always complete and never prevents a gateway from starting."""
 
+import asyncio
 import errno
 import logging
 import os
@@ -7,7 +8,9 @@ import signal
 import stat
 import subprocess
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,8 +26,11 @@ from smartgw.features.hosts.cache import (
 from smartgw.state.disk.bundle import FileRejectReason
 from smartgw.state.disk.folder import retired_key_file
 from smartgw_hosts import keyfile
+from smartgw_hosts.registry.records import HostRecord, HostState
 from smartgw_hosts.resolver import CachingResolver
 from tests.support.gateway import identity_of, seed_file
+from tests.support.hosts.bus_messages import SimulatedHost
+from tests.support.hosts.pool import PoolDriver, enrollment
 from tests.support.paths import REPO
 from tests.support.snapshots import HOST
 
@@ -293,3 +299,40 @@ async def test_tunneled_hosts_suffice_without_nats(folder: HostsFolder, tunneled
     now += VERIFICATION_TIMEOUT
     assert writer.can_serve(lambda _: None, has_tunnels=bool(tunneled)) == bool(tunneled)
     await writer.stop()
+
+
+async def test_restored_hosts_count_once_the_routing_table_has_them(folder: HostsFolder) -> None:
+    """11.2: a gateway that became ready any earlier would respond with `no_upstream`."""
+    driver = PoolDriver(enrollment("h0"), enrollment("h1"))
+    first, second = (driver.add_healthy_host(SimulatedHost(name)) for name in ("h0", "h1"))
+    writer = HostSnapshotWriter(folder.path, "c1", None, driver.pool.records, clock=lambda: 0.0)
+    await writer.load(CachingResolver())
+    writer.changed([first])
+    assert not writer.can_serve(driver.pool.record)
+    writer.changed([replace(second, state=HostState.UNHEALTHY, reason="restored")])
+    assert not writer.can_serve(driver.pool.record)
+    writer.changed([second])
+    assert writer.can_serve(driver.pool.record), "h2 is no longer enrolled, so it is not awaited"
+    await writer.stop()
+
+
+async def test_stopping_keeps_a_write_that_is_waiting_for_a_thread(folder: HostsFolder) -> None:
+    """11.2: the last change is saved even if its write had only just been scheduled."""
+    scheduled, free_thread = asyncio.Event(), threading.Event()
+
+    def records() -> list[HostRecord]:
+        scheduled.set()
+        return []
+
+    executor = ThreadPoolExecutor(1)
+    executor.submit(free_thread.wait, 30)
+    loop = asyncio.get_running_loop()
+    loop.set_default_executor(executor)
+    writer = HostSnapshotWriter(folder.path, "c1", None, records, interval=0)
+    writer.start(lambda: True)
+    await scheduled.wait()
+    loop.call_later(0.05, free_thread.set)
+    await writer.stop()
+    contents = reopen(folder).load()
+    assert contents is not None
+    assert contents.hosts == ()
