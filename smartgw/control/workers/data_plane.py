@@ -322,6 +322,9 @@ class WorkerPool(DataPlane):
 
     @property
     def filling(self) -> bool:
+        # A worker reports that its table is filling before it acknowledges the hosts.
+        if not self.delivered(HOSTS)():
+            return True
         return any(slot.report.filling for slot in self.slots if slot.serving.is_set())
 
     @property

@@ -186,7 +186,7 @@ HAS_SIBLINGS: Final = Topic[bool]("has siblings", Stage.IMMEDIATE)
 CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process=True)
 """The clusters for new requests."""
 SIBLINGS: Final = Topic[SiblingTable]("siblings", Stage.FIRST)
-HOSTS: Final = KeyedTopic[HostUpdate]("hosts", Stage.HOSTS, size=_host_bytes)
+HOSTS: Final = KeyedTopic[HostUpdate]("hosts", Stage.HOSTS, size=_host_bytes, acknowledged=True)
 BUDGET_GROUPS: Final = KeyedTopic[BudgetGroup]("budget groups", Stage.FIRST)
 """Budget groups by `BudgetGroup.id`. They are sent before the keys that name them."""
 API_KEYS: Final = KeyedTopic[ApiKey]("api keys", Stage.API_KEYS)

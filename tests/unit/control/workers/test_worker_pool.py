@@ -217,3 +217,17 @@ async def test_internal_error_leaks_no_process(monkeypatch: pytest.MonkeyPatch) 
     assert [first.returncode for first in worker_pool] == [-9, -9]
     await run_loop_iterations()
     assert [end.fileno() for ends in pairs for end in ends] == [-1] * 6
+
+
+async def test_the_table_is_filling_until_the_workers_have_the_hosts() -> None:
+    """11.2: the gateway is not ready while its hosts are still on their way to a worker."""
+    worker_pool = pool()
+    feed, channel = attach(worker_pool)
+    worker_pool.slots[0].serving.set()
+    channel.free.set()
+    worker_pool.publish(topics.HOSTS, {"h1": None})
+    await feed._send_due()
+    assert channel.sent[-1] == Ack(topics.HOSTS.name, 1)
+    assert worker_pool.filling
+    feed.acknowledged[topics.HOSTS.name] = 1
+    assert not worker_pool.filling
