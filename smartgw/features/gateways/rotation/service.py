@@ -26,6 +26,8 @@ from smartgw_hosts.tasks import cancel_and_wait
 
 _STALLED_SECONDS: Final = 120.0
 _POLL_SECONDS: Final = 0.5
+_SAVE_SECONDS: Final = 2.0
+"""How long a progress report waits for the disk, which must not block an urgent rotation."""
 _MAX_HOSTS: Final = 1_000
 
 _log = RateLimitedLogger(60.0, logging.getLogger(__name__))
@@ -83,8 +85,9 @@ class RotationService:
     async def _save_state(self) -> bool:
         """Save the state, and return whether a restart could load it without the previous keys."""
         try:
-            await self._context.shared.wait_until_saved(retry=False)
-        except OSError:
+            async with asyncio.timeout(_SAVE_SECONDS):
+                await self._context.shared.wait_until_saved(retry=False)
+        except OSError:  # includes TimeoutError
             return False
         settings = self._context.settings
         path, seed_file = settings.state.dir, settings.identity.seed_file
