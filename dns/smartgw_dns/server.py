@@ -124,6 +124,7 @@ class Server:
     ) -> None:
         self.responder = responder
         self.counts = Counts()
+        self.stopped = False
         self.idle = idle
         # Ordered by deadline, so the longest idle connection is first.
         self.connections: dict[_Connection, None] = {}
@@ -153,6 +154,7 @@ class Server:
 
     async def stop(self) -> None:
         """Stop everything, even after a failed start."""
+        self.stopped = True
         if self._sweeping is not None:
             self._sweeping.cancel()
         for sock in self._datagram:
@@ -323,7 +325,7 @@ class _Connection(asyncio.BufferedProtocol):
         peer = self.transport.get_extra_info("peername")
         self._address = str(peer[0]) if isinstance(peer, tuple) else ""
         server = self._server
-        if not server.has_room(self._address):
+        if server.stopped or not server.has_room(self._address):
             server.counts.connections_rejected += 1
             self.transport.abort()
             return

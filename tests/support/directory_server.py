@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from smartgw.base.os.servers import stop_listening
 from smartgw_hosts.protocol.identity import Identity, PublicKey
+from smartgw_hosts.servers import stop_listening
 
 
 def cluster_key(number: int) -> PublicKey:

@@ -79,7 +79,7 @@ DOES_IO = _patterns("""
     smartgw_dns: authority forwarder server
     smartgw_dns.transfers: notifier
     smartgw_hosts: agent boot file_watch files joining keyfile middleware nats_client pinned_tls
-        resolver system tasks ticks write_guard version
+        resolver servers system tasks ticks write_guard version
     smartgw_hosts.containers: agent docker pool
     smartgw_hosts.containers.kubernetes: client credentials external_names mirror source
     smartgw_hosts.http: budgeted_reader http2_scheduler http2_session relay tls tls_client writer

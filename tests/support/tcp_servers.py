@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from smartgw.base.os.servers import stop_listening
+from smartgw_hosts.servers import stop_listening
 
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any]
 

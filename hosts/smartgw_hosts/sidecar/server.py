@@ -16,6 +16,7 @@ from typing import Final, Generic, Self, TypeVar
 
 from smartgw_hosts import system
 from smartgw_hosts.protocol.challenge import ChallengeResponder
+from smartgw_hosts.servers import stop_listening
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.http import HttpConnection, SidecarConnection
 from smartgw_hosts.sidecar.provider import Provider
@@ -223,7 +224,7 @@ class Sidecar:
         upgraded_until = time.monotonic() + UPGRADED_TIMEOUT
         self.stopping = True
         if self._listener is not None:
-            self._listener.close()
+            await stop_listening(self._listener)
         try:
             async with asyncio.timeout(grace):
                 if self._slots:
@@ -254,6 +255,8 @@ class Sidecar:
         await self.stop()
 
     def opened(self, connection: SidecarConnection) -> bool:
+        if self.stopping:
+            return False
         peer = connection.transport.get_extra_info("peername")
         admitted, evicted = self._slots.enter(connection, peer[0] if peer else "")
         if evicted is not None:

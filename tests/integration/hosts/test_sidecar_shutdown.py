@@ -1,6 +1,7 @@
 """Tests for sidecar shutdown and startup failures."""
 
 import asyncio
+import contextlib
 import errno
 import socket
 import threading
@@ -73,3 +74,18 @@ def test_port_is_taken() -> None:
         second = Sidecar(responder(), ("127.0.0.1", running.port), ("127.0.0.1", 1))
         with pytest.raises(OSError, match="in use"):
             asyncio.run(second.start())
+
+
+@pytest.mark.parametrize("iterations", range(6))
+async def test_stopping_closes_a_connection_that_is_being_accepted(iterations: int) -> None:
+    """11.1: an accept takes several event loop iterations, and the sidecar may stop in any."""
+    sidecar = Sidecar(responder(), ("127.0.0.1", 0), ("127.0.0.1", 1))
+    await sidecar.start()
+    with socket.create_connection(("127.0.0.1", sidecar.port)) as client:
+        client.setblocking(False)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await sidecar.stop(0)
+        with contextlib.suppress(ConnectionError):
+            async with asyncio.timeout(WAIT_TIMEOUT):
+                assert await asyncio.get_running_loop().sock_recv(client, 1) == b""

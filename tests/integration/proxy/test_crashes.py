@@ -14,7 +14,6 @@ from typing import Any, cast
 import pytest
 
 from smartgw.base.errors import Reason
-from smartgw.base.os.servers import stop_listening
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import app_key, register
 from smartgw.proxy.worker.topics import CLUSTERS
@@ -26,6 +25,7 @@ from smartgw.transport.client_address import ForwardedHeaders
 from smartgw.transport.exchange import Downstream, Exchange
 from smartgw_hosts.http.heads import HeadLimits, parse_request
 from smartgw_hosts.ownership.clusters import parse
+from smartgw_hosts.servers import stop_listening
 from tests.support.gateway import identity_of, seed_file
 from tests.support.local_plane import data_plane, register_apps
 from tests.support.raw_peer import cluster_key, entry, list_text

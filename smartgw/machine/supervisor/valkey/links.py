@@ -14,11 +14,11 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from smartgw.base.os.servers import stop_listening
 from smartgw.features.gateways.addresses import bind_address
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.records import Machine
 from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
+from smartgw_hosts.servers import stop_listening
 from smartgw_hosts.tasks import cancel_and_wait
 
 CONNECT_SECONDS: Final = 2.0
@@ -41,6 +41,7 @@ class Links:
         self._primary: str | None = None
         self._incoming: dict[asyncio.Task[None], str] = {}
         self._outgoing: set[asyncio.Task[None]] = set()
+        self._closed = False
 
     async def update(self, machines: Sequence[Machine]) -> None:
         """Trust exactly these machines, which include this one. Raises OSError."""
@@ -114,6 +115,7 @@ class Links:
         return connection
 
     async def close(self) -> None:
+        self._closed = True
         for listener in (self._peer_listener, self._gateway_listener):
             if listener is not None:
                 await stop_listening(listener)
@@ -121,7 +123,7 @@ class Links:
 
     def _accept_peer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         pin = _pin_of(writer.transport)
-        if pin not in self._pins(*self._machines):
+        if self._closed or pin not in self._pins(*self._machines):
             writer.transport.abort()
             return
         path = self._directory.valkey_socket
@@ -130,6 +132,9 @@ class Links:
         task.add_done_callback(self._incoming.pop)
 
     def _accept_gateway(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self._closed:
+            writer.transport.abort()
+            return
         task = _start_relay((reader, writer), self._open_primary)
         self._outgoing.add(task)
         task.add_done_callback(self._outgoing.discard)

@@ -14,11 +14,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from smartgw.base.os.servers import stop_listening
 from smartgw.proxy.limits import redis_discovery
 from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.telemetry.counters import StoreFault
+from smartgw_hosts.servers import stop_listening
 from tests.support.paths import REPO
 from tests.support.servers import Sentinel, Valkey, free_port
 from tests.support.shared_counters import counters_client

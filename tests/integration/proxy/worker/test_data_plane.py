@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from smartgw.base.os.servers import stop_listening
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import App, RulesHead, app_key, register
 from smartgw.proxy.worker.channel import Ack, Message, Signal
@@ -24,6 +23,7 @@ from smartgw.settings.core import Settings
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.transport.downstream.http1_server import Http1Downstream
+from smartgw_hosts.servers import stop_listening
 from tests.support.gateway import identity_of
 from tests.support.local_plane import data_plane, register_apps
 from tests.support.servers import WAIT_TIMEOUT, free_port

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from smartgw.base.capacity import CapacityLimit
-from smartgw.base.os.servers import stop_listening
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.snapshot import HostEntry
@@ -23,6 +22,7 @@ from smartgw.transport.upstream.pool import ExchangePool, Pools
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.ownership.clusters import Gateway, parse
+from smartgw_hosts.servers import stop_listening
 from tests.support.gateway import identity_of
 from tests.support.raw_peer import cluster_key, entry, list_text
 from tests.support.servers import WAIT_TIMEOUT, free_port

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from smartgw.base.os.servers import stop_listening
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.settings.core import Settings
 from smartgw.telemetry.counters import Counters
@@ -19,6 +18,7 @@ from smartgw.transport.upstream.url_health import UrlHealth
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.servers import stop_listening
 
 
 def test_five_consecutive_failures_eject_a_url_temporarily() -> None:

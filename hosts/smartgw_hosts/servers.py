@@ -1,6 +1,7 @@
 """Closes asyncio servers without leaking the connections that they have just accepted."""
 
 import asyncio
+import contextlib
 
 
 async def stop_listening(server: asyncio.Server) -> None:
@@ -11,7 +12,8 @@ async def stop_listening(server: asyncio.Server) -> None:
     """
     loop = asyncio.get_running_loop()
     for sock in server.sockets:
-        loop.remove_reader(sock.fileno())
+        with contextlib.suppress(NotImplementedError):  # the default event loop on Windows
+            loop.remove_reader(sock.fileno())
     try:
         await asyncio.sleep(0)
     finally:
