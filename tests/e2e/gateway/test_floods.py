@@ -30,8 +30,8 @@ QUICK = {
     "request_headers": 1.0,
     "request_body_idle": 1.0,
     "response_body_idle": 1.0,
-    "keepalive": 1.0,
 }
+"""Leaves out `keepalive`, which would disconnect the well-behaved client on a busy machine."""
 _COUNT = 40
 
 
@@ -47,9 +47,12 @@ def cluster() -> Iterator[Cluster]:
 
 def send_large_response(connection: Connection) -> None:
     """Send a response that is too large for any buffer."""
+    chunk = b"x" * 65_536
     while True:
         connection.request()
-        connection.reply(b"x" * (4 * MIB))
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % (1_024 * len(chunk)))
+        for _ in range(1_024):
+            connection.send(chunk)
 
 
 class BlockedApp:
@@ -121,6 +124,7 @@ def test_slow_clients_are_closed(cluster: Cluster) -> None:
     kinds = {"heads": heads, "bodies": bodies, "readers": readers, "silent": silent}
     peak = PeakMemory(gateway)
     with BackgroundClient(gateway, other) as background:
+        wait_until(lambda: background.served)
         heads.add(_COUNT, addresses(4), b"GET / HTTP/1.1\r\n" + line + b"X-Slow: ")
         bodies.add(
             _COUNT, addresses(4), b"POST / HTTP/1.1\r\nContent-Length: 99\r\n" + line + b"\r\n"

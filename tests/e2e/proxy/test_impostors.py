@@ -247,6 +247,7 @@ def test_host_without_keepalive_is_unhealthy(gateway: Gateway, make_host: MakeHo
     for _ in range(5):
         gateway.request(host.hostname)
     wait_until(lambda: "no_keepalive" in gateway.reason(host.host_id))
+    gateway.wait_for_routing_table()
     assert host.upstream.requests == []
     assert gateway.request(host.hostname).status == 503
 
