@@ -333,3 +333,12 @@ def _time_limit_assertions(path: Path) -> Iterator[int]:
                         later = lhs if isinstance(sign, ast.Lt | ast.LtE) else rhs
                         if "time.monotonic() - " in ast.unparse(later):
                             yield node.lineno
+
+
+def test_possessive_groups_are_atomic() -> None:
+    """Before Python 3.11.5, `(?:...)*+` keeps part of a failed repetition (CPython issue 106052).
+
+    `(?>...)*+` means the same, and works in every version.
+    """
+    group = re.compile(r"\(\?:(?:[^()]|\([^()]*\))*\)(?:[*+?]|\{[0-9,]+\})\+")
+    assert [module for _, module, path in MODULES if group.search(path.read_text())] == []

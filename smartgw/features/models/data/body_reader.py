@@ -56,11 +56,11 @@ _LONGEST_NUMBER: Final = 24
 
 _WHITESPACE: Final = re.compile(rb"[ \t\n\r]++")
 _WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")
-_NUMBER = rb"-?+(?:0|[1-9][0-9]*+)(?:\.[0-9]++)?+(?:[eE][-+]?+[0-9]++)?+"
+_NUMBER = rb"-?+(?:0|[1-9][0-9]*+)(?>\.[0-9]++)?+(?>[eE][-+]?+[0-9]++)?+"
 _SCALAR: Final = re.compile(_NUMBER + rb"|true|false|null")
-_NUMBERS: Final = re.compile(rb"(?:(?:0|[1-9][0-9]{0,18}+)[ \t\n\r]*+,[ \t\n\r]*+)++")
+_NUMBERS: Final = re.compile(rb"(?>(?:0|[1-9][0-9]{0,18}+)[ \t\n\r]*+,[ \t\n\r]*+)++")
 _CONTROLS: Final = bytes(range(0x20))
-_ESCAPED: Final = re.compile(rb'(?:[^"\\\x00-\x1f]++|\\(?:["\\/bfnrt]|u[0-9A-Fa-f]{4}))*+')
+_ESCAPED: Final = re.compile(rb'(?>[^"\\\x00-\x1f]++|\\(?:["\\/bfnrt]|u[0-9A-Fa-f]{4}))*+')
 _LONGEST_ESCAPE: Final = 6
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/="
 _PROSE: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz "

@@ -13,7 +13,7 @@ Path = tuple[bytes, ...]
 """The field names that lead to a value, outermost first."""
 
 _WHITESPACE: Final = re.compile(rb"[ \t\n\r]++")
-_STRING: Final = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+', re.DOTALL)
+_STRING: Final = re.compile(rb'[^"\\]*+(?>\\.[^"\\]*+)*+', re.DOTALL)
 _FLAT: Final = re.compile(rb'[^"\[\]{}]*+')
 _SCALAR: Final = re.compile(rb"[^,\]} \t\n\r]*+")
 _QUOTE: Final = 0x22

@@ -22,7 +22,7 @@ roughly the reserved amount.
 
 def _strings_of(names: bytes) -> re.Pattern[bytes]:
     """Return a pattern that captures the name and (possibly truncated) value of these fields."""
-    return re.compile(rb'"(%b)"\s{0,8}:\s{0,8}"([^"\\]*+(?:\\.[^"\\]*+)*+)' % names)
+    return re.compile(rb'"(%b)"\s{0,8}:\s{0,8}"([^"\\]*+(?>\\.[^"\\]*+)*+)' % names)
 
 
 _TEXT: Final = _strings_of(
