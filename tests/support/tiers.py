@@ -56,15 +56,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Spare every worker from importing the end-to-end files that have no default-tier test."""
-    if (
-        _selected_tiers(config) == {"default"}
-        and _level(collection_path, config) == "e2e"
-        and collection_path.match("test_*.py")
-        and b"mark.smoke" not in collection_path.read_bytes()
-    ):
-        return True
-    return None
+    """Spare every worker from importing the files that have no test in the selected tier."""
+    if not collection_path.match("test_*.py"):
+        return None
+    level = _level(collection_path, config)
+    if level == "e2e" and _selected_tiers(config) == {"default"}:
+        markers = [b"mark.smoke"]
+    elif level == "unit" and config.option.markexpr == "extended":
+        markers = [b"mark.extended", b"mark.needs"]
+    else:
+        return None
+    source = collection_path.read_bytes()
+    return None if any(marker in source for marker in markers) else True
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
