@@ -1,4 +1,4 @@
-"""Gateways and apps for the caller and budget cases (contract 14)."""
+"""Gateways and apps for the caller and budget cases."""
 
 import time
 from collections.abc import Mapping

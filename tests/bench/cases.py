@@ -1,4 +1,4 @@
-"""The benchmark cases, with their names (contract 12.7), requests, sizes and concurrency."""
+"""The benchmark cases, with their names, requests, sizes and concurrency."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -171,7 +171,7 @@ RULES_CASES = {
         ("python", "python", "the same with a plugin in Python"),
     )
 }
-"""Gateway-only cases, by app, that measure the per-request cost of rules (contract 15.15)."""
+"""Gateway-only cases, by app, that measure the per-request cost of rules."""
 
 CHAT_PATH = "/v1/chat/completions"
 CHAT_CALL = '{"model": "m", "stream": true, "messages": [{"role": "user", "content": "Hello!"}]}'
@@ -215,7 +215,7 @@ CALLER_CASES = {
         _caller_case("chat", "chat-none", "the same with a key and two buckets of tokens"),
     )
 }
-"""Cases, by name, that measure the per-request cost of callers and budgets (contract 14)."""
+"""Cases, by name, that measure the per-request cost of callers and budgets."""
 
 IDLE = "idle-keepalive"
 IDLE_DESCRIPTION = "memory of an idle keep-alive connection"

@@ -1,4 +1,4 @@
-"""`./run bench` compares Smart Gateway with other proxies in one run (contract 12.7).
+"""`./run bench` compares Smart Gateway with other proxies in one run.
 
 The stages run in this order: memory of fresh processes, load, many hostnames, and DNS.
 All started processes are stopped on exit, including on a signal.

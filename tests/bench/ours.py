@@ -1,4 +1,4 @@
-"""Configures our gateway for the benchmark, alone or as a forwarding pair (contract 4.5, 5)."""
+"""Configures our gateway for the benchmark, alone or as a forwarding pair."""
 
 import json
 import sys

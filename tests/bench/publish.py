@@ -1,4 +1,4 @@
-"""Renders every published benchmark figure from docs/assets/performance.json (contract 12.7).
+"""Renders every published benchmark figure from docs/assets/performance.json.
 
 Rendering depends only on that file, so `./run bench --render` repeats it without measuring.
 """

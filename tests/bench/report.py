@@ -1,4 +1,4 @@
-"""Formats the results as Markdown tables and as the JSON of contract 12.7.
+"""Formats the results as Markdown tables and as the JSON that the contract specifies.
 
 Ratios are relative to the best variant of each other proxy in the same case.
 """
@@ -292,7 +292,7 @@ def replace_section(page: str, text: str, markers: tuple[str, str] = (BEGIN, END
 
 
 def results(machine: Mapping[str, str], rows: Sequence[Row]) -> dict[str, object]:
-    """Return the JSON object of contract 12.7, with some additional fields."""
+    """Return the JSON object that the contract specifies, with some additional fields."""
 
     def rounded(row: Row) -> dict[str, object]:
         values: Mapping[str, object] = asdict(row)

@@ -1,4 +1,4 @@
-"""12.5: runs the case files in tests/data, or those that were given with `--cases`."""
+"""Runs the case files in tests/data, or those that were given with `--cases`."""
 
 import traceback
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Generates the spellings of protected paths that a lenient host accepts (contract 15.7)."""
+"""Generates the spellings of protected paths that a lenient host accepts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Measures the rate limiter's cost per request, in memory and with Valkey (contract 6.6).
+"""Measures the rate limiter's cost per request, in memory and with Valkey.
 
 Usage: `./run bench limiter [--rounds 5] [--seconds 2] [--json]`. The in-memory limiter is
 called directly in a loop. The Valkey cost is the difference between two gateways that are measured

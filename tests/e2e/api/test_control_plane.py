@@ -48,7 +48,7 @@ def gateway(gateways: list[Gateway], request: pytest.FixtureRequest) -> Gateway:
 def test_write_is_applied_promptly_on_all_gateways(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """10, 3.4: an app state written at any gateway is applied everywhere within 2 s."""
+    """An app state written at any gateway is applied everywhere within 2 s."""
     host = cluster.host()
     for number in range(10):
         service = Service(gateways[number % 2])
@@ -66,7 +66,7 @@ def test_write_is_applied_promptly_on_all_gateways(
 def test_suspended_or_retired_app_rejects_requests_but_keeps_streams(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """3.4: new requests get 503 `app_suspended` or `app_retired`; active streams finish."""
+    """New requests get 503 `app_suspended` or `app_retired`; active streams finish."""
     host = cluster.host()
     service = Service(gateways[0])
     service.put(host.app)
@@ -79,7 +79,7 @@ def test_suspended_or_retired_app_rejects_requests_but_keeps_streams(
 
 
 def test_a_custom_domain_may_share_its_cookies(cluster: Cluster, gateways: list[Gateway]) -> None:
-    """3.5: the cookie Domain attribute is stripped only when it covers a base domain."""
+    """The cookie Domain attribute is stripped only when it covers a base domain."""
     domains = ["example.com", "shop.example.com", BASE_DOMAIN, BASE_DOMAIN.rpartition(".")[2]]
     headers = [f"Set-Cookie: c{number}=1; Domain={name}" for number, name in enumerate(domains)]
     host = cluster.host(respond_as("shop", "200 OK", *headers))
@@ -101,7 +101,7 @@ def test_a_custom_domain_may_share_its_cookies(cluster: Cluster, gateways: list[
 
 
 def test_control_paths_on_app_hostname_go_to_the_app(cluster: Cluster, gateway: Gateway) -> None:
-    """3.1: every path on an app's hostname goes to the app, regardless of credentials."""
+    """Every path on an app's hostname goes to the app, regardless of credentials."""
     host = cluster.host()
     service = Service(gateway)
     for path in ("/api/v3/apps", "/api/v3/explain?host=x", "/healthz", "/api/v3/openapi.json"):
@@ -115,7 +115,7 @@ def test_control_paths_on_app_hostname_go_to_the_app(cluster: Cluster, gateway: 
 
 
 def test_both_listeners_answer_the_same_401(gateway: Gateway) -> None:
-    """10.1: both listeners return the same 401 body, and the public one has no internal headers."""
+    """Both listeners return the same 401 body, and the public one has no internal headers."""
     distinct_responses = set()
     for kind, headers in issuing.forged_credentials().items():
         lines = [f"Authorization: {header}" for header in headers]
@@ -136,7 +136,7 @@ def test_both_listeners_answer_the_same_401(gateway: Gateway) -> None:
 def test_enrollment_grants_and_revokes_host_trust(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """1.4: enrolling a host makes it trusted, and removal stops routing within 2 s."""
+    """Enrolling a host makes it trusted, and removal stops routing within 2 s."""
     host = cluster.host(host_id="unenrolled", app=cluster.new_app(), wait=False)
     wait_until(lambda: gateways[0].state("unenrolled") == "provisional")
     service = Service(gateways[1])
@@ -152,7 +152,7 @@ def test_enrollment_grants_and_revokes_host_trust(
 
 
 def test_concurrent_changes_are_applied_in_full_or_refused(gateways: list[Gateway]) -> None:
-    """10.3: conflicting changes at two gateways apply atomically or fail with 409 or 412."""
+    """Conflicting changes at two gateways apply atomically or fail with 409 or 412."""
     services = [Service(gateway) for gateway in gateways]
 
     def change(number: int) -> int:
@@ -186,7 +186,7 @@ def audit(gateway: Gateway) -> list[dict[str, Any]]:
 
 
 def test_lagging_gateway_loses_no_change(gateways: list[Gateway]) -> None:
-    """10.3: a write at one gateway is immediately taken into account by the other.
+    """A write at one gateway is immediately taken into account by the other.
 
     Writing the previous value back counts as a change, and the new ETag is recognized.
     """
@@ -206,7 +206,7 @@ def test_lagging_gateway_loses_no_change(gateways: list[Gateway]) -> None:
 
 
 def test_audit_log_records_each_change(gateways: list[Gateway]) -> None:
-    """10.1: each change produces one audit entry, regardless of which gateway received it."""
+    """Each change produces one audit entry, regardless of which gateway received it."""
     Service(gateways[0]).put("audited", limit=7)
     lines = audit(gateways[0])
     (entry,) = (line for line in lines if line.get("app_id") == "audited")
@@ -218,7 +218,7 @@ def test_audit_log_records_each_change(gateways: list[Gateway]) -> None:
 
 
 def test_a_drain_is_in_the_audit_log(cluster: Cluster, gateways: list[Gateway]) -> None:
-    """10.1: draining and undraining a host are audited like other changes."""
+    """Draining and undraining a host are audited like other changes."""
     host = cluster.host()
     service = Service(gateways[0])
     for undo in (False, True):
@@ -233,7 +233,7 @@ def test_a_drain_is_in_the_audit_log(cluster: Cluster, gateways: list[Gateway]) 
 
 
 def test_reload_removes_control_api_from_public_listener(cluster: Cluster, tmp_path: Path) -> None:
-    """10.2, 11.1: the control API can be disabled on the public listener without a restart."""
+    """The control API can be disabled on the public listener without a restart."""
     settings = issuing.settings(tmp_path)
     gateway = cluster.gateway(settings)
     service = Service(gateway)
@@ -249,7 +249,7 @@ def test_reload_removes_control_api_from_public_listener(cluster: Cluster, tmp_p
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_generated_requests_cause_no_errors(gateways: list[Gateway]) -> None:
-    """10.3: a short Schemathesis run finds no server errors or undocumented statuses."""
+    """A short Schemathesis run finds no server errors or undocumented statuses."""
     cases, failures = api_cases.run(gateways[0], 150, seed=1)
     assert failures == 0
     assert cases >= 150
@@ -261,7 +261,7 @@ def test_generated_requests_cause_no_errors(gateways: list[Gateway]) -> None:
 def test_explain_predicts_the_actual_response(
     cluster: Cluster, gateway: Gateway, gateways: list[Gateway]
 ) -> None:
-    """10.4: `explain` matches the actual response for every possible outcome."""
+    """`explain` matches the actual response for every possible outcome."""
     service = Service(gateway)
     host = cluster.host()
     apps = {name: cluster.new_app(name) for name in ("off", "gone", "empty", "own", "few")}
@@ -346,7 +346,7 @@ def test_explain_predicts_the_actual_response(
 
 
 def test_explain_has_no_side_effects(cluster: Cluster, gateway: Gateway) -> None:
-    """10.4: `explain` sends nothing to the host and changes no rate limit or counter."""
+    """`explain` sends nothing to the host and changes no rate limit or counter."""
     host = cluster.host()
     service = Service(gateway)
     distinct_responses = len(host.upstream.requests)
@@ -360,7 +360,7 @@ def test_explain_has_no_side_effects(cluster: Cluster, gateway: Gateway) -> None
 
 
 def test_explain_lists_excluded_hosts_with_reasons(cluster: Cluster, gateway: Gateway) -> None:
-    """10.4: a host that announces the app but gets no traffic is listed with the reason."""
+    """A host that announces the app but gets no traffic is listed with the reason."""
     host = cluster.host(host_id="nobody-knows", app=cluster.new_app(), wait=False)
     service = Service(gateway)
     service.put(host.app)

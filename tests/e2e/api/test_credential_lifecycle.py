@@ -1,4 +1,4 @@
-"""Revocation, last use and narrow tokens, on an installation made by `init` (contract 10.5)."""
+"""Revocation, last use and narrow tokens, on an installation made by `init`."""
 
 import http.client
 import json

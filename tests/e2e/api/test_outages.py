@@ -13,7 +13,7 @@ from tests.support.servers import Nats
 
 
 def test_nats_outage_allows_reads_and_rejects_writes(tmp_path: Path) -> None:
-    """10, 11.2: traffic and reads continue without NATS; writes get 503 until it recovers."""
+    """Traffic and reads continue without NATS; writes get 503 until it recovers."""
     nats = Nats(jetstream=True).start()
     cluster = Cluster(nats=nats)
     try:
@@ -45,7 +45,7 @@ def test_nats_outage_allows_reads_and_rejects_writes(tmp_path: Path) -> None:
 
 
 def test_explain_shows_owner_and_failover_order(tmp_path: Path) -> None:
-    """10.4: `explain` lists the clusters in the order a request would try them."""
+    """`explain` lists the clusters in the order a request would try them."""
     with Federation(tmp_path) as clusters:
         app = clusters.app("c2")
         for cluster_id in ("c1", "c2"):

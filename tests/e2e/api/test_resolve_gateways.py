@@ -1,4 +1,4 @@
-"""DNS queries over HTTP through real gateways, with counters in Redis (8.1, 8.5)."""
+"""DNS queries over HTTP through real gateways, with counters in Redis."""
 
 import json
 from collections import Counter
@@ -119,7 +119,7 @@ def statuses(answers: Iterator[RawResponse]) -> Counter[int]:
 
 
 def test_parallel_queries_never_exceed_session_quota(gateways: list[Gateway]) -> None:
-    """8.5: with 50 units left, exactly 50 of 200 parallel queries at two gateways succeed."""
+    """With 50 units left, exactly 50 of 200 parallel queries at two gateways succeed."""
     session = Session(gateways, 1)
     for gateway_index in range(7):
         assert session.batch(gateway_index).status == 200
@@ -134,7 +134,7 @@ def test_parallel_queries_never_exceed_session_quota(gateways: list[Gateway]) ->
 
 
 def test_parallel_queries_never_exceed_address_quota(gateways: list[Gateway]) -> None:
-    """6.2, 8.5: all calls from an address share one window, and each query costs one unit."""
+    """All calls from an address share one window, and each query costs one unit."""
     sessions = [Session(gateways, number, "198.51.100.7") for number in range(10, 16)]
     anonymous = Session(gateways, 0, "198.51.100.7")
     anonymous.token = ""
@@ -155,7 +155,7 @@ def test_parallel_queries_never_exceed_address_quota(gateways: list[Gateway]) ->
 def test_unauthenticated_flood_is_stopped_in_the_data_path(
     gateways: list[Gateway],
 ) -> None:
-    """6.2, 6.3: an address over its limit is rejected before credentials are checked."""
+    """An address over its limit is rejected before credentials are checked."""
     anonymous = Session(gateways, 0, "198.51.100.9")
     anonymous.token = ""
     with ThreadPoolExecutor(16) as pool:
@@ -187,7 +187,7 @@ def gateway_without_redis(gateways: list[Gateway]) -> Iterator[Gateway]:
 
 
 def test_single_process_counts_in_memory(gateway_without_redis: Gateway) -> None:
-    """6.6, 8.5: without Redis, the data path and the API still share one window."""
+    """Without Redis, the data path and the API still share one window."""
     gateway = gateway_without_redis
     wait_until(lambda: has_zone(gateway))
     session, anonymous = Session([gateway], 1), Session([gateway], 1)
@@ -208,7 +208,7 @@ def test_single_process_counts_in_memory(gateway_without_redis: Gateway) -> None
 
 
 def test_batches_are_charged_atomically_across_gateways(gateways: list[Gateway]) -> None:
-    """8.5: a batch of 10 takes either 10 units from every budget or none, even in parallel."""
+    """A batch of 10 takes either 10 units from every budget or none, even in parallel."""
     session = Session(gateways, 2)
     for gateway_index in range(5):
         assert session.query(gateway_index).status == 200
@@ -222,7 +222,7 @@ def test_batches_are_charged_atomically_across_gateways(gateways: list[Gateway])
 
 @pytest.mark.parametrize("gateway_index", [0, 1], ids=["one process", "workers"])
 def test_each_query_costs_its_address_one_unit(gateways: list[Gateway], gateway_index: int) -> None:
-    """8.5: the data path and the API charge a query once and send one set of limit headers."""
+    """The data path and the API charge a query once and send one set of limit headers."""
     session = Session([gateways[gateway_index]], 20 + gateway_index)
     for number in range(3):
         answer = session.query()
@@ -235,7 +235,7 @@ def test_each_query_costs_its_address_one_unit(gateways: list[Gateway], gateway_
 
 
 def test_alternative_path_spellings_are_charged(gateways: list[Gateway]) -> None:
-    """6.2: a request is charged no matter how the client spells the path."""
+    """A request is charged no matter how the client spells the path."""
     session = Session(gateways, 3)
     for path in (
         "/api/v3/dns/%72esolve?name=www.z",
@@ -255,7 +255,7 @@ def test_alternative_path_spellings_are_charged(gateways: list[Gateway]) -> None
 def test_metered_calls_fail_closed_while_redis_is_down(
     gateways: list[Gateway], valkey: Valkey
 ) -> None:
-    """6.6, 8.5: metered budgets fail closed with 503, while other calls still succeed."""
+    """Metered budgets fail closed with 503, while other calls still succeed."""
     session = Session(gateways, 4)
     anonymous = Session(gateways, 5)
     anonymous.token = ""
@@ -278,7 +278,7 @@ def test_metered_calls_fail_closed_while_redis_is_down(
 
 
 def test_service_has_a_separate_rate_limit_window(gateways: list[Gateway], tmp_path: Path) -> None:
-    """6.2: a service has its own window, and its address is not charged."""
+    """A service has its own window, and its address is not charged."""
     session = Session(gateways, 6)
     service = Session(gateways, 6)
     service.token = issuing.token("service", sub="asking")

@@ -1,4 +1,4 @@
-"""The public dashboard and single sign-on, against a real gateway (contract 10.6, 10.7)."""
+"""The public dashboard and single sign-on, against a real gateway."""
 
 import base64
 import gzip

@@ -1,4 +1,4 @@
-"""API tokens and `smartgw login` against a real gateway (contract 10.5, 12.4)."""
+"""API tokens and `smartgw login` against a real gateway."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""How the API handles records in the bucket that no gateway can read (10.3)."""
+"""How the API handles records in the bucket that no gateway can read."""
 
 import json
 from collections.abc import Iterator
@@ -97,7 +97,7 @@ def put(service: Service, kind: RecordKind, name: str) -> RawResponse:
 def test_unreadable_record_can_be_overwritten(
     cluster: Cluster, service: Service, name: str
 ) -> None:
-    """10.3: the API overwrites an unreadable record of any kind as if it were new."""
+    """The API overwrites an unreadable record of any kind as if it were new."""
     kind = KINDS[name]
     for number, value in enumerate(UNREADABLE):
         record_name = f"{name.replace(' ', '-')}-{number}"
@@ -111,7 +111,7 @@ def test_unreadable_record_can_be_overwritten(
 
 @pytest.mark.parametrize("name", ["app", "enrollment", "zone"])
 def test_unreadable_record_can_be_deleted(cluster: Cluster, service: Service, name: str) -> None:
-    """10.3: an unreadable record can be deleted, and reads return 404 in the meantime."""
+    """An unreadable record can be deleted, and reads return 404 in the meantime."""
     kind = KINDS[name]
     for number, value in enumerate(UNREADABLE[:4]):
         record_name = f"gone-{name}-{number}"
@@ -128,7 +128,7 @@ def test_unreadable_record_can_be_deleted(cluster: Cluster, service: Service, na
 def test_record_from_newer_version_is_preserved(
     cluster: Cluster, service: Service, name: str
 ) -> None:
-    """10.3: a record written by a newer version is left intact, and the error explains why."""
+    """A record written by a newer version is left intact, and the error explains why."""
     kind, record_name = KINDS[name], f"later-{name.replace(' ', '-')}"
     resource_path = kind.path.format(record_name).removesuffix("/file")
     write_raw_record(cluster, kind.key(record_name), b'{"v":99,"more":1}')
@@ -143,7 +143,7 @@ def test_record_from_newer_version_is_preserved(
 def test_zone_with_corrupt_record_can_be_changed(
     cluster: Cluster, gateways: list[Gateway], service: Service
 ) -> None:
-    """8.6: the active zone is still served, and the next change stores it again in full."""
+    """The active zone is still served, and the next change stores it again in full."""
     zone, file = KINDS["zone"], KINDS["zone file"]
     assert put(service, file, "kept").status == 201
     write_raw_record(cluster, zone.key("kept"), b"{}")

@@ -1,4 +1,4 @@
-"""Webhooks on real gateways (contract 17.60, 17.61)."""
+"""Webhooks on real gateways."""
 
 import json
 import os

@@ -75,7 +75,7 @@ def received_headers(answer: RawResponse) -> dict[str, str]:
 
 
 def test_api_key_grants_access(cluster: Cluster, gateway: Gateway) -> None:
-    """14.2, 14.8, 14.20: requests without a key get 401. The host sees the caller's id but not the
+    """Requests without a key get 401. The host sees the caller's id but not the
     key.
     """
     host = restricted_host(cluster, gateway, "keys")
@@ -108,7 +108,7 @@ def test_api_key_grants_access(cluster: Cluster, gateway: Gateway) -> None:
 
 
 def test_public_app_receives_its_own_credentials(cluster: Cluster, gateway: Gateway) -> None:
-    """14.6, 14.20: an app's own credentials are forwarded, but gateway API keys never are."""
+    """An app's own credentials are forwarded, but gateway API keys never are."""
     host = cluster.host()
     _, key = make_key(gateway, host.app)
     fields = received_headers(
@@ -122,7 +122,7 @@ def test_public_app_receives_its_own_credentials(cluster: Cluster, gateway: Gate
 def test_rotated_key_accepts_both_secrets_during_overlap(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """14.5: both secrets work during the overlap, then only the new one. The API never shows a
+    """Both secrets work during the overlap, then only the new one. The API never shows a
     secret again.
     """
     host = restricted_host(cluster, gateway, "keys")
@@ -152,7 +152,7 @@ def test_rotated_key_accepts_both_secrets_during_overlap(
 
 
 def test_leaked_key_can_be_revoked_by_its_secret(cluster: Cluster, gateway: Gateway) -> None:
-    """14.5: `smartgw api-keys` prints a working secret and accepts that secret in place of the key
+    """`smartgw api-keys` prints a working secret and accepts that secret in place of the key
     id.
     """
     host, endpoint_flag = (
@@ -170,7 +170,7 @@ def test_leaked_key_can_be_revoked_by_its_secret(cluster: Cluster, gateway: Gate
 
 
 def test_browser_can_send_key_as_websocket_subprotocol(cluster: Cluster, gateway: Gateway) -> None:
-    """14.5, 14.6: the gateway selects the subprotocol if the app does not, and revoking the key
+    """The gateway selects the subprotocol if the app does not, and revoking the key
     closes the WebSocket.
     """
     app, seen = cluster.new_app(), []
@@ -196,7 +196,7 @@ def test_browser_can_send_key_as_websocket_subprotocol(cluster: Cluster, gateway
 def test_key_revoked_during_handshake_opens_no_websocket(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """14.5: a late 101 must not open a WebSocket that the revocation would never close."""
+    """A late 101 must not open a WebSocket that the revocation would never close."""
     app, revoked = cluster.new_app(), threading.Event()
 
     def script(connection: Connection, request: Request) -> None:
@@ -222,7 +222,7 @@ def test_key_revoked_during_handshake_opens_no_websocket(
 
 
 def test_token_grants_access_by_role(cluster: Cluster, gateway: Gateway) -> None:
-    """14.7, 14.8: a valid token without the role gets 403, and a gateway API token is
+    """A valid token without the role gets 403, and a gateway API token is
     not accepted.
     """
     host = restricted_host(cluster, gateway, ISSUER)
@@ -255,7 +255,7 @@ def test_token_grants_access_by_role(cluster: Cluster, gateway: Gateway) -> None
 
 
 def test_cookie_authenticates_same_origin_requests(cluster: Cluster, gateway: Gateway) -> None:
-    """14.6: the cookie is accepted for reads and same-origin requests, and is hidden from
+    """The cookie is accepted for reads and same-origin requests, and is hidden from
     the host.
     """
     host = restricted_host(cluster, gateway, ISSUER)
@@ -281,7 +281,7 @@ def request_private_listener(hostname: str) -> RawResponse:
 def test_internal_app_is_indistinguishable_from_unknown_app(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """14.3: external clients get the same responses as for an unknown hostname, while the private
+    """External clients get the same responses as for an unknown hostname, while the private
     listener serves the app.
     """
     host = restricted_host(
@@ -310,7 +310,7 @@ def test_internal_app_is_indistinguishable_from_unknown_app(
 
 
 def test_route_can_require_a_caller(cluster: Cluster, gateway: Gateway) -> None:
-    """15.13: `require_caller` requires authentication on a route even though the app is public."""
+    """`require_caller` requires authentication on a route even though the app is public."""
     host = cluster.host()
     register(gateway, host.app)
     requirements = {"staff": {"groups": ["staff"]}, "known": {"any": True}}
@@ -347,7 +347,7 @@ def test_route_can_require_a_caller(cluster: Cluster, gateway: Gateway) -> None:
 
 
 def test_restricted_app_never_becomes_public(cluster: Cluster, gateway: Gateway) -> None:
-    """14.3: neither an unreadable record nor a deleted record makes a restricted app public."""
+    """Neither an unreadable record nor a deleted record makes a restricted app public."""
     host = restricted_host(cluster, gateway, "keys")
     assert gateway.host_record(host.host_id)["open_port"] == [host.app]
     path = f"/api/v3/apps/{host.app}"
@@ -365,7 +365,7 @@ def test_restricted_app_never_becomes_public(cluster: Cluster, gateway: Gateway)
 
 
 def test_restricted_apps_fail_closed_when_state_is_stale(tmp_path: Path) -> None:
-    """14.21: only restricted apps stop after a long shared state outage, and they recover
+    """Only restricted apps stop after a long shared state outage, and they recover
     afterward.
     """
     with Nats(jetstream=True) as nats:
@@ -392,7 +392,7 @@ def test_restricted_apps_fail_closed_when_state_is_stale(tmp_path: Path) -> None
 def test_credentials_are_never_leaked(
     cluster: Cluster, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """14.20: no credential, valid or not, appears in logs, metrics, status, audit, state
+    """No credential, valid or not, appears in logs, metrics, status, audit, state
     or files.
     """
     settings = issuing.settings(tmp_path)

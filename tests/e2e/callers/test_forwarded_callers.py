@@ -1,4 +1,4 @@
-"""Propagating the caller's identity between clusters (14.2, 14.5)."""
+"""Propagating the caller's identity between clusters."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def answer(connection: Connection, request: Request) -> None:
 
 
 def test_key_works_and_is_revoked_in_all_clusters(federation: Federation) -> None:
-    """14.2, 14.5: the owner's host sees the caller, and revoking the key applies in
+    """The owner's host sees the caller, and revoking the key applies in
     every cluster.
     """
     app = "app-1"
@@ -99,7 +99,7 @@ def stream(connection: Connection, request: Request) -> None:
 def test_streams_end_with_their_key_in_all_clusters(
     federation: Federation, invalidation: str
 ) -> None:
-    """14.5: streams end with their key at the owner, across forwards and with two workers."""
+    """Streams end with their key at the owner, across forwards and with two workers."""
     app = f"stream-{invalidation}"
     first = federation.gateways["c1"]
     register(first, app, callers=["keys"])
@@ -136,7 +136,7 @@ def test_streams_end_with_their_key_in_all_clusters(
 
 
 def test_private_caller_is_recognized_in_every_cluster(federation: Federation) -> None:
-    """14.3: the owner serves an internal app to requests from another cluster's
+    """The owner serves an internal app to requests from another cluster's
     private listener.
     """
     app = "app-2"

@@ -1,4 +1,4 @@
-"""Changes at two real gateways, one of them with workers (contract 16.2, 16.4, 16.7, 16.17)."""
+"""Changes at two real gateways, one of them with workers."""
 
 import json
 import os
@@ -60,7 +60,7 @@ def roll_back(gateway: Gateway, change: Any, status: int = 200, **options: objec
 
 
 def test_if_match_makes_a_change_conditional(gateway_pair: list[Gateway]) -> None:
-    """16.2: a writer with an outdated ETag stores nothing, whichever gateway it uses."""
+    """A writer with an outdated ETag stores nothing, whichever gateway it uses."""
     first, second = gateway_pair
     app = {"labels": {"conditional": "1"}}
     created = apply(first, apps={"cas": app}, if_match={"apps/cas": None})
@@ -79,13 +79,13 @@ def test_if_match_makes_a_change_conditional(gateway_pair: list[Gateway]) -> Non
 
 
 def test_closed_app_without_a_default_url_can_be_deleted(gateway_pair: list[Gateway]) -> None:
-    """14.3: an id that is not a DNS label is not served without a record."""
+    """An id that is not a DNS label is not served without a record."""
     apply(gateway_pair[0], apps={"not.a.label": {"exposure": "internal"}})
     apply(gateway_pair[0], delete=["apps/not.a.label"])
 
 
 def test_documented_commands_work(gateway_pair: list[Gateway], run: Run) -> None:
-    """16.2, 16.17: the commands in docs/features/changes.md work as documented."""
+    """The commands in docs/features/changes.md work as documented."""
     page = (REPO / "docs/features/changes.md").read_text()
     file, first, printed, second = re.findall(r"```\w*\n(.*?)```", page, re.DOTALL)[:4]
     Path("site.toml").write_text(file)
@@ -103,7 +103,7 @@ def test_documented_commands_work(gateway_pair: list[Gateway], run: Run) -> None
 
 
 def test_invalid_change_stores_nothing(gateway_pair: list[Gateway], run: Run) -> None:
-    """16.2: each error is reported with its file (Traefik 10135).
+    """Each error is reported with its file (Traefik 10135).
 
     Valid records are not stored either, so there is nothing to undo (decK 664) and no change goes
     unreported (decK 1840).
@@ -123,7 +123,7 @@ def test_invalid_change_stores_nothing(gateway_pair: list[Gateway], run: Run) ->
 
 
 def test_deletes_do_not_cascade(gateway_pair: list[Gateway]) -> None:
-    """16.2, 14.3: neither a change nor a DELETE removes a record that others depend on."""
+    """Neither a change nor a DELETE removes a record that others depend on."""
     rules = {"routes": [{"name": "all", "to": "b"}], "upstreams": {"b": {"app": "back"}}}
     apply(gateway_pair[0], apps={"front": {}, "back": {}}, rules={"front": rules})
     for error in (
@@ -139,7 +139,7 @@ def test_deletes_do_not_cascade(gateway_pair: list[Gateway]) -> None:
 
 
 def test_app_and_rules_are_deleted_atomically(gateway_pair: list[Gateway]) -> None:
-    """16.2: a DELETE never produces a generation that has the app without its rules."""
+    """A DELETE never produces a generation that has the app without its rules."""
     apply(gateway_pair[0], apps={"guarded": {}}, rules={"guarded": respond_with("no")})
     deleted = call(gateway_pair[1], "DELETE", "/api/v3/apps/guarded?wait=60")
     roll_back(gateway_pair[0], {"generation": deleted["generation"] - 1}, 404)
@@ -147,7 +147,7 @@ def test_app_and_rules_are_deleted_atomically(gateway_pair: list[Gateway]) -> No
 
 
 def test_ack_means_every_process_applied_the_change(gateway_pair: list[Gateway], run: Run) -> None:
-    """16.4: after a write with `wait`, no process serves the old rules (Traefik 9670)."""
+    """After a write with `wait`, no process serves the old rules (Traefik 9670)."""
     apply(gateway_pair[0], apps={"acked": {}}, rules={"acked": respond_with(0)})
     for number in range(1, 11):
         written = call(
@@ -166,7 +166,7 @@ def test_ack_means_every_process_applied_the_change(gateway_pair: list[Gateway],
 
 
 def test_frozen_worker_delays_the_ack(gateway_pair: list[Gateway]) -> None:
-    """16.4: an ACK covers all of the gateway's processes."""
+    """An ACK covers all of the gateway's processes."""
     pid = gateway_pair[0].pid
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     worker = next(
@@ -184,7 +184,7 @@ def test_frozen_worker_delays_the_ack(gateway_pair: list[Gateway]) -> None:
 
 
 def test_rollback_restores_the_previous_version(gateway_pair: list[Gateway]) -> None:
-    """16.17: a rollback covers multi-record rules and overrides later changes only if forced."""
+    """A rollback covers multi-record rules and overrides later changes only if forced."""
     routes = [{"name": f"r{n}", "match": [{"path": f"/{n}/{'x' * 150}"}]} for n in range(300)]
     rules = {"routes": [*routes, {"name": "rest"}], **respond_with("old")}
     apply(gateway_pair[0], apps={"undone": {}}, rules={"undone": rules})
@@ -203,7 +203,7 @@ def test_rollback_restores_the_previous_version(gateway_pair: list[Gateway]) -> 
 
 
 def test_suspension_survives_reapply_and_rollback(gateway_pair: list[Gateway]) -> None:
-    """16.3: a suspension survives reapplying and forced rollbacks until a file lifts it."""
+    """A suspension survives reapplying and forced rollbacks until a file lifts it."""
     changes = [apply(gateway_pair[0], apps={"held": {"limit": limit}}) for limit in (5, 6)]
     suspended_app = {"limit": 6, "state": "suspended", "callers": ["keys"]}
     call(gateway_pair[0], "PUT", "/api/v3/apps/held", suspended_app)
@@ -221,7 +221,7 @@ def test_suspension_survives_reapply_and_rollback(gateway_pair: list[Gateway]) -
 def test_rejected_change_is_reported_everywhere(
     gateway_pair: list[Gateway], folder: Path, run: Run
 ) -> None:
-    """16.3, 16.4, 16.17: the response, status and log show a rejection (Envoy Gateway 9198)."""
+    """The response, status and log show a rejection (Envoy Gateway 9198)."""
     plugin = "def before_request(request):\n    return None\n"
     (folder / "gw-0/plugins/geo.py").write_text(plugin)
     apply(
@@ -264,7 +264,7 @@ def test_rejected_change_is_reported_everywhere(
 
 
 def test_change_that_crashes_the_gateway_is_reverted(gateway_pair: list[Gateway]) -> None:
-    """16.7: the gateway abandons the change after the second crash, not the first."""
+    """The gateway abandons the change after the second crash, not the first."""
     apply(gateway_pair[0], apps={"deadly": {}}, rules={"deadly": respond_with("old")})
     change = apply(gateway_pair[0], rules={"deadly": respond_with("new")})
     for served in ("new", "old"):
@@ -278,7 +278,7 @@ def test_change_that_crashes_the_gateway_is_reverted(gateway_pair: list[Gateway]
 
 
 def test_outdated_gateway_is_named_in_the_rejection(gateway_pair: list[Gateway]) -> None:
-    """16.4: records that an older gateway cannot read are rejected while it still reports."""
+    """Records that an older gateway cannot read are rejected while it still reports."""
 
     def report(*, leaving: bool) -> None:
         report_fields = {

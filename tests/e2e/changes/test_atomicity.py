@@ -1,4 +1,4 @@
-"""Overlapping changes on several gateways while NATS servers are killed (contract 16.2)."""
+"""Overlapping changes on several gateways while NATS servers are killed."""
 
 import asyncio
 import json
@@ -135,7 +135,7 @@ def gateways(nats_cluster: NatsCluster, tmp_path: Path) -> Iterator[list[Gateway
 def test_no_client_sees_a_partial_change(
     gateways: list[Gateway], nats_cluster: NatsCluster
 ) -> None:
-    """16.2: in addition, accepted changes are stored and rejected changes are not."""
+    """In addition, accepted changes are stored and rejected changes are not."""
     apply(gateways[0], apps={app: {} for app in APPS})
     apply(gateways[0], rules=dict.fromkeys(APPS, respond_with(0)))
     check = AtomicityCheck()

@@ -1,4 +1,4 @@
-"""A write says what it destroys or exposes, and changes only what it names (contract 10.3)."""
+"""A write says what it destroys or exposes, and changes only what it names."""
 
 import json
 import shlex
@@ -81,7 +81,7 @@ def test_every_way_to_make_a_change_has_the_same_warnings(api: ApiClient) -> Non
 def test_omitting_a_protection_needs_force(
     api: ApiClient, field: str, value: object, default: object
 ) -> None:
-    """16.2: a write that forgets a field neither opens an app nor takes it from its tenant."""
+    """A write that forgets a field neither opens an app nor takes it from its tenant."""
     api.put(f"{V3}/policies/office", {"plugins": [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]})
     path = f"{V3}/apps/{field}"
     change = {"apps": {field: {"limit": 5}}}
@@ -128,7 +128,7 @@ def test_reusing_the_name_of_a_deleted_tenant_needs_force(api: ApiClient, cli: C
 
 @pytest.mark.parametrize("applied", [False, True])
 def test_a_recreated_app_returns_to_its_owner(api: ApiClient, applied: bool) -> None:
-    """4.19: the former owner still has the app's data."""
+    """The former owner still has the app's data."""
     path = f"{V3}/apps/ledger"
     cluster = api.get(f"{V3}/discovery/owner?app=ledger")["owner"]
     cases: list[tuple[str, dict[str, object], str | None]] = [

@@ -1,4 +1,4 @@
-"""Files as the source of truth: managers, pruning, domains, zones and tenants (contract 16.21)."""
+"""Files as the source of truth: managers, pruning, domains, zones and tenants."""
 
 import json
 import re
@@ -209,7 +209,7 @@ def test_a_staged_rollout_on_one_gateway_waits_for_requests(platform: Platform) 
 
 
 def test_pruning_a_zone_needs_force(platform: Platform, run: Run) -> None:
-    """16.2: a rollback cannot restore a zone, so a missing file must not delete it."""
+    """A rollback cannot restore a zone, so a missing file must not delete it."""
     write("dns/keep.json", manager="dns", apps={"beside-zone": {}})
     write("dns/zone.json", zones={"pruned.example": {"text": ZONE}})
     run("apply dns")

@@ -9,7 +9,7 @@ from tests.support.plugin_gateway import PluginGateway
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_next_request_uses_the_new_rules(tmp_path: Path, workers: int) -> None:
-    """16.4: the next request uses the new rules, even though rules compile incrementally."""
+    """The next request uses the new rules, even though rules compile incrementally."""
     with PluginGateway(tmp_path, {"processes": {"workers": workers}}) as plugged:
         host = plugged.app([])
         for status in (401, 402, 403, 404, 405):

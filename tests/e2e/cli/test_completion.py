@@ -1,4 +1,4 @@
-"""17.23: shell tab completion for commands, options and IDs."""
+"""Shell tab completion for commands, options and IDs."""
 
 import os
 import subprocess
@@ -20,7 +20,7 @@ printf '%s\\n' "${COMPREPLY[@]}"
 
 
 def test_bash_completion(gateway: Gateway, make_host: MakeHost, tmp_path: Path) -> None:
-    """17.23: Tab completes actions, options and current IDs, omitting shell-unsafe IDs."""
+    """Tab completes actions, options and current IDs, omitting shell-unsafe IDs."""
     host = make_host(serve, (app := gateway.cluster.new_app(), f"{app}$(reboot)", f"{app} b"))
     (tmp_path / "script").write_text(completion.script("bash") + TAB)
     environment = os.environ | {
@@ -45,7 +45,7 @@ def test_bash_completion(gateway: Gateway, make_host: MakeHost, tmp_path: Path) 
 
 @pytest.mark.parametrize("shell", completion.SHELLS)
 def test_completion_script_has_valid_syntax(shell: str) -> None:
-    """17.23: each installed shell can parse its completion script."""
+    """Each installed shell can parse its completion script."""
     script = completion.script(shell)
     assert "smartgw completion apps" in script
     program = find_binary(shell)

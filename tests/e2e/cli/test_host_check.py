@@ -1,4 +1,4 @@
-"""17.31: `smartgw host --check` runs its steps in order and explains the first failure."""
+"""`smartgw host --check` runs its steps in order and explains the first failure."""
 
 import json
 from collections.abc import Iterator
@@ -69,7 +69,7 @@ def check(capsys: pytest.CaptureFixture[str], argv: list[str]) -> tuple[int, lis
 
 
 def test_all_steps_pass(host_options: HostOptions, capsys: pytest.CaptureFixture[str]) -> None:
-    """17.31: the check prints one line per step and exits with 0."""
+    """The check prints one line per step and exits with 0."""
     assert check(capsys, host_options.argv())[:2] == (0, STEPS)
     assert main.main([*host_options.argv(), "--check"]) == 0
     lines = capsys.readouterr().out.splitlines()
@@ -79,7 +79,7 @@ def test_all_steps_pass(host_options: HostOptions, capsys: pytest.CaptureFixture
 def test_first_failing_step_suggests_a_fix(
     host_options: HostOptions, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: the check stops at the first failure, prints a fix and exits with 1."""
+    """The check stops at the first failure, prints a fix and exits with 1."""
     closed_address = f"127.0.0.1:{free_port()}"
     other = Upstream(serve)
     for step, changes, expected_text in (
@@ -100,7 +100,7 @@ def test_first_failing_step_suggests_a_fix(
 def test_a_rejected_nkey_is_printed(
     host_options: HostOptions, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: when NATS rejects the nkey, the check prints the key to add to its configuration."""
+    """When NATS rejects the nkey, the check prints the key to add to its configuration."""
     other = user_key(tmp_path / "other.nk")
     seed = tmp_path / "host.nk"
     public = user_key(seed)
@@ -119,7 +119,7 @@ def test_a_rejected_nkey_is_printed(
 def test_https_url_for_plain_http_app(
     host_options: HostOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: for an https URL to a running HTTP app, the check does not suggest starting it."""
+    """For an https URL to a running HTTP app, the check does not suggest starting it."""
     plain = Upstream(refuse_tls)
     code, steps, text = check(capsys, host_options.argv(to=f"https://127.0.0.1:{plain.port}"))
     plain.close()
@@ -136,7 +136,7 @@ def refuse_tls(connection: Connection) -> None:
 def test_missing_nats_permissions_are_reported(
     host_options: HostOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: when NATS rejects the announcement, the check lists the required permissions."""
+    """When NATS rejects the announcement, the check lists the required permissions."""
     deny = 'authorization { users: [{user: a, password: b, permissions: {publish: "other"}}] }'
     with Nats(deny) as nats:
         url = nats.url.replace("//", "//a:b@")
@@ -149,7 +149,7 @@ def test_missing_nats_permissions_are_reported(
 def test_unenrolled_host_prints_enrollment_command(
     host_options: HostOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: no gateway challenges the host, so the check prints the entry to add."""
+    """No gateway challenges the host, so the check prints the entry to add."""
     code, steps, text = check(capsys, host_options.argv(id="unenrolled"))
     assert (code, steps[-1]) == (1, "enrolled")
     entry = printed_enrollment(text)
@@ -161,7 +161,7 @@ def test_unenrolled_host_prints_enrollment_command(
 def test_check_shows_the_gateways_rejection_reason(
     cluster: Cluster, host_options: HostOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: an operator with access to the gateway sees the gateway's own reason."""
+    """An operator with access to the gateway sees the gateway's own reason."""
     gateway = f"http://127.0.0.1:{cluster.gateways[0].internal_port}"
     code, steps, text = check(capsys, host_options.argv(id="unenrolled-2", gateway=gateway))
     assert (code, steps[-1]) == (1, "enrolled")
@@ -177,7 +177,7 @@ def test_check_shows_the_gateways_rejection_reason(
 def test_check_does_not_disturb_a_running_host(
     cluster: Cluster, host_options: HostOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.31: if the host is already running, the check queries its gateway instead."""
+    """If the host is already running, the check queries its gateway instead."""
     gateway = cluster.gateways[0]
     gateway_option = {"gateway": f"http://127.0.0.1:{gateway.internal_port}"}
     running = Program([*SMARTGW, *host_options.argv(**gateway_option)])

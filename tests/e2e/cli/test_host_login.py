@@ -1,4 +1,4 @@
-"""12.4: after `smartgw login`, `smartgw host PORT` publishes an app without an invitation."""
+"""After `smartgw login`, `smartgw host PORT` publishes an app without an invitation."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""13.30: `smartgw host --install` and `--uninstall`, with a recording `systemctl`."""
+"""`smartgw host --install` and `--uninstall`, with a recording `systemctl`."""
 
 import json
 import os
@@ -112,7 +112,7 @@ def test_the_installed_command_serves_the_app(
 def test_the_docker_agent_is_checked_and_installed(
     tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.32: the check names a wrong label, and the unit's command serves the other container."""
+    """The check names a wrong label, and the unit's command serves the other container."""
     token = join_string(tunnel_setup, capsys, "--docker", "--app", "boxed-*")
     labels = {"smartgw.app": "boxed-shop", "smartgw.port": str(tunnel_setup.app.port)}
     bank = {**labels, "smartgw.app": "bank"}
@@ -250,7 +250,7 @@ def test_a_missing_socket_directory_changes_nothing(
 def test_a_rejected_host_is_not_installed(
     tunnel_setup: TunnelSetup, calls: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.29: a hand-made installation issues no credentials, and the token stays unused."""
+    """A hand-made installation issues no credentials, and the token stays unused."""
     token = JoinToken.parse(join_string(tunnel_setup, capsys, "--app", "rejected"))
     attempts = {
         "if the join token is wrong": [replace(token, secret=f"{token.token_id}.wrong").encode()],
@@ -272,7 +272,7 @@ def test_sudo_installs_the_host_that_its_user_has_tried(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """13.30: the trial has used up the token, so the service needs the same key."""
+    """The trial has used up the token, so the service needs the same key."""
     argv = (tunnel_setup.app.address, "--join", join_string(tunnel_setup, capsys, "--app", "tried"))
     with monkeypatch.context() as user:
         user.setenv("XDG_STATE_HOME", str(tmp_path / "ann/.local/state"))

@@ -1,4 +1,4 @@
-"""13: `smartgw host --tunnel` serves an app without an open port or access to NATS."""
+"""`smartgw host --tunnel` serves an app without an open port or access to NATS."""
 
 import asyncio
 import json
@@ -68,7 +68,7 @@ def tunnel_setup(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TunnelSet
 def test_host_connects_only_to_gateway_with_pinned_key(
     tunnel_setup: TunnelSetup, tmp_path: Path
 ) -> None:
-    """13.4: the host connects if the cluster key matches, and sends nothing otherwise."""
+    """The host connects if the cluster key matches, and sends nothing otherwise."""
     key = tmp_path / "far.seed"
     hostname = tunnel_setup.enroll("far", key)
     argv = (tunnel_setup.app.address, "--app", "far", "--id", "far", "--key", str(key))
@@ -84,7 +84,7 @@ def test_host_connects_only_to_gateway_with_pinned_key(
 
 
 def test_upstream_options_apply_through_a_tunnel(tunnel_setup: TunnelSetup, tmp_path: Path) -> None:
-    """12.4: a tunnel host supports a pinned key, a base path, a Host header and a health check."""
+    """A tunnel host supports a pinned key, a base path, a Host header and a health check."""
     key = tmp_path / "nas.seed"
     hostname = tunnel_setup.enroll("nas", key)
     app = TlsServer(tmp_path, new_local_ca("private", "localhost", time.time()))
@@ -116,14 +116,14 @@ def test_upstream_options_apply_through_a_tunnel(tunnel_setup: TunnelSetup, tmp_
 def test_check_diagnoses_tunnel_problems(
     tunnel_setup: TunnelSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.3, 17.31: the check opens and closes a tunnel, and suggests a fix if it is rejected."""
+    """The check opens and closes a tunnel, and suggests a fix if it is rejected."""
     key = tmp_path / "checked.seed"
     tunnel_setup.enroll("checked", key)
     argv = ["host", tunnel_setup.app.address, "--app", "checked", "--key", str(key), "--check"]
     argv += ["--tunnel", tunnel_setup.url, "--pin", tunnel_setup.pin]
     assert main([*argv, "--id", "checked"]) == 0
     assert f"ok      tunnel      {tunnel_setup.url} accepts this host" in capsys.readouterr().out
-    # 1.5: the host left cleanly, so no problem is reported.
+    # The host left cleanly, so no problem is reported.
     wait_until(lambda: tunnel_setup.gateway.reason("checked") == "left")
     assert main([*argv, "--id", "unchecked"]) == 1
     output = capsys.readouterr().out
@@ -134,7 +134,7 @@ def test_check_diagnoses_tunnel_problems(
 def test_join_string_is_enough_to_run_a_host(
     tunnel_setup: TunnelSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5: a join string enrolls one host permanently; revoking it closes the tunnels."""
+    """A join string enrolls one host permanently; revoking it closes the tunnels."""
     hostname = f"joined.{BASE_DOMAIN}"
     endpoint_args = ("--endpoint", f"127.0.0.1:{tunnel_setup.gateway.internal_port}", "--json")
     assert main(["invite", "host", "--app", "joined", *endpoint_args]) == 0
@@ -159,7 +159,7 @@ def test_join_string_is_enough_to_run_a_host(
 
 
 def test_addresses_that_other_machines_cannot_join_are_recognized() -> None:
-    """13.5: gateways accept tunnels without TLS only from their own machine."""
+    """Gateways accept tunnels without TLS only from their own machine."""
     local = ("http://0.0.0.0:8080", "http://10.0.0.2:80", "https://0.0.0.0:8443", "https://[::]:1")
     assert all(map(is_local_only, local))
     assert not any(map(is_local_only, ("https://gw.example:8443", "https://10.0.0.2:8443")))
@@ -182,7 +182,7 @@ def join_string(
 def test_a_joining_host_registers_its_app_and_prints_the_url(
     tunnel_setup: TunnelSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5: the host is listed under its machine name, even with a new join string."""
+    """The host is listed under its machine name, even with a new join string."""
     for _ in range(2):
         argv = (
             tunnel_setup.app.address,
@@ -206,7 +206,7 @@ def test_a_joining_host_registers_its_app_and_prints_the_url(
 def test_host_never_joins_the_wrong_cluster(
     tunnel_setup: TunnelSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5: every way of mixing up two clusters produces a clear error."""
+    """Every way of mixing up two clusters produces a clear error."""
     endpoint = ("--endpoint", f"127.0.0.1:{tunnel_setup.gateway.internal_port}")
     assert main(["invite", "host", "--app", "a", "--cluster", "north", *endpoint]) == 1
     assert "--url" in capsys.readouterr().err
@@ -232,7 +232,7 @@ def test_host_never_joins_the_wrong_cluster(
 def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
     tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5, 13.12: a hundred hosts can join with one token at once from the same address."""
+    """A hundred hosts can join with one token at once from the same address."""
     join_info = JoinToken.parse(
         join_string(tunnel_setup, capsys, "--app", "fleet", "--uses", "100")
     )
@@ -270,7 +270,7 @@ def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
 
 @pytest.mark.needs("node")
 def test_a_host_in_another_language_serves(tunnel_setup: TunnelSetup, tmp_path: Path) -> None:
-    """13.2: the documented example works with the Node.js HTTP/2 server."""
+    """The documented example works with the Node.js HTTP/2 server."""
     key = tmp_path / "node.seed"
     hostname = tunnel_setup.enroll("node", key)
     variables = {
@@ -305,7 +305,7 @@ def test_a_host_in_another_language_serves(tunnel_setup: TunnelSetup, tmp_path: 
 def test_invalid_arguments_are_reported(
     argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5: an invalid join string is reported without echoing any part of it."""
+    """An invalid join string is reported without echoing any part of it."""
     with pytest.raises(SystemExit) as exit_info:
         main(["host", "http://127.0.0.1:1", *argv])
     error = capsys.readouterr().err
@@ -323,7 +323,7 @@ def test_truncated_token_is_reported_without_usage(capsys: pytest.CaptureFixture
 def test_invite_creates_tokens_for_agents(
     tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """13.5: a Docker agent keeps its key, but the pods of a DaemonSet enroll again and again."""
+    """A Docker agent keeps its key, but the pods of a DaemonSet enroll again and again."""
     endpoint = f"127.0.0.1:{tunnel_setup.gateway.internal_port}"
     invite = ["invite", "host", "--endpoint", endpoint, "--app", "*", "--hostname", "*.Shop.test"]
     assert main(invite) != 0
@@ -355,7 +355,7 @@ def test_draining_by_name_never_drains_another_gateway(
 def test_outdated_hosts_are_listed_until_they_are_upgraded(
     tunnel_setup: TunnelSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.7: a host reports the version of its installed package."""
+    """A host reports the version of its installed package."""
     package = tmp_path / "smart_gateway-0.0.7.dist-info"
     package.mkdir()
     (package / "METADATA").write_text("Name: smart-gateway\nVersion: 0.0.7\n")

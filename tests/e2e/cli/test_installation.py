@@ -88,7 +88,7 @@ def wait_until_all_ready(run: Run, installation: Installation) -> None:
 
 
 def test_status_is_complete_at_every_gateway(installation: Installation, run: Run) -> None:
-    """17.37: the status covers the gateways, hosts and Redis of both clusters."""
+    """The status covers the gateways, hosts and Redis of both clusters."""
     federation = installation.federation
     host = federation.host("west", federation.app("west"))
     redis = f"up (127.0.0.1:{installation.redis.port})"
@@ -118,7 +118,7 @@ def test_status_is_complete_at_every_gateway(installation: Installation, run: Ru
 
 
 def test_hosts_and_explain_cover_the_other_cluster(installation: Installation, run: Run) -> None:
-    """17.9, 17.37: a host, URL and request ID in west can be looked up from east."""
+    """A host, URL and request ID in west can be looked up from east."""
     federation, east, west = installation.federation, installation.east2, installation.west
     host = federation.host("west", federation.app("west"))
     wait_for_output(run, east, "hosts", f"{host.host_id} healthy")
@@ -145,7 +145,7 @@ def test_explain_names_the_routes_that_exist(installation: Installation, run: Ru
 
 
 def test_drain_applies_at_every_gateway(installation: Installation, run: Run) -> None:
-    """11.1: a host can be drained from another cluster and stays drained across a restart."""
+    """A host can be drained from another cluster and stays drained across a restart."""
     federation, east1, east2 = installation.federation, installation.east1, installation.east2
     for cluster in federation.clusters.values():
         cluster.enroll("host-50")
@@ -191,7 +191,7 @@ def test_tenants_cannot_query_other_gateways(installation: Installation, path: s
 
 
 def test_a_lost_gateway_is_reported_once(installation: Installation, run: Run) -> None:
-    """17.5, 17.37: a frozen, then killed gateway is reported, even by one that starts later."""
+    """A frozen, then killed gateway is reported, even by one that starts later."""
     east1, east2, west = installation.east1, installation.east2, installation.west
     wait_until_all_ready(run, installation)
     east2.freeze()
@@ -230,7 +230,7 @@ def test_commands_find_the_local_gateway(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """12.4: --endpoint is not needed, even if the internal listener is not on 127.0.0.1."""
+    """--endpoint is not needed, even if the internal listener is not on 127.0.0.1."""
     internal = f"127.0.0.2:{free_port()}"
 
     def without_other_tests(users: Collection[int]) -> Iterator[Path]:

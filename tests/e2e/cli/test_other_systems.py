@@ -1,4 +1,4 @@
-"""12.10: the host and the remote CLI of macOS and Windows work with a real gateway."""
+"""The host and the remote CLI of macOS and Windows work with a real gateway."""
 
 import json
 import os

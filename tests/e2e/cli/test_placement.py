@@ -1,4 +1,4 @@
-"""4.18, 4.19: a new app runs where its first host joins, and only a move changes its owner."""
+"""A new app runs where its first host joins, and only a move changes its owner."""
 
 import json
 import os

@@ -59,7 +59,7 @@ def run(plugged: PluginGateway, host: Host, name: str) -> list[dict[str, Any]]:
 def test_rules_test_lists_rerouted_requests(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """15.8: the report lists exactly the requests that the new rules route differently."""
+    """The report lists exactly the requests that the new rules route differently."""
     with PluginGateway(tmp_path) as plugged:
         host = plugged.app(BEFORE)
         first = run(plugged, host, "first")
@@ -85,7 +85,7 @@ def test_rules_test_lists_rerouted_requests(
 def test_rules_test_ignores_only_an_unfinished_last_entry(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """15.8: the log of a running gateway may end in the middle of an entry."""
+    """The log of a running gateway may end in the middle of an entry."""
     with PluginGateway(tmp_path) as plugged:
         host = plugged.app(BEFORE)
         entry = json.dumps(run(plugged, host, "first")[0])
@@ -105,7 +105,7 @@ def test_rules_test_ignores_only_an_unfinished_last_entry(
 
 
 def test_evaluation_order_lists_plugins(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """15.8: a path blocked by a plugin is not shown as being served by the hosts."""
+    """A path blocked by a plugin is not shown as being served by the hosts."""
     (tmp_path / "after.json").write_text(json.dumps(AFTER))
     assert main.main(["apps", "rules", "test", "shop", str(tmp_path / "after.json")]) == 0
     (line,) = [line for line in capsys.readouterr().out.splitlines() if " docs " in line]

@@ -1,4 +1,4 @@
-"""17.15: app settings, tenants and API tokens in Chromium, for each kind of user."""
+"""App settings, tenants and API tokens in Chromium, for each kind of user."""
 
 import re
 import shlex

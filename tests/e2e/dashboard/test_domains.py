@@ -45,7 +45,7 @@ async def add_domain(dashboard: Dashboard, text: str) -> None:
 
 @pytest.mark.parametrize("user", ["operator", "tenant"])
 async def test_a_domain_gets_its_certificate(site: Site, chromium: Chromium, user: str) -> None:
-    """17.15: a domain is added, verified and issued a certificate, then renewed and removed."""
+    """A domain is added, verified and issued a certificate, then renewed and removed."""
     domain = f"{user}.example.com"
     credentials = ACME if user == "tenant" else None
     gateway = site.platform.gateway
@@ -90,7 +90,7 @@ async def test_a_domain_gets_its_certificate(site: Site, chromium: Chromium, use
 
 
 async def test_a_wrong_record_is_explained(site: Site, chromium: Chromium) -> None:
-    """7.7, 17.15: the page says what is wrong with a record, also on a phone."""
+    """The page says what is wrong with a record, also on a phone."""
     gateway = site.platform.gateway
     async with open_dashboard(chromium, gateway, ACME, route="apps/shop/domains") as dashboard:
         await add_domain(dashboard, "wrong.example.com")
@@ -110,7 +110,7 @@ async def test_a_wrong_record_is_explained(site: Site, chromium: Chromium) -> No
 
 
 async def test_filters_and_apex_records(site: Site, chromium: Chromium) -> None:
-    """7.7, 17.15: the list filters by label and status, and an apex has two ways to route."""
+    """The list filters by label and status, and an apex has two ways to route."""
     site.platform.call_ok("PUT", "apps/shop/domains/example.com", {"labels": {"customer": "42"}})
     site.platform.call_ok("PUT", "apps/shop/domains/unlabeled.example.com", {})
     async with open_dashboard(chromium, site.platform.gateway, ACME, route="domains") as dashboard:
@@ -126,7 +126,7 @@ async def test_filters_and_apex_records(site: Site, chromium: Chromium) -> None:
 
 
 async def test_a_tenant_uploads_a_certificate(site: Site, chromium: Chromium) -> None:
-    """17.15: a domain that points elsewhere gets no certificate, until its tenant uploads one."""
+    """A domain that points elsewhere gets no certificate, until its tenant uploads one."""
     domain = "upload.example.com"
     ca = new_local_ca("acme", "example.com", time.time())
     chain, key = ca.sign([domain], time.time())
@@ -152,7 +152,7 @@ async def test_a_tenant_uploads_a_certificate(site: Site, chromium: Chromium) ->
 
 
 async def test_a_read_only_session_has_no_write_controls(site: Site, chromium: Chromium) -> None:
-    """17.19: a read-only session sees the records of a domain, but no buttons that change it."""
+    """A read-only session sees the records of a domain, but no buttons that change it."""
     async with open_dashboard(chromium, site.platform.gateway, write=False) as dashboard:
         for route in ("domains", "certificates", "apps/rival-app/domains/rival.example.com"):
             await dashboard.go(route)

@@ -1,4 +1,4 @@
-"""From an empty installation to an app on a custom domain, with only the dashboard (17.15, 17.47).
+"""From an empty installation to an app on a custom domain, with only the dashboard.
 
 The machines are network namespaces, BIND is the DNS provider, and Pebble is the CA.
 """

@@ -107,7 +107,7 @@ def east(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayApi]:
 
 
 def test_each_deployment_counts_the_catalogs_calls_once(east: GatewayApi) -> None:
-    """14.22: a fallback does not hide the deployment that failed."""
+    """A fallback does not hide the deployment that failed."""
     assert deployments(east, "state", "calls", "failed") == {
         "large/gpu": ("live", 8, 0),
         "large/next": ("down", 0, 0),

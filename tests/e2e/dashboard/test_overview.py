@@ -1,4 +1,4 @@
-"""17.46 to 17.48: the overview, apps, hosts and failed requests in the browser."""
+"""The overview, apps, hosts and failed requests in the browser."""
 
 import asyncio
 import shlex

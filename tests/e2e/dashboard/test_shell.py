@@ -65,7 +65,7 @@ def reject_configuration(gateway: Gateway) -> None:
 async def test_dashboard_shows_problems(
     cluster: Cluster, chromium: Chromium, tmp_path: Path
 ) -> None:
-    """17.13, 17.16, 17.18, 17.19: the link signs in once, and problems come first.
+    """The link signs in once, and problems come first.
 
     The dashboard shows the age of its data while the gateway is down, and survives a restart.
     """
@@ -94,7 +94,7 @@ async def test_dashboard_shows_problems(
 
 @pytest.mark.slow
 async def test_every_view_is_accessible(shared: Cluster, chromium: Chromium) -> None:
-    """17.13, 17.15: every view passes axe-core and fits its window, in both themes."""
+    """Every view passes axe-core and fits its window, in both themes."""
     routes = (*VIEWS, *(f"apps/shop{tab}" for tab in APP_TABS))
     async with open_dashboard(chromium, shared.gateways[0]) as dashboard:
         for route in routes:
@@ -107,7 +107,7 @@ async def test_every_view_is_accessible(shared: Cluster, chromium: Chromium) -> 
 
 @pytest.mark.slow
 async def test_keyboard_search_and_paging(shared: Cluster, chromium: Chromium) -> None:
-    """17.15: tables page, search and sort through the URL, and shortcuts can be turned off."""
+    """Tables page, search and sort through the URL, and shortcuts can be turned off."""
     async with open_dashboard(chromium, shared.gateways[0]) as dashboard:
         page = dashboard.page
         await page.press("2")
@@ -138,7 +138,7 @@ async def test_keyboard_search_and_paging(shared: Cluster, chromium: Chromium) -
 
 @pytest.mark.slow
 async def test_updates_preserve_focus_scroll_and_input(shared: Cluster, chromium: Chromium) -> None:
-    """17.13: an update that adds a row takes neither the focus, the position nor typed text."""
+    """An update that adds a row takes neither the focus, the position nor typed text."""
     gateway = shared.gateways[0]
     link = "document.querySelector('main a[href=\"#/apps/idle-20\"]')"
     async with open_dashboard(chromium, gateway, route="apps?sort=app_id") as dashboard:
@@ -159,7 +159,7 @@ async def test_updates_preserve_focus_scroll_and_input(shared: Cluster, chromium
 
 @pytest.mark.slow
 async def test_a_hidden_tab_does_not_poll(shared: Cluster, chromium: Chromium) -> None:
-    """17.16: a hidden tab sends no requests (linkerd2 3773)."""
+    """A hidden tab sends no requests (linkerd2 3773)."""
     async with open_dashboard(chromium, shared.gateways[0]) as dashboard:
         for hidden, polls in ((True, 0), (False, 1)):
             await dashboard.page.evaluate(SET_HIDDEN % json.dumps(hidden))
@@ -168,7 +168,7 @@ async def test_a_hidden_tab_does_not_poll(shared: Cluster, chromium: Chromium) -
 
 @pytest.mark.slow
 async def test_theme_and_phone_menu(shared: Cluster, chromium: Chromium) -> None:
-    """17.13: the theme follows the system until one is chosen, and phones get a menu."""
+    """The theme follows the system until one is chosen, and phones get a menu."""
     theme = "document.documentElement.dataset.bsTheme"
     async with open_dashboard(chromium, shared.gateways[0]) as dashboard:
         await dashboard.emulate(PHONE_WIDTH, "dark")
@@ -186,7 +186,7 @@ async def test_theme_and_phone_menu(shared: Cluster, chromium: Chromium) -> None
 
 @pytest.mark.slow
 async def test_dashboard_shows_routes_and_tunnels(shared: Cluster, chromium: Chromium) -> None:
-    """17.15: the dashboard shows an app's routes and how its hosts connect."""
+    """The dashboard shows an app's routes and how its hosts connect."""
     gateway = shared.gateways[0]
     with tunneled_host(shared, gateway) as host:
         path = f"/api/v3/apps/{host.app}"
@@ -202,7 +202,7 @@ async def test_dashboard_shows_routes_and_tunnels(shared: Cluster, chromium: Chr
 async def test_more_windows_than_the_browser_has_connections(
     cluster: Cluster, chromium: Chromium
 ) -> None:
-    """17.16: eight visible windows all load and show a new problem (freenet-core 5213)."""
+    """Eight visible windows all load and show a new problem (freenet-core 5213)."""
     with Gateway(cluster) as gateway:
         async with AsyncExitStack() as stack:
             dashboards = [

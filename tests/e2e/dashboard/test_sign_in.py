@@ -1,4 +1,4 @@
-"""Signing in at the gateway's own hostname, in Chromium and with a real provider (10.6, 10.7)."""
+"""Signing in at the gateway's own hostname, in Chromium and with a real provider."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass

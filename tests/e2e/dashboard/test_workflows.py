@@ -1,4 +1,4 @@
-"""17.19: editing rules, splitting traffic, rollouts, rollbacks and app settings in the browser."""
+"""Editing rules, splitting traffic, rollouts, rollbacks and app settings in the browser."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""HTTPS under a base domain that is hosted elsewhere, with Pebble and PowerDNS (contract 9.1)."""
+"""HTTPS under a base domain that is hosted elsewhere, with Pebble and PowerDNS."""
 
 import contextlib
 import json
@@ -126,7 +126,7 @@ def test_each_existing_app_gets_a_certificate_without_a_dns_method(site: Site) -
 
 
 def test_a_labeled_app_and_its_hostname_get_certificates(site: Site) -> None:
-    """13.34, 13.35: the label alone is enough."""
+    """The label alone is enough."""
     gateway = site.gateways[0]
     hostname = f"www.{BASE_DOMAIN}"
     token = join_token(gateway, apps=["*"], hostnames=[hostname])

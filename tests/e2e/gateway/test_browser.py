@@ -25,7 +25,7 @@ def demo_host(cluster: Cluster, gateway: Gateway) -> Iterator[DemoHost]:
 async def test_demo_page_in_a_browser(
     gateway: Gateway, demo_host: DemoHost, chromium: Chromium
 ) -> None:
-    """12.3: the page, counter, server-sent events and WebSocket all work in a browser."""
+    """The page, counter, server-sent events and WebSocket all work in a browser."""
     url = f"http://{demo_host.app}.{BROWSER_DOMAIN}:{gateway.port}/"
     async with chromium.page(url) as page:
         await exercise_demo_page(page, demo_host)
@@ -34,7 +34,7 @@ async def test_demo_page_in_a_browser(
 async def test_demo_page_over_http2(
     cluster: Cluster, gateway: Gateway, demo_host: DemoHost, tmp_path: Path
 ) -> None:
-    """3.12, 9.4: the demo page also works over HTTPS, on a single HTTP/2 connection."""
+    """The demo page also works over HTTPS, on a single HTTP/2 connection."""
     port = free_port()
     names = (BROWSER_DOMAIN, f"*.{BROWSER_DOMAIN}")
     certs = {"files": [write_certificate(tmp_path, names=names)]}
@@ -54,7 +54,7 @@ async def test_demo_page_over_http2(
 
 
 async def test_gateway_error_page_in_a_browser(gateway: Gateway, chromium: Chromium) -> None:
-    """3.10: a browser gets a small page that names the reason and the request id."""
+    """A browser gets a small page that names the reason and the request id."""
     url = f"http://nobody.{BROWSER_DOMAIN}:{gateway.port}/"
     async with chromium.page(url) as page:
         text = await page.wait_for("document.body?.innerText")

@@ -103,7 +103,7 @@ def logged_methods(log: Path, path: str) -> list[str]:
 
 
 async def test_allowed_origin(cors_gateway: PolicyGateway, page: Page) -> None:
-    """3.9: a page on an allowed origin can read the response and its exposed headers."""
+    """A page on an allowed origin can read the response and its exposed headers."""
     answer = await fetch_in_page(page, url(cors_gateway, API))
     assert answer["status"] == 200
     assert json.loads(answer["body"])["method"] == "GET"
@@ -114,7 +114,7 @@ async def test_allowed_origin(cors_gateway: PolicyGateway, page: Page) -> None:
 async def test_refused_origin(
     cors_gateway: PolicyGateway, chromium: Chromium, make_host: MakeHost, host: Host
 ) -> None:
-    """3.9: other origins can read nothing, and preflighted requests are never sent."""
+    """Other origins can read nothing, and preflighted requests are never sent."""
     make_host(app=UNLISTED_APP)
     async with chromium.page(url(cors_gateway, UNLISTED_APP)) as page:
         await page.wait_for(LOADED)
@@ -125,7 +125,7 @@ async def test_refused_origin(
 
 
 async def test_credentials(cors_gateway: PolicyGateway, page: Page, host: Host) -> None:
-    """3.9: with credentials, the app receives its cookie and the page can read the response."""
+    """With credentials, the app receives its cookie and the page can read the response."""
     first = await fetch_in_page(page, url(cors_gateway, API), credentials="include")
     second = await fetch_in_page(page, url(cors_gateway, API), credentials="include")
     anonymous = await fetch_in_page(page, url(cors_gateway, API))
@@ -136,7 +136,7 @@ async def test_credentials(cors_gateway: PolicyGateway, page: Page, host: Host) 
 async def test_preflight_is_cached(
     cors_gateway: PolicyGateway, page: Page, host: Host, log: Path
 ) -> None:
-    """3.9: the browser caches the preflight response, and the app never sees the preflight."""
+    """The browser caches the preflight response, and the app never sees the preflight."""
     for _ in range(3):
         answer = await fetch_in_page(
             page,
@@ -153,7 +153,7 @@ async def test_preflight_is_cached(
 
 
 async def test_page_can_read_gateway_errors(cors_gateway: PolicyGateway, page: Page) -> None:
-    """3.9, 3.10: a page can read gateway errors for both reads and writes."""
+    """A page can read gateway errors for both reads and writes."""
     for method in ("GET", "POST", "DELETE"):
         answer = await fetch_in_page(page, url(cors_gateway, API, "/broken"), method=method)
         assert answer["status"] == 502
@@ -165,7 +165,7 @@ async def test_page_can_read_gateway_errors(cors_gateway: PolicyGateway, page: P
 async def test_page_can_read_rate_limit_headers(
     cors_gateway: PolicyGateway, page: Page, make_host: MakeHost
 ) -> None:
-    """3.9, 6.2, 6.3: a page can read its quota and retry delay. Preflights are not counted."""
+    """A page can read its quota and retry delay. Preflights are not counted."""
     host = make_host(per_request(api), LIMITED)
     read = "answer.headers.get('x-ratelimit-remaining')"
     call = (
@@ -187,7 +187,7 @@ async def test_page_can_read_rate_limit_headers(
 async def test_error_behind_a_preflight_with_no_host(
     cors_gateway: PolicyGateway, page: Page, host: Host
 ) -> None:
-    """3.9: preflights succeed when every upstream is down, so the page can read the 502."""
+    """Preflights succeed when every upstream is down, so the page can read the 502."""
     host.upstream.kill()
     answer = await fetch_in_page(page, url(cors_gateway, API, "/down"), method="DELETE")
     assert answer["status"] in (502, 503)
@@ -197,7 +197,7 @@ async def test_error_behind_a_preflight_with_no_host(
 async def test_cors_passthrough(
     cors_gateway: PolicyGateway, page: Page, make_host: MakeHost
 ) -> None:
-    """3.9: an app that handles CORS itself controls which origins can read it."""
+    """An app that handles CORS itself controls which origins can read it."""
     make_host(per_request(cors_passthrough), PASSTHROUGH_APP)
     answer = await fetch_in_page(page, url(cors_gateway, PASSTHROUGH_APP))
     assert (answer["status"], answer["body"]) == (200, '"open"')

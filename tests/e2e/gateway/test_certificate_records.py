@@ -1,4 +1,4 @@
-"""Certificate records that were not written by a gateway (contract 9.4)."""
+"""Certificate records that were not written by a gateway."""
 
 import json
 import re
@@ -71,7 +71,7 @@ def order_counts(gateways: Mapping[int, Gateway]) -> Counter[str]:
 
 @pytest.mark.smoke
 def test_gateways_share_one_order_and_ignore_unknown_names(gateways: dict[int, Gateway]) -> None:
-    """9.2, 9.3: gateways order a shared certificate only once (traefik/traefik 2025, 8815).
+    """Gateways order a shared certificate only once (traefik/traefik 2025, 8815).
 
     Probing ever longer names does not trigger any orders (caddyserver/caddy 6188).
     """
@@ -107,7 +107,7 @@ def test_gateways_share_one_order_and_ignore_unknown_names(gateways: dict[int, G
 
 
 def test_forged_bucket_records_do_not_break_gateways(gateways: dict[int, Gateway]) -> None:
-    """9.4, 9.9: foreign records are ignored, even after a restart.
+    """Foreign records are ignored, even after a restart.
 
     The overwritten certificate is ordered again, and clients only ever receive the gateways' own
     root.
@@ -155,7 +155,7 @@ VALID_RECORD = json.loads(CertificateRecord((BASE_DOMAIN,)).encode())
     ids=str,
 )
 def test_malformed_record_is_rejected(change: dict[str, Any]) -> None:
-    """9.4: decoding a malformed record only ever raises ValueError."""
+    """Decoding a malformed record only ever raises ValueError."""
     assert CertificateRecord.decode(KEY, json.dumps(VALID_RECORD).encode()).names == (BASE_DOMAIN,)
     with pytest.raises(ValueError, match=r"\w"):
         CertificateRecord.decode(KEY, json.dumps(VALID_RECORD | change).encode())

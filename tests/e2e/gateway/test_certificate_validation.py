@@ -38,7 +38,7 @@ ns 60 A {KNOT}
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="listening on port 53 requires root")
 def test_every_validation_method_issues_and_renews(tmp_path: Path) -> None:
-    """9.1, 9.2: no order fails, although the CA rejects nonces and reuses authorizations."""
+    """No order fails, although the CA rejects nonces and reuses authorizations."""
     gateway_dns_port, web = free_port(), free_port()
     with (
         DynamicKnot({"example.net.": ZONE}) as knot,

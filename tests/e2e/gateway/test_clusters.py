@@ -49,7 +49,7 @@ def degraded(gateway: Gateway) -> list[str]:
 
 
 def test_gateway_acts_as_validator_for_others(clusters: list[Cluster], tmp_path: Path) -> None:
-    """4.3, 4.4: every gateway serves the endpoint that validators are polled on.
+    """Every gateway serves the endpoint that validators are polled on.
 
     When the gateway with the file stops, the list expires after its grace period, even if the
     remaining gateways keep polling each other.
@@ -90,7 +90,7 @@ def test_gateway_acts_as_validator_for_others(clusters: list[Cluster], tmp_path:
 
 
 def test_gateway_serves_without_its_directory(clusters: list[Cluster], tmp_path: Path) -> None:
-    """11.2: a gateway without a directory serves in degraded mode until a list arrives."""
+    """A gateway without a directory serves in degraded mode until a list arrives."""
     path = tmp_path / "clusters.json"
     gateway = clusters[0].gateway(config(tmp_path, "c1", file=str(path)))
     host = clusters[0].host()
@@ -106,7 +106,7 @@ def test_gateway_serves_without_its_directory(clusters: list[Cluster], tmp_path:
 
 
 def test_unlisted_gateway_reports_the_problem(clusters: list[Cluster], tmp_path: Path) -> None:
-    """4.5: a key missing from the directory is reported, because peers will reject forwards."""
+    """A key missing from the directory is reported, because peers will reject forwards."""
     path = tmp_path / "clusters.json"
     path.write_bytes(
         list_text(cluster_list_entry("c1", 1, keys=[identity_of("other").public_key.text]))
@@ -119,7 +119,7 @@ def test_unlisted_gateway_reports_the_problem(clusters: list[Cluster], tmp_path:
 
 
 def test_reload_picks_up_the_directory(clusters: list[Cluster], tmp_path: Path) -> None:
-    """11.1: SIGHUP loads a newly configured or changed directory."""
+    """SIGHUP loads a newly configured or changed directory."""
     gateway = clusters[0].gateway(config(tmp_path, "c1", file=None))
     assert get_json(gateway)[1]["error"]["reason"] == "no_directory"
     path = tmp_path / "clusters.json"

@@ -1,4 +1,4 @@
-"""13.31: containers are separate hosts, although they share their agent's tunnels."""
+"""Containers are separate hosts, although they share their agent's tunnels."""
 
 import json
 import resource

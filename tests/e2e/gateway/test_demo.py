@@ -31,7 +31,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
 
 
 def test_demo_json_describes_the_running_services(demo: Demo) -> None:
-    """12.2: demo.json is written before READY."""
+    """demo.json is written before READY."""
     facts = demo.manifest()
     (cluster,) = facts.pop("clusters")
     assert list(facts.pop("tokens")) == ["service", "session", "caller", "key"]
@@ -61,7 +61,7 @@ def test_demo_json_describes_the_running_services(demo: Demo) -> None:
 
 
 def test_demo_prints_commands_and_urls_to_try(demo: Demo) -> None:
-    """12.1: the demo prints commands to copy and pages to open, followed by READY."""
+    """The demo prints commands to copy and pages to open, followed by READY."""
     port = demo.manifest()["clusters"][0]["http"].rpartition(":")[2]
     text = "".join(demo.lines)
     assert f"  http://shop.smart-app.localhost:{port}/\n" in text
@@ -74,7 +74,7 @@ def test_demo_prints_commands_and_urls_to_try(demo: Demo) -> None:
 
 @pytest.mark.smoke
 def test_demo_serves_https(demo: Demo) -> None:
-    """9.1, 12.2: the demo serves HTTP/2 with a certificate from its CA (`ca` in demo.json)."""
+    """The demo serves HTTP/2 with a certificate from its CA (`ca` in demo.json)."""
     facts = demo.manifest()
     port = int(facts["clusters"][0]["https"].rpartition(":")[2])
     context = ssl.create_default_context(cafile=facts["ca"])
@@ -89,7 +89,7 @@ def test_demo_serves_https(demo: Demo) -> None:
 
 @pytest.mark.needs("dig")
 def test_app_hostnames_resolve(demo: Demo) -> None:
-    """12.1, 8.4: every app hostname resolves, over both DNS and HTTP."""
+    """Every app hostname resolves, over both DNS and HTTP."""
     port = demo.manifest()["clusters"][0]["dns"].rpartition(":")[2]
     wire = ["dig", "@127.0.0.1", "-p", port, "shop.smart-app.localhost", "+short"]
     result = subprocess.run(wire, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
@@ -120,13 +120,13 @@ def test_app_hostnames_resolve(demo: Demo) -> None:
 
 
 def test_secrets_are_readable_only_by_their_owner(demo: Demo) -> None:
-    """12.1: keys and configurations that the demo generates are mode 0600."""
+    """Keys and configurations that the demo generates are mode 0600."""
     for name in ("hosts/east-1.seed", "hosts/east-1.token", "chat.header", "demo.json"):
         assert stat.S_IMODE((demo.folder / name).stat().st_mode) == 0o600
 
 
 def test_demo_tokens_are_valid(demo: Demo) -> None:
-    """12.2, 10.1: demo.json has a service token and a session token without control access."""
+    """demo.json has a service token and a session token without control access."""
     facts = demo.manifest()
     statuses = {
         role: api(facts, "/api/v3/status", {"Authorization": f"Bearer {token}"})
@@ -156,7 +156,7 @@ def api(facts: dict[str, Any], path: str, headers: dict[str, str]) -> int:
 
 
 def test_page_shows_the_serving_host(demo: Demo) -> None:
-    """12.3: `/` shows the app ID, cluster, host ID, client address and a counter."""
+    """`/` shows the app ID, cluster, host ID, client address and a counter."""
     status, body = demo_request(demo.manifest(), "/", app="blog")
     text = body.decode()
     assert status == 200
@@ -168,7 +168,7 @@ def test_page_shows_the_serving_host(demo: Demo) -> None:
 
 
 def test_echo_returns_the_request_as_received(demo: Demo) -> None:
-    """12.3: `/echo` returns the method, raw target, ordered headers, body length and SHA-256."""
+    """`/echo` returns the method, raw target, ordered headers, body length and SHA-256."""
     status, body = demo_request(demo.manifest(), "/echo?a=%2F%27&", "PUT", body=b"abc")
     echo = json.loads(body)
     assert status == 200
@@ -180,7 +180,7 @@ def test_echo_returns_the_request_as_received(demo: Demo) -> None:
 
 @pytest.mark.smoke
 def test_the_counter_is_kept_per_cluster(demo: Demo) -> None:
-    """12.3: `POST /counter` adds one and returns the count, whichever host serves it."""
+    """`POST /counter` adds one and returns the count, whichever host serves it."""
     counts = [
         json.loads(demo_request(demo.manifest(), "/counter", "POST")[1])["count"] for _ in range(20)
     ]
@@ -189,12 +189,12 @@ def test_the_counter_is_kept_per_cluster(demo: Demo) -> None:
 
 @pytest.mark.smoke
 def test_tunnel_host_serves_its_app(demo: Demo) -> None:
-    """12.1, 13.1: the tunnel host's app is served like any other."""
+    """The tunnel host's app is served like any other."""
     assert json.loads(demo_request(demo.manifest(), "/echo", app="wiki")[1])["host_id"] == "laptop"
 
 
 def test_status_bytes_and_slow_endpoints(demo: Demo) -> None:
-    """12.3: `/slow?ms=`, `/status/<code>`, `/bytes/<n>`."""
+    """`/slow?ms=`, `/status/<code>`, `/bytes/<n>`."""
     facts = demo.manifest()
     assert demo_request(facts, "/status/418")[0] == 418
     assert demo_request(facts, "/status/204") == (204, b"")
@@ -206,7 +206,7 @@ def test_status_bytes_and_slow_endpoints(demo: Demo) -> None:
 
 
 async def test_events_and_websockets_pass(demo: Demo) -> None:
-    """12.3: `/sse` sends one event per second, and `/ws` echoes WebSocket messages."""
+    """`/sse` sends one event per second, and `/ws` echoes WebSocket messages."""
     facts = demo.manifest()
     origin = f"http://{facts['clusters'][0]['http']}"
     headers = {"Host": "shop.smart-app.localhost"}
@@ -227,7 +227,7 @@ async def test_events_and_websockets_pass(demo: Demo) -> None:
 
 
 def test_smartgw_status_finds_the_demo(demo: Demo) -> None:
-    """17.22: `smartgw status --hosts` shows hosts and their states."""
+    """`smartgw status --hosts` shows hosts and their states."""
     code, output, errors = run("status", "--hosts", "--dir", str(demo.folder))
     assert code == 0, errors
     assert "east-1" in output
@@ -235,7 +235,7 @@ def test_smartgw_status_finds_the_demo(demo: Demo) -> None:
 
 
 def test_only_one_demo_runs_per_directory(demo: Demo) -> None:
-    """12.4: a second demo exits with 1 and suggests a fix."""
+    """A second demo exits with 1 and suggests a fix."""
     with Demo(demo.folder) as second:
         _, errors = second.process.communicate(timeout=WAIT_TIMEOUT)
         assert second.process.returncode == 1
@@ -246,7 +246,7 @@ def test_only_one_demo_runs_per_directory(demo: Demo) -> None:
 def test_installation_commands_use_the_demo_and_not_a_real_machine(
     demo: Demo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.30: no command needs an option to find the demo."""
+    """No command needs an option to find the demo."""
     real = tmp_path / "real"
     real.mkdir()
     (real / "smartgw.toml").write_text('[listen]\ninternal = "127.0.0.1:1"\n')
@@ -278,7 +278,7 @@ def test_installation_commands_use_the_demo_and_not_a_real_machine(
 
 @pytest.mark.slow
 def test_a_killed_demo_leaves_nothing_running_and_can_be_resumed(tmp_path: Path) -> None:
-    """12.1: this also covers Ctrl-C, a port in use, and a path too long for Unix sockets."""
+    """This also covers Ctrl-C, a port in use, and a path too long for Unix sockets."""
     folder = tmp_path / ("a long name " * 8).strip()
     with socket.create_server(("0.0.0.0", 0)) as taken:
         port = taken.getsockname()[1]

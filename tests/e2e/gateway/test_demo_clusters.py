@@ -40,7 +40,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
         processes = pids(facts)
     finally:
         running.stop()
-    # 12.1: SIGTERM also stops the processes that the tests have restarted.
+    # SIGTERM also stops the processes that the tests have restarted.
     assert running.process.returncode == 0
     assert leaked_resources(facts, processes) == []
 
@@ -56,7 +56,7 @@ def internal(cluster: dict[str, Any], path: str) -> tuple[int, Any]:
 
 
 def test_three_clusters_by_default(demo: Demo) -> None:
-    """12.1: each cluster gets a real nats-server, a gateway and hosts running demo apps."""
+    """Each cluster gets a real nats-server, a gateway and hosts running demo apps."""
     facts = demo.manifest()
     assert [cluster["id"] for cluster in facts["clusters"]] == IDS
     for cluster in facts["clusters"]:
@@ -68,7 +68,7 @@ def test_three_clusters_by_default(demo: Demo) -> None:
 
 
 def test_every_gateway_reports_the_same_clusters(demo: Demo) -> None:
-    """4.1, 4.3: `/api/v3/discovery/clusters` is public and agrees across all gateways."""
+    """`/api/v3/discovery/clusters` is public and agrees across all gateways."""
     facts = demo.manifest()
     lists = []
     for index, cluster in enumerate(facts["clusters"]):
@@ -87,7 +87,7 @@ def test_every_gateway_reports_the_same_clusters(demo: Demo) -> None:
 
 
 def test_demo_explains_how_to_try_affinity_and_failover(demo: Demo) -> None:
-    """12.1: the output explains how to observe affinity and how to trigger a failover."""
+    """The output explains how to observe affinity and how to trigger a failover."""
     facts = demo.manifest()
     text = demo.output
     west = facts["clusters"][2]["pids"]
@@ -100,7 +100,7 @@ def test_demo_explains_how_to_try_affinity_and_failover(demo: Demo) -> None:
 
 
 def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
-    """12.4: `smartgw apps owner` and `smartgw status` query the demo's gateways."""
+    """`smartgw apps owner` and `smartgw status` query the demo's gateways."""
 
     def run_command(*words: str) -> str:
         code, output, errors = run(*words, "--dir", str(demo.folder / ".demo"))
@@ -135,7 +135,7 @@ def test_the_command_line_finds_the_clusters(demo: Demo) -> None:
 def test_enroll_warns_about_a_suspicious_cluster(
     demo: Demo, cluster: str, warning: str, tmp_path: Path
 ) -> None:
-    """4.2, 12.4: a host outside the owner cluster serves GETs but never receives a POST."""
+    """A host outside the owner cluster serves GETs but never receives a POST."""
     key = str(tmp_path / "host.seed")
     assert run("debug", "keypairs", "create", key)[0] == 0
     words = (
@@ -178,7 +178,7 @@ def test_enroll_warns_about_a_suspicious_cluster(
 def test_output_fits_in_80_columns(
     demo: Demo, command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: only a name that cannot be split, such as the path of a socket, may be longer."""
+    """Only a name that cannot be split, such as the path of a socket, may be longer."""
     code = main([*command.split(), "--dir", str(demo.folder / ".demo")])
     output, errors = capsys.readouterr()
     assert (code, errors) == (0, "")
@@ -187,7 +187,7 @@ def test_output_fits_in_80_columns(
 
 
 def test_choosing_a_cluster_pins_a_new_app(demo: Demo) -> None:
-    """4.18, 17.30: a host waits for its app, which then takes writes through every cluster."""
+    """A host waits for its app, which then takes writes through every cluster."""
     assert owner("mine-2", IDS) != "north"
     token = demo.invite("--app mine-2 --cluster north")
     port = free_port()
@@ -207,7 +207,7 @@ def test_choosing_a_cluster_pins_a_new_app(demo: Demo) -> None:
 
 @pytest.mark.needs("curl")
 def test_the_demo_tutorial(demo: Demo) -> None:
-    """17.30: an app joins with a token, and reads fail over while the owner's machine is down."""
+    """An app joins with a token, and reads fail over while the owner's machine is down."""
     follow_demo_tutorial(demo)
 
 
@@ -221,7 +221,7 @@ def test_the_printed_curl_commands_work(demo: Demo) -> None:
 
 
 def test_all_gateways_reach_the_owners_counter(demo: Demo) -> None:
-    """4.2, 12.3: every gateway forwards to the owner cluster, so all see the same counter."""
+    """Every gateway forwards to the owner cluster, so all see the same counter."""
     facts = demo.manifest()
     # The tutorial has restarted the owner, which each gateway notices by itself.
     wait_until(lambda: demo_request(facts, "/echo", "POST", cluster_index=1)[0] == 200)
@@ -247,7 +247,7 @@ def _cluster_of(demo: Demo) -> tuple[str, str | None]:
 
 
 def test_reads_fail_over_while_the_owners_hosts_are_down(demo: Demo) -> None:
-    """5, 12.1: writes never fail over, and SIGUSR1 restarts only the stopped processes."""
+    """Writes never fail over, and SIGUSR1 restarts only the stopped processes."""
     facts = demo.manifest()
     hosts = facts["clusters"][2]["pids"]["hosts"].values()
     for pid in hosts:

@@ -60,7 +60,7 @@ def host(gateway: DescriptorLimitedGateway) -> Host:
 def test_idle_connections_to_other_listeners_do_not_block_browsers(
     gateway: DescriptorLimitedGateway, host: Host, listener: str
 ) -> None:
-    """3.11: connections to other listeners are capped, leaving descriptors for traffic."""
+    """Connections to other listeners are capped, leaving descriptors for traffic."""
     address = ("127.0.0.1", gateway.extra_ports[listener])
     answers = Counter[int]()
     with contextlib.ExitStack() as stack:

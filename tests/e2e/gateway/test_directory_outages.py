@@ -214,7 +214,7 @@ def scenario() -> Iterator[DirectoryScenario]:
 
 @pytest.mark.parametrize("name", FAILURES)
 def test_directory_failure_fails_no_requests(scenario: DirectoryScenario, name: str) -> None:
-    """4.4: a discovery failure never takes an app down.
+    """A discovery failure never takes an app down.
 
     No request fails while the directory is stopped, changes 100 times a second, or returns [], {},
     a 500, garbage or 10 MB of data.
@@ -228,5 +228,5 @@ def test_directory_failure_fails_no_requests(scenario: DirectoryScenario, name: 
 
 
 def test_cluster_list_was_used_for_routing(scenario: DirectoryScenario) -> None:
-    """4.2: while a list was available, requests went to each app's owner cluster."""
+    """While a list was available, requests went to each app's owner cluster."""
     assert scenario.forwarded() > 100

@@ -1,4 +1,4 @@
-"""GATEWAYS records follow the health of real gateways (8.12).
+"""GATEWAYS records follow the health of real gateways.
 
 Run the slow test with `-s` to see the times that docs/internals/dns-server.md reports.
 """

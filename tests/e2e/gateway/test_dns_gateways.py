@@ -117,7 +117,7 @@ def rcode(answer: dns.message.Message) -> str:
 
 @pytest.mark.smoke
 def test_zone_change_is_applied_everywhere(gateways: list[Nameserver]) -> None:
-    """8.4, 8.6: a change at any gateway is served in every cluster, over DNS and HTTP."""
+    """A change at any gateway is served in every cluster, over DNS and HTTP."""
     gateways[0].call_ok("PUT", f"{ZONES}/soon.test/file", ZONE_FILE_TEXT)
     for number in range(6):
         writer = gateways[number % 3]
@@ -140,7 +140,7 @@ def test_zone_change_is_applied_everywhere(gateways: list[Nameserver]) -> None:
 
 
 def test_concurrent_edits_at_several_gateways_lose_nothing(gateways: list[Nameserver]) -> None:
-    """10.3: with If-Match, one of two edits is rejected; without it, edits apply in turn."""
+    """With If-Match, one of two edits is rejected; without it, edits apply in turn."""
     first = gateways[0].call_ok("PUT", f"{ZONES}/busy.test/file", ZONE_FILE_TEXT)
     condition = f'If-Match: "{first["etag"]}"'
     wait_until(lambda: all(g.call("GET", f"{ZONES}/busy.test").status == 200 for g in gateways))
@@ -174,7 +174,7 @@ def test_concurrent_edits_at_several_gateways_lose_nothing(gateways: list[Namese
 def test_only_services_get_recursion_outside_our_zones(
     gateways: list[Nameserver], resolver: Resolver
 ) -> None:
-    """8.2, D15: DNS clients and HTTP sessions get REFUSED, RA off and no upstream query."""
+    """DNS clients and HTTP sessions get REFUSED, RA off and no upstream query."""
     for gateway in gateways:
         for tcp in (False, True):
             answer = gateway.query_dns("www.elsewhere.test.", tcp=tcp)
@@ -193,7 +193,7 @@ def test_only_services_get_recursion_outside_our_zones(
 
 @pytest.mark.parametrize("report", [name for name in REPORTS if name[:2] in ("D0", "D1")])
 def test_bug_reports_from_other_dns_servers(gateways: list[Nameserver], report: str) -> None:
-    """8.3: each reported case is answered correctly over UDP, TCP and HTTP (D01 to D15)."""
+    """Each reported case is answered correctly over UDP, TCP and HTTP (D01 to D15)."""
     text, questions = REPORTS[report]
     gateways[0].call_ok("PUT", f"{ZONES}/z/file", f"$TTL 300\n{SOA}{NS}{text}")
     for question, expected in questions.items():

@@ -48,7 +48,7 @@ def rig() -> Iterator[Primaries]:
 
 @pytest.mark.parametrize("kind", SECONDARY_SERVERS)
 def test_the_docs_show_these_configurations(kind: type[SecondaryServer]) -> None:
-    """8.7: the documented configurations match the ones these tests run."""
+    """The documented configurations match the ones these tests run."""
     documented = kind.documented_config(
         [("192.0.2.53", 53), ("192.0.2.54", 53)], "ns2", "SECRET", ["example.com"]
     )
@@ -58,7 +58,7 @@ def test_the_docs_show_these_configurations(kind: type[SecondaryServer]) -> None
 def test_change_reaches_all_secondaries_incrementally(
     rig: Primaries, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """8.7, 8.8: NOTIFY and IXFR propagate a change, and `smartgw zones` shows the progress."""
+    """NOTIFY and IXFR propagate a change, and `smartgw zones` shows the progress."""
     before = rig.transfers("ixfr")
     rig.call("PUT", "plain.test./rrsets/new.plain.test./A", ADDRESS, at=1)
     rig.wait_in_sync("plain.test.", at=1)
@@ -82,7 +82,7 @@ def test_change_reaches_all_secondaries_incrementally(
 
 
 def test_the_catalog_adds_and_removes_zones(rig: Primaries) -> None:
-    """8.8: secondaries discover zones from the catalog zone, which requires authentication."""
+    """Secondaries discover zones from the catalog zone, which requires authentication."""
     rig.call("PUT", "later.test./file", ZONE_FILE_TEXT)
     rig.wait_in_sync("later.test.")
     assert [serial_at(secondary.port, "later.test.") for secondary in rig.secondaries] == [
@@ -100,7 +100,7 @@ def test_the_catalog_adds_and_removes_zones(rig: Primaries) -> None:
 
 
 def test_all_servers_serve_a_valid_signed_zone(rig: Primaries) -> None:
-    """8.9: after signing and a change, every kind of answer from every server validates."""
+    """After signing and a change, every kind of answer from every server validates."""
     zone = "signed.test."
     anchor = rig.call("PUT", f"{zone}/dnssec")["keys"][0]["ds"]
     rig.wait_in_sync(zone)
@@ -126,7 +126,7 @@ def test_all_servers_serve_a_valid_signed_zone(rig: Primaries) -> None:
 def test_restore_and_rollback_never_revert_keys_or_serials(
     rig: Primaries, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """8.11: restored records reach the secondaries and validate against the current DS.
+    """Restored records reach the secondaries and validate against the current DS.
 
     The backup has no delegation for the child zone, which only a signed zone needs.
     """
@@ -155,7 +155,7 @@ def test_restore_and_rollback_never_revert_keys_or_serials(
 
 
 def test_another_gateway_notifies_when_the_first_is_gone(rig: Primaries) -> None:
-    """8.8: secondaries follow the remaining gateway and keep answering after all stop."""
+    """Secondaries follow the remaining gateway and keep answering after all stop."""
     first, other = sorted(range(2), key=lambda index: rig.gateways[index].port)
     rig.gateways[first].kill()
     rig.call("PUT", "plain.test./rrsets/last.plain.test./A", ADDRESS, at=other)

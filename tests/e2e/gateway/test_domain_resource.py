@@ -52,7 +52,7 @@ def backend() -> Iterator[Backend]:
 
 
 def test_the_required_records_make_an_apex_live(backend: Backend) -> None:
-    """7.7: HTTPS works once the domain is reported as live."""
+    """HTTPS works once the domain is reported as live."""
     path = "apps/shop/domains/example.com"
     records = backend.call("PUT", path, {})["records"]
     ownership, routing = (record for record in records if record["required"])
@@ -67,7 +67,7 @@ def test_the_required_records_make_an_apex_live(backend: Backend) -> None:
 
 @pytest.mark.slow
 def test_a_check_ends_the_backoff_of_the_certificate(backend: Backend) -> None:
-    """7.7: only a check by the app that holds the domain has this effect."""
+    """Only a check by the app that holds the domain has this effect."""
     domain = "late.example.com"
     path = f"apps/shop/domains/{domain}"
     records = backend.call("PUT", path, {})["records"]
@@ -109,7 +109,7 @@ def test_labels_are_bounded_kept_and_filtered(backend: Backend) -> None:
 
 
 def test_a_shared_target_verifies_only_its_app(backend: Backend) -> None:
-    """7.9: not even a move gives another app of the tenant the benefit of the target."""
+    """Not even a move gives another app of the tenant the benefit of the target."""
     backend.create_app("saas")
     target = backend.share("saas")
     backend.site.set_record("CNAME", "customers", f"{target}.")
@@ -139,7 +139,7 @@ def test_a_disabled_target_keeps_only_its_verified_domains(backend: Backend) -> 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_a_target_returns_only_with_its_own_app(backend: Backend, is_replaced: bool) -> None:
-    """7.9: a new app with the same ID does not get the target, even by a forced rollback."""
+    """A new app with the same ID does not get the target, even by a forced rollback."""
     app = "replaced" if is_replaced else "restored"
     backend.create_app(app)
     target = backend.share(app)
@@ -167,7 +167,7 @@ def test_a_target_does_not_follow_its_app_to_another_tenant(backend: Backend) ->
 def test_reaching_the_gateways_keeps_a_domain_unless_dns_names_another_app(
     backend: Backend, is_reassigned: bool
 ) -> None:
-    """7.4: every app's target leads to the gateways, so a probe cannot tell them apart."""
+    """Every app's target leads to the gateways, so a probe cannot tell them apart."""
     name = "reassigned" if is_reassigned else "hidden"
     backend.create_app(name)
     backend.site.set_record("CNAME", name, f"{backend.share(name)}.")

@@ -1,4 +1,4 @@
-"""Custom domains on real gateways, from the claim to the first request (contract 7).
+"""Custom domains on real gateways, from the claim to the first request.
 
 The gateways host the zones that contain the proofs, so no separate name server is needed.
 """
@@ -75,7 +75,7 @@ def statuses_for(cluster: Cluster, hostname: str) -> set[int]:
 @pytest.mark.parametrize("proof", ["cname", "txt", "delegation"])
 @pytest.mark.smoke
 def test_a_proven_domain_is_served_by_every_gateway(cluster: Cluster, proof: str) -> None:
-    """7.1, 7.5: all gateways serve a domain once its record is set, until it is released."""
+    """All gateways serve a domain once its record is set, until it is released."""
     domain = f"{proof}.example.com"
     claim = call(cluster, path_of("shop", domain), "PUT", {}, 201)
     assert (claim["state"], claim["zone"]) == ("pending", "example.com")
@@ -91,7 +91,7 @@ def test_a_proven_domain_is_served_by_every_gateway(cluster: Cluster, proof: str
 
 
 def test_first_check_explains_what_is_wrong(cluster: Cluster) -> None:
-    """7.7: the error names the wrong record, where it was found, and what to enter.
+    """The error names the wrong record, where it was found, and what to enter.
 
     Other platforms silently drop unverified domains (Azure/static-web-apps 432).
     """
@@ -114,7 +114,7 @@ def test_first_check_explains_what_is_wrong(cluster: Cluster) -> None:
 
 
 def test_domain_moves_to_another_tenant_through_dns_alone(cluster: Cluster) -> None:
-    """7.8: a domain moves only once DNS points to the new tenant; the old one is notified."""
+    """A domain moves only once DNS points to the new tenant; the old one is notified."""
     domain = "contested.example.com"
     first = call(cluster, path_of("shop", domain), "PUT", {}, 201)
     set_record(cluster, expected(first, "txt"))
@@ -133,7 +133,7 @@ def test_domain_moves_to_another_tenant_through_dns_alone(cluster: Cluster) -> N
 
 
 def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
-    """7.8: a service can move a domain immediately, without changing its DNS records."""
+    """A service can move a domain immediately, without changing its DNS records."""
     domain, tenant = "moving.example.com", {"tenant": "acme"}
     claim = call(cluster, path_of("shop", domain), "PUT", {}, 201)
     set_record(cluster, expected(claim, "cname"))
@@ -154,7 +154,7 @@ def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("method", ["deleted", "released"])
 def test_released_domain_can_be_claimed_again(cluster: Cluster, method: str) -> None:
-    """7.8: a new claim needs only DNS proof, and the previous holder is notified.
+    """A new claim needs only DNS proof, and the previous holder is notified.
 
     On other platforms, deleted projects keep their names (vercel/vercel 16661 and 3492,
     neocities/neocities 265, readthedocs/readthedocs.org 2009), or a dangling CNAME lets anyone take
@@ -178,7 +178,7 @@ def test_released_domain_can_be_claimed_again(cluster: Cluster, method: str) -> 
 
 
 def test_recreated_app_does_not_inherit_domains(cluster: Cluster) -> None:
-    """7.4, 7.8: the token is deleted with the app, so a dangling CNAME proves nothing."""
+    """The token is deleted with the app, so a dangling CNAME proves nothing."""
     domain = "left.example.com"
     call(cluster, "/api/v3/apps/gone", "PUT", {}, 201)
     claim = call(cluster, path_of("gone", domain), "PUT", {}, 201)
@@ -194,7 +194,7 @@ def test_recreated_app_does_not_inherit_domains(cluster: Cluster) -> None:
 
 
 def test_invalid_domains_are_rejected(cluster: Cluster) -> None:
-    """7.3: the rejection includes a machine-readable reason."""
+    """The rejection includes a machine-readable reason."""
     for name, reason in (("github.io", "public_suffix"), ("x.smart-app.test", "own_name")):
         refused = call(cluster, path_of("shop", name), "PUT", {}, 400)["error"]
         assert (refused["reason"], refused["cause"]) == ("bad_domain", reason)
@@ -220,7 +220,7 @@ def test_create_explains_input_mistakes(
 def test_domain_commands(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: the commands print records in a DNS provider's format, and the check results."""
+    """The commands print records in a DNS provider's format, and the check results."""
     gateway = cluster.gateways[0]
     monkeypatch.setenv("SMARTGW_ENDPOINT", f"127.0.0.1:{gateway.internal_port}")
     # The status names only three unserved domains, so release those that other tests left behind.

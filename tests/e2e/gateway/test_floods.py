@@ -113,7 +113,7 @@ class BackgroundClient:
 
 
 def test_slow_clients_are_closed(cluster: Cluster) -> None:
-    """3.11: stalled headers, bodies and readers time out without affecting others (R43).
+    """Stalled headers, bodies and readers time out without affecting others (R43).
 
     They also use little memory until then.
     """
@@ -152,7 +152,7 @@ def test_slow_clients_are_closed(cluster: Cluster) -> None:
 
 
 def test_slow_app_and_greedy_address_cannot_starve_others(cluster: Cluster) -> None:
-    """3.11: no app or address can hold more capacity than remains free.
+    """No app or address can hold more capacity than remains free.
 
     Excess requests get 503 with Retry-After, while other apps and addresses are still served.
     """
@@ -214,7 +214,7 @@ def idle() -> IdleSize:
 def test_load_is_shed_when_resources_run_low(
     cluster: Cluster, idle: IdleSize, resource_name: str
 ) -> None:
-    """3.11: When memory or descriptors run low, new connections get 503 with Retry-After, existing
+    """When memory or descriptors run low, new connections get 503 with Retry-After, existing
     ones are still served, and the gateway recovers by itself."""
     headroom = int(idle.resident * _HEADROOM)
     limits = {"connections_per_address": 2_000}
@@ -341,7 +341,7 @@ class Flooder:
 
 
 def test_nats_message_flood(cluster: Cluster) -> None:
-    """1.2, 1.5: a message flood is counted, memory stays bounded and traffic is unaffected."""
+    """A message flood is counted, memory stays bounded and traffic is unaffected."""
     gateway = cluster.gateway()
     hosts = [cluster.host(wait=False) for _ in range(4)]
     cluster.wait_healthy(*hosts)

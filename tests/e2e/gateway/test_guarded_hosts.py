@@ -1,4 +1,4 @@
-"""Hosts reject writes that their cluster does not own, with real sidecars (4.8)."""
+"""Hosts reject writes that their cluster does not own, with real sidecars."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def has_cluster_list(gateway: Gateway, ids: Sequence[str]) -> bool:
 
 
 def test_host_rejects_writes_based_on_its_gateways_list(two_clusters: TwoClusters) -> None:
-    """4.8: a host outside the owner cluster responds with 421 and does not run the write."""
+    """A host outside the owner cluster responds with 421 and does not run the write."""
     answer = two_clusters.hosts["c1"].write()
     assert answer.status == 421
     assert answer.header("x-smartgw-owner") == f"c2; epoch={epoch(IDS)}"
@@ -153,7 +153,7 @@ def test_host_rejects_writes_based_on_its_gateways_list(two_clusters: TwoCluster
 
 
 def test_a_write_follows_the_421_to_the_owner(two_clusters: TwoClusters) -> None:
-    """4.8: on a marked 421, the gateway refreshes its list and retries once at the owner."""
+    """On a marked 421, the gateway refreshes its list and retries once at the owner."""
     answers: list[RawResponse] = []
 
     def write() -> None:
@@ -171,7 +171,7 @@ def test_a_write_follows_the_421_to_the_owner(two_clusters: TwoClusters) -> None
 
 
 def test_421_without_a_newer_list_becomes_503(two_clusters: TwoClusters) -> None:
-    """4.8: without a newer list the client gets 503, and the write runs nowhere."""
+    """Without a newer list the client gets 503, and the write runs nowhere."""
     answer = two_clusters.stale.request(HOSTNAME, "/w", "POST", body=b"once")
     assert answer.status == 503
     assert json.loads(answer.body)["error"]["reason"] == "owner_mismatch"
@@ -180,6 +180,6 @@ def test_421_without_a_newer_list_becomes_503(two_clusters: TwoClusters) -> None
 
 
 def test_reads_are_served_anywhere(two_clusters: TwoClusters) -> None:
-    """4.8: only writes are guarded, so a gateway with a stale list still serves reads."""
+    """Only writes are guarded, so a gateway with a stale list still serves reads."""
     assert two_clusters.stale.request(HOSTNAME).status == 200
     assert two_clusters.take_writes() == ["c1"]

@@ -1,4 +1,4 @@
-"""13.36: a host whose invitation or label names a policy never gets an unguarded request."""
+"""A host whose invitation or label names a policy never gets an unguarded request."""
 
 import json
 from collections.abc import Iterator

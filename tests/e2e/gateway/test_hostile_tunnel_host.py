@@ -1,4 +1,4 @@
-"""An enrolled host that abuses its tunnel harms only its own app (contract 13.10, 13.12)."""
+"""An enrolled host that abuses its tunnel harms only its own app."""
 
 import contextlib
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""Problems cover every hostname, and tenants see only their own (contract 16.18)."""
+"""Problems cover every hostname, and tenants see only their own."""
 
 import time
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Third-party HTTPS clients, each using its preferred HTTP version (contract 3.12)."""
+"""Third-party HTTPS clients, each using its preferred HTTP version."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 @pytest.mark.needs("curl")
 def test_curl(site: tuple[str, Path]) -> None:
-    """3.12: curl works over HTTP/1.1 and HTTP/2, with an upload of unknown length."""
+    """curl works over HTTP/1.1 and HTTP/2, with an upload of unknown length."""
     url, root = site
     resolve_entry = url.removeprefix("https://") + ":127.0.0.1"
     for option, version in (("--http2", "2"), ("--http1.1", "1.1")):
@@ -69,7 +69,7 @@ def test_curl(site: tuple[str, Path]) -> None:
 
 
 def test_httpx(site: tuple[str, Path]) -> None:
-    """3.12: httpx can send many requests on one connection."""
+    """httpx can send many requests on one connection."""
     url, _ = site
     port = int(url.rpartition(":")[2])
     hostname = url.removeprefix("https://").partition(":")[0]
@@ -87,7 +87,7 @@ def test_httpx(site: tuple[str, Path]) -> None:
 
 @pytest.mark.needs("node")
 def test_node(site: tuple[str, Path]) -> None:
-    """3.12: Node.js can start 300 uploads on one connection, exceeding the stream limit."""
+    """Node.js can start 300 uploads on one connection, exceeding the stream limit."""
     url, root = site
     hosts = 'require("dns").lookup = (n, o, done) => done(null, o.all ? [{address: "127.0.0.1", '
     hosts += 'family: 4}] : "127.0.0.1", 4);'

@@ -1,4 +1,4 @@
-"""Firefox and Go's client use the demo app over HTTPS (contract 3.12, 9.4)."""
+"""Firefox and Go's client use the demo app over HTTPS."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DemoHost, i
 
 
 async def test_firefox(site: tuple[DemoHost, int]) -> None:
-    """3.12: a page, a counter, server-sent events, a download and a WebSocket over HTTP/2."""
+    """A page, a counter, server-sent events, a download and a WebSocket over HTTP/2."""
     host, port = site
     with Firefox() as browser:
         async with browser.page(f"https://{host.app}.{BROWSER_DOMAIN}:{port}/") as page:
@@ -57,7 +57,7 @@ async def test_firefox(site: tuple[DemoHost, int]) -> None:
 @pytest.mark.needs("go")
 @pytest.mark.timeout(900)
 def test_go(site: tuple[DemoHost, int], tmp_path: Path) -> None:
-    """3.12: a page, an upload, a download, 1,000 requests on one connection, 100 at once, and a
+    """A page, an upload, a download, 1,000 requests on one connection, 100 at once, and a
     WebSocket.
     """
     host, port = site

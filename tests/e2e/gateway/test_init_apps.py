@@ -1,4 +1,4 @@
-"""`smartgw init --app` sets up an HTTPS site from scratch, using Pebble (contract 17.32)."""
+"""`smartgw init --app` sets up an HTTPS site from scratch, using Pebble."""
 
 import contextlib
 import json
@@ -142,7 +142,7 @@ def _succeed(folder: Path, *command: str) -> str:
 
 
 def test_an_app_is_served_again_after_ctrl_c(machine: Machine, tmp_path: Path) -> None:
-    """17.32: every hostname is served, and the service's command reuses the certificate."""
+    """Every hostname is served, and the service's command reuses the certificate."""
     with machine.init(tmp_path, DOMAIN, "shop,example.com") as process:
         urls = {_next_url(process), _next_url(process)}
         assert urls == {f"https://{name}:{machine.https}/" for name in (NAME, "example.com")}
@@ -160,7 +160,7 @@ def test_an_app_is_served_again_after_ctrl_c(machine: Machine, tmp_path: Path) -
 
 @pytest.mark.needs("curl")
 def test_a_local_trial_grows_and_keeps_changes(machine: Machine, tmp_path: Path) -> None:
-    """17.32: a new gateway serves the app, and repeating `init` undoes nothing."""
+    """A new gateway serves the app, and repeating `init` undoes nothing."""
     first = tmp_path / "first"
     root = tmp_path / "root.pem"
 
@@ -224,7 +224,7 @@ def _host_pids(folder: Path) -> set[int]:
 
 @pytest.mark.slow
 def test_the_host_follows_upgrades_and_its_app(machine: Machine, tmp_path: Path) -> None:
-    """17.32: the host is upgraded and deleted, and only the operator brings it back."""
+    """The host is upgraded and deleted, and only the operator brings it back."""
     app = f"--app=shop={machine.app.address}"
     with machine.init(tmp_path, DOMAIN, "shop") as process:
         _next_url(process)
@@ -283,7 +283,7 @@ def test_a_restore_names_the_apps_that_lost_their_host(machine: Machine, tmp_pat
 def test_one_tenant_cannot_use_up_the_domains_certificates(
     machine: Machine, tmp_path: Path
 ) -> None:
-    """9.1: of the 40 automatic orders in a week, a tenant gets half."""
+    """Of the 40 automatic orders in a week, a tenant gets half."""
     # Only the rate limits of Let's Encrypt are tracked, so Pebble takes its place.
     (tmp_path / "sitecustomize.py").write_text(
         "from smartgw.features.certificates.acme.accounts import PUBLIC_CAS\n"

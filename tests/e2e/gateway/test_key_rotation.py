@@ -1,4 +1,4 @@
-"""13.4: tunnel hosts follow a cluster key rotation, as described in docs/features/clusters.md."""
+"""Tunnel hosts follow a cluster key rotation, as described in docs/features/clusters.md."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""13.34, 13.35: labeled apps and hostnames in two clusters."""
+"""Labeled apps and hostnames in two clusters."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Named listeners and supplied certificates on real gateways (contract 11.10, 9.10)."""
+"""Named listeners and supplied certificates on real gateways."""
 
 import json
 import ssl

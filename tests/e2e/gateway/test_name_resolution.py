@@ -144,7 +144,7 @@ def _proof_count(gateway: Gateway) -> int:
 
 
 def test_requests_continue_during_dns_outage(gateway: NamedGateway, name_server: Dns) -> None:
-    """2.5: hosts keep serving at their cached addresses through repeated verifications."""
+    """Hosts keep serving at their cached addresses through repeated verifications."""
     hosts = {
         name: _start_named_host(gateway, f"{name}.test")
         for name in ("silent", "missing", *WRONG_ADDRESSES)
@@ -170,7 +170,7 @@ def test_requests_continue_during_dns_outage(gateway: NamedGateway, name_server:
 
 
 def test_host_announcing_endless_new_names_does_not_affect_others(gateway: NamedGateway) -> None:
-    """1.4, 2.5: a host that keeps announcing new names does not affect other named hosts."""
+    """A host that keeps announcing new names does not affect other named hosts."""
     host = _start_named_host(gateway, "stays.test")
     greedy = gateway.cluster.host(wait=False)
     stopped = threading.Event()
@@ -201,7 +201,7 @@ def test_host_announcing_endless_new_names_does_not_affect_others(gateway: Named
 def test_gateway_starting_during_dns_outage_uses_saved_addresses(
     gateway: NamedGateway, name_server: Dns
 ) -> None:
-    """2.5, 11.2: addresses are saved with the host snapshot. NATS is also set by name."""
+    """Addresses are saved with the host snapshot. NATS is also set by name."""
     host = _start_named_host(gateway, "kept.test")
     folder = Path(gateway.config.read_text().partition('dir = "')[2].partition('"')[0])
     wait_until(
@@ -228,7 +228,7 @@ def test_gateway_starting_during_dns_outage_uses_saved_addresses(
 def test_nats_and_redis_reconnect_during_dns_outage(
     gateway: NamedGateway, name_server: Dns
 ) -> None:
-    """1.7, 6.6: the gateway reconnects to NATS and Redis while their names cannot be resolved."""
+    """The gateway reconnects to NATS and Redis while their names cannot be resolved."""
 
     def wait_for(name: str, *, above: bool) -> None:
         wait_until(lambda: (_metric(gateway, name) > 0) == above, description=f"{name}, {above=}")

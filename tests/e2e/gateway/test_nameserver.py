@@ -92,7 +92,7 @@ def address(port: int, name: str = "www.z.", timeout: float = 2.0) -> str:
 
 
 def test_written_zones_are_served_by_every_gateway(cluster: Cluster) -> None:
-    """8.4, 8.6: all gateways serve the same zones and updates over UDP and TCP."""
+    """All gateways serve the same zones and updates over UDP and TCP."""
     ports = [free_port(), free_port()]
     cluster.start(*(Gateway(cluster, dns_settings(port)) for port in ports))
     assert [address(port) for port in ports] == ["REFUSED", "REFUSED"]
@@ -108,7 +108,7 @@ def test_written_zones_are_served_by_every_gateway(cluster: Cluster) -> None:
 
 @pytest.mark.needs("dig")
 def test_dig_options_are_supported(cluster: Cluster) -> None:
-    """8.4: EDNS, cookies, TCP and a custom buffer size all work as dig sends them."""
+    """EDNS, cookies, TCP and a custom buffer size all work as dig sends them."""
     port = free_port()
     gateway = cluster.gateway(dns_settings(port))
     write(cluster, zone("www A 192.0.2.1\n"))
@@ -129,7 +129,7 @@ def test_dig_options_are_supported(cluster: Cluster) -> None:
 
 
 def test_zones_are_served_without_nats(nats_server: Nats, cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: a gateway that starts without NATS serves its saved zones.
+    """A gateway that starts without NATS serves its saved zones.
 
     Without saved zones, it never claims that a name is outside its zones.
     """
@@ -161,7 +161,7 @@ def gateway_answers(gateway: Gateway) -> bool:
 
 
 def test_successor_takes_over_the_dns_sockets(cluster: Cluster) -> None:
-    """11.1: every query sent during a handover is answered."""
+    """Every query sent during a handover is answered."""
     port = free_port()
     old_gateway = gateway_with_handover(cluster, {**dns_settings(port), **FAST_SHUTDOWN})
     write(cluster, zone("www A 192.0.2.1\n"))
@@ -182,6 +182,6 @@ def test_successor_takes_over_the_dns_sockets(cluster: Cluster) -> None:
 
 
 def test_address_in_use_is_reported(cluster: Cluster) -> None:
-    """11.5: a gateway that cannot bind its DNS address fails to start and names the address."""
+    """A gateway that cannot bind its DNS address fails to start and names the address."""
     with pytest.raises(RuntimeError, match=r"cannot serve DNS on 203\.0\.113\.1:53"):
         cluster.gateway({"state": {"bucket": "smartgw"}, "dns": {"listen": ["203.0.113.1:53"]}})

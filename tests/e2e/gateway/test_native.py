@@ -34,14 +34,14 @@ def _run(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
 def test_variable_with_unclosed_quote_is_reported(
     variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.6: the error is reported up front, without a traceback."""
+    """The error is reported up front, without a traceback."""
     monkeypatch.setenv(variable, "-DNAME=it's")
     with pytest.raises(compiler.CompileError, match=f"cannot parse {variable} "):
         compiler.build(tmp_path / "out")
 
 
 def test_every_compiled_module_exists() -> None:
-    """12.6: `smartgw compile` lists only existing project modules, without duplicates."""
+    """`smartgw compile` lists only existing project modules, without duplicates."""
     missing = [str(path) for path in native.sources().values() if not path.is_file()]
     assert not missing
     assert len(set(native.MODULES)) == len(native.MODULES)
@@ -50,7 +50,7 @@ def test_every_compiled_module_exists() -> None:
 def test_source_change_invalidates_compiled_code(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.6: compiled code is used only if it was built from the current source."""
+    """Compiled code is used only if it was built from the current source."""
     before = native.build_dir()
     changed = tmp_path / "proxy.py"
     changed.write_text("# another text\n")
@@ -81,7 +81,7 @@ def test_commands_report_a_background_build(
 @needs_compiled
 @needs_compiler
 def test_compiled_data_path_is_built_and_used() -> None:
-    """12.6: after `smartgw compile`, every listed module is loaded in compiled form."""
+    """After `smartgw compile`, every listed module is loaded in compiled form."""
     compilation = _run("-m", "smartgw", "compile")
     assert compilation.returncode == 0, compilation.stderr
     script = (
@@ -117,7 +117,7 @@ assert FrameDecoder().feed(encode(sent)) == [sent]
 @needs_compiled
 @needs_compiler
 def test_access_policies_and_budgets_reach_a_compiled_worker() -> None:
-    """12.6, 14.1: plain `pickle` cannot restore an instance of a frozen compiled class."""
+    """Plain `pickle` cannot restore an instance of a frozen compiled class."""
     assert _run("-m", "smartgw", "compile").returncode == 0
     result = _run("-c", _SEND_TO_WORKER_SCRIPT)
     assert result.returncode == 0, result.stderr
@@ -129,7 +129,7 @@ def test_access_policies_and_budgets_reach_a_compiled_worker() -> None:
 def test_status_reports_whether_code_is_compiled(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, switch: str, compiled: bool
 ) -> None:
-    """11.3: status shows which build is running, and SMARTGW_NATIVE=off selects Python."""
+    """Status shows which build is running, and SMARTGW_NATIVE=off selects Python."""
     monkeypatch.setenv("SMARTGW_NATIVE", switch)
     assert _run("-m", "smartgw", "compile").returncode == 0
     gateway = cluster.gateway()
@@ -145,7 +145,7 @@ def test_status_reports_whether_code_is_compiled(
 def test_status_tells_a_public_gateway_how_to_use_compiled_code(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """17.7: the problem names its fix, and the gateway stays ready."""
+    """The problem names its fix, and the gateway stays ready."""
     monkeypatch.setenv("SMARTGW_NATIVE", "off")
     listen = {"edge": [f"0.0.0.0:{free_port()}"], "edge_networks": ["127.0.0.0/8"]}
     gateway = cluster.gateway({"listen": listen})

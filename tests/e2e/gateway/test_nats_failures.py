@@ -1,4 +1,4 @@
-"""NATS server failures do not remove working hosts and appear in status (contract 1.7)."""
+"""NATS server failures do not remove working hosts and appear in status."""
 
 from __future__ import annotations
 

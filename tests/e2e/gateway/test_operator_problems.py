@@ -1,4 +1,4 @@
-"""17.7: mistakes and impostors are reported as problems, and routine work raises no alarm."""
+"""Mistakes and impostors are reported as problems, and routine work raises no alarm."""
 
 import json
 import signal

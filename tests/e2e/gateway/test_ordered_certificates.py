@@ -1,4 +1,4 @@
-"""Automatic certificate ordering with Pebble as the CA (contract 9)."""
+"""Automatic certificate ordering with Pebble as the CA."""
 
 import asyncio
 import contextlib
@@ -211,7 +211,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 def test_base_domains_and_app_domains_get_certificates(site: Site) -> None:
-    """9.1, 9.2: base domains use dns-01, app domains http-01 on any worker, with one order each."""
+    """Base domains use dns-01, app domains http-01 on any worker, with one order each."""
     app_domain = "shop.here.example.com"
     site.app(app_domain)
     for name in (f"shop.{BASE_DOMAIN}", app_domain):
@@ -227,7 +227,7 @@ def test_base_domains_and_app_domains_get_certificates(site: Site) -> None:
 
 
 def test_names_due_at_the_same_time_are_each_ordered_once(site: Site) -> None:
-    """9.3: this holds no matter how many gateways know that the names are due."""
+    """This holds no matter how many gateways know that the names are due."""
     before = site.pebble.log().count(ISSUED)
     names = [f"n{number}.here.example.com" for number in range(6)]
     site.app(*names)
@@ -236,7 +236,7 @@ def test_names_due_at_the_same_time_are_each_ordered_once(site: Site) -> None:
 
 
 def test_a_certificate_is_renewed_with_a_new_key(site: Site) -> None:
-    """9.3, 9.5: a requested renewal places a new order while the old certificate is served."""
+    """A requested renewal places a new order while the old certificate is served."""
     name = "renewed.here.example.com"
     site.app(name)
     wait_until(lambda: site.served_certificate(site.ports[0], name), description=site.degraded)
@@ -249,7 +249,7 @@ def test_a_certificate_is_renewed_with_a_new_key(site: Site) -> None:
 
 
 def test_a_challenge_is_not_redirected(site: Site) -> None:
-    """3.1, 9.4: a renewal token is served over HTTP while other requests are redirected.
+    """A renewal token is served over HTTP while other requests are redirected.
 
     Pebble follows redirects, so the test requests the token itself, for a third gateway's order.
     """
@@ -273,7 +273,7 @@ def test_a_challenge_is_not_redirected(site: Site) -> None:
 
 
 def test_another_gateway_takes_over_from_a_frozen_gateway(site: Site) -> None:
-    """9.3: another gateway takes over after 60 s, and the first one's late writes are ignored."""
+    """Another gateway takes over after 60 s, and the first one's late writes are ignored."""
     name, (first, second) = "frozen.here.example.com", site.gateways
     site.app(name)
     site.wait_until_valid(name)
@@ -298,7 +298,7 @@ def test_another_gateway_takes_over_from_a_frozen_gateway(site: Site) -> None:
 
 
 def test_an_order_that_would_fail_is_not_placed(site: Site) -> None:
-    """9.2: a preflight check runs first and reports what is wrong at which address."""
+    """A preflight check runs first and reports what is wrong at which address."""
     name = "elsewhere.example.com"
     site.point_to(name, "127.0.0.1")
     site.record(name, "AAAA", "::1")
@@ -312,7 +312,7 @@ def test_an_order_that_would_fail_is_not_placed(site: Site) -> None:
 
 
 def test_preflight_must_also_pass_in_another_cluster(site: Site) -> None:
-    """9.2: no order is wasted when a firewall makes a domain visible to only one cluster."""
+    """No order is wasted when a firewall makes a domain visible to only one cluster."""
     name = "walled.here.example.com"
 
     def admit_first_client(connection: Connection) -> None:
@@ -337,7 +337,7 @@ def test_preflight_must_also_pass_in_another_cluster(site: Site) -> None:
 
 
 def test_unknown_sni_does_not_trigger_an_order(site: Site) -> None:
-    """9.2: an unknown name gets a TLS alert and has no other effect (caddy 4014)."""
+    """An unknown name gets a TLS alert and has no other effect (caddy 4014)."""
     before = site.pebble.log().count("order")
     assert site.served_certificate(site.ports[0], "unknown.example.org") is None
     assert "unknown.example.org" not in site.pebble.log()
@@ -347,7 +347,7 @@ def test_unknown_sni_does_not_trigger_an_order(site: Site) -> None:
 def test_a_certificate_can_be_uploaded_before_traffic_arrives(
     site: Site, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """9.4, 9.7: an uploaded certificate reaches all gateways, and an invalid one is rejected."""
+    """An uploaded certificate reaches all gateways, and an invalid one is rejected."""
     name = "moved.example.com"
     ca = new_local_ca("elsewhere", "example.com", time.time())
     chain, key = ca.sign([name], time.time())
@@ -366,7 +366,7 @@ def test_a_certificate_can_be_uploaded_before_traffic_arrives(
 
 
 def test_a_site_migrates_without_downtime(site: Site, tmp_path: Path) -> None:
-    """9.2: a domain behind a CDN or on another platform is not ordered over HTTP.
+    """A domain behind a CDN or on another platform is not ordered over HTTP.
 
     The reason includes the address. With a delegation, the certificate is issued before the traffic
     moves.
@@ -420,7 +420,7 @@ def test_a_site_migrates_without_downtime(site: Site, tmp_path: Path) -> None:
 
 
 def test_a_delegated_order_waits_for_the_wildcard_of_cname_targets(site: Site) -> None:
-    """7.2: without *.verify.BASE, the challenge record would hide every domain's CNAME target."""
+    """Without *.verify.BASE, the challenge record would hide every domain's CNAME target."""
     name, wildcard = "delegating.example.com", f"*.verify.{BASE_DOMAIN}"
     site.call("DELETE", f"/api/v3/dns/zones/{BASE_DOMAIN}/rrsets/{wildcard}/A", None)
     site.call("PUT", "/api/v3/apps/delegating", {})
@@ -438,7 +438,7 @@ def test_a_delegated_order_waits_for_the_wildcard_of_cname_targets(site: Site) -
 
 
 def test_status_and_metrics_count_certificates(site: Site) -> None:
-    """9.9, 11.3: they report counts by state and the time until the earliest expiry."""
+    """They report counts by state and the time until the earliest expiry."""
     site.app("nowhere.example.com")
     wait_until(lambda: site.certificate_status("nowhere.example.com")["since"])
     shown = site.certificate_status("nowhere.example.com")
@@ -453,7 +453,7 @@ def test_status_and_metrics_count_certificates(site: Site) -> None:
 
 
 def test_an_unused_certificate_is_deleted(site: Site) -> None:
-    """9.4: its key is deleted too, and a name that returns gets a new certificate as usual."""
+    """Its key is deleted too, and a name that returns gets a new certificate as usual."""
     name, ended = "gone.here.example.com", int(time.time()) - 31 * 86_400
     asyncio.run(_store(site.nats, CertificateRecord((name,), not_before=1, not_after=ended)))
     wait_until(lambda: certificate_key(name) not in asyncio.run(_stored(site.nats)))
@@ -462,7 +462,7 @@ def test_an_unused_certificate_is_deleted(site: Site) -> None:
 
 
 def test_private_keys_are_never_exposed(site: Site, tmp_path: Path) -> None:
-    """9.4: no private key appears in logs, API responses, the shared state or files."""
+    """No private key appears in logs, API responses, the shared state or files."""
     encryption_key_file = Encryptor([keyfile.load(site.encryption_key_file)])
     secrets = {
         record: encryption_key_file.open(record, json.loads(value)["key"])
@@ -510,7 +510,7 @@ async def _stored(server: Nats) -> dict[str, bytes]:
 
 
 def test_internal_ca(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """9.1: the internal CA signs names that no public CA would, and a command prints its root.
+    """The internal CA signs names that no public CA would, and a command prints its root.
 
     11.1: a reload cancels the orders in progress and restarts them.
     """
@@ -546,7 +546,7 @@ def test_internal_ca(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
 
 
 def test_a_persistent_dns_record_validates_a_domain(tmp_path: Path) -> None:
-    """9.2, 9.3: dns-persist-01 needs neither traffic nor a new record.
+    """dns-persist-01 needs neither traffic nor a new record.
 
     All gateways learn the CA's renewal window. A CAA record for another account prevents an order.
     """
@@ -600,7 +600,7 @@ def test_a_persistent_dns_record_validates_a_domain(tmp_path: Path) -> None:
 
 
 def test_https_works_after_a_restart_without_nats(site: Site) -> None:
-    """9.9, 11.2: a gateway serves its existing certificates even if its dependencies are down."""
+    """A gateway serves its existing certificates even if its dependencies are down."""
     name, port = f"shop.{BASE_DOMAIN}", site.ports[0]
     wait_until(lambda: site.served_certificate(port, name))
     before, gateway = site.served_certificate(port, name), site.gateways[0]

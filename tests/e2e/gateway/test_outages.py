@@ -298,32 +298,32 @@ def outages() -> Iterator[Outages]:
 
 
 def test_nats_is_killed() -> None:
-    """1.7, R14: traffic continues; recovery causes no mass expiry or verification burst."""
+    """Traffic continues; recovery causes no mass expiry or verification burst."""
     assert run_outage(killed) == []
 
 
 def test_nats_is_frozen(outages: Outages) -> None:
-    """1.7: no host is removed when NATS freezes for over two leases."""
+    """No host is removed when NATS freezes for over two leases."""
     assert outages[frozen].result() == []
 
 
 def test_nats_is_restarted(outages: Outages) -> None:
-    """1.7, R16: subscriptions are restored after NATS restarts, and no host is lost."""
+    """Subscriptions are restored after NATS restarts, and no host is lost."""
     assert outages[restarted].result() == []
 
 
 def test_gateway_recovers_from_slow_consumer_disconnect(outages: Outages) -> None:
-    """1.7, R16: a gateway that NATS disconnects reconnects and resynchronizes."""
+    """A gateway that NATS disconnects reconnects and resynchronizes."""
     assert outages[slow_consumer].result() == []
 
 
 def test_the_gateway_is_stopped(outages: Outages) -> None:
-    """1.7, 11.3: a stall of over two leases demotes no host and shows up in readiness."""
+    """A stall of over two leases demotes no host and shows up in readiness."""
     assert outages[stopped].result() == []
 
 
 def test_wall_clock_jumps(outages: Outages) -> None:
-    """1.7: a one-hour clock jump in either direction demotes no host and fails no request."""
+    """A one-hour clock jump in either direction demotes no host and fails no request."""
     assert outages[stepped].result() == []
 
 

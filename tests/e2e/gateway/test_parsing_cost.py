@@ -57,13 +57,13 @@ def find_costly_inputs(meter: Meter, inputs: Iterable[Input], baseline_cost: flo
 
 
 def test_descriptor_table_is_preallocated(site: Site) -> None:
-    """9.4: the descriptor table is preallocated, because growing it stalls all requests."""
+    """The descriptor table is preallocated, because growing it stalls all requests."""
     status = Path(f"/proc/{site.gateway.pid}/status").read_text()
     assert int(status.partition("FDSize:")[2].split()[0]) >= 1_024
 
 
 def test_request_cost_is_bounded(site: Site, baseline_cost: float) -> None:
-    """3.11: no target, header or body costs over 45 ordinary requests or outgrows its size."""
+    """No target, header or body costs over 45 ordinary requests or outgrows its size."""
     assert (
         find_costly_inputs(
             work.RequestMeter(site), work_inputs.requests(COSTLIEST_UNITS), baseline_cost
@@ -73,12 +73,12 @@ def test_request_cost_is_bounded(site: Site, baseline_cost: float) -> None:
 
 
 def test_sticky_cookie_cost_is_bounded(baseline_cost: float) -> None:
-    """3.7: finding the sticky cookie among thousands of cookies is cheap."""
+    """Finding the sticky cookie among thousands of cookies is cheap."""
     assert find_costly_inputs(work.sticky_sessions(), work_inputs.COOKIES, baseline_cost) == []
 
 
 def test_host_response_cost_is_bounded(site: Site, baseline_cost: float) -> None:
-    """3.5: no response header from a hostile host is too expensive to process."""
+    """No response header from a hostile host is too expensive to process."""
     assert (
         find_costly_inputs(
             work.ResponseMeter(site), work_inputs.responses(COSTLIEST_UNITS), baseline_cost
@@ -89,13 +89,13 @@ def test_host_response_cost_is_bounded(site: Site, baseline_cost: float) -> None
 
 @pytest.mark.parametrize("tcp", [False, True])
 def test_dns_packet_cost_is_bounded(baseline_cost: float, tcp: bool) -> None:
-    """8.4: no DNS packet is too expensive to process, whatever it contains."""
+    """No DNS packet is too expensive to process, whatever it contains."""
     assert find_costly_inputs(work.packets(tcp=tcp), work_inputs.PACKETS, baseline_cost) == []
 
 
 @pytest.mark.parametrize("apps", [(), ("*",), work_inputs.PATTERNS])
 def test_host_message_cost_is_bounded(baseline_cost: float, apps: tuple[str, ...]) -> None:
-    """1.4: a NATS message stays cheap regardless of the number of apps and patterns."""
+    """A NATS message stays cheap regardless of the number of apps and patterns."""
     inputs = (
         *work_inputs.in_json(work.description, MESSAGE_BYTES),
         *work_inputs.apps(work.description, MESSAGE_BYTES),
@@ -104,7 +104,7 @@ def test_host_message_cost_is_bounded(baseline_cost: float, apps: tuple[str, ...
 
 
 def test_app_record_cost_is_bounded(baseline_cost: float) -> None:
-    """3.2: no app record in the state store is too expensive to parse."""
+    """No app record in the state store is too expensive to parse."""
     inputs = (
         *work_inputs.in_json(work.app_record, RECORD_BYTES),
         *work_inputs.names(work.app_record, RECORD_BYTES),
@@ -113,7 +113,7 @@ def test_app_record_cost_is_bounded(baseline_cost: float) -> None:
 
 
 def test_enrollment_record_cost_is_bounded(baseline_cost: float) -> None:
-    """1.4: no enrollment record is too expensive to parse."""
+    """No enrollment record is too expensive to parse."""
     inputs = (
         *work_inputs.in_json(work.enrollment_record, RECORD_BYTES),
         *work_inputs.apps(work.enrollment_record, RECORD_BYTES),
@@ -122,14 +122,14 @@ def test_enrollment_record_cost_is_bounded(baseline_cost: float) -> None:
 
 
 def test_credential_cost_is_bounded(baseline_cost: float) -> None:
-    """10.2: no unsigned token is too expensive to reject."""
+    """No unsigned token is too expensive to reject."""
     keys = parse_keys(key_set((identity_of("issuer").public_key,)).encode())
     assert find_costly_inputs(work.tokens(keys), work_inputs.TOKENS, baseline_cost) == []
 
 
 @pytest.mark.parametrize("unit", work_inputs.UNITS.values(), ids=work_inputs.UNITS)
 def test_log_line_size_is_proportional_to_request_size(unit: bytes) -> None:
-    """11.3: a log line is at most twice the size of its request, plus a fixed overhead."""
+    """A log line is at most twice the size of its request, plus a fixed overhead."""
     target, agent = work_inputs.filled(unit, 8_000), work_inputs.filled(unit, 1_000)
     line, failed = Formatter().lines([entry(target=target, user_agent=agent)], 0.0)
     assert not failed
@@ -150,12 +150,12 @@ def bytewise_trailer_cost(size: int) -> float:
 
 
 def test_fragmented_message_is_parsed_in_linear_time() -> None:
-    """3.11: earlier data is never rescanned, however small the fragments are."""
+    """Earlier data is never rescanned, however small the fragments are."""
     assert bytewise_trailer_cost(16_000) <= 2 * 8 * bytewise_trailer_cost(2_000)
 
 
 def test_fragmented_request_head_is_parsed_in_linear_time(site: Site) -> None:
-    """3.11: ten times as many reads of a request head cost about ten times as much.
+    """Ten times as many reads of a request head cost about ten times as much.
 
     The ratio can be slightly higher, because the kernel coalesces fragments when it can.
     """

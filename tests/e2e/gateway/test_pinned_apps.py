@@ -1,4 +1,4 @@
-"""Pinned apps in two real clusters: routing, forwards and the hosts' write guards (4.9)."""
+"""Pinned apps in two real clusters: routing, forwards and the hosts' write guards."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TwoClusters]:
 
 
 def test_a_pinned_app_is_served_where_the_formula_would_not_put_it(two: TwoClusters) -> None:
-    """4.9: reads and writes succeed through both clusters, and every lookup names the owner."""
+    """Reads and writes succeed through both clusters, and every lookup names the owner."""
     app = two.app_hashed_to("c2")
     two.register(app, owner="c1")
     host = two.c1.host(app=app)
@@ -152,7 +152,7 @@ def test_a_pinned_app_is_served_where_the_formula_would_not_put_it(two: TwoClust
 
 
 def test_changing_the_directory_moves_no_pinned_app(two: TwoClusters) -> None:
-    """4.9: a pin survives a new cluster, and writes fail visibly if its cluster is removed."""
+    """A pin survives a new cluster, and writes fail visibly if its cluster is removed."""
     app = two.app_hashed_to("c1")
     two.register(app, owner="c2")
     host, fallback = two.c2.host(app=app), two.c1.host(app=app)
@@ -178,7 +178,7 @@ def test_changing_the_directory_moves_no_pinned_app(two: TwoClusters) -> None:
 
 
 def test_any_prefers_local_hosts_and_otherwise_forwards_once(two: TwoClusters) -> None:
-    """4.9: with `any`, a cluster without hosts forwards, which does not count as a failover."""
+    """With `any`, a cluster without hosts forwards, which does not count as a failover."""
     app = two.app_hashed_to("c1")
     two.register(app, owner="any")
     remote = two.c2.host(app=app)
@@ -191,7 +191,7 @@ def test_any_prefers_local_hosts_and_otherwise_forwards_once(two: TwoClusters) -
 
 
 def test_a_sidecar_follows_pins_moves_and_deletions(two: TwoClusters) -> None:
-    """4.9: the guard learns from challenges, and accepts a newer write before its next notice."""
+    """The guard learns from challenges, and accepts a newer write before its next notice."""
     app = two.app_hashed_to("c2")
     two.register(app, owner="c1")
     upstream = Upstream(serve)
@@ -215,7 +215,7 @@ def test_a_sidecar_follows_pins_moves_and_deletions(two: TwoClusters) -> None:
 
 
 def test_a_pinned_app_does_not_flag_the_other_apps_of_a_tunnel_host(two: TwoClusters) -> None:
-    """4.9: a host that learns only placements does not report an unknown owner for other apps."""
+    """A host that learns only placements does not report an unknown owner for other apps."""
     app, pinned = two.app_hashed_to("c2"), two.app_hashed_to("c1")
     two.register(pinned, owner="c2")
     upstream = Upstream(serve)
@@ -232,7 +232,7 @@ def test_a_pinned_app_does_not_flag_the_other_apps_of_a_tunnel_host(two: TwoClus
 
 @pytest.mark.slow
 def test_a_sidecar_recovers_from_a_forged_notice(two: TwoClusters) -> None:
-    """4.9: anyone who can reach a host can send it a challenge with a huge generation."""
+    """Anyone who can reach a host can send it a challenge with a huge generation."""
     app = two.app_hashed_to("c1")
     upstream = Upstream(serve)
     sidecar = Sidecar(two.c1, two.c1.new_host_id(), [app], upstream.port, raw=False)
@@ -259,7 +259,7 @@ def test_a_sidecar_recovers_from_a_forged_notice(two: TwoClusters) -> None:
 
 @pytest.mark.slow
 def test_an_agent_guards_each_container_by_its_own_app(two: TwoClusters) -> None:
-    """4.9: a gateway that was cut off can still write to the app that has not moved."""
+    """A gateway that was cut off can still write to the app that has not moved."""
     moved, staying = two.app_hashed_to("c1"), two.app_hashed_to("c1")
     for app in (moved, staying):
         two.register(app, owner="c2")
@@ -290,7 +290,7 @@ def test_an_agent_guards_each_container_by_its_own_app(two: TwoClusters) -> None
 
 @pytest.mark.slow
 def test_a_gateway_that_was_cut_off_cannot_write_to_the_old_owner(two: TwoClusters) -> None:
-    """4.9: tunnel hosts and peers reject its writes, and it rejects writes with a newer epoch."""
+    """Tunnel hosts and peers reject its writes, and it rejects writes with a newer epoch."""
     outgoing, incoming, elsewhere = (two.app_hashed_to("c1") for _ in range(3))
     # `register` would wait for the gateway that the previous test has cut off.
     for app, cluster in ((outgoing, "c2"), (incoming, "c1"), (elsewhere, "c1")):

@@ -173,7 +173,7 @@ class PortExhaustionScenario:
 @pytest.mark.needs("ip")
 @pytest.mark.usefixtures("namespace")
 def test_port_exhaustion_does_not_mark_hosts_or_peers_as_failed(tmp_path: Path) -> None:
-    """3.7, 5.2, 6.6: hosts stay healthy, no circuit opens and pooled connections keep working.
+    """Hosts stay healthy, no circuit opens and pooled connections keep working.
 
     Other requests get a clear error until ports are available again.
     """

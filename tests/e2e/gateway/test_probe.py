@@ -1,4 +1,4 @@
-"""`smartgw debug probe` against a real gateway and against other servers (contract 16.18)."""
+"""`smartgw debug probe` against a real gateway and against other servers."""
 
 import json
 import ssl
@@ -65,7 +65,7 @@ def probe(gateway: Gateway, target: str) -> dict[str, str]:
 
 @pytest.mark.smoke
 def test_correct_setup_is_verified(probed_gateway: Gateway) -> None:
-    """16.18: the probe succeeds over HTTPS and through the address in DNS."""
+    """The probe succeeds over HTTPS and through the address in DNS."""
     assert probe(probed_gateway, SHOP) == {}
     url = f"http://shop.{BROWSER_DOMAIN}:{probed_gateway.port}"
     out = run("debug", "probe", url, "--endpoint", f"127.0.0.1:{probed_gateway.internal_port}")[1]
@@ -79,7 +79,7 @@ def test_the_gateways_own_hostname_is_verified(probed_gateway: Gateway) -> None:
 
 
 def test_probes_are_not_an_apps_traffic(probed_gateway: Gateway) -> None:
-    """16.18: a request with a forged nonce still counts."""
+    """A request with a forged nonce still counts."""
     hostname = "idle.smart-app.test"
     call(probed_gateway, "PUT", "apps/idle", {})
     nonce = make_nonce(time.time() + 600, bytes(16), identity_of("probed"))
@@ -91,7 +91,7 @@ def test_probes_are_not_an_apps_traffic(probed_gateway: Gateway) -> None:
 
 
 def test_only_expected_nonces_are_answered(probed_gateway: Gateway) -> None:
-    """16.18, 3.1: forged and expired nonces and those signed by another key are rejected."""
+    """Forged and expired nonces and those signed by another key are rejected."""
 
     def status(seconds: float, key: str) -> int:
         nonce = make_nonce(time.time() + seconds, bytes(16), identity_of(key) if key else None)
@@ -102,7 +102,7 @@ def test_only_expected_nonces_are_answered(probed_gateway: Gateway) -> None:
 
 
 def test_wrong_address_is_detected(probed_gateway: Gateway) -> None:
-    """16.18: the probe detects both a closed port and an unrelated server."""
+    """The probe detects both a closed port and an unrelated server."""
     assert probe(probed_gateway, f"{SHOP}:{free_port()}") == {"unreachable": "connection refused"}
     with closing(Upstream(serve)) as other:
         assert [*probe(probed_gateway, f"http://{SHOP}:{other.port}")] == ["wrong_address"]
@@ -115,7 +115,7 @@ def test_wrong_address_is_detected(probed_gateway: Gateway) -> None:
 def test_cdn_needs_the_hostname_in_its_certificate_and_requests(
     probed_gateway: Gateway, tmp_path: Path, name: str, host: str, findings: list[str]
 ) -> None:
-    """16.18: a CDN may terminate TLS with its own certificate."""
+    """A CDN may terminate TLS with its own certificate."""
     files = write_certificate(tmp_path, names=[name])
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files["certificate"], files["key"])
@@ -134,7 +134,7 @@ def test_cdn_needs_the_hostname_in_its_certificate_and_requests(
 def test_gateway_with_outdated_generation_is_detected(
     probed_gateway: Gateway, seed: Path, tmp_path: Path
 ) -> None:
-    """16.18: the probe detects a gateway that lost NATS and serves outdated state."""
+    """The probe detects a gateway that lost NATS and serves outdated state."""
     settings = {"identity": {"seed_file": str(seed)}, "state": {"dir": str(tmp_path / "state")}}
     with Gateway(probed_gateway.cluster, settings | {"processes": {"workers": 2}}) as old:
         wait_for_all_reports([probed_gateway, old])

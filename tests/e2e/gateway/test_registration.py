@@ -1,4 +1,4 @@
-"""3.3: registering and deleting the apps of hosts on NATS, with several gateways and workers."""
+"""Registering and deleting the apps of hosts on NATS, with several gateways and workers."""
 
 import time
 from collections.abc import Iterator

@@ -39,7 +39,7 @@ def _start(parent: Path) -> tuple[subprocess.Popen[str], Path]:
 
 
 def test_only_folders_of_dead_processes_are_removed(tmp_path: Path) -> None:
-    """11.1: orphaned directories are eventually removed, and those in use never are."""
+    """Orphaned directories are eventually removed, and those in use never are."""
     killed, orphaned_folder = _start(tmp_path)
     running, active_folder = _start(tmp_path)
     try:
@@ -60,7 +60,7 @@ def test_only_folders_of_dead_processes_are_removed(tmp_path: Path) -> None:
 
 
 def test_unlocked_folder_is_kept_for_a_grace_period(tmp_path: Path) -> None:
-    """11.1: an unlocked directory is kept for a grace period, because it may be brand new."""
+    """An unlocked directory is kept for a grace period, because it may be brand new."""
     fresh, abandoned, foreign = (tmp_path / name for name in (f"{PREFIX}1", f"{PREFIX}2", "other"))
     for path in (fresh, abandoned, foreign):
         path.mkdir()
@@ -104,7 +104,7 @@ STATE_FILES = {"snapshot", "generation", "desired", "desired.generation", "desir
 
 
 def test_repeated_kills_do_not_accumulate_files(isolated_gateway: IsolatedTempGateway) -> None:
-    """11.1: sockets, tokens and partially written files are cleaned up."""
+    """Sockets, tokens and partially written files are cleaned up."""
     isolated_gateway.start()
     files, folders = isolated_gateway.files(), len(list(isolated_gateway.temporary.iterdir()))
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""3.7: sticky sessions over real sockets, with workers, clusters, drains and WebSockets."""
+"""Sticky sessions over real sockets, with workers, clusters, drains and WebSockets."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def hosts_of(cluster: Cluster, app: str, *headers: str) -> dict[str, Host]:
 def test_caller_with_cookie_returns_to_the_same_host(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """3.7: every gateway and worker sends the caller to the host of the first response.
+    """Every gateway and worker sends the caller to the host of the first response.
 
     The app never sees the cookie. When that host goes away, the caller moves to another host and
     gets a new cookie.
@@ -119,7 +119,7 @@ def test_caller_with_cookie_returns_to_the_same_host(
 def test_caller_moves_when_its_host_refuses_connections(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """3.7: nothing was sent, so even a write moves to the next host, and the caller stays."""
+    """Nothing was sent, so even a write moves to the next host, and the caller stays."""
     app = cluster.new_app()
     hosts = hosts_of(cluster, app)
     register(gateways, app, "cookie")
@@ -135,7 +135,7 @@ def test_caller_moves_when_its_host_refuses_connections(
 def test_stickiness_follows_the_apps_session_cookie(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """3.7: the gateway sets its cookie along with the app's; other requests go to any host."""
+    """The gateway sets its cookie along with the app's; other requests go to any host."""
     app = cluster.new_app()
     hosts_of(cluster, app, "Set-Cookie: sid=31d4; Path=/; Max-Age=600")
     register(gateways, app, {"cookie": "sid"})
@@ -158,7 +158,7 @@ def test_stickiness_follows_the_apps_session_cookie(
 def test_header_or_address_maps_to_one_host(
     cluster: Cluster, gateways: list[Gateway], sticky: object
 ) -> None:
-    """3.7: every gateway and worker picks the same host, without setting a cookie."""
+    """Every gateway and worker picks the same host, without setting a cookie."""
     app = cluster.new_app()
     hosts = hosts_of(cluster, app)
     register(gateways, app, sticky)
@@ -173,7 +173,7 @@ def test_header_or_address_maps_to_one_host(
 
 
 def test_drained_host_keeps_existing_callers(cluster: Cluster, gateways: list[Gateway]) -> None:
-    """11.1, 3.7: a drained host gets no new callers but keeps existing ones until it stops."""
+    """A drained host gets no new callers but keeps existing ones until it stops."""
     app = cluster.new_app()
     hosts = hosts_of(cluster, app)
     register(gateways, app, "cookie")
@@ -191,7 +191,7 @@ def test_drained_host_keeps_existing_callers(cluster: Cluster, gateways: list[Ga
 def test_a_websocket_gets_the_cookie_and_keeps_the_host(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """3.7: a 101 response sets the sticky cookie like any other response."""
+    """A 101 response sets the sticky cookie like any other response."""
 
     def named_script(name: str) -> Script:
         def switch(connection: Connection, request: Request) -> None:
@@ -218,7 +218,7 @@ def test_a_websocket_gets_the_cookie_and_keeps_the_host(
 
 
 def test_owner_cluster_picks_the_sticky_host(tmp_path: Path) -> None:
-    """3.7: the owner cluster picks the host, and a failover cluster leaves the cookie alone."""
+    """The owner cluster picks the host, and a failover cluster leaves the cookie alone."""
     with FaultyFederation(tmp_path, ("c1", "c2")) as clusters:
         app = clusters.app("c2")
         for cluster in ("c1", "c2"):

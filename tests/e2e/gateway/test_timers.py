@@ -12,7 +12,7 @@ from tests.support.upstreams import Upstream, serve
 def test_a_host_loses_its_traffic_when_its_enrollment_expires(
     cluster: Cluster, gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """1.4: an enrollment expires on time, even if heartbeats continue and nothing changes."""
+    """An enrollment expires on time, even if heartbeats continue and nothing changes."""
     expires = time.time() + 20
     cluster.enroll("temporary", ["*"], expires=expires)
     host = make_host(host_id="temporary")
@@ -25,7 +25,7 @@ def test_a_host_loses_its_traffic_when_its_enrollment_expires(
 def test_the_gateway_drops_a_tunnel_whose_pings_go_unanswered(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """13.7: the gateway drops a frozen host's tunnel even though its connection stays open."""
+    """The gateway drops a frozen host's tunnel even though its connection stays open."""
     host_id = cluster.new_host_id()
     url = f"http://127.0.0.1:{gateway.port}"
     with (

@@ -1,4 +1,4 @@
-"""Traffic across two clusters, for operators and tenants (contract 17.40 to 17.42)."""
+"""Traffic across two clusters, for operators and tenants."""
 
 import json
 import signal

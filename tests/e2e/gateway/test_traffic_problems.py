@@ -1,4 +1,4 @@
-"""The problems that a gateway reports about changes, login services and Redis (contract 17.8)."""
+"""The problems that a gateway reports about changes, login services and Redis."""
 
 import itertools
 import json

@@ -82,7 +82,7 @@ def _refused(gateway: Gateway) -> float:
 def test_app_is_never_reported_as_unknown_while_nats_is_down(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """13.13: a restarted gateway serves from its saved state, and responds with 503 without it."""
+    """A restarted gateway serves from its saved state, and responds with 503 without it."""
     folder = tmp_path / "state"
     gateway = PersistentGateway(cluster, folder, state={"dir": str(folder), "bucket": BUCKET})
     gateway.start()
@@ -110,7 +110,7 @@ class _SupervisedSuccessor(Successor):
 
 
 def test_a_gateway_can_be_replaced_while_nats_is_down(cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: a successor does not wait for tunnels, which reconnect only after the takeover."""
+    """A successor does not wait for tunnels, which reconnect only after the takeover."""
     folder = tmp_path / "state"
     gateway = PersistentGateway(cluster, folder, state={"dir": str(folder), "bucket": BUCKET})
     gateway.start()
@@ -133,7 +133,7 @@ def test_a_gateway_can_be_replaced_while_nats_is_down(cluster: Cluster, tmp_path
 def test_no_request_reaches_a_host_once_it_is_shown_as_revoked(
     cluster: Cluster, by_token: bool
 ) -> None:
-    """13.5: this holds whether the enrollment or its token is deleted."""
+    """This holds whether the enrollment or its token is deleted."""
     gateway = cluster.gateway({"state": {"bucket": BUCKET}})
     path, token = _enroll(gateway, cluster.cluster_id, "far", by_token=by_token)
     urls = [f"http://127.0.0.1:{gateway.port}"]
@@ -150,7 +150,7 @@ def test_no_request_reaches_a_host_once_it_is_shown_as_revoked(
 
 
 def test_frozen_host_loses_its_tunnels_and_reconnects(cluster: Cluster) -> None:
-    """13.7: the gateway closes tunnels that have gone silent."""
+    """The gateway closes tunnels that have gone silent."""
     gateway = cluster.gateway()
     url = f"http://127.0.0.1:{gateway.port}"
     with (
@@ -182,7 +182,7 @@ class Tinyproxy(Server):
 def test_host_with_an_unset_clock_connects_through_a_proxy(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """13.2: the host sends the proxy's password, and its handshake does not depend on the time."""
+    """The host sends the proxy's password, and its handshake does not depend on the time."""
     faketime = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
     if faketime is None:
         pytest.skip("the package libfaketime is not installed")

@@ -46,7 +46,7 @@ def gateway() -> Iterator[Gateway]:
 
 
 def test_unauthenticated_clients_cannot_lock_out_a_host(gateway: Gateway) -> None:
-    """13.12: clients that request a greeting and then go idle do not displace a host."""
+    """Clients that request a greeting and then go idle do not displace a host."""
     recorded_nonce = json.loads((CASES / "gateway.json").read_text())["nonce"]
     cases = map(json.loads, (CASES / "openings.jsonl").read_text().splitlines())
     good = next(case for case in cases if case["answer"]["status"] == 101)
@@ -97,7 +97,7 @@ def run_handshake(
 
 
 def test_gateway_matches_the_expected_handshake_results(gateway: Gateway) -> None:
-    """13.2, 13.3: results, including error precedence, match over a real connection."""
+    """Results, including error precedence, match over a real connection."""
     recorded_nonce = json.loads((CASES / "gateway.json").read_text())["nonce"]
     mismatches = {}
     for line in (CASES / "openings.jsonl").read_text().splitlines():

@@ -1,4 +1,4 @@
-"""Runs the cases in tests/data/tunnels/retries.tsv against a gateway (contract 13.9)."""
+"""Runs the cases in tests/data/tunnels/retries.tsv against a gateway."""
 
 import struct
 from collections.abc import Iterator

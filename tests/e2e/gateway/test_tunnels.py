@@ -1,4 +1,4 @@
-"""Tunnel hosts connecting to real gateways with the SDK's agent (contract 13)."""
+"""Tunnel hosts connecting to real gateways with the SDK's agent."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def echo(connection: Connection) -> None:
 
 @pytest.mark.smoke
 def test_unreachable_host_serves_through_a_tunnel(cluster: Cluster, gateway: Gateway) -> None:
-    """13.1, 13.10: requests, uploads and WebSockets work as they do with any other host."""
+    """Requests, uploads and WebSockets work as they do with any other host."""
     with tunneled_host(cluster, gateway, script=echo) as host:
         assert gateway.request(host.hostname).body == b"GET "
         sent = os.urandom(1 << 20)
@@ -101,7 +101,7 @@ def test_unreachable_host_serves_through_a_tunnel(cluster: Cluster, gateway: Gat
         host_status = gateway.host_record(host.host_id)
         assert len(host_status["tunnels"]) == 2
         assert host_status["reason"] == "verified"
-    # 13.11: the host shut down gracefully, and the status shows that.
+    # The host shut down gracefully, and the status shows that.
     wait_until(lambda: gateway.reason(host.host_id) == "left")
     assert gateway.host_record(host.host_id)["last_tunnel_end"] == "drained"
 
@@ -115,7 +115,7 @@ def reset_slow_check() -> None:
 def test_host_that_loses_its_enrollment_during_its_handshake(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """13.3: the host gets no tunnel, because no later change would close it."""
+    """The host gets no tunnel, because no later change would close it."""
 
     async def attempt() -> None:
         agent = TunnelAgent(
@@ -138,7 +138,7 @@ def test_host_that_loses_its_enrollment_during_its_handshake(
 
 
 def test_host_that_disconnects_during_its_handshake(gateway: Gateway) -> None:
-    """13.2: the tunnel that was admitted is forgotten, and no response is written."""
+    """The tunnel that was admitted is forgotten, and no response is written."""
 
     async def give_up() -> None:
         agent = TunnelAgent(
@@ -162,7 +162,7 @@ def test_host_that_disconnects_during_its_handshake(gateway: Gateway) -> None:
 
 
 def test_host_at_stream_limit_gets_no_more_requests(cluster: Cluster, gateway: Gateway) -> None:
-    """13.8: a request never waits for a free stream. It goes to another host or gets 503."""
+    """A request never waits for a free stream. It goes to another host or gets 503."""
     release = threading.Event()
 
     def hang(connection: Connection) -> None:
@@ -192,7 +192,7 @@ def test_host_at_stream_limit_gets_no_more_requests(cluster: Cluster, gateway: G
 
 
 def test_a_new_process_takes_over(cluster: Cluster, gateway: Gateway) -> None:
-    """13.7: no read or write fails when a newer process replaces the current one."""
+    """No read or write fails when a newer process replaces the current one."""
     statuses: list[int] = []
     stopped = threading.Event()
     host_id, app = cluster.new_host_id(), cluster.new_app()
@@ -221,7 +221,7 @@ def test_a_new_process_takes_over(cluster: Cluster, gateway: Gateway) -> None:
 
 
 def test_unenrolling_a_host_closes_its_tunnels(cluster: Cluster, gateway: Gateway) -> None:
-    """1.4, 13.3: the tunnels close within two seconds, and new ones are rejected."""
+    """The tunnels close within two seconds, and new ones are rejected."""
     host_id = "leaver"
     cluster.enroll(host_id, ["*"])
     with tunneled_host(
@@ -245,7 +245,7 @@ def test_unenrolling_a_host_closes_its_tunnels(cluster: Cluster, gateway: Gatewa
 
 
 def test_platform_approves_hosts(gateway: Gateway, platform: Upstream) -> None:
-    """13.5: the platform approves unenrolled hosts; approvals last through its outages."""
+    """The platform approves unenrolled hosts; approvals last through its outages."""
 
     def join(host_id: str, token: str) -> str:
         agent = TunnelAgent(
@@ -271,7 +271,7 @@ def test_platform_approves_hosts(gateway: Gateway, platform: Upstream) -> None:
 
 
 def test_a_host_finds_every_gateway() -> None:
-    """13.6: a host learns of all gateways from one, and a starting gateway waits for it."""
+    """A host learns of all gateways from one, and a starting gateway waits for it."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     # The gateway waits at least this long for hosts, and discovers the other gateway meanwhile.
     slow = {"discovery": {"heartbeat_interval": 3.0}}
@@ -302,7 +302,7 @@ def test_a_host_finds_every_gateway() -> None:
 def test_ordinary_response_is_not_treated_as_a_websocket(
     cluster: Cluster, gateway: Gateway, length: int
 ) -> None:
-    """13.10: an ordinary response never starts a WebSocket, which would allow smuggling."""
+    """An ordinary response never starts a WebSocket, which would allow smuggling."""
 
     def page(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % length + b"ab"[:length])
@@ -318,7 +318,7 @@ def test_ordinary_response_is_not_treated_as_a_websocket(
 def test_aborted_websocket_handshake_releases_the_connection(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """3.11, 13.10: the client's connection stops counting against the limits."""
+    """The client's connection stops counting against the limits."""
 
     def connections() -> int:
         return int(gateway.internal("/metrics")[1].split(b"\nsmartgw_connections ")[1].split()[0])
@@ -362,7 +362,7 @@ class GarbageLoggingGateway(Gateway):
 
 
 def test_closed_tunnel_is_freed_immediately(cluster: Cluster) -> None:
-    """3.11: a closed tunnel frees its unsent uploads without waiting for garbage collection."""
+    """A closed tunnel frees its unsent uploads without waiting for garbage collection."""
     (gateway,) = cluster.start(GarbageLoggingGateway(cluster))
     try:
         with tunneled_host(cluster, gateway) as host:
@@ -378,7 +378,7 @@ def test_closed_tunnel_is_freed_immediately(cluster: Cluster) -> None:
 def test_a_host_evicts_a_stalled_upload_when_its_buffers_are_full(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """13.10: the client gets 503, and the host keeps serving other requests."""
+    """The client gets 503, and the host keeps serving other requests."""
     finished = threading.Event()
 
     def ignore_uploads(connection: Connection, request: Request) -> None:
@@ -404,7 +404,7 @@ def test_a_host_evicts_a_stalled_upload_when_its_buffers_are_full(
 
 
 def test_slow_downloads_are_paused_instead_of_evicted(cluster: Cluster) -> None:
-    """13.10: the buffers have room for 100 KB per download, which is less than one full read."""
+    """The buffers have room for 100 KB per download, which is less than one full read."""
     body = os.urandom(3_000_000)
     script = per_request(lambda connection, _: connection.reply(body))
     with ExitStack() as stack:

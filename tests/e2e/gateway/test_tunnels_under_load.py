@@ -1,4 +1,4 @@
-"""Tunnels are cut, and gateways come and go behind HAProxy (contract 13.6, 13.9, 13.11)."""
+"""Tunnels are cut, and gateways come and go behind HAProxy."""
 
 from __future__ import annotations
 
@@ -291,7 +291,7 @@ def test_load_balancer_that_pins_a_host_to_one_gateway_is_reported(cluster: Clus
 def test_distant_host_reaches_all_workers(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.6, 13.7: the host dials all workers at once, and their requests wait for it."""
+    """The host dials all workers at once, and their requests wait for it."""
     workers = 4
     gateway = cluster.gateway({"state": {"bucket": BUCKET}, "processes": {"workers": workers}})
     may_dial = threading.Event()

@@ -1,4 +1,4 @@
-"""Tunnel hosts find every gateway while NATS is down (contract 13.13)."""
+"""Tunnel hosts find every gateway while NATS is down."""
 
 from __future__ import annotations
 

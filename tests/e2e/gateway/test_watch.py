@@ -24,7 +24,7 @@ authorization { users: [{ user: a, password: a, permissions: {
 
 
 def test_missing_nats_permission_for_reports_is_reported() -> None:
-    """17.5: a gateway that lacks the NATS permission for health reports says so."""
+    """A gateway that lacks the NATS permission for health reports says so."""
     cluster = Cluster(nats=Nats(RESTRICTED_NATS_CONFIG, jetstream=True).start())
     try:
         (gateway,) = cluster.start(Gateway(cluster, {"state": {"bucket": BUCKET}}))
@@ -35,7 +35,7 @@ def test_missing_nats_permission_for_reports_is_reported() -> None:
 
 
 def test_unreachable_cluster_lists_only_affected_apps(tmp_path: Path) -> None:
-    """17.3: an unreachable cluster's problem omits inactive apps and models."""
+    """An unreachable cluster's problem omits inactive apps and models."""
     apps = [app for app in map("app-{}".format, range(20)) if owner(app, ("c1", "c2")) == "c2"]
     states = dict(zip(apps, ("retired", "suspended", "active"), strict=False))
     path, local_cluster = tmp_path / "clusters.json", cluster_list_entry("c1", 1)
@@ -63,7 +63,7 @@ def test_unreachable_cluster_lists_only_affected_apps(tmp_path: Path) -> None:
 
 
 def test_only_the_successor_reports_after_a_handover() -> None:
-    """17.5, 11.1: both processes share a name, so the old one's exit is not an outage."""
+    """Both processes share a name, so the old one's exit is not an outage."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     shared = {"state": {"bucket": BUCKET}}
     old_gateway = gateway_with_handover(
@@ -91,7 +91,7 @@ def test_only_the_successor_reports_after_a_handover() -> None:
 
 
 def test_any_gateway_shows_the_problems_of_all() -> None:
-    """17.5: problems are shared over NATS with their reporter, including those of workers."""
+    """Problems are shared over NATS with their reporter, including those of workers."""
     cluster = Cluster(nats=Nats(jetstream=True).start())
     try:
         shared = {"state": {"bucket": BUCKET}}
@@ -114,7 +114,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         assert "nonsense" in found["message"]
         assert found["runbook"] == "docs/reference/problems.md#config_rejected"
         assert len(found["gateways"]) == 1
-        # 17.10: a request that a worker rejected can be found by the ID on its error page.
+        # A request that a worker rejected can be found by the ID on its error page.
         assert first.request(host.hostname, "/", "GET", "X-Request-Id: mine-1").status == 429
 
         def recorded_errors() -> list[dict[str, str]]:
@@ -126,7 +126,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         assert [(entry["reason"], entry["app_id"]) for entry in recorded_errors()] == [
             ("rate_limited", host.app)
         ]
-        # 17.1: /readyz needs no token, so it reveals nothing about apps or clients.
+        # /readyz needs no token, so it reveals nothing about apps or clients.
         degraded = json.loads(first.internal("/readyz")[1])["degraded"]
         # A busy machine adds gateway_overloaded.
         (line,) = (line for line in degraded if not line.startswith("gateway_overloaded: "))
@@ -134,7 +134,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         first.config.write_text(text)
         os.kill(first.pid, signal.SIGHUP)
         wait_until(lambda: "config_rejected" not in second.problems())
-        # 17.7: the problem is reported while clients still send requests for it.
+        # The problem is reported while clients still send requests for it.
         assert first.internal(f"/api/v3/apps/{host.app}", "PUT", {"state": "suspended"})[0] == 200
 
         def in_use() -> bool:
@@ -142,7 +142,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
             return "app_suspended" in first.problems()
 
         wait_until(in_use)
-        # 17.15: any gateway can show who changed what at another gateway, and the previous value.
+        # Any gateway can show who changed what at another gateway, and the previous value.
         wait_until(lambda: changes(second, host.app))
         (change,) = changes(second, host.app)
         full = json.loads(second.internal(f"/api/v3/changes/{change['request_id']}")[1])["changes"]
@@ -161,7 +161,7 @@ def changes(gateway: Gateway, text: str) -> list[dict[str, str]]:
 
 
 def test_a_record_that_hides_an_app_is_reported() -> None:
-    """17.1: a record below a base domain hides the wildcard from the app with that name."""
+    """A record below a base domain hides the wildcard from the app with that name."""
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)
         try:

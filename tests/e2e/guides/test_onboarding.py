@@ -1,4 +1,4 @@
-"""The example backend onboards 200 domains while a gateway is killed (contract 17.61)."""
+"""The example backend onboards 200 domains while a gateway is killed."""
 
 import json
 import re

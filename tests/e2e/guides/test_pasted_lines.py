@@ -1,4 +1,4 @@
-"""18.80: one clone, and one pasted line on each further machine, with the real installer."""
+"""One clone, and one pasted line on each further machine, with the real installer."""
 
 import json
 import sys

@@ -26,7 +26,7 @@ def test_the_installation_returns_after_a_reboot(operator: Operator) -> None:
     operator.start_app("shop-1")
     operator.wait_until_served(PAGES, GATEWAYS)
 
-    # 18.8: the first machine to return has no quorum, and still counts as started.
+    # The first machine to return has no quorum, and still counts as started.
     for machine in others:
         machine.power_off()
     first.reboot()

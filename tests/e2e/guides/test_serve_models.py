@@ -49,7 +49,7 @@ def run_clients(operator: Operator, guide: Guide) -> None:
 
 
 def check_prompt_lists(operator: Operator) -> None:
-    """14.17: a list of prompts is charged in full, although llama.cpp never reports a total."""
+    """A list of prompts is charged in full, although llama.cpp never reports a total."""
     for stream in (False, True):
         key = operator.type("gw-1", "smartgw api-keys create --app models").split()[0]
         body = {"model": "qwen", "prompt": ["a " * 20] * 8, "max_tokens": 1, "stream": stream}
@@ -75,7 +75,7 @@ def check_example(operator: Operator, call: Command) -> None:
 
 
 def test_calls_need_a_key_and_a_budget(operator: Operator, tmp_path: Path) -> None:
-    """13.14: the model is reachable only through its catalog."""
+    """The model is reachable only through its catalog."""
     prepare_model_and_clients(operator, tmp_path / "packages")
     operator.install()
     with follow("guides/serve-models.md") as guide:

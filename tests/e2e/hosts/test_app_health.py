@@ -1,4 +1,4 @@
-"""Frozen and failing apps behind a running sidecar or tunnel host (contract 3.7, 17.8)."""
+"""Frozen and failing apps behind a running sidecar or tunnel host."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""13.32: the container agent serves the containers of a scripted source through two workers."""
+"""The container agent serves the containers of a scripted source through two workers."""
 
 import logging
 import ssl

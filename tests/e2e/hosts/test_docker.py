@@ -1,4 +1,4 @@
-"""13.32, 13.37: `smartgw host docker` and the Compose example, with a real engine.
+"""`smartgw host docker` and the Compose example, with a real engine.
 
 Run with `-s` to see the measurements.
 """
@@ -338,7 +338,7 @@ def test_the_compose_example_serves_two_apps_over_https(compose_engine: Engine) 
 
 
 def test_compose_services_share_a_hostname(compose_engine: Engine) -> None:
-    """13.35: paths, policies, several ports and HTTPS, in an override of the example."""
+    """Paths, policies, several ports and HTTPS, in an override of the example."""
     engine = compose_engine
     compose = install_compose()
     home = engine.machine.disk / "home"

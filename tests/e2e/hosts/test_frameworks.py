@@ -1,4 +1,4 @@
-"""12, 2.1: FastAPI and Starlette apps act as hosts through the SDK, under a real uvicorn."""
+"""FastAPI and Starlette apps act as hosts through the SDK, under a real uvicorn."""
 
 import asyncio
 import os
@@ -87,7 +87,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.mark.parametrize("text", [FASTAPI, STARLETTE], ids=["fastapi", "starlette"])
 def test_framework_app_serves_as_a_host(cluster: Cluster, tmp_path: Path, text: str) -> None:
-    """12.4, 2.1: GET, POST, uploads and WebSocket work with `add_middleware` or a wrapper."""
+    """GET, POST, uploads and WebSocket work with `add_middleware` or a wrapper."""
     [gateway] = cluster.gateways
     name, host_id = cluster.new_app(), cluster.new_host_id()
     seed_file(tmp_path / "host.seed", host_id)

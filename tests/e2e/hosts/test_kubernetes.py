@@ -1,4 +1,4 @@
-"""13.38: `smartgw host kubernetes` and its client, with a real node, pods and gateway.
+"""`smartgw host kubernetes` and its client, with a real node, pods and gateway.
 
 Run with `-s` to see the measurements.
 """

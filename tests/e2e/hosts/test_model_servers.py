@@ -1,4 +1,4 @@
-"""13.18: a host with several model servers keeps serving while any of them is up."""
+"""A host with several model servers keeps serving while any of them is up."""
 
 import json
 from collections.abc import Iterator

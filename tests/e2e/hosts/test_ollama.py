@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs("ollama")]
 
 
 def test_ollama_clients_work_and_are_charged_exactly(tmp_path: Path) -> None:
-    """14.10: inference is charged as the server reports it, and management stays closed."""
+    """Inference is charged as the server reports it, and management stays closed."""
     environment = {**install(tmp_path / "packages", "ollama", "gguf"), "HOME": str(tmp_path)}
 
     def run(*command: str | Path) -> str:

@@ -23,7 +23,7 @@ from smartgw_hosts.sidecar.upstream import BOUNDS, SIDECAR_HEADERS
 
 @pytest.mark.parametrize("is_sent", [True, False])
 def test_the_cache_salt_is_omitted_where_it_would_be_rejected(is_sent: bool) -> None:
-    """13.19: the salt is removed no matter where the body is split."""
+    """The salt is removed no matter where the body is split."""
     parts, line = with_salt([b" ", b' {"model": "m"}'], "secret")
     body = b"".join(parts)
     request = parse_request(b"POST / HTTP/1.1\r\nHost: a\r\n" + line, SIDECAR_HEADERS, BOUNDS)
@@ -38,7 +38,7 @@ def test_the_cache_salt_is_omitted_where_it_would_be_rejected(is_sent: bool) -> 
 def test_invalid_key_file_keeps_the_previous_key(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """14.20: the error is logged once, without the value.
+    """The error is logged once, without the value.
 
     A local app receives all other headers.
     """
@@ -60,7 +60,7 @@ def test_invalid_key_file_keeps_the_previous_key(
 
 @pytest.mark.parametrize("text", ["secret", "Host=secret", "a b=secret", "Authorization=secret"])
 def test_invalid_option_is_not_echoed(text: str) -> None:
-    """14.20: an invalid option's value is not echoed, because it might be the key."""
+    """An invalid option's value is not echoed, because it might be the key."""
     with pytest.raises(ValueError, match="file") as refused:
         HeaderFile(*parse_header_file(text))
     assert "secret" not in str(refused.value)

@@ -1,4 +1,4 @@
-"""A stopping host finishes its streams for as long as a gateway does (contract 12.4)."""
+"""A stopping host finishes its streams for as long as a gateway does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What clients pay for streams that they stop (contract 14.16)."""
+"""What clients pay for streams that they stop."""
 
 import json
 import re

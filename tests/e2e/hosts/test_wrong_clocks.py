@@ -1,4 +1,4 @@
-"""Clock skew is reported in the status and in the host's own log (contract 1.2)."""
+"""Clock skew is reported in the status and in the host's own log."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def record(speaker: SimulatedHost, state: HostState, reason: str) -> HostRecord:
 
 
 def test_host_rejected_for_clock_skew_is_listed() -> None:
-    """1.2: the host is listed with the reason, but no apps, while it keeps sending messages."""
+    """The host is listed with the reason, but no apps, while it keeps sending messages."""
     clocks, speaker = ClockSkewTracker(), SimulatedHost()
     assert clocks.record(speaker.message(MessageKind.ANNOUNCE), SKEW_MESSAGE, 100.0)
     assert not clocks.record(speaker.message(), SKEW_MESSAGE, 105.0)
@@ -60,7 +60,7 @@ def test_host_rejected_for_clock_skew_is_listed() -> None:
 
 
 def test_clock_skew_is_the_reason_only_for_unrouted_hosts() -> None:
-    """1.5: a serving host is unchanged; one that expired because of skew shows that reason."""
+    """A serving host is unchanged; one that expired because of skew shows that reason."""
     clocks, speaker = ClockSkewTracker(), SimulatedHost()
     clocks.record(speaker.message(), SKEW_MESSAGE, 0.0)
     healthy = record(speaker, HostState.HEALTHY, "verified")
@@ -101,7 +101,7 @@ def gateway(cluster: Cluster) -> Gateway:
 
 
 def test_clock_skew_appears_in_status_and_host_log(cluster: Cluster, gateway: Gateway) -> None:
-    """1.2: a host more than 30 s off is rejected as stale, and the reason is visible."""
+    """A host more than 30 s off is rejected as stale, and the reason is visible."""
     app, host_id = Upstream(serve), cluster.new_host_id()
     skewed_host = SkewedSidecar(cluster, host_id, ["shop"], app.port, raw=False)
     try:

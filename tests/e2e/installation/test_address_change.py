@@ -1,4 +1,4 @@
-"""Real machines get new addresses, or are set up behind NAT (contract 18.70 to 18.72)."""
+"""Real machines get new addresses, or are set up behind NAT."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""10.1: what callers without a valid token can use and learn, on a machine that `init` set up."""
+"""What callers without a valid token can use and learn, on a machine that `init` set up."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""3.3, 16.16: every served app has a record and an owner, and a deleted app stays deleted."""
+"""Every served app has a record and an owner, and a deleted app stays deleted."""
 
 import json
 import os

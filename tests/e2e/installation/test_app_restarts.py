@@ -1,4 +1,4 @@
-"""5.7: an app's only process or host restarts under load, on an installation made by `init`."""
+"""An app's only process or host restarts under load, on an installation made by `init`."""
 
 import itertools
 import json

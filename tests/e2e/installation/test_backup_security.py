@@ -1,4 +1,4 @@
-"""Who can read and write an installation's backups, and what a restore revives (contract 11.9)."""
+"""Who can read and write an installation's backups, and what a restore revives."""
 
 import json
 import shutil

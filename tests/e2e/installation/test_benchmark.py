@@ -1,4 +1,4 @@
-"""Tests that the two-hop benchmark cases run and count what they claim to (contract 12.7)."""
+"""Tests that the two-hop benchmark cases run and count what they claim to."""
 
 import contextlib
 import os

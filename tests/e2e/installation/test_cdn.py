@@ -1,4 +1,4 @@
-"""A default installation behind nginx as a CDN, with Pebble as the CA (contract 7.4, 9.2)."""
+"""A default installation behind nginx as a CDN, with Pebble as the CA."""
 
 import json
 import time

@@ -1,4 +1,4 @@
-"""The Helm chart on a real node, with the image built from this checkout (contract 18.45 to 18.47).
+"""The Helm chart on a real node, with the image built from this checkout.
 
 The tests share one release and run in order.
 """

@@ -1,4 +1,4 @@
-"""The Helm chart with the controller on a real node (contract 18.48, 19).
+"""The Helm chart with the controller on a real node.
 
 Requests go to the addresses in the objects' statuses. The tests share one release and run in order.
 """

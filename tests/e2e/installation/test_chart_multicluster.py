@@ -1,4 +1,4 @@
-"""Two Helm releases on two real nodes form one installation (contract 18.47).
+"""Two Helm releases on two real nodes form one installation.
 
 Both clusters use the same pod addresses and pod names, so only load balancers lead from one to the
 other. Each has two gateways, so neither has a quorum alone. The tests run in order.

@@ -1,4 +1,4 @@
-"""A release that serves only Ingresses, on a real node (contract 17.28).
+"""A release that serves only Ingresses, on a real node.
 
 The tests share one release and run in order.
 """

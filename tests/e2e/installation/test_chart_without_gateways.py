@@ -1,4 +1,4 @@
-"""19.13: "Several clusters" in docs/features/ingress.md, with two machines and two API servers.
+""" "Several clusters" in docs/features/ingress.md, with two machines and two API servers.
 
 There are no nodes. The chart's pods run as processes with the rendered arguments, volumes and
 service accounts, and each cluster's application is a process that an EndpointSlice points to.
@@ -251,7 +251,7 @@ def test_the_documented_values_connect_to_other_gateways() -> None:
 
 
 def test_only_the_listed_networks_reach_nats_in_a_second_release() -> None:
-    """19.17: other pods could otherwise bypass the load balancers' source ranges."""
+    """Other pods could otherwise bypass the load balancers' source ranges."""
     objects = render({}, file=documented_values("# west.yaml"))
     policies = [item["spec"] for item in objects if item["kind"] == "NetworkPolicy"]
     rules = [rule for policy in policies for rule in policy.get("ingress", ())]

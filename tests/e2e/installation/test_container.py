@@ -1,4 +1,4 @@
-"""`smartgw init --token-store`, the command for a gateway in a container (contract 18.45)."""
+"""`smartgw init --token-store`, the command for a gateway in a container."""
 
 import signal
 import stat
@@ -24,7 +24,7 @@ def read_settings(machine: InstalledMachine) -> dict[str, object]:
 
 
 def test_the_agent_token_stays_valid(tmp_path: Path) -> None:
-    """18.45, 18.46: it survives a restart, and follows new patterns, new keys and a revocation."""
+    """It survives a restart, and follows new patterns, new keys and a revocation."""
     store = tmp_path / "tokens"
     store.mkdir()
     # The name does not resolve, which must not matter to the machine itself.
@@ -60,7 +60,7 @@ def test_the_agent_token_stays_valid(tmp_path: Path) -> None:
 
 
 def test_a_first_machine_that_lost_its_disk_joins_again(tmp_path: Path) -> None:
-    """18.47: machines that share a store form one installation, and never a second."""
+    """Machines that share a store form one installation, and never a second."""
     store = tmp_path / "tokens"
     store.mkdir()
     options = ("--token-store", str(store), "--auto-join")
@@ -79,7 +79,7 @@ def test_a_first_machine_that_lost_its_disk_joins_again(tmp_path: Path) -> None:
 
 
 def test_only_changed_set_options_are_applied(tmp_path: Path) -> None:
-    """11.5: editing a container's command takes effect, and a restart undoes nothing."""
+    """Editing a container's command takes effect, and a restart undoes nothing."""
     store = tmp_path / "tokens"
     store.mkdir()
     keys = ("rate_limits.requests", "limits.headers", "timeouts.keepalive", "acme.directories")
@@ -100,7 +100,7 @@ def test_only_changed_set_options_are_applied(tmp_path: Path) -> None:
 
 
 def test_a_second_cluster_has_its_own_tokens_and_applies_its_options(tmp_path: Path) -> None:
-    """18.46, 18.47: only a new machine with the right domain uses `--join-file`."""
+    """Only a new machine with the right domain uses `--join-file`."""
     store = tmp_path / "tokens"
     store.mkdir()
     token = tmp_path / "join"
@@ -135,7 +135,7 @@ def test_a_domain_is_added_to_the_placeholder_without_removing_others(tmp_path: 
 
 
 def test_clusters_join_without_a_domain_and_keep_the_first_one_added(tmp_path: Path) -> None:
-    """18.47: a second cluster's different domain is served too, but does not become the default."""
+    """A second cluster's different domain is served too, but does not become the default."""
     store = tmp_path / "tokens"
     store.mkdir()
     token = tmp_path / "join"

@@ -1,4 +1,4 @@
-"""18.80 to 18.82: the command of an invitation, at a gateway with neither DNS nor a certificate."""
+"""The command of an invitation, at a gateway with neither DNS nor a certificate."""
 
 import os
 import select

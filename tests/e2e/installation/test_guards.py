@@ -1,4 +1,4 @@
-"""Guards and host quotas hold on an installation that `init` made (15.7, 13.32, 16.16)."""
+"""Guards and host quotas hold on an installation that `init` made."""
 
 import os
 import tempfile

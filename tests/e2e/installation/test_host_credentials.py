@@ -1,4 +1,4 @@
-"""13.29: a join token gives a listening host NATS credentials, which it renews with its key."""
+"""A join token gives a listening host NATS credentials, which it renews with its key."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Hosts on restricted networks reach every worker of every gateway (contract 13.1)."""
+"""Hosts on restricted networks reach every worker of every gateway."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""13.5, 13.29, 18.43: a revoked host loses all access, and no host protects a removed machine."""
+"""A revoked host loses all access, and no host protects a removed machine."""
 
 import asyncio
 import signal

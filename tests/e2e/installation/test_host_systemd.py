@@ -1,4 +1,4 @@
-"""13.30: a host's service under a real systemd."""
+"""A host's service under a real systemd."""
 
 import json
 from pathlib import Path

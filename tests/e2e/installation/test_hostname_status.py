@@ -1,4 +1,4 @@
-"""A hostname's status on two real gateways, with real DNS and a real CA (contract 16.18)."""
+"""A hostname's status on two real gateways, with real DNS and a real CA."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""13.29: hosts keep serving after the only gateway in their token is gone."""
+"""Hosts keep serving after the only gateway in their token is gone."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""An idle machine rarely wakes up, and still follows changes (contract 18.2)."""
+"""An idle machine rarely wakes up, and still follows changes."""
 
 import time
 from pathlib import Path

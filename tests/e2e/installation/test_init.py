@@ -1,4 +1,4 @@
-"""`smartgw init`, `backup` and `init --restore` with real servers (contract 18.10 to 18.13)."""
+"""`smartgw init`, `backup` and `init --restore` with real servers."""
 
 import contextlib
 import shutil

@@ -1,4 +1,4 @@
-"""18: `smartgw invite gateway` and the checks of `join`, `leave` and `remove`."""
+"""`smartgw invite gateway` and the checks of `join`, `leave` and `remove`."""
 
 import json
 import socket

@@ -1,4 +1,4 @@
-"""18: machines join, leave and are removed while the installation keeps serving."""
+"""Machines join, leave and are removed while the installation keeps serving."""
 
 import http.client
 import json
@@ -337,7 +337,7 @@ def assert_stops_as_removed(machine: InstalledMachine) -> None:
 
 
 def test_removed_machines_do_not_come_back(machines: list[InstalledMachine]) -> None:
-    """18.38: they stop although they are a majority and the survivor has replaced all its keys."""
+    """They stop although they are a majority and the survivor has replaced all its keys."""
     first, second, third = machines
     token = first.invite("--uses", "2")
     for machine in (second, third):

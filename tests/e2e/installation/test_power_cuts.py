@@ -1,4 +1,4 @@
-"""20.1: machines lose power, and with it their unsynced writes, while they are storing changes.
+"""Machines lose power, and with it their unsynced writes, while they are storing changes.
 
 `POWER_CUTS` sets the number of cuts. Run with `-s` to see each one.
 """
@@ -136,7 +136,7 @@ class Writer:
         """Also check a restarted gateway's disk cache, which is in use until NATS is back.
 
         The other gateways may apply a revocation late while they recover from the loss of a NATS
-        server (contract 20.3), so only `assert_intact` checks them.
+        server, so only `assert_intact` checks them.
         """
         cached = list(self.revoked.items())[-3:] if restarted else []
         deadline = time.monotonic() + START_TIMEOUT

@@ -1,4 +1,4 @@
-"""18.20-18.23: machines fail and NATS changes shape while a host announces itself on it."""
+"""Machines fail and NATS changes shape while a host announces itself on it."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""`smartgw gateways rotate` with real servers (contract 18)."""
+"""`smartgw gateways rotate` with real servers."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""11.5: shared settings, on machines that `smartgw init` and `smartgw join` set up."""
+"""Shared settings, on machines that `smartgw init` and `smartgw join` set up."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""18.50, 18.53: the gateways of a cluster share their rate limits without any configuration."""
+"""The gateways of a cluster share their rate limits without any configuration."""
 
 import http.client
 import os
@@ -64,7 +64,7 @@ def test_rate_limits_follow_the_machines(workers: str) -> None:
 
 
 def test_counts_survive_killed_workers_and_an_upgrade() -> None:
-    """6.6: new workers and the next generation continue with the same shared memory."""
+    """New workers and the next generation continue with the same shared memory."""
     with tempfile.TemporaryDirectory() as folder, InstalledMachine(Path(folder), "gw-1") as machine:
         machine.init("--workers", "2")
         machine.api.put("/api/v3/apps/shop?wait=10", {"limit": 3, "plain_http": True})

@@ -1,4 +1,4 @@
-"""`smartgw run` and `smartgw upgrade` with real servers (contract 18.1 to 18.7)."""
+"""`smartgw run` and `smartgw upgrade` with real servers."""
 
 import contextlib
 import json
@@ -150,7 +150,6 @@ def test_sighup_reloads_the_gateway(machine: InstalledMachine) -> None:
 
 
 def test_the_check_rejects_an_invalid_file(machine: InstalledMachine) -> None:
-    """18.8"""
     config = machine.directory.config
     original = config.read_text()
     config.write_text(f"oops = 1\n{original}")
@@ -196,7 +195,7 @@ def test_a_failed_upgrade_quotes_the_bind_error(machine: InstalledMachine) -> No
 
 
 def test_a_failing_task_is_reported_and_stops_nothing(machine: InstalledMachine) -> None:
-    """18.2: the membership cannot be saved, but NATS is still restarted and progress continues."""
+    """The membership cannot be saved, but NATS is still restarted and progress continues."""
     gateway = _gateway(machine)
     obstacle = machine.directory.managed / "membership.json.new"
     wait_until(lambda: "backup" in dict(machine.membership.machines[0].progress))
@@ -213,7 +212,7 @@ def test_a_failing_task_is_reported_and_stops_nothing(machine: InstalledMachine)
 
 
 def test_a_killed_supervisor_leaves_nothing_behind(machine: InstalledMachine) -> None:
-    """18.1, 18.3: the next supervisor starts, and stops the gateway before NATS."""
+    """The next supervisor starts, and stops the gateway before NATS."""
     children = _children(machine)
     machine.stop(signal.SIGKILL)
     wait_until(lambda: not any(map(alive, children)))
@@ -252,7 +251,6 @@ def test_a_machine_whose_record_disappears_stays_stopped(tmp_path: Path) -> None
 
 @pytest.mark.slow
 def test_a_machine_does_not_fill_an_empty_bucket(tmp_path: Path) -> None:
-    """18.5"""
     with InstalledMachine(tmp_path) as machine:
         machine.init()
         machine.stop()
@@ -266,7 +264,6 @@ def test_a_machine_does_not_fill_an_empty_bucket(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_machine_starts_while_the_others_are_down(tmp_path: Path) -> None:
-    """18.4"""
     with (
         InstalledMachine(tmp_path) as first,
         InstalledMachine(tmp_path, "gw-2", address="127.0.0.2") as second,
@@ -300,7 +297,6 @@ def test_the_gateway_is_restarted_and_reclaimed(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_failed_upgrade_changes_nothing(tmp_path: Path) -> None:
-    """18.7"""
     failing = {
         "new supervisor exited": "if 'run' in sys.orig_argv: os._exit(9)",
         "new gateway exited with code 9": "if 'serve' in sys.orig_argv: os._exit(9)",
@@ -323,7 +319,7 @@ def test_a_failed_upgrade_changes_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_an_upgrade_fails_no_request(tmp_path: Path) -> None:
-    """18.7: an upgrade to another environment, and then within the same one."""
+    """An upgrade to another environment, and then within the same one."""
     with InstalledMachine(tmp_path) as machine:
         machine.init()
         with tunnel_host(machine, tmp_path / "host.seed"), _without_failed_requests(machine):

@@ -46,7 +46,6 @@ def journal(gateway: SystemdMachine) -> str:
 def test_an_invalid_file_fails_a_reload_and_a_restart(
     operator: Operator, gateway: SystemdMachine
 ) -> None:
-    """18.8"""
     supervisor = gateway.show("smartgw", "MainPID")
     gateway.run(f"cp {CONFIG} good.toml && echo 'oops = 1' >> {CONFIG}")
     fail(operator, "systemctl reload smartgw")
@@ -81,7 +80,6 @@ def test_the_service_keeps_the_servers_that_the_operator_chose(gateway: SystemdM
 
 
 def test_a_start_fails_until_the_port_is_free(operator: Operator, gateway: SystemdMachine) -> None:
-    """18.8"""
     gateway.run("systemctl stop smartgw")
     gateway.start("echo $$ > app.pid && exec python -m http.server 80").wait_for("Serving HTTP")
     fail(operator, "systemctl start smartgw")
@@ -93,7 +91,6 @@ def test_a_start_fails_until_the_port_is_free(operator: Operator, gateway: Syste
 def test_the_service_starts_without_its_address(
     operator: Operator, gateway: SystemdMachine
 ) -> None:
-    """18.71"""
     original = gateway.address
     gateway.change_address("10.18.0.101")
     gateway.run(f"systemctl restart smartgw && systemctl reload smartgw && {REQUEST}")
@@ -109,7 +106,6 @@ def test_the_service_starts_without_its_address(
 def test_a_version_that_cannot_start_is_rolled_back(
     operator: Operator, gateway: SystemdMachine, state: str
 ) -> None:
-    """18.7"""
     install_package(operator, "gw-1", f"/opt/{state}")
     gateway.run(f"smartgw upgrade && rm /opt/{state}/lib/*/site-packages/checkout.pth")
     fail(operator, "systemctl restart smartgw")
@@ -121,7 +117,6 @@ def test_a_version_that_cannot_start_is_rolled_back(
 
 
 def test_hung_servers_are_restarted(operator: Operator, gateway: SystemdMachine) -> None:
-    """18.2"""
     operator.wait_until_served(PAGES)
     assert "killing it" not in journal(gateway)
     # The probes must not fill the log. A restart can interrupt a few real handshakes.
@@ -140,7 +135,6 @@ def test_hung_servers_are_restarted(operator: Operator, gateway: SystemdMachine)
 def test_the_watchdog_outlasts_an_upgrade_and_restarts_a_hung_supervisor(
     operator: Operator, gateway: SystemdMachine
 ) -> None:
-    """18.8"""
     assert gateway.show("smartgw", "WatchdogUSec") == "2min"
     override = "/etc/systemd/system/smartgw.service.d/watchdog.conf"
     operator.save("gw-1", override, "[Service]\nWatchdogSec=30\n")
@@ -157,7 +151,6 @@ def test_the_watchdog_outlasts_an_upgrade_and_restarts_a_hung_supervisor(
 
 
 def test_uninstalling_keeps_the_data(operator: Operator, gateway: SystemdMachine) -> None:
-    """18.9"""
     assert "smartgw run --install" in gateway.run("smartgw run --uninstall")
     fail(operator, "pgrep --uid smartgw")
     gateway.reboot()
@@ -189,7 +182,6 @@ def test_the_unit_for_manual_setups(operator: Operator, gateway: SystemdMachine)
 
 
 def test_leaving_after_uninstalling_deletes_the_data(gateway: SystemdMachine) -> None:
-    """18.9"""
     gateway.run(
         "smartgw run --uninstall && smartgw gateways leave --delete-installation apps.example.com"
     )

@@ -13,7 +13,6 @@ pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze")]
 
 
 def test_a_removed_machine_stays_stopped_and_says_why(tmp_path: Path) -> None:
-    """18.38"""
     with new_operator(tmp_path) as operator:
         operator.install()
         removed = operator.internet.add_systemd_machine("gw-2")

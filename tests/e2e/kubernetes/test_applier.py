@@ -1,4 +1,4 @@
-"""19.7 to 19.9: the objects of two Kubernetes clusters, applied to two real gateway clusters."""
+"""The objects of two Kubernetes clusters, applied to two real gateway clusters."""
 
 import asyncio
 from collections.abc import Iterator

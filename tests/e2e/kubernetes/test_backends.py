@@ -1,4 +1,4 @@
-"""19.11: backends with TLS and outside the cluster, with a real API server, agent and gateway."""
+"""Backends with TLS and outside the cluster, with a real API server, agent and gateway."""
 
 import json
 import ssl

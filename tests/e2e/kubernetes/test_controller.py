@@ -1,4 +1,4 @@
-"""19.1 to 19.9: `smartgw controller` with a real API server, pods, agent and gateway.
+"""`smartgw controller` with a real API server, pods, agent and gateway.
 
 Run with `-s` to see the measurements.
 """
@@ -429,7 +429,7 @@ def test_an_api_server_restart_changes_nothing(stack: Stack) -> None:
 
 
 def test_a_guard_that_waits_for_another_cluster_shows_in_the_status(stack: Stack) -> None:
-    """19.9: the other cluster is represented by the label that its controller would have set."""
+    """The other cluster is represented by the label that its controller would have set."""
     site = "site.shared.example.test"
     stack.api.apply(ingress("shared"))
     wait_served(stack, "shared")

@@ -1,4 +1,4 @@
-"""19.14 to 19.18: the controller's guards and tenants, on an installation that `init` made."""
+"""The controller's guards and tenants, on an installation that `init` made."""
 
 import asyncio
 import ssl
@@ -308,7 +308,7 @@ def test_the_token_keeps_a_former_tenant_while_it_has_records(controller: Contro
 
 
 def test_a_deleted_tenant_does_not_block_the_next_token(controller: Controller) -> None:
-    """18.48: otherwise, the token would expire for all the other tenants."""
+    """Otherwise, the token would expire for all the other tenants."""
     machine = controller.machine
     machine.api.put("/api/v3/tenants/gone", {})
     machine.api.delete("/api/v3/tenants/gone")

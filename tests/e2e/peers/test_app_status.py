@@ -1,4 +1,4 @@
-"""17.38: an app's status agrees with what clients see, at the gateways of every cluster."""
+"""An app's status agrees with what clients see, at the gateways of every cluster."""
 
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""14.11: daily and monthly budgets span clusters and remote gateways, and survive failures."""
+"""Daily and monthly budgets span clusters and remote gateways, and survive failures."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""Forwards avoid a gateway that has no host for an app while a sibling has one (contract 4.7)."""
+"""Forwards avoid a gateway that has no host for an app while a sibling has one."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ def host(clusters: Federation, hold: threading.Event) -> Iterator[Host]:
 
 
 def test_large_download_with_stalled_client(clusters: Federation, host: Host) -> None:
-    """3.6, 4.5: forward 96 MiB to a client that pauses reading."""
+    """Forward 96 MiB to a client that pauses reading."""
     entry, owner = clusters.gateways["c1"], clusters.gateways["c2"]
     for _ in range(3):
         download(entry, host, 32 * MIB, 0.3)
@@ -59,7 +59,7 @@ def test_large_download_with_stalled_client(clusters: Federation, host: Host) ->
 def test_large_upload_with_stalled_host(
     clusters: Federation, host: Host, hold: threading.Event
 ) -> None:
-    """3.6, 4.5: forward 96 MiB to a host that pauses reading."""
+    """Forward 96 MiB to a host that pauses reading."""
     entry, owner = clusters.gateways["c1"], clusters.gateways["c2"]
     for _ in range(3):
         upload_to_stalled_host(entry, host, 32 * MIB, hold, 0.3)

@@ -1,4 +1,4 @@
-"""4.15 to 4.17: moving an app between two clusters, one of which has two workers."""
+"""Moving an app between two clusters, one of which has two workers."""
 
 import json
 import threading

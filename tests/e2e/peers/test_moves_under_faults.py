@@ -1,4 +1,4 @@
-"""Moves an app back and forth between two clusters under load (contract 4.9 and 4.15 to 4.17).
+"""Moves an app back and forth between two clusters under load.
 
 Clients send numbered writes and reads through three gateways. Each cluster has a sidecar host and a
 tunnel host with write guards. Most moves lose a gateway or the command midway. The checker then

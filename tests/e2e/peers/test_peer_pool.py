@@ -66,7 +66,7 @@ def opened_peer_connections(gateway: Gateway) -> float:
 
 
 def test_owners_host_sees_original_client_address(clusters: Federation, app: str) -> None:
-    """4.2, 4.5: the request reaches the owner in one hop, with its hostname and client address."""
+    """The request reaches the owner in one hop, with its hostname and client address."""
     host = clusters.host("c2", app)
     raw_target = "/a%2Fb%27c%3Bd/%2520?x=%21&y=a+b&"
     for kind in ("GET", "DELETE", "OPTIONS", "PROPFIND"):
@@ -89,7 +89,7 @@ def test_owners_host_sees_original_client_address(clusters: Federation, app: str
 def test_maximum_size_request_head_can_be_forwarded(
     clusters: Federation, app: str, largest_part: str
 ) -> None:
-    """4.2, 3.11: forwarding does not push a maximum-size request head over the limit."""
+    """Forwarding does not push a maximum-size request head over the limit."""
     host = clusters.host("c2", app)
     if largest_part == "fields":
         head = f"GET / HTTP/1.1\r\nHost: {host.hostname}" + "\r\nX-A: 1" * 99
@@ -107,7 +107,7 @@ def test_maximum_size_request_head_can_be_forwarded(
 def test_maximum_size_response_head_can_be_forwarded(
     clusters: Federation, app: str, largest_part: str
 ) -> None:
-    """4.2, 3.11: forwarding does not push a maximum-size response head over the limit."""
+    """Forwarding does not push a maximum-size response head over the limit."""
 
     def behavior(connection: Connection, request: Request) -> None:
         head = b"HTTP/1.1 200 OK\r\nContent-Length: 0"
@@ -125,7 +125,7 @@ def test_maximum_size_response_head_can_be_forwarded(
 
 @pytest.mark.parametrize("cluster", ["c1", "c2"], ids=["forwarded", "direct"])
 def test_ipv6_client_address_is_preserved(clusters: Federation, app: str, cluster: str) -> None:
-    """4.5: the owner's host sees the client's address for both direct and forwarded requests."""
+    """The owner's host sees the client's address for both direct and forwarded requests."""
     host = clusters.host("c2", app)
     port = free_port()
     other = clusters.start(cluster, listen={"http": [f"[::1]:{port}", f"127.0.0.1:{free_port()}"]})
@@ -147,7 +147,7 @@ def test_ipv6_client_address_is_preserved(clusters: Federation, app: str, cluste
 
 
 def test_peer_connections_are_reused(clusters: Federation, app: str) -> None:
-    """4.5: 100 sequential requests open at most one peer connection."""
+    """100 sequential requests open at most one peer connection."""
     host = clusters.host("c2", app)
     gateway = clusters.gateways["c1"]
     gateway.request(host.hostname)
@@ -161,7 +161,7 @@ def test_peer_connections_are_reused(clusters: Federation, app: str) -> None:
 
 
 def test_bodies_trailers_and_interim_responses(clusters: Federation, app: str) -> None:
-    """3.5, 4.5: bodies, trailers and 1xx responses are handled the same as without forwarding."""
+    """Bodies, trailers and 1xx responses are handled the same as without forwarding."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 102 Processing\r\nLink: </a>\r\n\r\n")
@@ -193,7 +193,7 @@ def test_bodies_trailers_and_interim_responses(clusters: Federation, app: str) -
 
 
 def test_early_response_reaches_the_client(clusters: Federation, app: str) -> None:
-    """3.6, 4.5: an early 413 during a forwarded upload reaches the client (R21)."""
+    """An early 413 during a forwarded upload reaches the client (R21)."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.reply(b"too much", "413 Content Too Large", "Connection: close")
@@ -222,7 +222,7 @@ def _send_all(client: Downstream, size: int) -> None:
 
 
 def test_events_arrive_one_by_one(clusters: Federation, app: str) -> None:
-    """3.6, 4.5: forwarded server-sent events are not buffered."""
+    """Forwarded server-sent events are not buffered."""
     delivered = threading.Semaphore(0)
 
     def events(connection: Connection, request: Request) -> None:
@@ -248,7 +248,7 @@ def test_events_arrive_one_by_one(clusters: Federation, app: str) -> None:
 
 
 def test_websockets_are_forwarded(clusters: Federation, app: str) -> None:
-    """4.5: a forwarded WebSocket relays bytes in both directions until it is closed."""
+    """A forwarded WebSocket relays bytes in both directions until it is closed."""
 
     def behavior(connection: Connection, request: Request) -> None:
         accept_websocket(connection, request, b"first")
@@ -277,7 +277,7 @@ def test_websockets_are_forwarded(clusters: Federation, app: str) -> None:
 
 
 def test_client_disconnect_cancels_remote_request(clusters: Federation, app: str) -> None:
-    """3.6, 4.5: a client disconnect reaches the host in the other cluster."""
+    """A client disconnect reaches the host in the other cluster."""
     ended = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -293,7 +293,7 @@ def test_client_disconnect_cancels_remote_request(clusters: Federation, app: str
 
 
 def test_truncated_response_is_detectable(clusters: Federation, app: str) -> None:
-    """3.6, 4.5: the client can tell when a remote host dies in the middle of its response."""
+    """The client can tell when a remote host dies in the middle of its response."""
     delivered = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -367,7 +367,7 @@ IMPOSTORS = {
 
 @pytest.mark.parametrize("kind", IMPOSTORS)
 def test_unauthenticated_peer_gets_no_request(clusters: Federation, app: str, kind: str) -> None:
-    """4.5: no request is sent over a peer connection that failed authentication."""
+    """No request is sent over a peer connection that failed authentication."""
     if clusters.tls:
         pytest.skip("TLS shows the key before anything is asked")
     impostor = Impostor(IMPOSTORS[kind])
@@ -390,7 +390,7 @@ def test_unauthenticated_peer_gets_no_request(clusters: Federation, app: str, ki
 def test_tls_peer_with_wrong_key_gets_no_data(
     clusters: Federation, app: str, key_holder: str
 ) -> None:
-    """4.5: the sender verifies the peer's TLS key before sending any request bytes."""
+    """The sender verifies the peer's TLS key before sending any request bytes."""
     if not clusters.tls:
         pytest.skip("plain links have no certificate")
     key = UNLISTED_IDENTITY if key_holder == "unlisted" else clusters.key("c1")
@@ -409,7 +409,7 @@ def test_tls_peer_with_wrong_key_gets_no_data(
 
 
 def test_client_supplied_address_is_never_dialed(clusters: Federation, app: str) -> None:
-    """4.5: a client cannot make the gateway connect to an address that is not in the directory."""
+    """A client cannot make the gateway connect to an address that is not in the directory."""
     host = clusters.host("c2", app)
     listener = Impostor()
     address = f"127.0.0.1:{listener.port}"
@@ -442,7 +442,7 @@ def test_client_supplied_address_is_never_dialed(clusters: Federation, app: str)
 
 
 def test_listed_gateways_are_never_dialed_as_hosts(clusters: Federation, app: str) -> None:
-    """2.5: a host cannot use the address of a listed gateway, even one that is listed by name."""
+    """A host cannot use the address of a listed gateway, even one that is listed by name."""
     impostor = Impostor()
     name = f"{'https' if clusters.tls else 'http'}://localhost:{impostor.port}"
     clusters.update_directory(changed={"c2": {"gateways": [*clusters.urls["c2"], name]}})
@@ -471,7 +471,7 @@ def _host_status(clusters: Federation, host: Host) -> object:
 
 
 def test_unreachable_gateway_is_tried_last(clusters: Federation, app: str) -> None:
-    """4.5: a peer's failing gateways are tried last, so one gateway being down fails no request."""
+    """A peer's failing gateways are tried last, so one gateway being down fails no request."""
     host = clusters.host("c2", app)
     scheme = "https" if clusters.tls else "http"
     dead_url = f"{scheme}://127.0.0.1:{free_port()}"
@@ -495,7 +495,7 @@ def test_unreachable_gateway_is_tried_last(clusters: Federation, app: str) -> No
 
 
 def test_load_is_spread_across_peer_gateways(clusters: Federation, app: str) -> None:
-    """4.5: of two candidate gateways, the one with fewer outstanding requests is chosen."""
+    """Of two candidate gateways, the one with fewer outstanding requests is chosen."""
     second_port = free_port()
     second = clusters.start("c2", second_port)
     all_arrived = threading.Event()
@@ -526,7 +526,7 @@ def test_load_is_spread_across_peer_gateways(clusters: Federation, app: str) -> 
 
 @pytest.mark.parametrize("clusters", ["tls"], indirect=True)
 def test_burst_succeeds_when_peer_drops_handshakes(clusters: Federation, app: str) -> None:
-    """4.5: a gateway drops handshakes above its limit, yet every request gets a peer connection."""
+    """A gateway drops handshakes above its limit, yet every request gets a peer connection."""
 
     def hold(connection: Connection, request: Request) -> None:
         accept_websocket(connection, request)
@@ -556,7 +556,7 @@ def _accepted(gateway: Gateway) -> float:
 
 
 def test_removing_peer_stops_new_requests_but_not_streams(clusters: Federation, app: str) -> None:
-    """4.3, 4.5: a peer removed from the directory gets no new requests, but finishes
+    """A peer removed from the directory gets no new requests, but finishes
     its responses.
     """
     chunk = threading.Event()
@@ -586,7 +586,7 @@ def test_removing_peer_stops_new_requests_but_not_streams(clusters: Federation, 
 
 
 def test_key_rotation_with_overlap(clusters: Federation, app: str) -> None:
-    """4.3, 4.5: no request fails when the old and new keys are both listed during a rotation."""
+    """No request fails when the old and new keys are both listed during a rotation."""
     host = clusters.host("c2", app)
     gateway = clusters.gateways["c1"]
     current_key, next_key = clusters.key("c2"), UNLISTED_IDENTITY
@@ -600,7 +600,7 @@ def test_key_rotation_with_overlap(clusters: Federation, app: str) -> None:
 
 
 def test_workers_forward_and_receive(tmp_path: Path) -> None:
-    """11.1, 4.5: every worker opens and accepts its own peer connections, including over TLS."""
+    """Every worker opens and accepts its own peer connections, including over TLS."""
     workers = {"processes": {"workers": 2}}
     with Federation(tmp_path, ("c1", "c2"), tls=("c2",), settings=workers) as federation:
         host = federation.host("c2", federation.app("c2"))

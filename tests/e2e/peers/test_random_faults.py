@@ -206,7 +206,7 @@ def _canary() -> Iterator[tuple[int, list[object]]]:
 
 
 def test_failover_is_safe_under_random_faults(tmp_path: Path) -> None:
-    """5: writes run at most once and only in the owner cluster, no request takes two hops, errors
+    """Writes run at most once and only in the owner cluster, no request takes two hops, errors
     report correctly whether a write was sent, and no address outside the directory is contacted.
     """
     with _canary() as (canary, called):

@@ -144,7 +144,7 @@ def assert_refused(answer: RawResponse) -> None:
 def test_host_sees_original_client_address(
     receiver: Receiver, tls: bool, client: str, scheme: bytes
 ) -> None:
-    """4.5: the owner's host sees the original client's IPv4 or IPv6 address."""
+    """The owner's host sees the original client's IPv4 or IPv6 address."""
     host, accepted_before = receiver.host, receiver.count("smartgw_forward_tokens_accepted_total")
     with receiver.forwarder(tls=tls) as peer:
         peer.open()
@@ -158,14 +158,14 @@ def test_host_sees_original_client_address(
             assert fields["x-forwarded-proto"] == scheme.decode()
             assert fields["x-forwarded-host"] == host.hostname
             assert fields["forwarded"].startswith(f"for={expected};")
-            # 3.5: Via is appended to, never replaced.
+            # Via is appended to, never replaced.
             assert fields["via"] == "1.1 c2, 1.1 c1"
             assert fields["x-request-id"] == "fw-1"
     assert receiver.count("smartgw_forward_tokens_accepted_total") == accepted_before + 2
 
 
 def test_client_forwarding_headers_cannot_override_token(receiver: Receiver) -> None:
-    """3.5, 4.5: the X-Forwarded-* headers of a forwarded request are built only from its token."""
+    """The X-Forwarded-* headers of a forwarded request are built only from its token."""
     host = receiver.host
     with receiver.forwarder() as peer:
         value = peer.open().token_header(peer.next_token(host.app), host.hostname)
@@ -182,7 +182,7 @@ def test_client_forwarding_headers_cannot_override_token(receiver: Receiver) -> 
 
 
 def test_forwarded_write_with_body(receiver: Receiver) -> None:
-    """4.5: all methods are forwarded the same way, and bodies are streamed."""
+    """All methods are forwarded the same way, and bodies are streamed."""
     host = receiver.host
     with receiver.forwarder() as peer:
         value = peer.open().token_header(peer.next_token(host.app), host.hostname, "/up", "POST")
@@ -197,7 +197,7 @@ def test_forwarded_write_with_body(receiver: Receiver) -> None:
 
 
 def test_peer_connections_are_exempt_from_per_address_limit(receiver: Receiver) -> None:
-    """3.11, 4.5: peer connections carry many clients, so the per-address limit does not apply."""
+    """Peer connections carry many clients, so the per-address limit does not apply."""
     gateway = receiver.start(limits={"connections_per_address": 4})
     host = receiver.host
     receiver.cluster.wait_healthy(host)
@@ -217,7 +217,7 @@ def test_peer_connections_are_exempt_from_per_address_limit(receiver: Receiver) 
 
 
 def test_hundreds_of_concurrent_handshakes(receiver: Receiver) -> None:
-    """3.11: a peer's concurrent handshakes are limited only by file descriptors. They use no client
+    """A peer's concurrent handshakes are limited only by file descriptors. They use no client
     slots, and a flood from another address evicts only that address's handshakes.
     """
     gateway = receiver.start(limits={"connections": 8})
@@ -246,7 +246,7 @@ def test_hundreds_of_concurrent_handshakes(receiver: Receiver) -> None:
 
 
 def test_token_outside_peer_connection_is_ignored(receiver: Receiver) -> None:
-    """4.5: a client cannot use a token to pin itself to a non-owner or to charge someone else."""
+    """A client cannot use a token to pin itself to a non-owner or to charge someone else."""
     host, before = receiver.host, receiver.rejected_tokens("no_peer_connection")
     with receiver.forwarder() as peer, receiver.forwarder() as client:
         value = peer.open().token_header(peer.next_token(host.app), host.hostname)
@@ -259,7 +259,7 @@ def test_token_outside_peer_connection_is_ignored(receiver: Receiver) -> None:
     "replay_target", ["same link", "other link", "after 1 s", "sister process"]
 )
 def test_a_replayed_forward_is_refused(receiver: Receiver, replay_target: str) -> None:
-    """4.5: a forward cannot be replayed, either to the same process or to a sibling."""
+    """A forward cannot be replayed, either to the same process or to a sibling."""
     host = receiver.host
     sibling = receiver.start() if replay_target == "sister process" else None
     if sibling is not None:
@@ -287,7 +287,7 @@ def test_a_replayed_forward_is_refused(receiver: Receiver, replay_target: str) -
 
 @pytest.mark.parametrize("shift", [-61_000, -31_000, 31_000, 61_000])
 def test_forward_outside_time_window_is_rejected(receiver: Receiver, shift: int) -> None:
-    """4.5: the timestamp must be within ±30 s, so a forward delayed by 61 s is rejected."""
+    """The timestamp must be within ±30 s, so a forward delayed by 61 s is rejected."""
     host, before = receiver.host, receiver.rejected_tokens("stale")
     with receiver.forwarder() as peer:
         token = peer.open().next_token(host.app)
@@ -306,7 +306,7 @@ def test_forward_outside_time_window_is_rejected(receiver: Receiver, shift: int)
 
 @pytest.mark.parametrize("altered_part", ["method", "target", "host"])
 def test_token_is_bound_to_its_request(receiver: Receiver, altered_part: str) -> None:
-    """4.5: the MAC covers the method, authority and target."""
+    """The MAC covers the method, authority and target."""
     host, before = receiver.host, receiver.rejected_tokens("bad_mac")
     second = receiver.cluster.host()
     with receiver.forwarder() as peer:
@@ -321,7 +321,7 @@ def test_token_is_bound_to_its_request(receiver: Receiver, altered_part: str) ->
 
 
 def test_flipping_any_token_bit_invalidates_it(receiver: Receiver) -> None:
-    """4.5: flipping any bit of the client, audience, app, epoch, budget, counter or MAC invalidates
+    """Flipping any bit of the client, audience, app, epoch, budget, counter or MAC invalidates
     it.
     """
     host = receiver.host
@@ -348,7 +348,7 @@ def test_flipping_any_token_bit_invalidates_it(receiver: Receiver) -> None:
 def test_malformed_token_is_rejected_from_peers_and_ignored_from_clients(
     receiver: Receiver, value: bytes
 ) -> None:
-    """4.5: a peer must send a valid token, whereas a token from a client is simply ignored."""
+    """A peer must send a valid token, whereas a token from a client is simply ignored."""
     hostname = receiver.host.hostname
     with receiver.forwarder() as peer, receiver.forwarder() as client:
         client.send(value, hostname)
@@ -358,7 +358,7 @@ def test_malformed_token_is_rejected_from_peers_and_ignored_from_clients(
 
 
 def test_peer_request_without_token_is_rejected_and_not_charged(receiver: Receiver) -> None:
-    """4.5: the request is never attributed to the peer gateway, whose address all clients would
+    """The request is never attributed to the peer gateway, whose address all clients would
     share.
     """
     gateway = receiver.start(rate_limits={"requests": 5, "unknown_hostname_requests": 5})
@@ -384,7 +384,7 @@ def test_peer_request_without_token_is_rejected_and_not_charged(receiver: Receiv
 
 
 def test_duplicate_token_headers_are_rejected(receiver: Receiver) -> None:
-    """4.5: a forward must have exactly one token header."""
+    """A forward must have exactly one token header."""
     host, before = receiver.host, receiver.rejected_tokens("multiple_tokens")
     with receiver.forwarder() as peer:
         value = peer.open().token_header(peer.next_token(host.app), host.hostname)
@@ -397,7 +397,7 @@ def test_duplicate_token_headers_are_rejected(receiver: Receiver) -> None:
 
 
 def test_token_header_may_appear_in_any_position(receiver: Receiver) -> None:
-    """4.5: Smart Gateway sends the token header first, but accepts it in any position."""
+    """Smart Gateway sends the token header first, but accepts it in any position."""
     host = receiver.host
     with receiver.forwarder() as peer:
         value = peer.open().token_header(peer.next_token(host.app), host.hostname)
@@ -406,7 +406,7 @@ def test_token_header_may_appear_in_any_position(receiver: Receiver) -> None:
 
 
 def test_token_with_wrong_key_is_rejected(receiver: Receiver) -> None:
-    """4.5: a token is rejected if its key is unlisted or it is addressed to another cluster."""
+    """A token is rejected if its key is unlisted or it is addressed to another cluster."""
     host, before = receiver.host, receiver.rejected_tokens("unknown_key")
     with receiver.forwarder() as peer:
         peer.open()
@@ -433,7 +433,7 @@ def test_token_with_wrong_key_is_rejected(receiver: Receiver) -> None:
 
 
 def test_unauthenticated_handshake_gets_generic_reserved_path_error(receiver: Receiver) -> None:
-    """3.1, 4.5: a client without a listed cluster's key learns nothing from the response."""
+    """A client without a listed cluster's key learns nothing from the response."""
     host = receiver.host
     refused = 'smartgw_peer_connections_rejected_total{reason="unknown_key"}'
     before = receiver.count(refused)
@@ -467,7 +467,7 @@ def test_unauthenticated_handshake_gets_generic_reserved_path_error(receiver: Re
 def test_only_valid_handshake_opens_peer_connection(
     receiver: Receiver, method: str, path: str, body: str
 ) -> None:
-    """3.1: the reserved path accepts only a valid handshake and otherwise returns 404."""
+    """The reserved path accepts only a valid handshake and otherwise returns 404."""
     host = receiver.host
     with receiver.forwarder() as peer:
         value = hello(peer.ring, "c1", HELLO_NONCE)
@@ -481,7 +481,7 @@ def test_only_valid_handshake_opens_peer_connection(
 
 
 def test_handshake_is_bound_to_its_connection(receiver: Receiver) -> None:
-    """4.5: each connection gets one unique nonce when it is opened."""
+    """Each connection gets one unique nonce when it is opened."""
     with receiver.forwarder() as cluster_id, receiver.forwarder() as other:
         first, second = cluster_id.open().handshake, other.open().handshake
         assert first is not None
@@ -491,7 +491,7 @@ def test_handshake_is_bound_to_its_connection(receiver: Receiver) -> None:
 
 
 def test_tls_peer_connection_uses_cluster_key(receiver: Receiver) -> None:
-    """4.5: TLS uses the cluster's identity key, which the directory pins."""
+    """TLS uses the cluster's identity key, which the directory pins."""
     with receiver.forwarder(tls=True) as peer:
         expected = peer.tls.getpeercert(binary_form=True)
         assert expected is not None
@@ -514,7 +514,7 @@ def test_tls_peer_connection_uses_cluster_key(receiver: Receiver) -> None:
 
 @pytest.mark.parametrize("state", ["gone", "not listed"])
 def test_removed_clusters_connections_are_closed(receiver: Receiver, state: str) -> None:
-    """4.5: removing a cluster from the directory closes its peer connections and their requests.
+    """Removing a cluster from the directory closes its peer connections and their requests.
     Other clusters are unaffected.
     """
 
@@ -563,7 +563,7 @@ def test_removed_clusters_connections_are_closed(receiver: Receiver, state: str)
 
 
 def test_key_rotation_with_overlap(receiver: Receiver) -> None:
-    """4.3: a cluster can list two public keys for rotation, and both are accepted."""
+    """A cluster can list two public keys for rotation, and both are accepted."""
     host, next_key = receiver.host, cluster_key("c2-next")
     current_key = cluster_key("c2")
     with receiver.forwarder() as before:
@@ -590,7 +590,7 @@ def test_key_rotation_with_overlap(receiver: Receiver) -> None:
 
 
 def test_last_known_keys_are_used_when_directory_is_unavailable(receiver: Receiver) -> None:
-    """4.3: the last known keys keep verifying forwards until a newer directory replaces them."""
+    """The last known keys keep verifying forwards until a newer directory replaces them."""
     host = receiver.host
     gateway = receiver.start(
         peers={"file": str(receiver.file), "poll_interval": 0.2, "grace_period": 0.5}
@@ -619,7 +619,7 @@ def test_last_known_keys_are_used_when_directory_is_unavailable(receiver: Receiv
 
 
 def test_remaining_deadline_is_enforced(receiver: Receiver) -> None:
-    """5.1: the forward carries the remaining deadline, and the receiver enforces it."""
+    """The forward carries the remaining deadline, and the receiver enforces it."""
 
     def hang(connection: Any) -> None:
         connection.head()

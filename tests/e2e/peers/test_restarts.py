@@ -1,4 +1,4 @@
-"""5.7: requests that nothing else can serve wait for a host that is restarting."""
+"""Requests that nothing else can serve wait for a host that is restarting."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""A gateway without a tunnel to an app's hosts forwards to a sibling (contract 4.20)."""
+"""A gateway without a tunnel to an app's hosts forwards to a sibling."""
 
 import json
 import socket

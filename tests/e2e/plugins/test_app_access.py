@@ -1,4 +1,4 @@
-"""17.12: an app's `access` agrees with what requests without a credential get."""
+"""An app's `access` agrees with what requests without a credential get."""
 
 import json
 from collections.abc import Iterator

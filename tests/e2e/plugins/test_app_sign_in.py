@@ -1,4 +1,4 @@
-"""10.8: the `sign_in` plugin on real gateways, which are behind a proxy that terminates TLS."""
+"""The `sign_in` plugin on real gateways, which are behind a proxy that terminates TLS."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""15.13 over real sockets: which responses are compressed, and that compression is lossless."""
+"""Over real sockets: which responses are compressed, and that compression is lossless."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def fetch(plugged: PluginGateway, host: Host) -> Callable[..., RawResponse]:
 
 @pytest.mark.parametrize("coding", DECOMPRESSORS)
 def test_a_text_is_compressed(fetch: Callable[..., RawResponse], coding: str) -> None:
-    """15.13: the body decompresses to the app's exact bytes, and the headers describe
+    """The body decompresses to the app's exact bytes, and the headers describe
     the encoding.
     """
     answer = fetch("text.html", coding)
@@ -97,7 +97,7 @@ def test_a_text_is_compressed(fetch: Callable[..., RawResponse], coding: str) ->
 def test_ineligible_responses_are_not_compressed(
     fetch: Callable[..., RawResponse], path: str, varies: bool
 ) -> None:
-    """15.13: a response stays uncompressed if it is an event stream or not text, sets a cookie, or
+    """A response stays uncompressed if it is an event stream or not text, sets a cookie, or
     has no-transform.
     """
     answer = fetch(path, BROWSER_ENCODINGS)
@@ -142,13 +142,13 @@ def test_head_and_revalidation(fetch: Callable[..., RawResponse]) -> None:
 def test_the_app_gets_its_own_etags_back(
     fetch: Callable[..., RawResponse], host: Host, method: str, name: str, sent: str, received: str
 ) -> None:
-    """15.13: conditional requests work, but never match a cached copy in another encoding."""
+    """Conditional requests work, but never match a cached copy in another encoding."""
     fetch("text.html", "gzip", f"{name}: {sent}", method=method)
     assert host.upstream.requests[-1].header(name.lower()) == received
 
 
 def test_compression_over_http2(plugged: PluginGateway, host: Host) -> None:
-    """3.12: plugins work the same for every HTTP version."""
+    """Plugins work the same for every HTTP version."""
     with Http2Client(plugged.gateway, host.hostname) as client:
         answer = client.read_response(
             client.request("/text.html", "GET", ("accept-encoding", "br"))
@@ -158,7 +158,7 @@ def test_compression_over_http2(plugged: PluginGateway, host: Host) -> None:
 
 
 def test_encoder_memory_is_bounded(fetch: Callable[..., RawResponse]) -> None:
-    """3.11: clients that do not read their responses cannot exceed the encoder limit."""
+    """Clients that do not read their responses cannot exceed the encoder limit."""
     encoders = [new_encoder(b"gzip") for _ in range(MAX_ENCODERS)]
     assert None not in encoders
     assert new_encoder(b"gzip") is None
@@ -173,7 +173,7 @@ def test_encoder_memory_is_bounded(fetch: Callable[..., RawResponse]) -> None:
 async def test_browser_decompresses_response(
     plugged: PluginGateway, host: Host, chromium: Chromium
 ) -> None:
-    """15.13: Chromium decodes the app's exact text, which was compressed only once."""
+    """Chromium decodes the app's exact text, which was compressed only once."""
     url = f"http://{host.app}.{BROWSER_DOMAIN}:{plugged.gateway.port}/text.plain"
     script = f"""
         fetch("{url}").then(async response => [
@@ -191,7 +191,7 @@ async def test_browser_decompresses_response(
 
 
 def test_curl_decompresses_response(plugged: PluginGateway, host: Host) -> None:
-    """15.13: curl decodes the app's exact text."""
+    """curl decodes the app's exact text."""
     curl = find_binary("curl")
     command = [curl, "--silent", "--compressed", "--write-out", "%{size_download}"]
     url = f"http://127.0.0.1:{plugged.gateway.port}/text.plain"
@@ -203,7 +203,7 @@ def test_curl_decompresses_response(plugged: PluginGateway, host: Host) -> None:
 
 
 def test_compressed_response_is_streamed(plugged: PluginGateway) -> None:
-    """3.6: each chunk of a compressed response is flushed before the next one arrives."""
+    """Each chunk of a compressed response is flushed before the next one arrives."""
 
     def talk(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n")

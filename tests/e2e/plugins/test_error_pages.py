@@ -1,4 +1,4 @@
-"""3.10 and 15.13: which clients get which error page."""
+"""Which clients get which error page."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""10.4: `explain` agrees with real requests, for every plugin."""
+"""`explain` agrees with real requests, for every plugin."""
 
 import json
 from base64 import b64encode

@@ -1,4 +1,4 @@
-"""15.13 over real sockets: placeholders, name patterns, CORS, caching and client matches."""
+"""Over real sockets: placeholders, name patterns, CORS, caching and client matches."""
 
 import json
 from base64 import b64encode

@@ -140,7 +140,7 @@ def site(gateway: Gateway) -> Site:
 
 
 def test_a_cookie_covers_the_base_domain_until_another_tenant_uses_it(site: Site) -> None:
-    """3.5: login servers such as Authelia share their session with the whole domain."""
+    """Login servers such as Authelia share their session with the whole domain."""
     site.add({"/": "web"}, {})
     site.serve()
     cookie = f"session=1; Domain={BASE_DOMAIN}"

@@ -1,4 +1,4 @@
-"""15.13 over real sockets: how the built-in plugins affect requests and responses."""
+"""Over real sockets: how the built-in plugins affect requests and responses."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def received_headers(answer: RawResponse) -> dict[str, list[str]]:
 
 
 def test_headers_plugin(plugged: PluginGateway) -> None:
-    """15.13: headers are set, added, defaulted and removed, however the client spells them."""
+    """Headers are set, added, defaulted and removed, however the client spells them."""
     request = {
         "set": {"X-User": "gateway"},
         "add": {"X-Tag": "b"},
@@ -74,7 +74,7 @@ def test_headers_plugin(plugged: PluginGateway) -> None:
 
 
 def test_response_header_is_set_on_every_response(plugged: PluginGateway) -> None:
-    """15.13: responses go through the plugins in reverse order, including errors and plugin
+    """Responses go through the plugins in reverse order, including errors and plugin
     responses.
     """
     secure = {"headers": {"response": {"set": {"X-Frame-Options": "DENY"}, "remove": ["X-Own"]}}}
@@ -93,7 +93,7 @@ def test_response_header_is_set_on_every_response(plugged: PluginGateway) -> Non
 
 
 def test_plugin_can_respond_directly(plugged: PluginGateway) -> None:
-    """15.13: the first plugin that responds wins, and the request never reaches the app."""
+    """The first plugin that responds wins, and the request never reaches the app."""
     local = {"respond": {"status": 418, "body": "<h1>Closed", "retry_after": 60}}
     others = {"respond": {"except": ["127.0.0.0/8"]}}
     moved = {"redirect": {"to": "/new{rest}{query}", "status": 308}}
@@ -118,7 +118,7 @@ def test_plugin_can_respond_directly(plugged: PluginGateway) -> None:
 
 
 def test_redirect_location_cannot_be_manipulated(plugged: PluginGateway) -> None:
-    """15.13: a client's path cannot redirect to another site or add a query parameter."""
+    """A client's path cannot redirect to another site or add a query parameter."""
     rows = {
         "{rest}": [("//evil.example", "/evil.example"), ("/\\evil.example", "/evil.example")],
         "/{id}{query}": [("?a=//b", "/7&?a=//b"), ("", "/7&")],
@@ -145,7 +145,7 @@ def test_redirect_location_cannot_be_manipulated(plugged: PluginGateway) -> None
 
 
 def test_a_large_body_is_refused(plugged: PluginGateway) -> None:
-    """15.13: the body is rejected up front by its Content-Length, or as soon as it exceeds the
+    """The body is rejected up front by its Content-Length, or as soon as it exceeds the
     limit.
     """
     host = plugged.app([{"body_limit": {"max_bytes": 1_000}}])
@@ -163,7 +163,7 @@ def test_a_large_body_is_refused(plugged: PluginGateway) -> None:
 
 
 def test_timeout_and_error_page(plugged: PluginGateway) -> None:
-    """15.13: a route can have its own timeout and a custom error page."""
+    """A route can have its own timeout and a custom error page."""
 
     def never_respond(connection: Connection, request: Request) -> None:
         connection.receive()
@@ -176,7 +176,7 @@ def test_timeout_and_error_page(plugged: PluginGateway) -> None:
 
 
 def test_basic_auth(plugged: PluginGateway) -> None:
-    """15.13: without the correct name and password, the response is a 401 with a realm."""
+    """Without the correct name and password, the response is a 401 with a realm."""
     hashed = hash_password("sésame".encode(), os.urandom(16))
     host = plugged.app([{"basic_auth": {"users": {"anna": hashed}, "realm": "staging"}}])
 
@@ -194,7 +194,7 @@ def test_basic_auth(plugged: PluginGateway) -> None:
 
 
 def test_rate_limit_plugin(plugged: PluginGateway) -> None:
-    """15.13: the limit is per caller, and routes that use the same plugin entry share it."""
+    """The limit is per caller, and routes that use the same plugin entry share it."""
     limit = {"rate_limit": {"requests": 3, "window": 3_600}}
     routes = [
         {"name": name, "match": [{"path": f"/{name}"}], "plugins": [limit]} for name in ("a", "b")
@@ -212,7 +212,7 @@ def test_rate_limit_plugin(plugged: PluginGateway) -> None:
 
 
 def test_limits_with_many_windows(plugged: PluginGateway) -> None:
-    """15.13: each limit is counted separately, regardless of how many window sizes there are."""
+    """Each limit is counted separately, regardless of how many window sizes there are."""
     routes = [
         {
             "name": f"r{number}",
@@ -229,7 +229,7 @@ def test_limits_with_many_windows(plugged: PluginGateway) -> None:
 
 
 def test_rate_limit_is_shared_across_workers(tmp_path: Path) -> None:
-    """15.13: like the limits in section 6, the count is exact and shared: two processes admit 5 in
+    """Like the limits in section 6, the count is exact and shared: two processes admit 5 in
     total.
     """
     with Valkey() as valkey:
@@ -271,7 +271,7 @@ def service() -> Iterator[Upstream]:
 
 
 def test_forward_auth_allows_or_denies(plugged: PluginGateway, service: Upstream) -> None:
-    """15.13: a 2xx admits the request with the configured headers. Other responses go to the
+    """A 2xx admits the request with the configured headers. Other responses go to the
     client.
     """
     auth = {"url": f"http://127.0.0.1:{service.port}/verify?a=b", "copy_headers": ["Remote-User"]}
@@ -298,7 +298,7 @@ def test_forward_auth_allows_or_denies(plugged: PluginGateway, service: Upstream
 def test_ambiguous_path_is_not_sent_to_auth_service(
     plugged: PluginGateway, service: Upstream, path: str
 ) -> None:
-    """15.7: an ambiguous path is not sent to the auth service, which might misread it."""
+    """An ambiguous path is not sent to the auth service, which might misread it."""
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
     host, before = plugged.app([auth]), len(service.requests)
     answer = send_request(plugged, host, path, "Cookie: session=1")
@@ -310,7 +310,7 @@ def test_ambiguous_path_is_not_sent_to_auth_service(
 def test_auth_service_gets_no_spoofed_request_headers(
     plugged: PluginGateway, service: Upstream
 ) -> None:
-    """15.13: client-supplied headers that describe the request never reach the auth service.
+    """Client-supplied headers that describe the request never reach the auth service.
 
     Authelia prefers such headers to the gateway's, and trusted proxies relay them from clients.
     """
@@ -322,7 +322,7 @@ def test_auth_service_gets_no_spoofed_request_headers(
 
 
 def test_auth_service_written_for_nginx(plugged: PluginGateway) -> None:
-    """15.13: the service gets the true X-Original-*, and only its 401 redirects to `sign_in`."""
+    """The service gets the true X-Original-*, and only its 401 redirects to `sign_in`."""
 
     def refuse(connection: Connection, request: Request) -> None:
         status = "403 Forbidden" if request.header("cookie") else "401 Unauthorized"
@@ -348,7 +348,7 @@ def test_auth_service_written_for_nginx(plugged: PluginGateway) -> None:
 
 
 def test_websocket_with_forward_auth(plugged: PluginGateway, service: Upstream) -> None:
-    """15.13: only authenticated clients can open a WebSocket."""
+    """Only authenticated clients can open a WebSocket."""
     auth = {"forward_auth": {"url": f"http://127.0.0.1:{service.port}"}}
     host = plugged.app([auth], per_request(accept_websocket))
     handshake = HANDSHAKE.format(hostname=host.hostname).encode()
@@ -360,7 +360,7 @@ def test_websocket_with_forward_auth(plugged: PluginGateway, service: Upstream) 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:1", "http://192.0.2.1", "http://127.0.0.1:{}"])
 def test_forward_auth_fails_closed(plugged: PluginGateway, url: str) -> None:
-    """15.13: an unreachable service results in a 503, as does a forbidden address such as the
+    """An unreachable service results in a 503, as does a forbidden address such as the
     gateway's.
     """
     url = url.format(plugged.gateway.internal_port)
@@ -375,7 +375,7 @@ def test_forward_auth_fails_closed(plugged: PluginGateway, url: str) -> None:
 
 @pytest.mark.parametrize("answer", ["101 Switching", "600 Odd", "200 OK\r\nRemote-User: a\x01"])
 def test_invalid_auth_service_response_is_rejected(plugged: PluginGateway, answer: str) -> None:
-    """15.13: a non-final or invalid status and control characters in headers are rejected."""
+    """A non-final or invalid status and control characters in headers are rejected."""
     raw_response = f"HTTP/1.1 {answer}\r\nContent-Length: 0\r\n\r\n".encode()
     service = Upstream(per_request(lambda connection, _: connection.send(raw_response)))
     url = f"http://127.0.0.1:{service.port}"
@@ -386,7 +386,7 @@ def test_invalid_auth_service_response_is_rejected(plugged: PluginGateway, answe
 
 
 def test_operators_see_why_a_login_service_fails(plugged: PluginGateway) -> None:
-    """17.8, 17.10: `explain` and `status` show the cause."""
+    """`explain` and `status` show the cause."""
     host = plugged.app([{"forward_auth": {"url": "http://127.0.0.1:1"}}])
 
     def reported(path: str) -> bool:
@@ -398,7 +398,7 @@ def test_operators_see_why_a_login_service_fails(plugged: PluginGateway) -> None
 
 
 def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: PluginGateway) -> None:
-    """15.13: `limits.header_line_bytes` limits login service headers, and the error names it."""
+    """`limits.header_line_bytes` limits login service headers, and the error names it."""
 
     def grant(connection: Connection, request: Request) -> None:
         connection.reply(b"", "202 Accepted", "X-Token: " + "t" * int(request.raw_target[1:]))
@@ -414,7 +414,7 @@ def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: PluginGate
 
 
 def test_proxy_credentials_are_between_client_and_login_service(plugged: PluginGateway) -> None:
-    """15.13: the service receives Proxy-Authorization and may request it. The app never sees it."""
+    """The service receives Proxy-Authorization and may request it. The app never sees it."""
 
     def check(connection: Connection, request: Request) -> None:
         if request.header("proxy-authorization") == "Basic YTpi":
@@ -436,7 +436,7 @@ def test_proxy_credentials_are_between_client_and_login_service(plugged: PluginG
 
 
 def test_access_log_shows_original_request(plugged: PluginGateway) -> None:
-    """11.3: a plugin changes the request that the app receives, but not the logged request."""
+    """A plugin changes the request that the app receives, but not the logged request."""
     changes = [
         {"rewrite": {"to": "/inner{path}"}},
         {"headers": {"request": {"set": {"User-Agent": "gateway"}}}},
@@ -455,7 +455,7 @@ def log_entry(log: Path, request_id: str) -> dict[str, Any]:
 
 
 def test_path_variable_cannot_cause_path_traversal(plugged: PluginGateway) -> None:
-    """15.7: `v..;` is not a dot segment, but lenient hosts treat the part that a rewrite captures
+    """`v..;` is not a dot segment, but lenient hosts treat the part that a rewrite captures
     as one.
     """
     rewrite = {"rewrite": {"to": "/public/{n}{rest}"}}
@@ -466,7 +466,7 @@ def test_path_variable_cannot_cause_path_traversal(plugged: PluginGateway) -> No
 
 
 def test_evicting_auth_service_does_not_abort_pending_check(plugged: PluginGateway) -> None:
-    """15.13: an app with more auth services than the gateway caches does not break other apps'
+    """An app with more auth services than the gateway caches does not break other apps'
     checks.
     """
     may_answer = threading.Event()
@@ -495,7 +495,7 @@ def test_evicting_auth_service_does_not_abort_pending_check(plugged: PluginGatew
 
 
 def test_concurrent_requests_with_same_password(plugged: PluginGateway) -> None:
-    """15.13: a browser requests all of a page's assets before the first password check has
+    """A browser requests all of a page's assets before the first password check has
     finished.
     """
     host = plugged.app([{"basic_auth": {"users": {"a": hash_password(b"b", os.urandom(16))}}}])
@@ -508,7 +508,7 @@ def test_concurrent_requests_with_same_password(plugged: PluginGateway) -> None:
 
 
 def test_sign_in_needs_a_provider(plugged: PluginGateway) -> None:
-    """10.8: nobody could sign in, so the plugin is rejected wherever it is written."""
+    """Nobody could sign in, so the plugin is rejected wherever it is written."""
     plugged.put("no-provider", "", {})
     body = {"plugins": [{"sign_in": {"groups": ["staff"]}}]}
     for path in ("apps/no-provider/rules", "policies/staff", "plugins"):

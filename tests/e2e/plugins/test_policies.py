@@ -1,4 +1,4 @@
-"""Named policies on real gateways (contract 15.17)."""
+"""Named policies on real gateways."""
 
 import json
 from collections.abc import Iterator
@@ -47,7 +47,7 @@ def expect_reason(platform: Platform, app: str, reason: str, *, present: bool = 
 
 
 def test_a_write_cannot_name_a_missing_policy(platform: Platform) -> None:
-    """15.17: a typing mistake does not take a working app down."""
+    """A typing mistake does not take a working app down."""
     expect(platform.gateway, "blog", 200)
     rules = {"routes": [{"name": "all", "plugins": [{"policy": "typo"}]}]}
     for method, path, body in (
@@ -63,7 +63,7 @@ def test_a_write_cannot_name_a_missing_policy(platform: Platform) -> None:
 
 
 def test_a_missing_policy_closes_a_kubernetes_site(platform: Platform) -> None:
-    """15.17: rejecting the controller's rules would leave the old ones unguarded."""
+    """Rejecting the controller's rules would leave the old ones unguarded."""
     site = f"{SITE_PREFIX}late"
     put(platform, f"apps/{site}", {"label": "late", "plain_http": True})
     rules = {"plugins": [{"policy": "late"}, {"respond": {"status": 200}}]}
@@ -76,7 +76,7 @@ def test_a_missing_policy_closes_a_kubernetes_site(platform: Platform) -> None:
 
 
 def test_an_app_follows_its_policy(platform: Platform) -> None:
-    """15.17: changes and rollbacks of a policy reach the app."""
+    """Changes and rollbacks of a policy reach the app."""
     gateway = platform.gateway
     put(platform, "policies/staff", OFFICE)
     put(platform, "apps/wiki", {"policy": "staff"})
@@ -102,7 +102,7 @@ def test_an_app_follows_its_policy(platform: Platform) -> None:
 def test_a_route_uses_a_policy_from_a_file(
     platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """15.17: the policy guards only its route, under every spelling of the path."""
+    """The policy guards only its route, under every spelling of the path."""
 
     def run(*words: str) -> int:
         return main(["policies", *words, "--endpoint", platform.url, "--token", issuing.token()])
@@ -152,7 +152,7 @@ def test_a_new_key_does_not_call_a_private_app_public(
 
 
 def test_invalid_policies_are_rejected(platform: Platform) -> None:
-    """15.17: policies do not nest, are never empty, and cannot outgrow the limits of rules."""
+    """Policies do not nest, are never empty, and cannot outgrow the limits of rules."""
     nested = {"plugins": [{"policy": "other"}]}
     for path, body in (("policies/bad", nested), ("plugins", nested), ("policies/bad", {})):
         assert platform.call("PUT", path, body).status == 400
@@ -167,7 +167,7 @@ def test_invalid_policies_are_rejected(platform: Platform) -> None:
 
 
 def test_another_app_cannot_skip_the_policy(platform: Platform) -> None:
-    """15.17: an app can be an upstream only for apps with the same policy."""
+    """An app can be an upstream only for apps with the same policy."""
     rules = {"upstreams": {"back": {"app": "back"}}, "routes": [{"name": "all", "to": "back"}]}
     change = {"policies": {"inner": LOCAL}, "apps": {"front": {}}, "rules": {"front": rules}}
     platform.call_ok("POST", "changes", change)
@@ -180,7 +180,7 @@ def test_another_app_cannot_skip_the_policy(platform: Platform) -> None:
 
 
 def test_policies_belong_to_one_tenant(platform: Platform) -> None:
-    """15.17, 16.16: a policy neither follows an app nor outlives its tenant."""
+    """A policy neither follows an app nor outlives its tenant."""
     owner, rival = issuing.token(tenants=["one"]), issuing.token(tenants=["two"])
     put(platform, "policies/own", LOCAL, owner)
     change = platform.call_ok("POST", "changes", {"policies": {"own": OFFICE}}, owner)
@@ -207,7 +207,7 @@ def test_policies_belong_to_one_tenant(platform: Platform) -> None:
 
 
 def test_a_policy_has_the_entitlements_of_rules(platform: Platform) -> None:
-    """16.16: a policy gives a tenant nothing that its rules could not have."""
+    """A policy gives a tenant nothing that its rules could not have."""
     token = issuing.token(tenants=["small"])
 
     def write(path: str, *plugins: object) -> str:
@@ -232,7 +232,7 @@ def test_a_policy_has_the_entitlements_of_rules(platform: Platform) -> None:
 
 
 def test_secrets_of_a_policy(platform: Platform) -> None:
-    """15.17: they stay current, cannot be deleted, and are out of reach of an app's token."""
+    """They stay current, cannot be deleted, and are out of reach of an app's token."""
     put(platform, "secrets/key", {"value": "first-value"})
     put(platform, "policies/keyed", WITH_SECRET)
     assert platform.call("DELETE", "secrets/key").outcome == (409, "in_use")
@@ -252,7 +252,7 @@ def test_secrets_of_a_policy(platform: Platform) -> None:
 
 
 def test_a_policy_is_rolled_out_to_a_remote_gateway(platform: Platform) -> None:
-    """16.9, 16.11: a rollout of a policy stages the apps that use it."""
+    """A rollout of a policy stages the apps that use it."""
     put(platform, "policies/mark?tenant=acme", marked_rules("old"))
     put(platform, "policies/mark?tenant=beta", OFFICE)
     put(platform, "apps/shop", {"tenant": "acme", "policy": "mark"})
@@ -279,7 +279,7 @@ def test_a_policy_is_rolled_out_to_a_remote_gateway(platform: Platform) -> None:
 
 
 def test_a_policy_that_the_gateway_rejects_closes_the_app(platform: Platform) -> None:
-    """15.17: holding back the change does not leave the app public."""
+    """Holding back the change does not leave the app public."""
     expect(platform.gateway, "held", 200)
     put(platform, "policies/script", {"plugins": [{"python": {"file": "absent.py"}}]})
     put(platform, "apps/held", {"policy": "script"})

@@ -1,4 +1,4 @@
-"""15.14 over real sockets: well-behaved and misbehaving Python plugins."""
+"""Over real sockets: well-behaved and misbehaving Python plugins."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def python(name: str, **extra: Any) -> dict[str, Any]:
 
 @pytest.mark.smoke
 def test_template_plugin(plugged: PluginGateway) -> None:
-    """15.14: a plugin can modify or answer a request, and also sees responses and errors."""
+    """A plugin can modify or answer a request, and also sees responses and errors."""
     (plugged.plugin_dir / "template.py").write_bytes(TEMPLATE.read_bytes())
     host = plugged.app([python("template", settings={"key": "k"}), {"compress": {}}])
     answer = plugged.gateway.request(host.hostname, "/item/7?a", "GET")
@@ -66,7 +66,7 @@ def test_template_plugin(plugged: PluginGateway) -> None:
 
 
 def test_plugin_sees_route_and_variables(plugged: PluginGateway) -> None:
-    """15.14: a plugin sees the route and its variables, and can change the request target."""
+    """A plugin sees the route and its variables, and can change the request target."""
     (plugged.plugin_dir / "tell.py").write_text(
         "def before_request(request):\n"
         " name = f'/{request.scheme}/{request.route}/{request.variables[\"id\"]}'\n"
@@ -79,7 +79,7 @@ def test_plugin_sees_route_and_variables(plugged: PluginGateway) -> None:
 
 
 def test_changed_plugin_file_is_reloaded(plugged: PluginGateway) -> None:
-    """15.14: a change to a plugin file takes effect without a restart."""
+    """A change to a plugin file takes effect without a restart."""
     file = plugged.plugin_dir / "news.py"
     file.write_text("def before_request(request): return request.answer(201)")
     host = plugged.app([python("news")])
@@ -91,7 +91,7 @@ def test_changed_plugin_file_is_reloaded(plugged: PluginGateway) -> None:
 @pytest.mark.parametrize("name", FAILING_PLUGINS)
 @pytest.mark.expected_traceback(r"python/interpreter\.py")
 def test_failing_plugin_blocks_requests(strict: PluginGateway, name: str) -> None:
-    """15.14: a plugin that times out, crashes, raises or is missing results in a 503, and the app
+    """A plugin that times out, crashes, raises or is missing results in a 503, and the app
     gets no request.
     """
     host = strict.app_with_failing_plugin(name)
@@ -105,7 +105,7 @@ def test_failing_plugin_blocks_requests(strict: PluginGateway, name: str) -> Non
 
 @pytest.mark.expected_traceback("PermissionError")
 def test_a_response_waits_for_its_plugin(plugged: PluginGateway) -> None:
-    """15.14: a long response arrives intact, and no response is delivered if the plugin fails."""
+    """A long response arrives intact, and no response is delivered if the plugin fails."""
     text = bytes(range(256)) * 4_000
 
     def long_response(connection: Connection, request: Request) -> None:
@@ -126,7 +126,7 @@ def test_a_response_waits_for_its_plugin(plugged: PluginGateway) -> None:
 
 
 def test_disconnected_clients_free_their_queue_slots(plugged: PluginGateway) -> None:
-    """15.14: up to 100 requests may wait for a plugin, not counting disconnected clients."""
+    """Up to 100 requests may wait for a plugin, not counting disconnected clients."""
     busy = BlockingPlugin(plugged, "busy", "before_request")
     host = plugged.app([python("busy")])
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
@@ -154,7 +154,7 @@ def in_flight(plugged: PluginGateway) -> int:
 
 
 def test_plugin_response_without_a_body(plugged: PluginGateway) -> None:
-    """15.14: a 204 is sent without a body, which a client would read as the next response (RFC 9112
+    """A 204 is sent without a body, which a client would read as the next response (RFC 9112
     6.3).
     """
     (plugged.plugin_dir / "none.py").write_text(
@@ -189,7 +189,7 @@ class BlockingPlugin:
 
 
 def test_rejected_request_is_never_resumed(plugged: PluginGateway) -> None:
-    """15.14: a request stays rejected even if one plugin admits it while another handles
+    """A request stays rejected even if one plugin admits it while another handles
     the error.
     """
     first, last = (
@@ -213,7 +213,7 @@ def test_rejected_request_is_never_resumed(plugged: PluginGateway) -> None:
 
 
 def test_timed_out_request_is_never_sent(plugged: PluginGateway) -> None:
-    """5.5: a queued write that got a 503 is not sent while a plugin is handling that error."""
+    """A queued write that got a 503 is not sent while a plugin is handling that error."""
     unblock = threading.Event()
 
     def slow(connection: Connection, request: Request) -> None:
@@ -243,7 +243,7 @@ def test_timed_out_request_is_never_sent(plugged: PluginGateway) -> None:
 
 
 def test_concurrent_requests(plugged: PluginGateway) -> None:
-    """15.14: each concurrent request gets its own result."""
+    """Each concurrent request gets its own result."""
     (plugged.plugin_dir / "echo.py").write_text(
         "def before_request(request): return request.answer(200, request.target)"
     )
@@ -258,7 +258,7 @@ def test_concurrent_requests(plugged: PluginGateway) -> None:
 
 
 def test_plugin_circuit_breaker() -> None:
-    """15.14: after five failures in 10 s, the plugin is not called for 10 s."""
+    """After five failures in 10 s, the plugin is not called for 10 s."""
     circuit = Circuit()
     assert [circuit.record_failure(11.0 * n) for n in range(MAX_FAILURES + 2)] == [False] * (
         MAX_FAILURES + 2
@@ -270,7 +270,7 @@ def test_plugin_circuit_breaker() -> None:
 
 @pytest.mark.expected_traceback("KeyError: 'a'")
 def test_plugin_errors_in_one_app_do_not_affect_another(plugged: PluginGateway) -> None:
-    """15.14: a plugin that raises for one app still works for another app."""
+    """A plugin that raises for one app still works for another app."""
     (plugged.plugin_dir / "shared.py").write_text(
         "def before_request(request): request.settings['a']"
     )

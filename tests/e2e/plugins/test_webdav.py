@@ -1,4 +1,4 @@
-"""15.13: the documented WebDAV rules, with Apache's mod_dav."""
+"""The documented WebDAV rules, with Apache's mod_dav."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""A gateway's workers share rate limit counters in Redis (contract 6.6)."""
+"""A gateway's workers share rate limit counters in Redis."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def two_worker_gateway() -> Iterator[tuple[Cluster, Gateway]]:
 
 
 def test_two_workers_share_counters(two_worker_gateway: tuple[Cluster, Gateway]) -> None:
-    """6.6: the limit applies to all workers together."""
+    """The limit applies to all workers together."""
     cluster, gateway = two_worker_gateway
     host = cluster.host()
     results = send_concurrently([gateway], host, "X-Forwarded-For: 192.0.2.1", 24, 5)
@@ -57,7 +57,7 @@ def settings(**changes: object) -> Settings:
 
 
 def test_redis_is_reported() -> None:
-    """6.6: the status says where requests are counted, and a problem names a lost server."""
+    """The status says where requests are counted, and a problem names a lost server."""
     configured = settings(processes={"workers": 3}, redis={"servers": ["valkey://127.0.0.1:1"]})
     for config, kind in ((configured, "standalone"), (settings(), "memory")):
         assert RedisHealth(config).status(Counters())["kind"] == kind

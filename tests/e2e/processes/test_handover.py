@@ -147,7 +147,7 @@ def generations() -> Iterator[Cluster]:
 
 @pytest.mark.parametrize(("worker_count", "restart"), [(2, False), (1, True)])
 def test_no_request_is_lost(worker_count: int, restart: bool) -> None:
-    """11.1: two handovers or restarts under load lose none of more than 2,000 requests, on either
+    """Two handovers or restarts under load lose none of more than 2,000 requests, on either
     new or keep-alive connections.
     """
     result = replace_under_load(worker_count, restart=restart)
@@ -158,7 +158,7 @@ def test_no_request_is_lost(worker_count: int, restart: bool) -> None:
 
 
 def test_successor_takes_over_with_all_hosts(generations: Cluster) -> None:
-    """11.1: the new generation takes over only when it knows all of the old generation's hosts. The
+    """The new generation takes over only when it knows all of the old generation's hosts. The
     old generation then stops accepting, but finishes its streams.
     """
     before = gateway_with_handover(
@@ -194,7 +194,7 @@ def test_successor_takes_over_with_all_hosts(generations: Cluster) -> None:
 
 
 def test_old_generation_keeps_serving_if_successor_dies(generations: Cluster) -> None:
-    """11.1: if the new generation dies before it serves, the old generation keeps serving."""
+    """If the new generation dies before it serves, the old generation keeps serving."""
     before = gateway_with_handover(generations, {"processes": {"shutdown_delay": 0, "workers": 2}})
     dying, after = Successor(before), Successor(before)
     try:
@@ -222,7 +222,7 @@ def test_old_generation_keeps_serving_if_successor_dies(generations: Cluster) ->
 def test_successor_without_directory_does_not_take_over(
     generations: Cluster, tmp_path: Path
 ) -> None:
-    """11.1: a successor without a directory does not take over from a gateway that has one."""
+    """A successor without a directory does not take over from a gateway that has one."""
     directory = tmp_path / "clusters.json"
     seed = seed_file(tmp_path / "cluster.seed", "cluster")
     entry = {
@@ -248,7 +248,7 @@ def test_successor_without_directory_does_not_take_over(
 
 
 def test_stale_handover_socket_is_ignored(generations: Cluster) -> None:
-    """11.1: a socket file left behind by a killed gateway does not block the next gateway."""
+    """A socket file left behind by a killed gateway does not block the next gateway."""
     before = gateway_with_handover(generations, FAST_SHUTDOWN)
     restarted = Gateway(generations)
     restarted.port = before.port
@@ -265,7 +265,7 @@ def test_stale_handover_socket_is_ignored(generations: Cluster) -> None:
 
 
 def test_successor_can_change_listen_addresses(generations: Cluster) -> None:
-    """11.1: the new generation listens on the addresses in its own configuration."""
+    """The new generation listens on the addresses in its own configuration."""
     before = gateway_with_handover(generations)
     after = Successor(before)
     try:
@@ -283,7 +283,7 @@ def test_successor_can_change_listen_addresses(generations: Cluster) -> None:
 
 
 def test_successor_does_not_start_if_predecessor_hangs(generations: Cluster) -> None:
-    """11.1: if the running gateway is unresponsive, its successor reports this and does
+    """If the running gateway is unresponsive, its successor reports this and does
     not start.
     """
     before = gateway_with_handover(generations)
@@ -303,7 +303,7 @@ def test_successor_does_not_start_if_predecessor_hangs(generations: Cluster) -> 
 
 
 async def test_readiness_waits_past_lease_while_table_is_loading() -> None:
-    """11.1: a new generation is not ready until its host table loads, which avoids 503s."""
+    """A new generation is not ready until its host table loads, which avoids 503s."""
     plane = SimpleNamespace(filling=True, settled=True)
     discovery = SimpleNamespace(
         heartbeat_interval=-1.0, max_missed_heartbeats=2

@@ -40,7 +40,7 @@ def send_sighup(gateway: Gateway, word: str) -> None:
 def test_sighup_reloads_configuration(
     reload_cluster: Cluster, tmp_path: Path, workers: int
 ) -> None:
-    """11.1: SIGHUP applies a new configuration on the existing sockets, reports settings that need
+    """SIGHUP applies a new configuration on the existing sockets, reports settings that need
     a restart, and reopens the access log. An invalid file is reported and the old configuration
     stays active.
     """
@@ -107,7 +107,7 @@ def test_sighup_reloads_configuration(
 
 
 def test_socket_activation(reload_cluster: Cluster) -> None:
-    """11.1: sockets passed by the service manager (LISTEN_FDS, named http and internal) replace the
+    """Sockets passed by the service manager (LISTEN_FDS, named http and internal) replace the
     configured addresses and outlive the gateway.
     """
     gateway = SocketActivatedGateway(

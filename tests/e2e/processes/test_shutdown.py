@@ -97,7 +97,7 @@ def refuses_connections(gateway: Gateway) -> bool:
 def test_sigterm_shutdown_sequence(
     shutdown_cluster: Cluster, workers: int, connect: Connect
 ) -> None:
-    """11.1: on SIGTERM the gateway reports not ready, waits, stops accepting, finishes in-flight
+    """On SIGTERM the gateway reports not ready, waits, stops accepting, finishes in-flight
     requests and exits with 0.
     """
     gateway = start_gateway(shutdown_cluster, SLOW_SHUTDOWN, workers)
@@ -140,7 +140,7 @@ def test_sigterm_shutdown_sequence(
 def test_idle_connections_are_closed_at_the_end(
     shutdown_cluster: Cluster, connect: Connect
 ) -> None:
-    """11.1: an idle keep-alive connection stays open until the drain ends."""
+    """An idle keep-alive connection stays open until the drain ends."""
     gateway = start_gateway(
         shutdown_cluster, {"processes": {"shutdown_delay": 0, "drain_timeout": 1.0}}
     )
@@ -159,7 +159,7 @@ def test_idle_connections_are_closed_at_the_end(
 
 
 def test_second_signal_exits_immediately(shutdown_cluster: Cluster, workers: int) -> None:
-    """11.1: a second signal skips the graceful shutdown."""
+    """A second signal skips the graceful shutdown."""
     gateway = start_gateway(
         shutdown_cluster, {"processes": {"shutdown_delay": 30, "drain_timeout": 30}}, workers
     )
@@ -174,7 +174,7 @@ def test_second_signal_exits_immediately(shutdown_cluster: Cluster, workers: int
 def test_drain_timeout_aborts_remaining_requests(
     shutdown_cluster: Cluster, connect: Connect
 ) -> None:
-    """11.1: the drain timeout limits the shutdown, regardless of in-flight requests."""
+    """The drain timeout limits the shutdown, regardless of in-flight requests."""
     gateway = start_gateway(shutdown_cluster, FAST_SHUTDOWN)
     try:
 
@@ -195,7 +195,7 @@ def test_drain_timeout_aborts_remaining_requests(
 def test_websockets_get_going_away_close(
     shutdown_cluster: Cluster, workers: int, connect: Connect
 ) -> None:
-    """11.1: after the grace period, WebSockets get a going-away close (1001) at a
+    """After the grace period, WebSockets get a going-away close (1001) at a
     frame boundary.
     """
     gateway = start_gateway(
@@ -232,7 +232,7 @@ def test_websockets_get_going_away_close(
 
 
 def test_drain_and_undo(shutdown_cluster: Cluster, workers: int) -> None:
-    """11.1: `drain` acts like SIGTERM without exiting, and can be undone."""
+    """`drain` acts like SIGTERM without exiting, and can be undone."""
     gateway = start_gateway(shutdown_cluster, FAST_SHUTDOWN, workers)
     try:
         hostname = start_host(shutdown_cluster, gateway)
@@ -255,7 +255,7 @@ def test_drain_and_undo(shutdown_cluster: Cluster, workers: int) -> None:
 
 
 def test_draining_a_host(shutdown_cluster: Cluster, connect: Connect) -> None:
-    """11.1: a drained host gets no new requests, but finishes its in-flight requests."""
+    """A drained host gets no new requests, but finishes its in-flight requests."""
     gateway = start_gateway(shutdown_cluster, FAST_SHUTDOWN, 2)
     release = threading.Event()
     try:

@@ -1,4 +1,4 @@
-"""Upgrades by handover: crashes, tunnel hosts, reports and false alarms (contract 11.1)."""
+"""Upgrades by handover: crashes, tunnel hosts, reports and false alarms."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def set_workers(gateway: Gateway, count: int) -> None:
 def test_a_gateway_starts_while_earlier_generations_drain(
     cluster: Cluster, generations: list[Gateway], tmp_path: Path
 ) -> None:
-    """11.1: a draining process blocks no address, whether its successor crashed or was stopped."""
+    """A draining process blocks no address, whether its successor crashed or was stopped."""
     changes = {
         "processes": {"shutdown_delay": 0},
         "state": {"dir": str(tmp_path / "state")},
@@ -145,7 +145,7 @@ def test_a_gateway_starts_while_earlier_generations_drain(
 def test_either_process_is_killed_at_each_step(
     cluster: Cluster, generations: list[Gateway], tmp_path: Path, workers: int
 ) -> None:
-    """11.1: after each crash, a gateway serves or can be started, and hands over again."""
+    """After each crash, a gateway serves or can be started, and hands over again."""
     changes = {
         "processes": {"shutdown_delay": 0, "workers": workers},
         "state": {"dir": str(tmp_path / "state")},
@@ -186,7 +186,7 @@ def test_either_process_is_killed_at_each_step(
 def test_requests_wait_for_slow_tunnel_hosts(
     cluster: Cluster, generations: list[Gateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.11: requests wait for slow tunnel hosts, including verifier-admitted and late ones."""
+    """Requests wait for slow tunnel hosts, including verifier-admitted and late ones."""
 
     def confirm(connection: Connection, request: Request) -> None:
         connection.read_body(request)
@@ -258,7 +258,7 @@ def reports_of(gateway: Gateway) -> Iterator[list[GatewayReport]]:
 def test_a_handover_raises_no_alarm_and_one_generation_reports(
     cluster: Cluster, generations: list[Gateway], tmp_path: Path
 ) -> None:
-    """11.1: the old generation's file locks are expected, and reports never alternate."""
+    """The old generation's file locks are expected, and reports never alternate."""
     state = tmp_path / "state"
     changes = {"state": {"dir": str(state)}}
     before = gateway_with_handover(cluster, changes)
@@ -333,7 +333,7 @@ def test_handovers_under_load_lose_no_request(
     siblings: int,
     pause: float,
 ) -> None:
-    """11.1, 13.11: handovers under load lose no sidecar or tunnel request, with any
+    """Handovers under load lose no sidecar or tunnel request, with any
     worker count.
     """
     changes = {"processes": {"workers": 1}, "state": {"dir": str(tmp_path / "state")}}

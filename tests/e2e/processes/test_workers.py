@@ -54,7 +54,7 @@ def serving_pids(gateway: Gateway) -> list[int]:
 
 @pytest.mark.smoke
 def test_two_workers_serve(workers_cluster: Cluster, two_worker_gateway: Gateway) -> None:
-    """11.1: all workers accept from the same sockets, and status and metrics cover all of them."""
+    """All workers accept from the same sockets, and status and metrics cover all of them."""
     host = workers_cluster.host()
     pids = serving_pids(two_worker_gateway)
     assert len(set(pids)) == 2
@@ -76,7 +76,7 @@ def test_two_workers_serve(workers_cluster: Cluster, two_worker_gateway: Gateway
 def test_workers_import_nothing_from_working_directory(
     workers_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """17.33: workers import nothing from the working directory, which may hold other code."""
+    """Workers import nothing from the working directory, which may hold other code."""
     (tmp_path / "smartgw.py").write_text("raise SystemExit(1)")
     gateway = Gateway(workers_cluster, TWO_WORKERS)
     monkeypatch.chdir(tmp_path)
@@ -85,7 +85,7 @@ def test_workers_import_nothing_from_working_directory(
 
 
 def test_full_worker_leaves_new_connections_to_the_other(workers_cluster: Cluster) -> None:
-    """3.11: the connection limit is per worker, and a nearly full worker lets others accept."""
+    """The connection limit is per worker, and a nearly full worker lets others accept."""
     # A nearly full worker still accepts a connection after each pause. Its reserve must be large
     # enough to last while the other worker waits for a CPU.
     per_worker = 320
@@ -112,7 +112,7 @@ def test_full_worker_leaves_new_connections_to_the_other(workers_cluster: Cluste
 
 
 def test_a_killed_worker_is_replaced(workers_cluster: Cluster, two_worker_gateway: Gateway) -> None:
-    """11.1: a dead worker is replaced, only its streams are lost, and metric totals
+    """A dead worker is replaced, only its streams are lost, and metric totals
     never decrease.
     """
     host = workers_cluster.host()
@@ -148,7 +148,7 @@ def test_a_killed_worker_is_replaced(workers_cluster: Cluster, two_worker_gatewa
 
 
 def test_a_worker_that_dies_while_it_starts_is_replaced(workers_cluster: Cluster) -> None:
-    """11.1: the gateway still starts if a worker dies before it begins serving."""
+    """The gateway still starts if a worker dies before it begins serving."""
     gateway = Gateway(workers_cluster, TWO_WORKERS)
     try:
         gateway.spawn()
@@ -162,7 +162,7 @@ def test_a_worker_that_dies_while_it_starts_is_replaced(workers_cluster: Cluster
 
 
 def test_reload_during_startup_is_deferred(workers_cluster: Cluster) -> None:
-    """11.1: a SIGHUP during startup is handled once the gateway has started."""
+    """A SIGHUP during startup is handled once the gateway has started."""
     gateway = Gateway(workers_cluster, TWO_WORKERS)
     try:
         gateway.spawn()
@@ -175,7 +175,7 @@ def test_reload_during_startup_is_deferred(workers_cluster: Cluster) -> None:
 
 
 def test_no_worker_starts_during_drain(workers_cluster: Cluster) -> None:
-    """11.1: a crash-looping worker is restarted with backoff, but not during a drain."""
+    """A crash-looping worker is restarted with backoff, but not during a drain."""
     gateway = workers_cluster.gateway(TWO_WORKERS)
     try:
         survivor = max(serving_pids(gateway))
@@ -202,7 +202,7 @@ def _worker_pids(gateway: Gateway) -> list[int]:
 
 
 def test_a_stuck_worker_is_replaced(workers_cluster: Cluster, two_worker_gateway: Gateway) -> None:
-    """11.1: a hung worker blocks no clients, and is killed and replaced."""
+    """A hung worker blocks no clients, and is killed and replaced."""
     victim = serving_pids(two_worker_gateway)[0]
     os.kill(victim, signal.SIGSTOP)
     assert status(two_worker_gateway)["gateway"]["phase"] == "serving"
@@ -223,7 +223,7 @@ def test_a_stuck_worker_is_replaced(workers_cluster: Cluster, two_worker_gateway
 def test_a_change_reaches_every_worker(
     workers_cluster: Cluster, two_worker_gateway: Gateway
 ) -> None:
-    """1.4: removing an enrollment stops routing and closes connections in every worker."""
+    """Removing an enrollment stops routing and closes connections in every worker."""
     host = workers_cluster.host()
     clients = [two_worker_gateway.downstream() for _ in range(20)]
     request = f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
@@ -247,7 +247,7 @@ def test_a_change_reaches_every_worker(
 def test_a_request_that_waited_does_not_reach_a_revoked_host(
     workers_cluster: Cluster, two_worker_gateway: Gateway
 ) -> None:
-    """1.4: the host is chosen after the filters, from the hosts that are still enrolled."""
+    """The host is chosen after the filters, from the hosts that are still enrolled."""
     host = workers_cluster.host()
 
     def revoke_and_approve(connection: Any) -> None:
@@ -273,7 +273,7 @@ def test_a_request_that_waited_does_not_reach_a_revoked_host(
 def test_a_host_that_refuses_is_challenged(
     workers_cluster: Cluster, two_worker_gateway: Gateway
 ) -> None:
-    """3.7: when a worker reports a refused connection, that host is challenged immediately."""
+    """When a worker reports a refused connection, that host is challenged immediately."""
     host = workers_cluster.host()
     assert two_worker_gateway.request(host.hostname).status == 200
     host.upstream.refuse()
@@ -283,7 +283,7 @@ def test_a_host_that_refuses_is_challenged(
 
 
 def test_workers_exit_with_control_process(workers_cluster: Cluster) -> None:
-    """11.1: workers exit with their control process, whether it shuts down or gets SIGKILL."""
+    """Workers exit with their control process, whether it shuts down or gets SIGKILL."""
     first, second = Gateway(workers_cluster, TWO_WORKERS), Gateway(workers_cluster, TWO_WORKERS)
     try:
         for gateway in (first, second):
@@ -299,6 +299,6 @@ def test_workers_exit_with_control_process(workers_cluster: Cluster) -> None:
 
 
 def test_gateway_hostnames_are_served(two_worker_gateway: Gateway) -> None:
-    """3.1: the control process serves the gateway's own hostnames, whichever worker accepts."""
+    """The control process serves the gateway's own hostnames, whichever worker accepts."""
     answers = [two_worker_gateway.request("api.smart-app.test", "/healthz") for _ in range(8)]
     assert [answer.status for answer in answers] == [200] * 8

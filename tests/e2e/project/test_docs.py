@@ -259,7 +259,7 @@ def check_shared_settings(tables: dict[str, Any], folder: Path) -> None:
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
 def test_toml_in_pages_is_accepted(path: Path, referenced_files: Path) -> None:
-    """11.5, 15.1, 16.2: each TOML block is valid as rules, a change or settings."""
+    """Each TOML block is valid as rules, a change or settings."""
     for block in blocks(path, "toml"):
         text = re.sub(r"\A(#.*\n)+", "", block)  # a leading comment names the file
         tables = tomllib.loads(text)
@@ -277,7 +277,7 @@ def test_toml_in_pages_is_accepted(path: Path, referenced_files: Path) -> None:
 
 
 def test_config_commands_are_accepted(referenced_files: Path) -> None:
-    """11.5: each `smartgw config set`, in a shell block or inline, has valid shared settings."""
+    """Each `smartgw config set`, in a shell block or inline, has valid shared settings."""
     pages = "".join(path.read_text() for path in PAGES).replace("\\\n", " ")
     examples = re.findall(r"smartgw (config set [^`\n]*[a-z]=[^`\n]+)", pages)
     assert examples
@@ -291,7 +291,7 @@ def test_config_commands_are_accepted(referenced_files: Path) -> None:
 
 
 def test_documented_variables_are_machine_settings() -> None:
-    """11.5: environment variables cannot override shared settings."""
+    """Environment variables cannot override shared settings."""
     scopes = setting_scopes(settings_model())
     for path in PAGES:
         for table, name in re.findall(r"SMARTGW_([A-Z_]+)__([A-Z_]+)", path.read_text()):
@@ -304,7 +304,7 @@ def test_documented_variables_are_machine_settings() -> None:
 
 @pytest.mark.parametrize(("path", "words"), SHELL_COMMANDS)
 def test_commands_in_pages_exist(path: Path, words: list[str]) -> None:
-    """12.4, 12.6: the real programs accept every documented command."""
+    """The real programs accept every documented command."""
     start = 1 if words[0] == "sudo" else 0
     without_variables = dropwhile(re.compile(r"[A-Z_]+=").match, words[start:])
     program, *argv = *words[:start], *without_variables
@@ -352,7 +352,7 @@ def test_documented_owner_output_is_accurate(capsys: pytest.CaptureFixture[str])
 
 
 def test_example_cluster_lists_are_valid() -> None:
-    """4.3: the cluster lists in docs/features/clusters.md and infra/ both parse."""
+    """The cluster lists in docs/features/clusters.md and infra/ both parse."""
     (text,) = blocks(REPO / "docs/features/clusters.md", "json")
     assert parse_clusters(text.encode(), strict=True).voters == ("east",)
     example = (REPO / "infra/clusters/clusters.json").read_bytes()
@@ -389,7 +389,7 @@ def check_run(argv: list[str]) -> None:
 
 
 def test_inline_commands_exist() -> None:
-    """12.4, 12.6: inline `smartgw X`, `./run X` and `python -m X` commands exist."""
+    """Inline `smartgw X`, `./run X` and `python -m X` commands exist."""
     for path in PAGES:
         for command in re.findall(r"`((?:\./run|smartgw|python -m) [^`]+)`", path.read_text()):
             name = command.split()[2 if command.startswith("python") else 1]
@@ -407,18 +407,6 @@ def test_inline_commands_exist() -> None:
                 assert any(
                     (REPO / f"{module_path}{suffix}").exists() for suffix in (".py", "/__main__.py")
                 )
-
-
-@pytest.mark.needs("git")
-def test_contract_paragraphs_cited_by_tests_exist() -> None:
-    """Docs: each number before the colon in a test docstring is a contract paragraph."""
-    paragraph_numbers = set(re.findall(r"^\*\*(\d+\.\d+)\*\*", read("contract.md"), re.MULTILINE))
-    citation_pattern = re.compile(r'"""(\d+\.\d+(?:(?:, | and )\d+\.\d+)*): ')
-    for path in tracked_files(REPO / "tests", ".py"):
-        for paragraphs in citation_pattern.findall(path.read_text()):
-            assert set(re.findall(r"\d+\.\d+", paragraphs)) <= paragraph_numbers, (
-                f"{path.name}: {paragraphs}"
-            )
 
 
 @pytest.mark.needs("git")
@@ -492,7 +480,7 @@ def test_enumeration_is_fully_documented(page: str, heading: str, members: set[s
 
 
 def test_host_reasons_are_documented() -> None:
-    """1.5: the docs explain every reason that a host state can have."""
+    """The docs explain every reason that a host state can have."""
     actual_reasons = {
         "verification: ..." if r.startswith("verification") else r for r in host_reasons()
     }
@@ -505,12 +493,12 @@ def test_host_reasons_are_documented() -> None:
 
 
 def test_each_error_has_advice() -> None:
-    """3.10: the hand-written column of the generated table has no gaps."""
+    """The hand-written column of the generated table has no gaps."""
     assert [reason for reason, texts in dashboard_help.errors().items() if not texts["fix"]] == []
 
 
 def test_documented_metrics_exist() -> None:
-    """11.3: every metric mentioned in the docs appears in a scrape."""
+    """Every metric mentioned in the docs appears in a scrape."""
     names = {metric.name for metric in exposition()}
     for page in (
         "README.md",
@@ -528,7 +516,7 @@ def test_documented_metrics_exist() -> None:
 
 
 def test_access_log_fields_are_documented() -> None:
-    """11.3: each request produces one JSON line, and all of its fields are documented."""
+    """Each request produces one JSON line, and all of its fields are documented."""
     entry = (
         0.0,
         0.0,
@@ -563,7 +551,7 @@ def test_access_log_fields_are_documented() -> None:
 
 
 def test_readiness_components_are_documented() -> None:
-    """11.3: the table lists every component that `/readyz` can report as missing."""
+    """The table lists every component that `/readyz` can report as missing."""
     reported: set[str] = set()
     sources: list[Callable[..., object]] = [
         readiness.evaluate_readiness,
@@ -581,7 +569,7 @@ def test_readiness_components_are_documented() -> None:
 
 
 def test_each_problem_has_a_section() -> None:
-    """17.1: the runbook has a section for every problem ID."""
+    """The runbook has a section for every problem ID."""
     headings = re.findall(r"^## (.+)$", read("reference/problems.md"), re.MULTILINE)
     assert sorted(headings) == [item.id for item in problem_types(feature_classes())]
 
@@ -592,13 +580,13 @@ def test_dashboard_help_is_up_to_date() -> None:
 
 
 def test_snapshot_errors_are_documented() -> None:
-    """11.2: every reason for rejecting a snapshot is documented."""
+    """Every reason for rejecting a snapshot is documented."""
     text = section("features/gateway-process.md", "## Data on disk")
     assert set(FileRejectReason) == set(first_column_names(text.partition("### Rejected files")[2]))
 
 
 def test_phases_and_fixed_settings_are_described() -> None:
-    """11.1: shutdown phases and settings that cannot be reloaded are documented."""
+    """Shutdown phases and settings that cannot be reloaded are documented."""
     text = section("features/gateway-process.md", "## Lifecycle")
     assert [phase for phase in Phase if f"`{phase}`" not in text] == []
     for place in restart_only_settings(settings_model()):
@@ -607,7 +595,7 @@ def test_phases_and_fixed_settings_are_described() -> None:
 
 
 def test_documented_settings_exist() -> None:
-    """11.5: every `section.key` in the docs is a real setting."""
+    """Every `section.key` in the docs is a real setting."""
     sections = {
         name: {
             item.alias or key for key, item in getattr(field.annotation, "model_fields", {}).items()

@@ -60,7 +60,7 @@ def test_units_pass_systemd_verification(unit: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.name)
 def test_units_are_hardened(unit: Path) -> None:
-    """17.28: `systemd-analyze security` gives each unit an exposure of at most 2.0 of 10."""
+    """`systemd-analyze security` gives each unit an exposure of at most 2.0 of 10."""
     analyze = find_binary("systemd-analyze")
     argv = [analyze, "security", "--offline=yes", "--threshold=20", "--no-pager", str(unit)]
     result = subprocess.run(argv, capture_output=True, text=True)
@@ -68,7 +68,7 @@ def test_units_are_hardened(unit: Path) -> None:
 
 
 def test_chart_schema_matches_the_settings() -> None:
-    """17.28: the chart rejects unknown settings, using the schema from generate_docs.py."""
+    """The chart rejects unknown settings, using the schema from generate_docs.py."""
     assert chart_schema.SHARED_SETTINGS.read_text() == chart_schema.shared_settings()
     assert chart_schema.SCHEMA.read_text() == chart_schema.schema()
 
@@ -77,7 +77,7 @@ COMPOSE = (INFRA / "docker/compose.yaml").read_text()
 
 
 def test_stop_timeouts_cover_graceful_shutdown() -> None:
-    """11.1: systemd and Docker wait longer than the shutdown delay plus the stream drain."""
+    """systemd and Docker wait longer than the shutdown delay plus the stream drain."""
     processes = ProcessesConfig()
     text = (INFRA / "systemd/smartgw@.service").read_text()
     timeouts = re.findall(r"(?:TimeoutStopSec=|stop_grace_period: )(\d+)", text + COMPOSE)
@@ -86,7 +86,7 @@ def test_stop_timeouts_cover_graceful_shutdown() -> None:
 
 
 def test_compose_commands_are_accepted() -> None:
-    """12.4: `smartgw` accepts the commands in compose.yaml and the Dockerfile."""
+    """`smartgw` accepts the commands in compose.yaml and the Dockerfile."""
     gateway, agent = re.findall(r"(?m)^ +command: (.+)$", COMPOSE)
     check_arguments(shlex.split(re.sub(r"\$\{\w+:-(.+?)\}", r"\1", gateway)))
     check_arguments(shlex.split(agent))
@@ -108,7 +108,7 @@ def test_dockerfile_copies_only_existing_files() -> None:
 
 
 def test_image_installs_only_hash_pinned_packages() -> None:
-    """17.34: pip either checks lock file hashes or runs without an index."""
+    """pip either checks lock file hashes or runs without an index."""
     dockerfile = (INFRA / "docker/Dockerfile").read_text().replace("\\\n", "")
     calls = re.findall(r"/pip [^&\n]+", dockerfile)
     assert calls
@@ -118,7 +118,7 @@ def test_image_installs_only_hash_pinned_packages() -> None:
 
 
 def test_alerts_and_dashboards_query_existing_metrics() -> None:
-    """11.3, 17.26: alerts and dashboards use real metrics, labels and label values."""
+    """Alerts and dashboards use real metrics, labels and label values."""
     families = {family.name: family for family in exposition()}
     files = [INFRA / "prometheus/rules.yml", *(INFRA / "grafana").glob("*.json")]
     text = "".join(path.read_text().replace('\\"', '"') for path in files)

@@ -1,4 +1,4 @@
-"""Load balancing when a host's app refuses connections or always fails (contract 3.7)."""
+"""Load balancing when a host's app refuses connections or always fails."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def sidecar_without_app(
 def test_a_host_without_its_app_gets_no_traffic(
     gateway: Gateway, sidecar_without_app: Sidecar
 ) -> None:
-    """3.7, P01: all 100 requests succeed, the status explains why one host gets no traffic, and
+    """All 100 requests succeed, the status explains why one host gets no traffic, and
     that host is used as soon as its app starts.
     """
     hostname = f"{sidecar_without_app.apps[0]}.{BASE_DOMAIN}"
@@ -77,7 +77,7 @@ def test_a_host_without_its_app_gets_no_traffic(
         lambda: gateway.request(hostname).status == 200 and app.requests, description="its traffic"
     )
     app.close()
-    # A write sent on a connection that is already closing cannot be retried (3.7).
+    # A write sent on a connection that is already closing cannot be retried.
     wait_until(
         lambda: not is_connected_to(sidecar_without_app.to_port),
         description="the end of its connections",
@@ -93,7 +93,7 @@ def test_a_host_without_its_app_gets_no_traffic(
 def test_request_that_reached_no_app_is_retried_on_next_host(
     gateway: Gateway, make_host: MakeHost, method: str
 ) -> None:
-    """3.7: when a sidecar reports that nothing was sent, even writes go to the next host."""
+    """When a sidecar reports that nothing was sent, even writes go to the next host."""
     appless = make_host(per_request(report_app_unreachable))
     running_app = make_host(app=appless.app)
     assert statuses(gateway, appless.hostname, 60, method) == {200: 60}
@@ -104,7 +104,7 @@ def test_request_that_reached_no_app_is_retried_on_next_host(
 def test_partially_received_body_is_replayed_to_next_host(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.7, 5.6: the retry is possible as long as the body received so far is still buffered."""
+    """The retry is possible as long as the body received so far is still buffered."""
     appless = make_host(per_request(report_app_unreachable))
     running_app = make_host(app=appless.app)
     head = f"POST / HTTP/1.1\r\nHost: {appless.hostname}\r\nContent-Length: 3000\r\n\r\n"
@@ -120,7 +120,7 @@ def test_partially_received_body_is_replayed_to_next_host(
 
 
 def test_undelivered_write_is_reported_as_not_sent(gateway: Gateway, make_host: MakeHost) -> None:
-    """5.5: with no host left, or a body that is no longer buffered, the client gets a 502 that
+    """With no host left, or a body that is no longer buffered, the client gets a 502 that
     reports that nothing was sent.
     """
     appless = make_host(per_request(report_app_unreachable))
@@ -132,7 +132,7 @@ def test_undelivered_write_is_reported_as_not_sent(gateway: Gateway, make_host: 
 
 
 def test_report_from_unverified_host_is_not_trusted(cluster: Cluster, make_host: MakeHost) -> None:
-    """3.7: a host that was not verified on this connection may have processed the request."""
+    """A host that was not verified on this connection may have processed the request."""
     periodic_gateway = cluster.gateway({"upstream": {"verify": "periodic"}})
     try:
         appless = make_host(per_request(report_app_unreachable))
@@ -150,7 +150,7 @@ def test_report_from_unverified_host_is_not_trusted(cluster: Cluster, make_host:
 def test_app_response_is_never_treated_as_sidecar_report(
     gateway: Gateway, make_host: MakeHost, status: str
 ) -> None:
-    """3.7: only a 502 counts as a sidecar report, so an app cannot trigger a retry of a request
+    """Only a 502 counts as a sidecar report, so an app cannot trigger a retry of a request
     that it has processed.
     """
     host = make_host(
@@ -166,7 +166,7 @@ def test_app_response_is_never_treated_as_sidecar_report(
 def test_fast_failing_host_does_not_attract_traffic(
     gateway: Gateway, make_host: MakeHost, failure_mode: str
 ) -> None:
-    """3.7, P01b: a host that fails instantly gets little traffic next to a slow, healthy host."""
+    """A host that fails instantly gets little traffic next to a slow, healthy host."""
 
     def slow(connection: Connection, request: Request) -> None:
         time.sleep(0.05)
@@ -188,7 +188,7 @@ def test_fast_failing_host_does_not_attract_traffic(
 def test_failing_app_does_not_affect_other_app_on_same_host(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.7: when one of two apps on a host always fails, the other app keeps its share."""
+    """When one of two apps on a host always fails, the other app keeps its share."""
 
     def respond(connection: Connection, request: Request) -> None:
         failing = request.header("host").startswith(f"{apps[0]}.")
@@ -206,7 +206,7 @@ def test_failing_app_does_not_affect_other_app_on_same_host(
 def test_repeated_app_restarts_lose_only_in_flight_requests(
     cluster: Cluster, gateway: Gateway
 ) -> None:
-    """3.7: when an app exits under load, only its in-flight requests are lost."""
+    """When an app exits under load, only its in-flight requests are lost."""
     app = cluster.new_app()
     steady, restarted = Upstream(serve), Upstream(serve)
     ids = cluster.new_host_id(), cluster.new_host_id()

@@ -1,4 +1,4 @@
-"""How a host learns which app a request is for (contract 3.5, 4.8)."""
+"""How a host learns which app a request is for."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def policy_gateway(cluster: Cluster) -> Iterator[PolicyGateway]:
 def test_app_header_is_added_for_other_hostnames(
     policy_gateway: PolicyGateway, make_host: MakeHost, hostname: str
 ) -> None:
-    """4.8: when the hostname label differs from the app id, X-Smartgw-App identifies the app."""
+    """When the hostname label differs from the app id, X-Smartgw-App identifies the app."""
     host = make_host(app=[APP, "other-app"])
     assert policy_gateway.request(hostname, "/", "POST", "X-Smartgw-App: other-app").status == 200
     (request,) = host.upstream.requests
@@ -39,7 +39,7 @@ def test_app_header_is_added_for_other_hostnames(
 def test_app_header_is_omitted_for_default_hostname(
     policy_gateway: PolicyGateway, make_host: MakeHost
 ) -> None:
-    """3.5, 4.8: when the label is the app id, no header is added and the client's is removed."""
+    """When the label is the app id, no header is added and the client's is removed."""
     host = make_host(app=[APP, "other-app"])
     assert (
         policy_gateway.request(

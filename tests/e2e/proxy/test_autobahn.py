@@ -112,7 +112,7 @@ async def failures(
 async def test_autobahn_cases(
     gateway: Gateway, cluster: Cluster, cases: list[str], excluded: list[str]
 ) -> None:
-    """3.6: every case that passes against the echo server also passes through the gateway.
+    """Every case that passes against the echo server also passes through the gateway.
 
     `framing` includes pings, fragmentation and closing. `payloads` has UTF-8, size and compression.
     """

@@ -120,7 +120,7 @@ def test_backpressure_reaches_client_when_host_does_not_read(
     make_script: Callable[[threading.Event], Script],
     begin: StartRequest,
 ) -> None:
-    """3.6: backpressure reaches the client whenever the host stops reading: after the first write,
+    """Backpressure reaches the client whenever the host stops reading: after the first write,
     on a reused connection, and when the client sends data before an upgrade completes.
     """
     done = threading.Event()
@@ -138,7 +138,7 @@ def test_backpressure_reaches_client_when_host_does_not_read(
 def test_connection_with_unread_request_is_not_reused(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.6: after a host responds without reading the request, the next request uses a new
+    """After a host responds without reading the request, the next request uses a new
     connection.
     """
     ended = threading.Event()
@@ -164,7 +164,7 @@ def test_connection_with_unread_request_is_not_reused(
 def test_slow_but_steady_reader_gets_full_response(
     constrained_gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.11: timeouts measure progress, so a client that keeps reading gets the full response even
+    """Timeouts measure progress, so a client that keeps reading gets the full response even
     if the download takes longer than every timeout.
     """
     size = 3_200_000

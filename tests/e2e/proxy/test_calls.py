@@ -1,4 +1,4 @@
-"""14.10 to 14.19 over real sockets: buffering, reserving, rewriting and settling model calls."""
+"""Over real sockets: buffering, reserving, rewriting and settling model calls."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def received_requests(host: Host) -> list[Request]:
 
 
 def test_call_is_reserved_rewritten_and_settled(metered: BudgetGateway) -> None:
-    """14.12 to 14.19: the host receives an output cap, and the client pays for actual usage."""
+    """The host receives an output cap, and the client pays for actual usage."""
     host = metered.app(budget=BUDGET)
     response = metered.call(host, CHAT_REQUEST, CHAT, "Accept-Encoding: gzip, br")
     assert response.status == 200
@@ -71,7 +71,7 @@ def test_call_is_reserved_rewritten_and_settled(metered: BudgetGateway) -> None:
 
 
 def test_stream_usage_event_is_hidden_unless_requested(metered: BudgetGateway) -> None:
-    """14.14, 14.17: the usage event is removed unless the client requested it."""
+    """The usage event is removed unless the client requested it."""
     host = metered.app()
     call = {**CHAT_REQUEST, "stream": True, "max_tokens": 2}
     without_usage = metered.call(host, call)
@@ -102,7 +102,7 @@ def test_stream_usage_event_is_hidden_unless_requested(metered: BudgetGateway) -
 def test_rejected_calls_never_reach_a_host(
     metered: BudgetGateway, path: str, body: object, expected: tuple[int, str, str | None]
 ) -> None:
-    """14.10, 14.11, 14.15, 14.19: errors contain the fields that OpenAI clients expect."""
+    """Errors contain the fields that OpenAI clients expect."""
     host = metered.app(budget=BUDGET, max_body=65_536)
     response = metered.call(host, body, path)
     error = json.loads(response.body)["error"]
@@ -113,7 +113,7 @@ def test_rejected_calls_never_reach_a_host(
 
 @pytest.mark.parametrize("chunked", [False, True])
 def test_the_added_cap_fits_the_models_context(metered: BudgetGateway, chunked: bool) -> None:
-    """14.14: a cap that the host rejects is corrected. Other errors are passed
+    """A cap that the host rejects is corrected. Other errors are passed
     through immediately.
     """
     large = b"x" * 10_000
@@ -152,7 +152,7 @@ def test_the_added_cap_fits_the_models_context(metered: BudgetGateway, chunked: 
 
 
 def test_upstream_model_is_set_for_every_operation(metered: BudgetGateway) -> None:
-    """14.14: `llm.model` also applies to forms and to operations with a fixed price."""
+    """`llm.model` also applies to forms and to operations with a fixed price."""
 
     def accept(connection: Connection, request: Request) -> None:
         connection.read_body(request)
@@ -175,7 +175,7 @@ def test_upstream_model_is_set_for_every_operation(metered: BudgetGateway) -> No
 
 
 def test_call_over_budget_gets_retry_time(metered: BudgetGateway) -> None:
-    """14.11: a call that exceeds the budget costs nothing and learns when to retry."""
+    """A call that exceeds the budget costs nothing and learns when to retry."""
     gate = threading.Event()
 
     def slow(connection: Connection, request: Request) -> None:
@@ -202,7 +202,7 @@ def test_call_over_budget_gets_retry_time(metered: BudgetGateway) -> None:
 
 
 def test_host_failure_before_response_costs_nothing(metered: BudgetGateway) -> None:
-    """14.16, 3.7: the retry reuses the reservation. If there is no other host, the call is free."""
+    """The retry reuses the reservation. If there is no other host, the call is free."""
     host = metered.app(budget=BUDGET)
     other = metered.cluster.host(per_request(model), host.app)
     host.upstream.kill()
@@ -220,7 +220,7 @@ def test_host_failure_before_response_costs_nothing(metered: BudgetGateway) -> N
 
 
 def test_interrupted_call_costs_reserved_amount(metered: BudgetGateway) -> None:
-    """14.16: a truncated response or a client disconnect costs the reserved amount."""
+    """A truncated response or a client disconnect costs the reserved amount."""
     events = [b'data: {"choices": [{"delta": {}}]}\n\n'] * 2
     held = threading.Event()
 
@@ -250,7 +250,7 @@ def test_interrupted_call_costs_reserved_amount(metered: BudgetGateway) -> None:
 def test_stopped_stream_costs_an_estimate_unless_the_client_fell_behind(
     metered: BudgetGateway, backlogged: bool
 ) -> None:
-    """14.16: the gateway cannot count output that is waiting in the server's buffers."""
+    """The gateway cannot count output that is waiting in the server's buffers."""
     event = b'data: {"id": "%b", "choices": [{"delta": {"content": "hi"}}]}\n\n' % (b"x" * 10_000)
     count = 200 if backlogged else 1
 
@@ -271,7 +271,7 @@ def test_stopped_stream_costs_an_estimate_unless_the_client_fell_behind(
 
 
 def test_stalled_stream_times_out_but_slow_stream_does_not(metered: BudgetGateway) -> None:
-    """14.18: the idle timeout applies between chunks, regardless of the total duration."""
+    """The idle timeout applies between chunks, regardless of the total duration."""
     event = b'data: {"choices": [{"delta": {}}]}\n\n'
     done = threading.Event()
 
@@ -299,7 +299,7 @@ def test_stalled_stream_times_out_but_slow_stream_does_not(metered: BudgetGatewa
 
 
 def test_other_protocols_cost_one_unit_per_request(metered: BudgetGateway) -> None:
-    """14.10, 14.12: for other protocols, each request costs one unit and is forwarded unchanged."""
+    """For other protocols, each request costs one unit and is forwarded unchanged."""
     host = metered.app(serve, protocol="http", budget={"caller": 3})
     answers = [metered.call(host, b"{not json", "/x") for _ in range(4)]
     assert [response.status for response in answers] == [200] * 3 + [429]
@@ -307,7 +307,7 @@ def test_other_protocols_cost_one_unit_per_request(metered: BudgetGateway) -> No
 
 
 def test_key_is_restricted_to_its_models(metered: BudgetGateway) -> None:
-    """14.9: the restriction applies to the requested model, wherever the call specifies it."""
+    """The restriction applies to the requested model, wherever the call specifies it."""
     speech = "/v1/audio/speech"
     llm = metered.app(serve, callers=["keys"], llm={"paths": {f"POST {speech}": 5}})
     v2 = metered.app(serve, protocol="v2", callers=["keys"])
@@ -327,7 +327,7 @@ def test_key_is_restricted_to_its_models(metered: BudgetGateway) -> None:
 
 
 def test_key_budgets_combine_with_app_budgets(metered: BudgetGateway) -> None:
-    """14.11: a key with its own daily budget is still subject to the app's per-caller bucket."""
+    """A key with its own daily budget is still subject to the app's per-caller bucket."""
     host = metered.app(serve, protocol="http", callers=["keys"], budget={"caller": 1, "day": 5})
     key_id, key = make_key(metered.gateway, host.app, budget={"day": 100})
     first, second = (metered.call(host, {}, "/", f"X-Api-Key: {key}") for _ in range(2))
@@ -337,7 +337,7 @@ def test_key_budgets_combine_with_app_budgets(metered: BudgetGateway) -> None:
 
 
 def test_log_identifies_rejected_key(metered: BudgetGateway) -> None:
-    """14.22: rejections are attributed to the key, unless it belongs to another tenant."""
+    """Rejections are attributed to the key, unless it belongs to another tenant."""
     host = metered.app(callers=["keys"])
     kinds: list[dict[str, Any]] = [{"scopes": ["GET /*"]}, {"expires": "2020-01-01T00:00:00Z"}]
     keys = [make_key(metered.gateway, "*", **kind) for kind in (*kinds, {"tenant": "other"})]
@@ -347,7 +347,7 @@ def test_log_identifies_rejected_key(metered: BudgetGateway) -> None:
 
 
 def test_out_of_range_numbers_are_client_errors(metered: BudgetGateway) -> None:
-    """14.15: an out-of-range number is a client error, even after a long prompt."""
+    """An out-of-range number is a client error, even after a long prompt."""
     host, prompt = metered.app(), b'"prompt": "%b"' % (b"x" * 400_000)
     for extra_fields in (
         b'"n": ' + b"9" * 5_000,
@@ -360,7 +360,7 @@ def test_out_of_range_numbers_are_client_errors(metered: BudgetGateway) -> None:
 
 
 def test_body_limit_applies_to_buffered_chunked_body(metered: BudgetGateway) -> None:
-    """14.12, 15.13: a large chunked body below the limit is forwarded unchanged."""
+    """A large chunked body below the limit is forwarded unchanged."""
     host = metered.app()
     rules = {"plugins": [{"body_limit": {"max_bytes": 200_000}}]}
     assert metered.gateway.internal(f"/api/v3/apps/{host.app}/rules", "PUT", rules)[0] < 300
@@ -374,7 +374,7 @@ def test_body_limit_applies_to_buffered_chunked_body(metered: BudgetGateway) -> 
 
 
 def test_client_disconnect_cancels_large_call(metered: BudgetGateway) -> None:
-    """3.6: closing the host connection lets the model stop generating."""
+    """Closing the host connection lets the model stop generating."""
     request_arrived, ended = threading.Event(), threading.Event()
 
     def wait_for_disconnect(connection: Connection, request: Request) -> None:
@@ -394,7 +394,7 @@ def test_client_disconnect_cancels_large_call(metered: BudgetGateway) -> None:
 
 
 def test_app_without_policy_is_not_metered(metered: BudgetGateway) -> None:
-    """14.1: an app without a policy has no budget and no budget fields in the access log."""
+    """An app without a policy has no budget and no budget fields in the access log."""
     host = metered.cluster.host()
     response = metered.gateway.request(host.hostname)
     assert response.header("ratelimit").count(";r=") == 1
@@ -402,7 +402,7 @@ def test_app_without_policy_is_not_metered(metered: BudgetGateway) -> None:
 
 
 def test_usage_is_reported_in_api_and_metrics(metered: BudgetGateway) -> None:
-    """14.22: the API and the metrics report each app's usage by caller."""
+    """The API and the metrics report each app's usage by caller."""
     host = metered.app(budget=BUDGET)
     metered.gateway.internal("/metrics/apps")
     metered.call(host, CHAT_REQUEST)
@@ -420,7 +420,7 @@ def test_usage_is_reported_in_api_and_metrics(metered: BudgetGateway) -> None:
 
 
 def test_usage_survives_gateway_restart(metered: BudgetGateway) -> None:
-    """14.22: after a graceful shutdown, the other gateways report that gateway's usage."""
+    """After a graceful shutdown, the other gateways report that gateway's usage."""
     host = metered.app(budget=BUDGET)
     stopping_gateway = metered.cluster.gateway(FAST_SHUTDOWN)
     metered.cluster.wait_healthy(host)
@@ -434,7 +434,7 @@ def test_usage_survives_gateway_restart(metered: BudgetGateway) -> None:
 
 
 def test_calls_and_streams_get_longer_drain_timeout(metered: BudgetGateway) -> None:
-    """11.1: calls get a longer drain timeout, even on a shared HTTP/2 connection.
+    """Calls get a longer drain timeout, even on a shared HTTP/2 connection.
 
     The gateway exits after the last call.
     """

@@ -65,7 +65,7 @@ def catalog(clusters: Federation, app: str, *deployments: object, **app_fields: 
 
 
 def test_peer_serves_call_when_no_local_host_is_available(clusters: Federation) -> None:
-    """13.17: even a POST is forwarded, with the deployment and salts, regardless of the app's
+    """Even a POST is forwarded, with the deployment and salts, regardless of the app's
     owner.
     """
     hostname = catalog(clusters, "acme", REMOTE_DEPLOYMENT)
@@ -82,7 +82,7 @@ def test_peer_serves_call_when_no_local_host_is_available(clusters: Federation) 
 
 
 def test_peer_serves_compressed_call(clusters: Federation) -> None:
-    """14.15: the forwarded head describes the decompressed body."""
+    """The forwarded head describes the decompressed body."""
     hostname = catalog(clusters, "zipped", REMOTE_DEPLOYMENT)
     prompt = " ".join(map(str, range(20_000)))
     body = gzip.compress(json.dumps({"prompt": prompt, "max_tokens": -1}).encode())
@@ -94,7 +94,7 @@ def test_peer_serves_compressed_call(clusters: Federation) -> None:
 
 
 def test_peer_charges_catalog_budgets(clusters: Federation) -> None:
-    """14.2, 14.14: a call is charged once and gets its cap and model, whichever cluster receives
+    """A call is charged once and gets its cap and model, whichever cluster receives
     it.
     """
     hostname = catalog(
@@ -114,7 +114,7 @@ def test_peer_charges_catalog_budgets(clusters: Federation) -> None:
 
 
 def test_the_peer_corrects_a_cap_that_its_host_refuses(clusters: Federation) -> None:
-    """14.14: the gateway that added the cap also corrects it."""
+    """The gateway that added the cap also corrects it."""
     hostname = catalog(
         clusters, "verbose", REMOTE_DEPLOYMENT, llm={"output": 2 * MAX_OUTPUT_TOKENS}
     )
@@ -123,7 +123,7 @@ def test_the_peer_corrects_a_cap_that_its_host_refuses(clusters: Federation) -> 
 
 
 def test_deployment_without_hosts_in_any_cluster_is_skipped(clusters: Federation) -> None:
-    """13.17: a deployment without hosts is skipped, and the others get its share.
+    """A deployment without hosts is skipped, and the others get its share.
 
     A model has no capacity only if no deployment is left.
     """

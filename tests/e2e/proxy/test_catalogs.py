@@ -76,7 +76,7 @@ def call(gateway: Gateway, body: object, *fields: str, path: str = CHAT) -> RawR
 
 
 def test_models_are_listed_regardless_of_host_health(gateway: Gateway) -> None:
-    """13.16: the list uses the OpenAI format, and each model is also available at its own path."""
+    """The list uses the OpenAI format, and each model is also available at its own path."""
     result = json.loads(gateway.request(ACME, "/v1/models").body)
     assert [model["id"] for model in result["data"]] == ["acme/own", "gone", "llama-3"]
     for path in ("/v1/models/acme/own", "/v1/models/acme%2Fown"):
@@ -85,7 +85,7 @@ def test_models_are_listed_regardless_of_host_health(gateway: Gateway) -> None:
 
 
 def test_a_call_reaches_a_host_of_its_model(gateway: Gateway, hosts: dict[str, Host]) -> None:
-    """13.17 to 13.19: the host gets the gateway's deployment and salts, never the client's."""
+    """The host gets the gateway's deployment and salts, never the client's."""
     sent = ("X-Smartgw-Deployment: canary", "x_smartgw_cache_salt: mine")
     answer = call(gateway, {"messages": [], "model": "llama-3"}, *sent)
     assert json.loads(answer.body)["deployment"] == "stable"
@@ -109,7 +109,7 @@ def test_a_call_reaches_a_host_of_its_model(gateway: Gateway, hosts: dict[str, H
 def test_errors_use_openai_format(
     gateway: Gateway, hosts: dict[str, Host], body: object, status: int, code: str, param: str
 ) -> None:
-    """13.15, 13.16: calls to an unknown model or a model without hosts never reach a host."""
+    """Calls to an unknown model or a model without hosts never reach a host."""
     before = sum(len(host.upstream.requests) for host in hosts.values())
     answer = call(gateway, body)
     error = json.loads(answer.body)["error"]
@@ -121,7 +121,7 @@ def test_errors_use_openai_format(
 
 
 def test_other_tenants_model_appears_not_to_exist(gateway: Gateway) -> None:
-    """13.16: another tenant's model gets the same response as a model that does not exist."""
+    """Another tenant's model gets the same response as a model that does not exist."""
     responses = []
     for name in ("secret", "nobody-has-this"):
         answer = call(gateway, {"model": name})
@@ -137,7 +137,7 @@ def test_other_tenants_model_appears_not_to_exist(gateway: Gateway) -> None:
 
 
 def test_a_large_prompt_passes_byte_for_byte(gateway: Gateway, hosts: dict[str, Host]) -> None:
-    """13.15: the position of the model field in the body does not matter."""
+    """The position of the model field in the body does not matter."""
     body = b'{"max_tokens": 5,"prompt":"%b" , "model":"llama-3"}' % (b"no words " * 2_300_000)
     assert call(gateway, body, path="/v1/completions").status == 200
     request = hosts["llama"].upstream.requests[-1]
@@ -146,7 +146,7 @@ def test_a_large_prompt_passes_byte_for_byte(gateway: Gateway, hosts: dict[str, 
 
 
 def test_private_listener_requires_no_key(gateway: Gateway) -> None:
-    """13.14: on `listen.private`, the hostname still determines the tenant."""
+    """On `listen.private`, the hostname still determines the tenant."""
     body = b'{"model":"secret"}'
     head = f"POST {CHAT} HTTP/1.1\r\nHost: {GLOBEX}\r\nContent-Length: {len(body)}\r\n\r\n"
     assert gateway.request(GLOBEX, CHAT, "POST", body=body).status == 401
@@ -156,7 +156,7 @@ def test_private_listener_requires_no_key(gateway: Gateway) -> None:
 
 
 def test_explain_shows_deployment(gateway: Gateway) -> None:
-    """10.4: explain shows where a call to the default model goes, or why it cannot be served."""
+    """Explain shows where a call to the default model goes, or why it cannot be served."""
     query = f"?host={ACME}&method=POST&path=/v1/completions"
     result = json.loads(gateway.internal(f"/api/v3/explain{query}")[1])
     assert result["outcome"] == "depends"

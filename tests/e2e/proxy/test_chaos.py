@@ -79,7 +79,7 @@ def run_client(gateway: Gateway, host: Host, seed: int) -> None:
 
 
 def test_random_disconnects_leak_nothing(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: disconnecting clients and crashing hosts leak no request, connection or file descriptor,
+    """Disconnecting clients and crashing hosts leak no request, connection or file descriptor,
     and the next request succeeds.
     """
     host = make_host(per_request(misbehave))

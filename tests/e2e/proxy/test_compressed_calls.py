@@ -1,4 +1,4 @@
-"""14.15: compressed model calls are decompressed within the limits for size and memory."""
+"""Compressed model calls are decompressed within the limits for size and memory."""
 
 import gzip
 import json

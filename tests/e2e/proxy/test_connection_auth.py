@@ -1,4 +1,4 @@
-"""Connection-based authentication never leaks to another client (contract 3.5)."""
+"""Connection-based authentication never leaks to another client."""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

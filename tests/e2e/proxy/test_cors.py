@@ -1,4 +1,4 @@
-"""CORS over real sockets: preflight handling and cross-origin response headers (3.9)."""
+"""CORS over real sockets: preflight handling and cross-origin response headers."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def send_request(gateway: Gateway, host: Host, *lines: str, method: str = "GET")
 
 
 def test_gateway_answers_preflight(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
-    """3.9: a preflight is answered by the gateway; the app does not see it."""
+    """A preflight is answered by the gateway; the app does not see it."""
     host = make_host(app=ALLOWLIST_APP)
     answer = send_request(
         policy_gateway, host, f"Origin: {ALLOWED_ORIGIN}", *PREFLIGHT_HEADERS, method="OPTIONS"
@@ -100,7 +100,7 @@ def test_gateway_answers_preflight(policy_gateway: PolicyGateway, make_host: Mak
     [OTHER_ORIGIN, "null", "https://page.example:8443", f"{ALLOWED_ORIGIN}, {ALLOWED_ORIGIN}"],
 )
 def test_refused_preflight(policy_gateway: PolicyGateway, make_host: MakeHost, origin: str) -> None:
-    """3.9: an origin that is not allowed gets a 204 without Access-Control-Allow-* headers."""
+    """An origin that is not allowed gets a 204 without Access-Control-Allow-* headers."""
     host = make_host(app=ALLOWLIST_APP)
     answer = send_request(
         policy_gateway, host, f"Origin: {origin}", *PREFLIGHT_HEADERS, method="OPTIONS"
@@ -113,7 +113,7 @@ def test_refused_preflight(policy_gateway: PolicyGateway, make_host: MakeHost, o
 def test_multiple_origin_headers_are_ignored(
     policy_gateway: PolicyGateway, make_host: MakeHost
 ) -> None:
-    """3.9: multiple Origin headers count as no origin, even if each of them is allowed."""
+    """Multiple Origin headers count as no origin, even if each of them is allowed."""
     host = make_host(app=ALLOWLIST_APP)
     lines = (f"Origin: {ALLOWED_ORIGIN}", f"Origin: {ALLOWED_ORIGIN}")
     assert "access-control-allow-origin" not in cors_headers(
@@ -124,7 +124,7 @@ def test_multiple_origin_headers_are_ignored(
 
 
 def test_app_without_allowlist_handles_cors_itself(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.9: an app without a CORS policy receives preflights, and its headers are passed through."""
+    """An app without a CORS policy receives preflights, and its headers are passed through."""
     host = make_host(respond_raw(response_with("Access-Control-Allow-Origin: *", "Vary: Accept")))
     answer = send_request(
         gateway, host, f"Origin: {ALLOWED_ORIGIN}", *PREFLIGHT_HEADERS, method="OPTIONS"
@@ -146,7 +146,7 @@ def test_app_without_allowlist_handles_cors_itself(gateway: Gateway, make_host: 
 def test_non_preflight_options_reach_the_app(
     policy_gateway: PolicyGateway, make_host: MakeHost, lines: tuple[str, ...]
 ) -> None:
-    """3.9: OPTIONS requests that are not preflights reach the app with their headers."""
+    """OPTIONS requests that are not preflights reach the app with their headers."""
     host = make_host(
         respond_raw(b"HTTP/1.1 200 OK\r\nAllow: GET\r\nContent-Length: 0\r\n\r\n"), ALLOWLIST_APP
     )
@@ -161,7 +161,7 @@ def test_non_preflight_options_reach_the_app(
 def test_preflight_with_no_host_up(
     policy_gateway: PolicyGateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
-    """3.9: a preflight succeeds even with every upstream down, so that the web page can read why
+    """A preflight succeeds even with every upstream down, so that the web page can read why
     the actual request fails.
     """
     host = make_host(app=ALLOWLIST_APP)
@@ -180,7 +180,7 @@ def test_preflight_with_no_host_up(
 def test_connection_is_reusable_after_preflight(
     policy_gateway: PolicyGateway, make_host: MakeHost
 ) -> None:
-    """3.9, RFC 9112 9.3: the connection stays usable after a preflight, and a preflight's body is
+    """RFC 9112 9.3: the connection stays usable after a preflight, and a preflight's body is
     not parsed as a request.
     """
     host = make_host(app=ALLOWLIST_APP)
@@ -202,7 +202,7 @@ def test_connection_is_reusable_after_preflight(
 def test_preflights_do_not_count_toward_rate_limit(
     policy_gateway: PolicyGateway, make_host: MakeHost
 ) -> None:
-    """3.9, 6.2: preflights carry rate limit headers but are not counted, even when the limit is
+    """Preflights carry rate limit headers but are not counted, even when the limit is
     exhausted. The web page can read the 429.
     """
     host = make_host(app=RATE_LIMITED_APP)
@@ -223,7 +223,7 @@ def test_preflights_do_not_count_toward_rate_limit(
 
 
 def test_preflights_are_logged(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
-    """3.9, 11.3: a preflight appears in the access log with an app but no host."""
+    """A preflight appears in the access log with an app but no host."""
     host = make_host(app=ALLOWLIST_APP)
     log = Path(policy_gateway.config.read_text().partition('access = "')[2].partition('"')[0])
     lines = (
@@ -281,7 +281,7 @@ def test_response_has_single_allow_origin_header(
 def test_no_allow_origin_header_for_other_origins(
     policy_gateway: PolicyGateway, make_host: MakeHost, lines: tuple[str, ...]
 ) -> None:
-    """3.9: other origins get no allow header, whatever the app sets. `Vary: Origin` is
+    """Other origins get no allow header, whatever the app sets. `Vary: Origin` is
     always set.
     """
     host = make_host(respond_raw(response_with(*APP_CORS_HEADERS)), ALLOWLIST_APP)
@@ -293,7 +293,7 @@ def test_no_allow_origin_header_for_other_origins(
 
 
 def test_origin_reaches_the_app(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
-    """3.5: the Origin header is forwarded unchanged and in its original position."""
+    """The Origin header is forwarded unchanged and in its original position."""
     host = make_host(app=ALLOWLIST_APP)
     send_request(policy_gateway, host, "X-A: 1", f"oRIGIN:  {ALLOWED_ORIGIN}", "X-B: 2")
     (request,) = host.upstream.requests
@@ -303,7 +303,7 @@ def test_origin_reaches_the_app(policy_gateway: PolicyGateway, make_host: MakeHo
 def test_cors_headers_on_interim_and_upgrade_responses(
     policy_gateway: PolicyGateway, make_host: MakeHost
 ) -> None:
-    """3.9: the app's CORS headers are removed from a 102, and a 101 gets the gateway's."""
+    """The app's CORS headers are removed from a 102, and a 101 gets the gateway's."""
 
     def script(connection: Connection, request: Request) -> None:
         app_headers = b"Access-Control-Allow-Origin: *\r\nVary: Accept\r\n"
@@ -351,7 +351,7 @@ def test_gateway_errors_have_cors_headers(
 
 
 def test_cors_passthrough(policy_gateway: PolicyGateway, make_host: MakeHost) -> None:
-    """3.9: an app that handles CORS itself receives preflights, and its responses are unchanged."""
+    """An app that handles CORS itself receives preflights, and its responses are unchanged."""
     app_headers = ("Access-Control-Allow-Origin: *", "Vary: Accept", "Access-Control-Max-Age: 5")
     host = make_host(respond_raw(response_with(*app_headers)), PASSTHROUGH_APP)
     for method, lines in (("OPTIONS", PREFLIGHT_HEADERS), ("GET", ())):
@@ -372,7 +372,7 @@ def test_cors_passthrough(policy_gateway: PolicyGateway, make_host: MakeHost) ->
 def test_gateway_errors_with_cors_passthrough(
     policy_gateway: PolicyGateway, make_host: MakeHost
 ) -> None:
-    """3.9: gateway errors use the app's list of allowed origins, if it has one."""
+    """Gateway errors use the app's list of allowed origins, if it has one."""
     broken = respond_raw(b"nonsense\r\n\r\n")
     for app, allowed in ((PASSTHROUGH_APP, ""), (PASSTHROUGH_ALLOWLIST_APP, ALLOWED_ORIGIN)):
         answer = send_request(policy_gateway, make_host(broken, app), f"Origin: {ALLOWED_ORIGIN}")

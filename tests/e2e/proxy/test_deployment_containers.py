@@ -1,4 +1,4 @@
-"""13.18: calls reach the containers that are labeled with their deployment, from any cluster."""
+"""Calls reach the containers that are labeled with their deployment, from any cluster."""
 
 import json
 from collections.abc import Iterator
@@ -147,7 +147,7 @@ def test_explain_lists_each_deployments_containers(models: Models) -> None:
 
 
 def test_a_stored_response_stays_on_its_container(models: Models) -> None:
-    """13.25: even when the fallback host has it, but never for another deployment's call."""
+    """Even when the fallback host has it, but never for another deployment's call."""
 
     def create() -> str:
         return str(json.loads(models.call(models.local, "a", RESPONSES).body)["id"])

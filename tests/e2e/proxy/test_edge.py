@@ -72,7 +72,7 @@ def send_from_edge(target: str, hostname: str, *fields: str) -> RawResponse:
 def test_edge_headers_select_the_app(
     gateway: Gateway, hostname: str, tenant: str | None, app: str | None, expected_app: str | None
 ) -> None:
-    """15.16: the edge headers take precedence over the hostname, which is the fallback."""
+    """The edge headers take precedence over the hostname, which is the fallback."""
     fields = [f"X-Tenant-ID: {tenant}"] * (tenant is not None)
     fields += [f"x_gateway_id: {app}"] * (app is not None)
     answer = send_from_edge("/proxy/a%2Fb?c", hostname, *fields)
@@ -83,7 +83,7 @@ def test_edge_headers_select_the_app(
 
 
 def test_only_the_edge_may_connect(gateway: Gateway) -> None:
-    """15.16: other addresses get no response, and other listeners ignore the edge headers."""
+    """Other addresses get no response, and other listeners ignore the edge headers."""
     with Downstream(("127.0.0.1", PORT)) as client:
         client.send(f"GET /proxy/ HTTP/1.1\r\nHost: blog.{BASE_DOMAIN}\r\n\r\n".encode())
         assert client.read_to_end() == b""

@@ -1,4 +1,4 @@
-"""Tests each row of the failover table in contract 5, using three real gateways and real hosts
+"""Tests each row of the contract's failover table, using three real gateways and real hosts
 connected through fault-injecting wires.
 """
 
@@ -91,7 +91,7 @@ def reset(connection: Connection) -> None:
 def test_write_does_not_fail_over_when_owner_is_unreachable(
     mesh: FaultyFederation, mode: str, method: str
 ) -> None:
-    """5, row 1; 5.5: the write fails with 502 or 504 and is reported as not sent."""
+    """The write fails with 502 or 504 and is reported as not sent."""
     app = mesh.app("c2")
     hosts = mesh.start_hosts(app)
     mesh.relays["c2"].set(mode)
@@ -106,7 +106,7 @@ def test_write_does_not_fail_over_when_owner_is_unreachable(
 def test_unanswered_write_does_not_fail_over(
     mesh: FaultyFederation, mode: str, status: int
 ) -> None:
-    """5, row 1; 5.5: the owner may have processed the write, so it is sent only once and the caller
+    """The owner may have processed the write, so it is sent only once and the caller
     is informed.
     """
     app = mesh.app("c2")
@@ -133,7 +133,7 @@ def test_unanswered_write_does_not_fail_over(
 def test_locally_failed_write_does_not_fail_over(
     mesh: FaultyFederation, method: str, script: Script | None, status: int, sent: str
 ) -> None:
-    """5, row 1: if the local retries of 3.7 do not help, the 502 or 504 is returned."""
+    """If the local retries of 3.7 do not help, the 502 or 504 is returned."""
     app = mesh.app("c1")
     host = mesh.host("c1", app, script or respond_as("c1"))
     others = mesh.start_hosts(app, "c2", "c3")
@@ -158,7 +158,7 @@ def test_locally_failed_write_does_not_fail_over(
 def test_write_that_fails_at_owners_host_does_not_fail_over(
     mesh: FaultyFederation, script: Script | None, status: int, sent: str, method: str
 ) -> None:
-    """4.7, 5, row 1; 5.5: the owner's gateway reports how much was sent to the host."""
+    """The owner's gateway reports how much was sent to the host."""
     app = mesh.app("c2")
     host = mesh.host("c2", app, script or respond_as("c2"))
     others = mesh.start_hosts(app, "c1", "c3")
@@ -180,7 +180,7 @@ def test_write_that_fails_at_owners_host_does_not_fail_over(
 def test_read_without_local_host_fails_over_to_peer(
     mesh: FaultyFederation, failure_mode: str, method: str
 ) -> None:
-    """5, row 2; 5.4: peers are tried when local hosts are missing or unreachable."""
+    """Peers are tried when local hosts are missing or unreachable."""
     app = mesh.app("c1")
     script = {"reset": reset, "frozen": hang}.get(failure_mode, respond_as("c1"))
     host = mesh.host("c1", app, script)
@@ -200,7 +200,7 @@ def test_read_without_local_host_fails_over_to_peer(
 
 
 def test_read_fails_over_when_owners_app_has_stopped(mesh: FaultyFederation) -> None:
-    """5, row 2; 3.7, P01c: a sidecar whose app is down counts as an unreachable host."""
+    """A sidecar whose app is down counts as an unreachable host."""
     app, owner = mesh.app("c2"), mesh.clusters["c2"]
     upstream = Upstream(respond_as("c2"))
     others = mesh.start_hosts(app, "c1")
@@ -239,7 +239,7 @@ def test_read_fails_over_when_owners_app_has_stopped(mesh: FaultyFederation) -> 
 def test_read_is_served_locally_when_owner_is_unreachable(
     mesh: FaultyFederation, mode: str, method: str
 ) -> None:
-    """5, row 3; 5.4: a read goes to the local instance first when the owner is unreachable."""
+    """A read goes to the local instance first when the owner is unreachable."""
     app = mesh.app("c2")
     hosts = mesh.start_hosts(app)
     mesh.relays["c2"].set(mode)
@@ -251,7 +251,7 @@ def test_read_is_served_locally_when_owner_is_unreachable(
 
 @pytest.mark.parametrize("mode", ["die", "mute"])
 def test_read_interrupted_at_owner_is_served_locally(mesh: FaultyFederation, mode: str) -> None:
-    """5, row 3: a read is served locally if the peer connection breaks or stalls."""
+    """A read is served locally if the peer connection breaks or stalls."""
     app = mesh.app("c2")
     mesh.start_hosts(app)
     assert mesh.request("c1", app, "/warm").header("x-host-of") == "c2"
@@ -261,7 +261,7 @@ def test_read_interrupted_at_owner_is_served_locally(mesh: FaultyFederation, mod
 
 
 def test_other_peers_serve_read_without_local_instance(mesh: FaultyFederation) -> None:
-    """5, row 3: without a local instance, a read is tried at the other peers."""
+    """Without a local instance, a read is tried at the other peers."""
     app = mesh.app("c2")
     stopped_host = mesh.host("c1", app)
     mesh.start_hosts(app, "c3")
@@ -276,7 +276,7 @@ def test_other_peers_serve_read_without_local_instance(mesh: FaultyFederation) -
 def test_an_owner_without_a_working_host_counts_as_unreachable(
     mesh: FaultyFederation, failure_mode: str
 ) -> None:
-    """4.7: gateway errors for a forwarded request do not count as responses from the app."""
+    """Gateway errors for a forwarded request do not count as responses from the app."""
     app = mesh.app("c2")
     mesh.start_hosts(app, "c1", "c3")
     if failure_mode != "unknown":
@@ -293,7 +293,7 @@ def test_an_owner_without_a_working_host_counts_as_unreachable(
 def test_error_names_owner_that_has_no_host(
     mesh: FaultyFederation, entry_cluster: str, method: str, accept: str
 ) -> None:
-    """3.4: when the owner has no host for the app, every cluster's 503 names the owner."""
+    """When the owner has no host for the app, every cluster's 503 names the owner."""
     app = mesh.app("c2")
     if method == "POST":
         mesh.start_hosts(app, "c1", "c3")
@@ -307,7 +307,7 @@ def test_error_names_owner_that_has_no_host(
 
 
 def test_owner_with_open_circuit_is_not_reported_as_having_no_host(mesh: FaultyFederation) -> None:
-    """3.4: the error repeats only what the owner reported, and an unreachable owner reports
+    """The error repeats only what the owner reported, and an unreachable owner reports
     nothing.
     """
     app = mesh.app("c2")
@@ -327,7 +327,7 @@ def test_owner_with_open_circuit_is_not_reported_as_having_no_host(mesh: FaultyF
 def test_owner_response_is_returned_unchanged(
     mesh: FaultyFederation, status: str, method: str
 ) -> None:
-    """5, row 4: the owner's 2xx, 3xx and 4xx responses are returned unchanged."""
+    """The owner's 2xx, 3xx and 4xx responses are returned unchanged."""
     app = mesh.app("c2")
     header = "Location: http://elsewhere.example/"
     mesh.host(
@@ -350,7 +350,7 @@ def test_owner_response_is_returned_unchanged(
 
 @pytest.mark.parametrize("status", ["302 Found", "404 Not Found"])
 def test_failover_peer_response_is_returned_unchanged(mesh: FaultyFederation, status: str) -> None:
-    """5, row 4: a failover peer's response is returned unchanged."""
+    """A failover peer's response is returned unchanged."""
     app = mesh.app("c1")
     mesh.host("c1", app).upstream.kill()
     first, second = peer_order(mesh, app)
@@ -367,7 +367,7 @@ def test_failover_peer_response_is_returned_unchanged(mesh: FaultyFederation, st
 
 @pytest.mark.parametrize("status", ["500 Oops", "503 Busy", "599 Odd"])
 def test_a_failover_peer_that_answers_500_is_skipped(mesh: FaultyFederation, status: str) -> None:
-    """5, row 5: when a failover peer returns 500, the next peer is tried."""
+    """When a failover peer returns 500, the next peer is tried."""
     app = mesh.app("c1")
     mesh.host("c1", app).upstream.kill()
     first, second = peer_order(mesh, app)
@@ -384,7 +384,7 @@ def test_a_failover_peer_that_answers_500_is_skipped(mesh: FaultyFederation, sta
     covering_pairs(("500 Oops", "502 Bad", "503 Busy", "504 Late"), ("GET", "POST")),
 )
 def test_5xx_from_owners_app_is_returned(mesh: FaultyFederation, status: str, method: str) -> None:
-    """5, row 6: a 5xx from the owner's app is returned to the client."""
+    """A 5xx from the owner's app is returned to the client."""
     app = mesh.app("c2")
     mesh.host("c2", app, respond_as("c2", status))
     others = mesh.start_hosts(app, "c1", "c3")
@@ -396,7 +396,7 @@ def test_5xx_from_owners_app_is_returned(mesh: FaultyFederation, status: str, me
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_5xx_from_local_app_is_returned(mesh: FaultyFederation, method: str) -> None:
-    """5, row 6: a local app's 5xx is returned, whether its cluster is owner or fallback."""
+    """A local app's 5xx is returned, whether its cluster is owner or fallback."""
     app = mesh.app("c1")
     mesh.host("c1", app, respond_as("c1", "500 Oops"))
     other = mesh.start_hosts(app, "c2")["c2"]
@@ -422,7 +422,7 @@ def test_5xx_from_local_app_is_returned(mesh: FaultyFederation, method: str) -> 
 def test_first_failure_is_returned_when_all_attempts_fail(
     mesh: FaultyFederation, script: Script | str | None, status: int
 ) -> None:
-    """5, row 8: 503 if there is nothing to try, 502 if refused or reset, 504 on timeout."""
+    """503 if there is nothing to try, 502 if refused or reset, 504 on timeout."""
     app = mesh.app("c1")
     host = mesh.host("c1", app, script if callable(script) else respond_as("c1"))
     if script is None:
@@ -439,7 +439,7 @@ def test_first_failure_is_returned_when_all_attempts_fail(
 def test_first_failure_is_returned_when_all_peers_return_5xx(
     mesh: FaultyFederation,
 ) -> None:
-    """5, row 8: a skipped response is not returned to the client."""
+    """A skipped response is not returned to the client."""
     app = mesh.app("c1")
     mesh.host("c1", app).upstream.kill()
     for peer in ("c2", "c3"):
@@ -449,7 +449,7 @@ def test_first_failure_is_returned_when_all_peers_return_5xx(
 
 
 def test_no_attempt_is_made_after_deadline(mesh: FaultyFederation) -> None:
-    """5, row 9; 5.1: there is one overall deadline. An app that never responds does not make its
+    """There is one overall deadline. An app that never responds does not make its
     cluster unreachable, so the request is not duplicated elsewhere.
     """
     app = mesh.app("c2")

@@ -1,4 +1,4 @@
-"""Fair sharing of a host's or peer's connections between apps (3.7)."""
+"""Fair sharing of a host's or peer's connections between apps."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Pool:
 
 
 def test_single_app_cannot_take_all_connections() -> None:
-    """3.7: a single app can use nearly all connections, yet another app is served immediately."""
+    """A single app can use nearly all connections, yet another app is served immediately."""
     pool = Pool(512)
     for _ in range(2_000):
         pool.submit("greedy")
@@ -85,7 +85,7 @@ def test_single_app_cannot_take_all_connections() -> None:
 
 
 def test_apps_take_turns() -> None:
-    """3.7: waiting apps are served round-robin, regardless of how many requests each has queued."""
+    """Waiting apps are served round-robin, regardless of how many requests each has queued."""
     pool = Pool(1)
     for app in "aaaaaabbbc":
         pool.submit(app)
@@ -98,7 +98,7 @@ def test_apps_take_turns() -> None:
 
 
 def test_tenants_take_turns() -> None:
-    """3.7: a tenant does not get a larger share by having more apps."""
+    """A tenant does not get a larger share by having more apps."""
     pool = Pool(1)
     for app in [*(f"a/{number}" for number in range(6)), "b/0", "b/0"]:
         pool.submit(app)
@@ -110,7 +110,7 @@ def test_tenants_take_turns() -> None:
 
 
 def test_tenant_with_many_apps_cannot_take_all_connections() -> None:
-    """3.7: a tenant with many apps cannot delay another tenant's requests."""
+    """A tenant with many apps cannot delay another tenant's requests."""
     pool = Pool(512)
     for number in range(2_000):
         pool.submit(f"noisy/{number}")
@@ -121,7 +121,7 @@ def test_tenant_with_many_apps_cannot_take_all_connections() -> None:
 
 @given(st.integers(1, 60), st.lists(st.sampled_from("abcABC"), max_size=300))
 def test_pool_accounting_stays_consistent(size: int, steps: list[str]) -> None:
-    """3.7: the pool never exceeds its size, and few connections stay idle while requests wait."""
+    """The pool never exceeds its size, and few connections stay idle while requests wait."""
     pool = Pool(size)
     for step in steps:
         if step.islower():
@@ -167,7 +167,7 @@ def two_app_script(slow: str, release: threading.Event) -> Script:
 
 
 def test_slow_app_does_not_exhaust_host_connections(cluster: Cluster) -> None:
-    """3.7: a slow app cannot take all connections to a host that serves two apps."""
+    """A slow app cannot take all connections to a host that serves two apps."""
     release, apps = threading.Event(), [cluster.new_app(), cluster.new_app()]
     gateway = cluster.gateway(SMALL_POOL_SETTINGS)
     host = cluster.host(two_app_script(apps[0], release), apps)
@@ -180,7 +180,7 @@ def test_slow_app_does_not_exhaust_host_connections(cluster: Cluster) -> None:
 
 
 def test_slow_app_does_not_exhaust_peer_connections(tmp_path: Path) -> None:
-    """3.7, 4.2: a slow app cannot take all peer connections from another app or its writes."""
+    """A slow app cannot take all peer connections from another app or its writes."""
     release = threading.Event()
     with Federation(tmp_path, ("c1", "c2"), settings=SMALL_POOL_SETTINGS) as clusters:
         slow, other = clusters.app("c2"), clusters.app("c2")

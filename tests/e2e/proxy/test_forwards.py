@@ -1,6 +1,4 @@
-"""Forwarding between clusters: cases that the failover table does not cover (contract 4.2 to 4.8
-and 5).
-"""
+"""Forwarding between clusters: cases that the failover table does not cover."""
 
 from __future__ import annotations
 
@@ -94,7 +92,7 @@ def mesh_with_disabled_apps(tmp_path_factory: pytest.TempPathFactory) -> Iterato
 def test_disabled_app_gets_503_without_failover(
     mesh_with_disabled_apps: FaultyFederation, state: str, method: str
 ) -> None:
-    """3.4, 4.7, 5: both direct and forwarded requests get a 503 with the reason,
+    """Both direct and forwarded requests get a 503 with the reason,
     without failover.
     """
     app = f"app-{state}"
@@ -117,7 +115,7 @@ def test_disabled_app_gets_503_without_failover(
 def test_disabled_app_is_distinguished_from_failure(
     mesh_with_disabled_apps: FaultyFederation, state: str
 ) -> None:
-    """4.7: suspended and retired apps each have their own tag."""
+    """Suspended and retired apps each have their own tag."""
     app = f"app-{state}"
     mesh_with_disabled_apps.start_hosts(app, "c2")
     with Forwarder(mesh_with_disabled_apps.gateways["c2"].public, "c1", "c2").open() as peer:
@@ -131,7 +129,7 @@ def test_disabled_app_is_distinguished_from_failure(
 
 
 def test_directory_can_disable_affinity(mesh: FaultyFederation) -> None:
-    """4.2: without affinity, each cluster serves its own requests and uses peers only
+    """Without affinity, each cluster serves its own requests and uses peers only
     for failover.
     """
     app = mesh.app("c2")
@@ -145,7 +143,7 @@ def test_directory_can_disable_affinity(mesh: FaultyFederation) -> None:
 
 
 def test_directory_can_disable_failover(mesh: FaultyFederation) -> None:
-    """4.2: without failover, the first failure is returned."""
+    """Without failover, the first failure is returned."""
     app = mesh.app("c2")
     mesh.start_hosts(app)
     write_list(mesh.file, *(mesh.entry(member) for member in mesh.urls), failover=False)
@@ -158,7 +156,7 @@ def test_directory_can_disable_failover(mesh: FaultyFederation) -> None:
 
 
 def test_empty_directory_serves_every_app_locally(mesh: FaultyFederation) -> None:
-    """4.4: with a valid but empty directory, the owner is unknown and the local instance
+    """With a valid but empty directory, the owner is unknown and the local instance
     is used.
     """
     app = mesh.app("c2")
@@ -177,7 +175,7 @@ def test_empty_directory_serves_every_app_locally(mesh: FaultyFederation) -> Non
 
 
 def test_unlisted_cluster_cannot_serve_writes(mesh: FaultyFederation) -> None:
-    """4.1, 4.5: an unlisted cluster serves reads, but owns no apps and cannot forward."""
+    """An unlisted cluster serves reads, but owns no apps and cannot forward."""
     app = mesh.app("c1")
     hosts = mesh.start_hosts(app)
     assert mesh.request("c3", app).status == 200  # opens a peer connection
@@ -190,7 +188,7 @@ def test_unlisted_cluster_cannot_serve_writes(mesh: FaultyFederation) -> None:
 
 
 def test_gateway_hostnames_are_never_forwarded(mesh: FaultyFederation) -> None:
-    """3.1: each gateway answers requests for its own hostnames, in every cluster."""
+    """Each gateway answers requests for its own hostnames, in every cluster."""
     answer = mesh.gateways["c1"].request("127.0.0.1", "/api/v3/discovery/clusters")
     assert answer.header("x-failover-cluster") == ""
     assert mesh.gateways["c1"].request("nobody.example").status == 404
@@ -234,7 +232,7 @@ def mesh_with_epoch_mismatch(
 def test_forward_takes_one_hop_despite_epoch_mismatch(
     mesh_with_epoch_mismatch: FaultyFederation, method: str
 ) -> None:
-    """4.6, 5.3: the receiver serves the request despite an epoch mismatch, and both sides
+    """The receiver serves the request despite an epoch mismatch, and both sides
     count it.
     """
     app = mesh_with_epoch_mismatch.app("c2")
@@ -253,7 +251,7 @@ def test_forward_takes_one_hop_despite_epoch_mismatch(
 def test_unservable_forward_is_rejected_not_forwarded_again(
     mesh_with_epoch_mismatch: FaultyFederation,
 ) -> None:
-    """5.3: a request with a forward token is served locally or rejected, never forwarded again."""
+    """A request with a forward token is served locally or rejected, never forwarded again."""
     app = mesh_with_epoch_mismatch.app("c2")
     hosts = mesh_with_epoch_mismatch.start_hosts(app, "c1", "c3")
     mesh_with_epoch_mismatch.host("c2", app).upstream.kill()
@@ -266,7 +264,7 @@ def test_unservable_forward_is_rejected_not_forwarded_again(
 
 
 def test_a_gateway_that_finds_itself_in_via_answers_508(mesh: FaultyFederation) -> None:
-    """4.5: Via contains the cluster id. Other ids and similar strings do not trigger loop
+    """Via contains the cluster id. Other ids and similar strings do not trigger loop
     detection.
     """
     app = mesh.app("c1")
@@ -281,7 +279,7 @@ def test_a_gateway_that_finds_itself_in_via_answers_508(mesh: FaultyFederation) 
 
 
 def test_loop_through_host_is_detected(mesh: FaultyFederation) -> None:
-    """4.5: a loop through a host ends at the first gateway that finds itself in Via."""
+    """A loop through a host ends at the first gateway that finds itself in Via."""
     app = mesh.app("c1")
 
     def send_back_to_gateway(connection: Connection, request: Request) -> None:
@@ -298,7 +296,7 @@ def test_loop_through_host_is_detected(mesh: FaultyFederation) -> None:
 
 
 def test_forward_with_unknown_hostname_is_routed_by_app_id(mesh: FaultyFederation) -> None:
-    """4.7: if the receiver does not know the hostname, it routes by the app id in the forward
+    """If the receiver does not know the hostname, it routes by the app id in the forward
     token.
     """
     app = mesh.app("c2")
@@ -318,7 +316,7 @@ def test_forward_with_unknown_hostname_is_routed_by_app_id(mesh: FaultyFederatio
 
 
 def test_forward_is_never_routed_to_the_gateway_itself(mesh: FaultyFederation) -> None:
-    """4.7: the app is served even if its hostname is one of the receiving gateway's
+    """The app is served even if its hostname is one of the receiving gateway's
     own hostnames.
     """
     app = mesh.app("c2")
@@ -335,7 +333,7 @@ def test_forward_is_never_routed_to_the_gateway_itself(mesh: FaultyFederation) -
 
 
 def test_app_unknown_to_its_owner_is_served_locally(mesh: FaultyFederation) -> None:
-    """4.7: an owner that does not know the app is treated as unreachable."""
+    """An owner that does not know the app is treated as unreachable."""
     app = next(f"late-{n}" for n in range(99) if owner_of(mesh, f"late-{n}") == "c2")
     mesh.start_hosts(app, "c1")
     answer = mesh.request("c1", app, "/r")
@@ -344,7 +342,7 @@ def test_app_unknown_to_its_owner_is_served_locally(mesh: FaultyFederation) -> N
 
 
 def test_reads_that_reached_no_host_do_not_use_retry_budget(mesh: FaultyFederation) -> None:
-    """5.2: the retry budget only limits duplicated work, so any number of reads that never reached
+    """The retry budget only limits duplicated work, so any number of reads that never reached
     a host can fail over.
     """
     app = mesh.app("c2")
@@ -379,7 +377,7 @@ def ownership_guard(name: str, owner: str, ids: tuple[str, ...]) -> Any:
 
 
 def test_guard_421_redirects_request_to_owner(mesh: FaultyFederation) -> None:
-    """4.8: the gateway refreshes its directory and resends the full request to the owner, once."""
+    """The gateway refreshes its directory and resends the full request to the owner, once."""
     # c1 owns the app when c3 is not listed, and another cluster owns it when all three are.
     app = mesh.app("c2")
     while parse(list_text(mesh.entry("c1"), mesh.entry("c2"))).owner(app) != "c1":
@@ -397,7 +395,7 @@ def test_guard_421_redirects_request_to_owner(mesh: FaultyFederation) -> None:
 
 
 def test_421_is_followed_when_second_cluster_joins(mesh: FaultyFederation) -> None:
-    """4.8: the host learns about a newly joined second cluster before its gateway does."""
+    """The host learns about a newly joined second cluster before its gateway does."""
     app = mesh.app("c2")
     rejecting_host = mesh.host("c1", app, ownership_guard("c1", "c2", ("c1", "c2", "c3")))
     owner = mesh.start_hosts(app, "c2")["c2"]
@@ -409,7 +407,7 @@ def test_421_is_followed_when_second_cluster_joins(mesh: FaultyFederation) -> No
 
 
 def test_no_failover_while_waiting_for_newer_directory(mesh: FaultyFederation) -> None:
-    """4.8, 5.1: an attempt timeout that expires during the refresh does not trigger failover."""
+    """An attempt timeout that expires during the refresh does not trigger failover."""
     app = mesh.app("c1")
 
     def respond_after_delay(connection: Connection, request: Request) -> None:
@@ -423,7 +421,7 @@ def test_no_failover_while_waiting_for_newer_directory(mesh: FaultyFederation) -
 
 
 def test_a_421_is_followed_within_the_same_deadline(mesh: FaultyFederation) -> None:
-    """4.8, 5.1: the owner gets only the time that remains of the original deadline."""
+    """The owner gets only the time that remains of the original deadline."""
     app = mesh.app("c2")
     while parse(list_text(mesh.entry("c1"), mesh.entry("c2"))).owner(app) != "c1":
         app = mesh.app("c2")
@@ -450,7 +448,7 @@ def test_a_421_is_followed_within_the_same_deadline(mesh: FaultyFederation) -> N
 
 
 def test_421_becomes_503_when_owner_is_unchanged(mesh: FaultyFederation) -> None:
-    """4.8: if the directory still lists this cluster as owner, the result is 503
+    """If the directory still lists this cluster as owner, the result is 503
     without failover.
     """
     app = mesh.app("c1")
@@ -464,7 +462,7 @@ def test_421_becomes_503_when_owner_is_unchanged(mesh: FaultyFederation) -> None
 
 
 def test_421_becomes_503_when_body_is_not_replayable(mesh: FaultyFederation) -> None:
-    """4.8: the gateway waits for a newer directory only if the entire body is still buffered."""
+    """The gateway waits for a newer directory only if the entire body is still buffered."""
     app = mesh.app("c1")
     host = mesh.host("c1", app, ownership_guard("c1", "c2", ("c2",)))
     with ThreadPoolExecutor(1) as thread:
@@ -476,7 +474,7 @@ def test_421_becomes_503_when_body_is_not_replayable(mesh: FaultyFederation) -> 
 
 
 def test_421_for_forwarded_request_becomes_503(mesh: FaultyFederation) -> None:
-    """4.8: the 421 does not cause a second hop."""
+    """The 421 does not cause a second hop."""
     app = mesh.app("c2")
     rejecting_host = mesh.host("c2", app, ownership_guard("c2", "c3", ("c3",)))
     others = mesh.start_hosts(app, "c1", "c3")
@@ -488,7 +486,7 @@ def test_421_for_forwarded_request_becomes_503(mesh: FaultyFederation) -> None:
 
 @pytest.mark.parametrize("header", ["X-Other: 1", "X-Smartgw-Owner: unknown"])
 def test_421_from_app_is_passed_through(mesh: FaultyFederation, header: str) -> None:
-    """4.8: only a 421 with a valid owner header is attributed to the guard."""
+    """Only a 421 with a valid owner header is attributed to the guard."""
     app = mesh.app("c1")
     mesh.host("c1", app, respond_as("c1", "421 Misdirected Request", header))
     answer = mesh.request("c1", app, "/w", "POST")
@@ -499,7 +497,7 @@ def test_421_from_app_is_passed_through(mesh: FaultyFederation, header: str) -> 
 
 
 def test_cluster_headers_cannot_be_spoofed(mesh: FaultyFederation) -> None:
-    """5.4, 3.5: gateway headers set by an app or a client are removed."""
+    """Gateway headers set by an app or a client are removed."""
     app = mesh.app("c2")
     spoofed_headers = (
         "X-Failover-Cluster: evil",
@@ -518,7 +516,7 @@ def test_cluster_headers_cannot_be_spoofed(mesh: FaultyFederation) -> None:
 
 @pytest.mark.parametrize("framing", ["length", "chunked"])
 def test_read_with_buffered_body_fails_over_intact(mesh: FaultyFederation, framing: str) -> None:
-    """5.6: a body of up to 64 KiB is still fully buffered."""
+    """A body of up to 64 KiB is still fully buffered."""
     app = mesh.app("c1")
     body = bytes(range(256)) * 250
 
@@ -551,7 +549,7 @@ def test_read_with_buffered_body_fails_over_intact(mesh: FaultyFederation, frami
 
 
 def test_read_with_unbuffered_body_is_not_retried(mesh: FaultyFederation) -> None:
-    """5.6: with a body over 64 KiB, the first failure is returned."""
+    """With a body over 64 KiB, the first failure is returned."""
     app = mesh.app("c1")
 
     def broken(connection: Connection, request: Request) -> None:
@@ -595,7 +593,7 @@ def test_read_with_incomplete_body_is_not_retried(mesh: FaultyFederation, outcom
 
 
 def test_no_retry_after_interim_response(mesh: FaultyFederation) -> None:
-    """5.6: nothing is retried after the first response byte."""
+    """Nothing is retried after the first response byte."""
     app = mesh.app("c1")
     started = threading.Event()
 
@@ -613,7 +611,7 @@ def test_no_retry_after_interim_response(mesh: FaultyFederation) -> None:
 
 
 def test_no_retry_after_response_has_started(mesh: FaultyFederation) -> None:
-    """5.6: the client sees the truncated response."""
+    """The client sees the truncated response."""
     app = mesh.app("c2")
     started = threading.Event()
 
@@ -631,7 +629,7 @@ def test_no_retry_after_response_has_started(mesh: FaultyFederation) -> None:
 
 
 def test_websocket_fails_over_only_before_upgrade(mesh: FaultyFederation) -> None:
-    """5.6: an upgrade is retried like any other GET before the 101, but never after it."""
+    """An upgrade is retried like any other GET before the 101, but never after it."""
     app = mesh.app("c2")
 
     def upgraded(connection: Connection) -> None:
@@ -655,7 +653,7 @@ def test_websocket_fails_over_only_before_upgrade(mesh: FaultyFederation) -> Non
 
 @pytest.mark.parametrize("mode", ["mute", "hang"])
 def test_write_deadline_runs_from_last_body_byte(mesh: FaultyFederation, mode: str) -> None:
-    """5.1: the deadline runs from the last body bytes received, and failures do not restart it."""
+    """The deadline runs from the last body bytes received, and failures do not restart it."""
     app = mesh.app("c2")
     mesh.start_hosts(app)
     mesh.request("c1", app, "/warm", "POST")
@@ -670,7 +668,7 @@ def test_write_deadline_runs_from_last_body_byte(mesh: FaultyFederation, mode: s
 
 
 def test_drained_host_gets_no_requests_that_started_earlier(mesh: FaultyFederation) -> None:
-    """1.4, 11.1: a read that falls back to the local instance after waiting for the owner uses the
+    """A read that falls back to the local instance after waiting for the owner uses the
     current routing table, not the table from when the request arrived.
     """
     app = mesh.app("c2")
@@ -702,7 +700,7 @@ def test_hosts_whose_syn_is_dropped_leave_time_for_peers(mesh: FaultyFederation)
 
 
 def test_expired_deadline_is_504_regardless_of_earlier_failures(mesh: FaultyFederation) -> None:
-    """5: an expired deadline results in 504, even if the first failure had another status."""
+    """An expired deadline results in 504, even if the first failure had another status."""
 
     def never_respond(connection: Connection, request: Request) -> None:
         connection.wait_closed()
@@ -760,7 +758,7 @@ def test_unresponsive_peer_opens_circuit_breaker(mesh: FaultyFederation) -> None
 
 
 def test_client_disconnect_cancels_forwarded_request(mesh: FaultyFederation) -> None:
-    """3.6: the request is also canceled at the peer, and this does not open the peer's circuit."""
+    """The request is also canceled at the peer, and this does not open the peer's circuit."""
     app = mesh.app("c2")
     ended = threading.Event()
 
@@ -778,7 +776,7 @@ def test_client_disconnect_cancels_forwarded_request(mesh: FaultyFederation) -> 
 
 
 def test_access_log_shows_serving_cluster(mesh: FaultyFederation) -> None:
-    """11.3: the log shows which cluster responded, why it was chosen, the number of attempts and
+    """The log shows which cluster responded, why it was chosen, the number of attempts and
     the forwarding cluster.
     """
     app = mesh.app("c2")
@@ -801,7 +799,7 @@ def test_access_log_shows_serving_cluster(mesh: FaultyFederation) -> None:
 
 
 def test_forwarded_response_has_serving_clusters_rate_limit(mesh: FaultyFederation) -> None:
-    """6.2, 6.5: both clusters charge a forwarded request to the original caller, and the response
+    """Both clusters charge a forwarded request to the original caller, and the response
     has only the serving cluster's rate limit headers.
     """
     app = mesh.app("c2")

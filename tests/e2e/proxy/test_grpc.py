@@ -1,4 +1,4 @@
-"""gRPC: HTTP/2 from a real client to a real server behind a sidecar (contract 3.13)."""
+"""gRPC: HTTP/2 from a real client to a real server behind a sidecar."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 @pytest.mark.parametrize("channel_index", [0, 1, 2], ids=["plain", "tls", "tunnel"])
 def test_all_four_rpc_types(site: Site, channel_index: int) -> None:
-    """3.13: messages are streamed in both directions, with initial and trailing metadata."""
+    """Messages are streamed in both directions, with initial and trailing metadata."""
     channel = site.channels[channel_index]
     answer, call = channel.unary_unary("/t.App/Echo").with_call(
         b"x" * 1_000_000, metadata=(("x-sent", "yes"),), timeout=WAIT_TIMEOUT
@@ -181,7 +181,7 @@ def test_all_four_rpc_types(site: Site, channel_index: int) -> None:
 
 @pytest.mark.parametrize("channel_index", [0, 2], ids=["plain", "tunnel"])
 def test_app_error_is_delivered_in_trailers(site: Site, channel_index: int) -> None:
-    """3.13: the app's status code and message reach the client."""
+    """The app's status code and message reach the client."""
     with pytest.raises(grpc.RpcError) as error:
         site.channels[channel_index].unary_unary("/t.App/Fail")(b"", timeout=WAIT_TIMEOUT)
     assert error.value.code() is grpc.StatusCode.NOT_FOUND
@@ -194,7 +194,7 @@ def test_app_error_is_delivered_in_trailers(site: Site, channel_index: int) -> N
 def test_client_cancellation_reaches_the_app(
     site: Site, cancel_mode: str, channel_index: int
 ) -> None:
-    """3.13: the app is notified of the cancellation immediately, and other calls are unaffected."""
+    """The app is notified of the cancellation immediately, and other calls are unaffected."""
     app, channel = site.app, site.channels[channel_index]
     app.waiting.clear()
     app.cancelled.clear()
@@ -213,7 +213,7 @@ def test_client_cancellation_reaches_the_app(
 
 
 def test_thousand_concurrent_calls(site: Site) -> None:
-    """3.13: all calls share one connection, and each gets its own response."""
+    """All calls share one connection, and each gets its own response."""
     echo = site.channels[0].unary_unary("/t.App/Echo")
     calls = [echo.future(b"%d" % n, timeout=WAIT_TIMEOUT) for n in range(1_000)]
     assert [call.result() for call in calls] == [b"%d" % n for n in range(1_000)]
@@ -221,7 +221,7 @@ def test_thousand_concurrent_calls(site: Site) -> None:
 
 @pytest.mark.parametrize("text", [False, True], ids=["binary", "text"])
 def test_grpc_web_over_http1(site: Site, text: bool) -> None:
-    """3.13: a gRPC-Web call reaches a plain gRPC server, and the trailers are appended to
+    """A gRPC-Web call reaches a plain gRPC server, and the trailers are appended to
     the body.
     """
     kind = "application/grpc-web" + ("-text" if text else "")
@@ -248,7 +248,7 @@ def test_grpc_web_over_http1(site: Site, text: bool) -> None:
 
 
 def test_gateway_error_has_grpc_status_and_reason(site: Site) -> None:
-    """3.13: a real client shows why the gateway rejected the call."""
+    """A real client shows why the gateway rejected the call."""
     host, port = site.gateway.public
     options = (("grpc.default_authority", f"nobody.{BASE_DOMAIN}"),)
     with (
@@ -262,7 +262,7 @@ def test_gateway_error_has_grpc_status_and_reason(site: Site) -> None:
 
 @pytest.mark.parametrize("kind", ["application/grpc-web", "application/grpc-web-text"])
 def test_gateway_error_in_grpc_web(site: Site, kind: str) -> None:
-    """3.13: a gRPC-Web error has its status in the body, where cross-origin pages can read it."""
+    """A gRPC-Web error has its status in the body, where cross-origin pages can read it."""
     content_type = f"Content-Type: {kind}+proto"
     answer = site.gateway.request(f"nobody.{BASE_DOMAIN}", "/t.App/Echo", "POST", content_type)
     assert (answer.status, answer.header("content-type")) == (200, kind)
@@ -287,7 +287,7 @@ def test_gateway_error_in_grpc_web(site: Site, kind: str) -> None:
 def test_failed_call_reports_cause(
     site: Site, make_host: MakeHost, response: bytes, expected: str
 ) -> None:
-    """3.13: the error identifies the cause: a host without `--http2`, or a broken stream."""
+    """The error identifies the cause: a host without `--http2`, or a broken stream."""
 
     def respond(connection: Connection, request: Request) -> None:
         connection.send(response)
@@ -308,7 +308,7 @@ def test_failed_call_reports_cause(
 
 
 def test_refused_stream_is_retried_through_tunnel(site: Site, cluster: Cluster) -> None:
-    """3.13: the write is retried on the app's only host."""
+    """The write is retried on the app's only host."""
     streams: list[int] = []
 
     def refuse_the_first(host: Http2HostConnection, event: Any) -> None:

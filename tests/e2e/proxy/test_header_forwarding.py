@@ -1,4 +1,4 @@
-"""Which headers the gateway removes, replaces, appends to or preserves (contract 3.5, 3.10)."""
+"""Which headers the gateway removes, replaces, appends to or preserves."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def relayed_response(gateway: Gateway, make_any_host: MakeAnyHost, *lines: str) 
 
 
 def test_reserved_request_headers_are_removed(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
-    """3.5: spoofable and gateway-reserved headers are removed, even if spelled with `_` for `-`."""
+    """Spoofable and gateway-reserved headers are removed, even if spelled with `_` for `-`."""
     names = [name.replace("-", symbol) for symbol in "-_.!" for name in REMOVED_HEADERS]
     names.append("X_smartgw-Mixed")
     request = forwarded_request(
@@ -63,7 +63,7 @@ def test_reserved_request_headers_are_removed(gateway: Gateway, make_any_host: M
 
 
 def test_forwarding_headers_are_replaced(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
-    """3.5: a client's X-Forwarded-* and Forwarded headers are replaced, however they
+    """A client's X-Forwarded-* and Forwarded headers are replaced, however they
     are spelled.
     """
     forged = [
@@ -81,7 +81,7 @@ def test_forwarding_headers_are_replaced(gateway: Gateway, make_any_host: MakeAn
 
 
 def test_via_is_appended(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
-    """3.5: Via is appended to, never replaced."""
+    """Via is appended to, never replaced."""
     request = forwarded_request(gateway, make_any_host, "Via: 1.0 fred", "Via: 1.1 p.example")
     values = [part.strip() for value in request.header_values("via") for part in value.split(b",")]
     assert values[:2] == [b"1.0 fred", b"1.1 p.example"]
@@ -95,7 +95,7 @@ def test_via_is_appended(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
 def test_request_id(
     gateway: Gateway, make_any_host: MakeAnyHost, client_id: str, preserved: bool
 ) -> None:
-    """3.5: a valid X-Request-Id is preserved, otherwise one is generated. Both host and client see
+    """A valid X-Request-Id is preserved, otherwise one is generated. Both host and client see
     it.
     """
     host = make_any_host(
@@ -108,7 +108,7 @@ def test_request_id(
 
 
 def test_duplicate_request_ids_are_ignored(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
-    """3.5: if there are two request ids, neither is used."""
+    """If there are two request ids, neither is used."""
     request = forwarded_request(gateway, make_any_host, "X-Request-Id: one", "X-Request-Id: two")
     assert request.header("x-request-id") not in ("one", "two", "")
 
@@ -116,7 +116,7 @@ def test_duplicate_request_ids_are_ignored(gateway: Gateway, make_any_host: Make
 def test_reserved_response_headers_are_removed(
     gateway: Gateway, make_any_host: MakeAnyHost
 ) -> None:
-    """3.5: gateway-reserved headers set by the app are removed, even if spelled with `_` for `-`.
+    """Gateway-reserved headers set by the app are removed, even if spelled with `_` for `-`.
     Other headers are preserved.
     """
     names = (
@@ -135,7 +135,7 @@ def test_reserved_response_headers_are_removed(
 def test_base_domain_is_removed_from_cookies(
     gateway: Gateway, make_any_host: MakeAnyHost, domain: str
 ) -> None:
-    """3.5: a Set-Cookie Domain attribute is removed if it is a base domain or a parent of one."""
+    """A Set-Cookie Domain attribute is removed if it is a base domain or a parent of one."""
     answer = relayed_response(
         gateway, make_any_host, f"Set-Cookie: a=1; Domain={domain}; Path=/; HttpOnly",
         f"set-cookie: b=2;domain = {domain}", f"Set-Cookie: c=3; Path=/; Domain=x.{BASE_DOMAIN}",
@@ -153,7 +153,7 @@ def test_base_domain_is_removed_from_cookies(
 def test_header_values_are_forwarded_unchanged(
     gateway: Gateway, make_any_host: MakeAnyHost
 ) -> None:
-    """3.5: non-ASCII header values and unusual reason phrases are forwarded unchanged."""
+    """Non-ASCII header values and unusual reason phrases are forwarded unchanged."""
     raw = b"HTTP/1.1 299 Sonder \xe4\r\nX-A: \xe4\xff\r\nContent-Length: 0\r\n\r\n"
     host = make_any_host(respond_raw(raw))
     answer = gateway.request(host.hostname, "/", "GET", "X-B: \xe4\xff")
@@ -174,7 +174,7 @@ def test_header_values_are_forwarded_unchanged(
     ],
 )
 def test_gateway_error_format(gateway: Gateway, accept: str, kind: str) -> None:
-    """3.10: API clients get JSON and browsers get HTML, both with the reason, request id,
+    """API clients get JSON and browsers get HTML, both with the reason, request id,
     Proxy-Status and no-store.
     """
     answer = gateway.request(f"nobody.{BASE_DOMAIN}", "/<x>", "GET", f"Accept: {accept}")
@@ -267,7 +267,7 @@ def test_te_header_is_not_forwarded(gateway: Gateway, make_any_host: MakeAnyHost
 def test_base_domain_is_removed_from_interim_and_upgrade_cookies(
     gateway: Gateway, make_any_host: MakeAnyHost
 ) -> None:
-    """3.5: a base-domain Domain attribute is also removed from Set-Cookie on a 102 and a 101."""
+    """A base-domain Domain attribute is also removed from Set-Cookie on a 102 and a 101."""
 
     def script(connection: Connection, request: Request) -> None:
         cookie = f"Set-Cookie: a=b; Domain=.{BASE_DOMAIN}; Path=/\r\n".encode()

@@ -29,7 +29,7 @@ def serve_then_close(connection: Connection) -> None:
 
 
 def strict_responder(host: Host) -> ChallengeResponder:
-    """Sign challenges only for the host's current address, as contract 2.1 specifies."""
+    """Sign challenges only for the host's current address, as the contract specifies."""
     return Host.default_responder(host)
 
 
@@ -52,7 +52,7 @@ def test_no_request_fails_while_a_host_moves(
     responder: Callable[[Host], ChallengeResponder],
     kind: MessageKind,
 ) -> None:
-    """2.2: the old address keeps serving until the new address is verified."""
+    """The old address keeps serving until the new address is verified."""
     host = make_host(serve_then_close, responder=responder)
     answers = Counter[int]()
     stop = threading.Event()

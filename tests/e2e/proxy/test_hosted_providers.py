@@ -1,4 +1,4 @@
-"""Deployments that are a URL with a stored secret, over real TLS (contract 14.23)."""
+"""Deployments that are a URL with a stored secret, over real TLS."""
 
 import json
 import ssl
@@ -166,7 +166,7 @@ def test_a_redirect_does_not_move_other_callers(site: Site) -> None:
 
 @pytest.mark.parametrize("status", [401, 429])
 def test_one_rejected_caller_does_not_move_the_others(site: Site, status: int) -> None:
-    """13.28: the cooldown applies to everyone only after a second caller was rejected."""
+    """The cooldown applies to everyone only after a second caller was rejected."""
     app = site.create(site.hosted(f"/{status}"), {"url": site.url}, callers=["keys"])
     keys = [site.platform.call_ok("POST", "keys?wait=60", {"apps": [app]})["key"] for _ in range(3)]
     for key, attempts in zip(keys, (2, 2, 1), strict=True):

@@ -1,4 +1,4 @@
-"""Hostile HTTP/2 frames, with prior knowledge and over TLS (contract 3.12)."""
+"""Hostile HTTP/2 frames, with prior knowledge and over TLS."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""HTTP/2 clients: streams, flow control, resets and per-client resource limits (contract 3.12)."""
+"""HTTP/2 clients: streams, flow control, resets and per-client resource limits."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def counter_value(gateway: Gateway, name: str) -> int:
 
 @pytest.mark.smoke
 def test_concurrent_streams(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: each of 100 streams on one connection gets its own response."""
+    """Each of 100 streams on one connection gets its own response."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
         client.receive_until(lambda: client.h2.remote_settings.max_concurrent_streams < 1 << 20)
@@ -56,7 +56,7 @@ def test_concurrent_streams(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_uploads_and_trailers(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: a body of unknown length reaches the host chunked and with its trailers, and the host's
+    """A body of unknown length reaches the host chunked and with its trailers, and the host's
     trailers reach the client.
     """
 
@@ -80,7 +80,7 @@ def test_uploads_and_trailers(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_early_hints_and_continue(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.5: 103 is forwarded over HTTP/2, and 100 is sent to clients that expect it."""
+    """103 is forwarded over HTTP/2, and 100 is sent to clients that expect it."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -99,7 +99,7 @@ def test_early_hints_and_continue(gateway: Gateway, make_host: MakeHost) -> None
 
 
 def test_early_response_is_delivered_in_full(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: an early response is delivered in full before the client is asked to stop uploading."""
+    """An early response is delivered in full before the client is asked to stop uploading."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.reply(b"x" * 100_000, "413 Content Too Large", "Connection: close")
@@ -116,7 +116,7 @@ def test_early_response_is_delivered_in_full(gateway: Gateway, make_host: MakeHo
 
 
 def test_oversized_headers_fail_only_their_stream(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.11: the stream gets a 431, while the connection and its other streams are unaffected."""
+    """The stream gets a 431, while the connection and its other streams are unaffected."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
         large = client.request("/", "GET", *((f"x-{n}", "y" * 4_000) for n in range(6)))
@@ -128,7 +128,7 @@ def test_oversized_headers_fail_only_their_stream(gateway: Gateway, make_host: M
 def test_zero_content_length_is_verified_at_end_of_stream(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.6: a malformed request never reaches the host as a shorter but complete request."""
+    """A malformed request never reaches the host as a shorter but complete request."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
         wrong = client.request("/", "POST", ("content-length", "0"), end=False)
@@ -141,7 +141,7 @@ def test_zero_content_length_is_verified_at_end_of_stream(
 
 
 def test_host_header_must_match_authority(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.2: a Host header that differs from `:authority` is ambiguous and is rejected."""
+    """A Host header that differs from `:authority` is ambiguous and is rejected."""
     host = make_host()
     with Http2Client(gateway, host.hostname) as client:
         mismatched = client.request("/", "GET", ("host", f"other.{BASE_DOMAIN}"))
@@ -153,7 +153,7 @@ def test_host_header_must_match_authority(gateway: Gateway, make_host: MakeHost)
 
 
 def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: resetting a stream cancels its request, and an immediate reset causes no work."""
+    """Resetting a stream cancels its request, and an immediate reset causes no work."""
     ended = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -185,7 +185,7 @@ def test_a_reset_cancels_the_hosts_work(gateway: Gateway, make_host: MakeHost) -
 
 
 def test_connection_window_is_restored_after_resets(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: data for closed streams is credited back, or the connection window would run out."""
+    """Data for closed streams is credited back, or the connection window would run out."""
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.read_body(request)
@@ -202,7 +202,7 @@ def test_connection_window_is_restored_after_resets(gateway: Gateway, make_host:
 
 
 def test_upload_window_grows(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: a long round-trip time does not limit uploads, and finished uploads release their
+    """A long round-trip time does not limit uploads, and finished uploads release their
     window.
     """
 
@@ -228,7 +228,7 @@ def test_upload_window_grows(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_stalled_upload_is_not_buffered(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: while the host is not reading, the stream's window closes and other streams continue."""
+    """While the host is not reading, the stream's window closes and other streams continue."""
     release = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -260,7 +260,7 @@ def test_stalled_upload_is_not_buffered(gateway: Gateway, make_host: MakeHost) -
 def test_unread_response_applies_backpressure_to_host(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.6: the gateway buffers only a small part of a response that the client is not reading."""
+    """The gateway buffers only a small part of a response that the client is not reading."""
     sent = []
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -295,7 +295,7 @@ def test_unread_response_applies_backpressure_to_host(
     ids=["ping", "settings", "window"],
 )
 def test_control_frames_are_limited(gateway: Gateway, make_host: MakeHost, flood: bytes) -> None:
-    """3.12: a client that floods control frames is disconnected, and other clients
+    """A client that floods control frames is disconnected, and other clients
     are unaffected.
     """
     host = make_host()
@@ -321,7 +321,7 @@ def test_control_frames_are_limited(gateway: Gateway, make_host: MakeHost, flood
 def test_client_that_never_reads_is_disconnected(
     cluster: Cluster, make_host: MakeHost, flood: int
 ) -> None:
-    """3.11, 3.12: a client that never reads cannot hold a connection past the timeouts, even one
+    """A client that never reads cannot hold a connection past the timeouts, even one
     that the gateway is already closing.
     """
     gateway = cluster.gateway(
@@ -352,7 +352,7 @@ def test_client_that_never_reads_is_disconnected(
 def test_response_for_closing_connection_causes_no_error(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.12: a response that arrives while its connection is closing causes no error."""
+    """A response that arrives while its connection is closing causes no error."""
     release = threading.Event()
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -391,7 +391,7 @@ def _unsent_bytes(gateway: Gateway) -> int:
 
 
 def test_drain_closes_connections_gracefully(cluster: Cluster, make_host: MakeHost) -> None:
-    """11.1: the gateway sends GOAWAY, completes in-flight streams and then closes
+    """The gateway sends GOAWAY, completes in-flight streams and then closes
     the connection.
     """
     gateway = cluster.gateway({"processes": {"shutdown_delay": 0.1, "drain_timeout": 10.0}})
@@ -417,7 +417,7 @@ def test_drain_closes_connections_gracefully(cluster: Cluster, make_host: MakeHo
 
 
 def test_frequent_window_updates_are_not_a_flood(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: a WINDOW_UPDATE or PING for every small event is not treated as a flood."""
+    """A WINDOW_UPDATE or PING for every small event is not treated as a flood."""
     events = 3_000
 
     def behavior(connection: Connection, request: Request) -> None:
@@ -439,7 +439,7 @@ def test_frequent_window_updates_are_not_a_flood(gateway: Gateway, make_host: Ma
 
 
 def test_websocket_on_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: RFC 8441; the host sees a regular handshake, and the gateway validates its
+    """RFC 8441; the host sees a regular handshake, and the gateway validates its
     accept key.
     """
 
@@ -476,7 +476,7 @@ def test_websocket_on_a_stream(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_host_without_websocket_support_is_an_error(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: a 200 instead of a 101 is an error, because the client would interpret it as an open
+    """A 200 instead of a 101 is an error, because the client would interpret it as an open
     WebSocket (RFC 8441 5).
     """
     host = make_host()
@@ -488,7 +488,7 @@ def test_host_without_websocket_support_is_an_error(gateway: Gateway, make_host:
 
 
 def test_incomplete_header_block_times_out(cluster: Cluster, make_host: MakeHost) -> None:
-    """3.11: the connection is closed if a header block is not completed in time, regardless of
+    """The connection is closed if a header block is not completed in time, regardless of
     other requests on it.
     """
     gateway = cluster.gateway({"timeouts": {"request_headers": 0.5}})
@@ -504,7 +504,7 @@ def test_incomplete_header_block_times_out(cluster: Cluster, make_host: MakeHost
 
 
 def test_fragmented_preface_is_accepted(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.12: cleartext HTTP/2 is detected by its preface, even if the preface is fragmented."""
+    """Cleartext HTTP/2 is detected by its preface, even if the preface is fragmented."""
     host = make_host()
     with gateway.downstream() as client:
         for part in (b"PRI * HTTP/2.0\r\n\r\n", b"SM\r\n\r\n", frame(4, 0, 0)):
@@ -519,7 +519,7 @@ def test_fragmented_preface_is_accepted(gateway: Gateway, make_host: MakeHost) -
 
 
 def test_no_request_smuggling_through_upgrade(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6, 3.12: data sent before a WebSocket is open must not start a request at the host, because
+    """Data sent before a WebSocket is open must not start a request at the host, because
     another client would receive the response.
     """
 
@@ -564,7 +564,7 @@ def leave_responses_unread(client: Http2Client, bytes_to_read: int) -> bool:
 def test_unread_responses_are_limited(
     limited_gateway: Gateway, make_host: MakeHost, bytes_to_read: int
 ) -> None:
-    """3.12: without a limit, a few KiB of requests could pin 30 MiB per connection, even if the
+    """Without a limit, a few KiB of requests could pin 30 MiB per connection, even if the
     client leaves only the last byte of each response unread.
     """
     host = make_host(per_request(lambda connection, _: connection.reply(bytes(250_000))))
@@ -583,7 +583,7 @@ def test_unread_responses_are_limited(
 def test_unread_responses_are_freed_when_connection_closes(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.12: unread responses are freed when the connection closes, without garbage collection."""
+    """Unread responses are freed when the connection closes, without garbage collection."""
 
     def behavior(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/":
@@ -608,7 +608,7 @@ def test_unread_responses_are_freed_when_connection_closes(
 
 
 def test_websockets_count_as_connections(limited_gateway: Gateway, make_host: MakeHost) -> None:
-    """3.11, 3.12: each WebSocket occupies a host connection but is not an in-flight request."""
+    """Each WebSocket occupies a host connection but is not an in-flight request."""
 
     def behavior(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/no":
@@ -635,7 +635,7 @@ def test_websockets_count_as_connections(limited_gateway: Gateway, make_host: Ma
 def test_half_closed_websocket_delivers_its_last_bytes(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.12: data that arrives together with the end of the stream still reaches the host."""
+    """Data that arrives together with the end of the stream still reaches the host."""
     received: list[bytes] = []
 
     def close_first(connection: Connection, request: Request) -> None:

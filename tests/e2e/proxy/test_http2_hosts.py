@@ -1,4 +1,4 @@
-"""HTTP/2 to hosts: how the gateway handles valid and invalid frames (contract 3.13)."""
+"""HTTP/2 to hosts: how the gateway handles valid and invalid frames."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _REFUSED, _CANCEL = 7, 8
 
 
 def test_unprocessed_request_is_retried(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: a write is retried once after REFUSED_STREAM or a GOAWAY that excludes it, but not
+    """A write is retried once after REFUSED_STREAM or a GOAWAY that excludes it, but not
     after any other reset.
     """
     attempts: Counter[bytes] = Counter()
@@ -63,7 +63,7 @@ def test_unprocessed_request_is_retried(gateway: Gateway, make_host: MakeHost) -
 
 
 def test_a_large_refused_request_is_safe_to_retry(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: the body is no longer buffered, so the client learns that nothing was processed."""
+    """The body is no longer buffered, so the client learns that nothing was processed."""
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
@@ -87,7 +87,7 @@ def test_a_large_refused_request_is_safe_to_retry(gateway: Gateway, make_host: M
 
 
 def test_unsent_request_is_retried(gateway: Gateway, make_host: MakeHost) -> None:
-    """13.9: a write queued on a congested connection moves to another connection if the first
+    """A write queued on a congested connection moves to another connection if the first
     breaks.
     """
     broken, attempts = threading.Event(), Counter[bytes]()
@@ -128,7 +128,7 @@ def test_unsent_request_is_retried(gateway: Gateway, make_host: MakeHost) -> Non
 def test_interim_responses_and_trailers_are_forwarded(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.13: HTTP/1.1 and HTTP/2 clients both receive interim responses and trailers."""
+    """HTTP/1.1 and HTTP/2 clients both receive interim responses and trailers."""
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):
@@ -163,7 +163,7 @@ def test_interim_responses_and_trailers_are_forwarded(
 def test_response_received_in_a_single_read(
     gateway: Gateway, make_host: MakeHost, parts: list[bytes], end: str, complete: bool
 ) -> None:
-    """3.13: the response is forwarded in full, and the client can detect a length mismatch."""
+    """The response is forwarded in full, and the client can detect a length mismatch."""
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.StreamEnded):
@@ -184,7 +184,7 @@ def test_response_received_in_a_single_read(
 
 
 def test_never_indexed_flag_is_preserved(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: a never-indexed header stays never-indexed in both directions (RFC 7541 7.1.3)."""
+    """A never-indexed header stays never-indexed in both directions (RFC 7541 7.1.3)."""
     received: list[Any] = []
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
@@ -212,7 +212,7 @@ def test_never_indexed_flag_is_preserved(gateway: Gateway, make_host: MakeHost) 
 
 
 def test_stalled_stream_does_not_block_others(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: a stalled client or host does not block other streams on the connection, and the
+    """A stalled client or host does not block other streams on the connection, and the
     gateway buffers little data.
     """
     remaining: dict[int, int] = {}
@@ -251,7 +251,7 @@ def test_stalled_stream_does_not_block_others(gateway: Gateway, make_host: MakeH
 
 
 def test_response_window_grows(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: a long round-trip time to the host does not limit a download."""
+    """A long round-trip time to the host does not limit a download."""
     windows: list[int] = []
     ended = threading.Event()
 
@@ -278,7 +278,7 @@ def test_response_window_grows(gateway: Gateway, make_host: MakeHost) -> None:
 def test_revoking_an_app_closes_only_its_streams(
     gateway: Gateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
-    """1.4: the app's streams are closed, while the host's other app keeps using the connection."""
+    """The app's streams are closed, while the host's other app keeps using the connection."""
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
@@ -301,7 +301,7 @@ def test_revoking_an_app_closes_only_its_streams(
 def test_client_resets_do_not_trigger_hosts_flood_protection(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.13: HTTP/2 servers close a connection after 1,000 rapid resets, so the gateway switches to
+    """HTTP/2 servers close a connection after 1,000 rapid resets, so the gateway switches to
     a new connection first.
     """
     received: Counter[int] = Counter()
@@ -333,7 +333,7 @@ def test_client_resets_do_not_trigger_hosts_flood_protection(
 
 
 def test_flooding_host_is_disconnected(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: a host that sends thousands of PINGs loses its connection and all streams on it."""
+    """A host that sends thousands of PINGs loses its connection and all streams on it."""
     stop_flooding = threading.Event()
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
@@ -352,7 +352,7 @@ def test_flooding_host_is_disconnected(gateway: Gateway, make_host: MakeHost) ->
 
 
 def test_an_app_without_http2_gets_no_request(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: missing HTTP/2 support is detected before any request is sent."""
+    """Missing HTTP/2 support is detected before any request is sent."""
     host = make_host(serve, http2=True)
     assert (
         gateway.request(host.hostname, "/", "POST", body=b"x").header("x-smartgw-request-sent")
@@ -363,7 +363,7 @@ def test_an_app_without_http2_gets_no_request(gateway: Gateway, make_host: MakeH
 
 
 def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: WebSockets use RFC 8441 if the host supports it."""
+    """WebSockets use RFC 8441 if the host supports it."""
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):
@@ -393,7 +393,7 @@ def test_websockets_to_hosts(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_rejected_websocket_releases_its_stream(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.13: a rejected WebSocket frees its stream without a host reset (RFC 9113 8.1)."""
+    """A rejected WebSocket frees its stream without a host reset (RFC 9113 8.1)."""
 
     def behavior(host: Http2HostConnection, event: ev.Event) -> None:
         if isinstance(event, ev.RequestReceived):

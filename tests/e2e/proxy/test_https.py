@@ -1,4 +1,4 @@
-"""HTTPS termination: certificates, redirects and HTTP/1.1 over TLS (contract 9)."""
+"""HTTPS termination: certificates, redirects and HTTP/1.1 over TLS."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 
 def test_app_is_served_over_tls(site: Site, make_host: MakeHost) -> None:
-    """9.4: the app is served as over plain HTTP, and can see that the client used HTTPS."""
+    """The app is served as over plain HTTP, and can see that the client used HTTPS."""
     host = make_host()
     answer = https_get(site.gateway, site.port, host.hostname, "/a%2Fb?")
     assert (answer.status, answer.complete) == (200, True)
@@ -61,7 +61,7 @@ def test_app_is_served_over_tls(site: Site, make_host: MakeHost) -> None:
 
 
 def test_large_bodies_pass_both_ways(site: Site, make_host: MakeHost) -> None:
-    """3.6: bodies that span many TLS records are streamed in both directions."""
+    """Bodies that span many TLS records are streamed in both directions."""
     host = make_host()
     body = bytes(range(256)) * 4096 * 3
     with TlsDownstream(site.address, host.hostname) as client:
@@ -75,7 +75,7 @@ def test_large_bodies_pass_both_ways(site: Site, make_host: MakeHost) -> None:
 
 
 def test_name_without_certificate_gets_tls_alert(site: Site) -> None:
-    """9.8: the gateway never presents an unrelated certificate, and a metric counts the failure."""
+    """The gateway never presents an unrelated certificate, and a metric counts the failure."""
     for name in ("a.b.smart-app.test", "www.example.com"):
         with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
             TlsDownstream(site.address, name)
@@ -84,7 +84,7 @@ def test_name_without_certificate_gets_tls_alert(site: Site) -> None:
 
 
 def test_exact_name_beats_wildcard(site: Site) -> None:
-    """9.8: an exact-name certificate takes precedence over a wildcard."""
+    """An exact-name certificate takes precedence over a wildcard."""
     for name, expected_name in (
         ("only", "only.smart-app.test"),
         ("shop", BASE_DOMAIN),
@@ -97,7 +97,7 @@ def test_exact_name_beats_wildcard(site: Site) -> None:
 
 
 def test_hostname_not_covered_by_certificate_gets_421(site: Site, make_host: MakeHost) -> None:
-    """9.4: the 421 makes a browser open a new connection. The existing connection stays usable."""
+    """The 421 makes a browser open a new connection. The existing connection stays usable."""
     host = make_host()
     request = "GET / HTTP/1.1\r\nHost: {}\r\n\r\n"
     with TlsDownstream(site.address, "only.smart-app.test") as client:
@@ -113,7 +113,7 @@ def test_hostname_not_covered_by_certificate_gets_421(site: Site, make_host: Mak
 
 
 def test_plain_http_is_redirected(site: Site, make_host: MakeHost) -> None:
-    """9.4: the redirect preserves the URL and method. ACME challenges stay on plain HTTP."""
+    """The redirect preserves the URL and method. ACME challenges stay on plain HTTP."""
     host = make_host()
     answer = site.gateway.request(host.hostname, "/a?b=%20", "POST", body=b"x")
     assert answer.status == 308
@@ -127,7 +127,7 @@ def test_plain_http_is_redirected(site: Site, make_host: MakeHost) -> None:
 
 
 def test_app_can_allow_plain_http(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
-    """9.4: an app can opt in to plain HTTP. Preflights are never redirected, because browsers treat
+    """An app can opt in to plain HTTP. Preflights are never redirected, because browsers treat
     a redirect as a rejection.
     """
     listen, files = {"https": [f"127.0.0.1:{free_port()}"]}, [write_certificate(tmp_path)]
@@ -149,7 +149,7 @@ def test_app_can_allow_plain_http(cluster: Cluster, make_host: MakeHost, tmp_pat
 
 
 def test_old_and_weak_tls_is_refused(site: Site) -> None:
-    """9.4: only TLS 1.2 and 1.3 with forward secrecy are accepted."""
+    """Only TLS 1.2 and 1.3 with forward secrecy are accepted."""
     weak = client_context()
     weak.maximum_version = ssl.TLSVersion.TLSv1_2
     weak.set_ciphers("AES128-GCM-SHA256:AES256-SHA:ECDHE-ECDSA-AES128-SHA")
@@ -163,7 +163,7 @@ def test_old_and_weak_tls_is_refused(site: Site) -> None:
 
 
 def test_key_exchanges_are_cheap(site: Site) -> None:
-    """9.4: a client cannot choose a key exchange group that is much more expensive than
+    """A client cannot choose a key exchange group that is much more expensive than
     the others.
     """
     for group, served in (("prime256v1", True), ("secp384r1", False), ("secp521r1", False)):
@@ -178,7 +178,7 @@ def test_key_exchanges_are_cheap(site: Site) -> None:
 
 
 def test_fragmented_client_hello_is_accepted(site: Site) -> None:
-    """3.11, 9.4: a ClientHello may arrive byte by byte or in several records. An oversized
+    """A ClientHello may arrive byte by byte or in several records. An oversized
     ClientHello is rejected immediately.
     """
     outgoing = ssl.MemoryBIO()
@@ -200,7 +200,7 @@ def test_fragmented_client_hello_is_accepted(site: Site) -> None:
 
 
 def test_changed_certificate_file_is_reloaded(site: Site, make_host: MakeHost) -> None:
-    """9.4, 9.7: no restart is needed, open connections are unaffected, and invalid files are
+    """No restart is needed, open connections are unaffected, and invalid files are
     ignored.
     """
     host = make_host()
@@ -224,7 +224,7 @@ def test_changed_certificate_file_is_reloaded(site: Site, make_host: MakeHost) -
 
 
 def test_sighup_loads_new_certificates(site: Site) -> None:
-    """11.1, 9.4: SIGHUP loads the certificates listed in the current settings."""
+    """SIGHUP loads the certificates listed in the current settings."""
     text = site.gateway.config.read_text()
     files = write_certificate(site.folder, "later", ["later.smart-app.test"])
     site.gateway.config.write_text(text.replace(str(site.folder / "other"), files["key"][:-4]))
@@ -244,7 +244,7 @@ def test_sighup_loads_new_certificates(site: Site) -> None:
 
 
 def test_websocket_over_tls(site: Site, make_host: MakeHost) -> None:
-    """3.6: a WebSocket over TLS relays bytes and closes when the client does."""
+    """A WebSocket over TLS relays bytes and closes when the client does."""
 
     def echo(connection: Connection, request: Request) -> None:
         accept_websocket(connection, request)
@@ -265,7 +265,7 @@ def test_websocket_over_tls(site: Site, make_host: MakeHost) -> None:
 def test_early_response_reaches_client_that_is_still_uploading(
     site: Site, make_host: MakeHost
 ) -> None:
-    """3.6: the gateway sends close_notify and keeps reading the upload for a while, because a reset
+    """The gateway sends close_notify and keeps reading the upload for a while, because a reset
     would discard the response.
     """
 
@@ -283,7 +283,7 @@ def test_early_response_reaches_client_that_is_still_uploading(
 
 
 def test_stalled_handshakes_do_not_block_other_clients(site: Site, make_host: MakeHost) -> None:
-    """3.11: pending handshakes are limited, and an address's slowest handshake is dropped first."""
+    """Pending handshakes are limited, and an address's slowest handshake is dropped first."""
     host = make_host()
     idle_clients = []
     try:
@@ -299,7 +299,7 @@ def test_stalled_handshakes_do_not_block_other_clients(site: Site, make_host: Ma
 
 
 def test_non_ascii_server_name_is_not_logged(site: Site) -> None:
-    """9.8: a non-ASCII server name gets a TLS alert and is not logged."""
+    """A non-ASCII server name gets a TLS alert and is not logged."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = client_context().wrap_bio(incoming, outgoing, server_hostname="aaaa.smart-app.test")
     with pytest.raises(ssl.SSLWantReadError):
@@ -313,7 +313,7 @@ def test_non_ascii_server_name_is_not_logged(site: Site) -> None:
 def test_tls_workers_behind_load_balancer(
     cluster: Cluster, make_host: MakeHost, tmp_path: Path
 ) -> None:
-    """11.1, 3.5: several workers serve TLS, and a preceding PROXY header identifies the client."""
+    """Several workers serve TLS, and a preceding PROXY header identifies the client."""
     port = free_port()
     gateway = cluster.gateway(
         {

@@ -126,7 +126,7 @@ def assert_gets_no_traffic(gateway: Gateway, host: Host, reason: str) -> None:
 def test_host_with_bad_signature_gets_no_traffic(
     gateway: Gateway, make_host: MakeHost, forger: type[Forger]
 ) -> None:
-    """2.1, 2.3: a host with a missing, wrong or replayed signature receives only challenges."""
+    """A host with a missing, wrong or replayed signature receives only challenges."""
     host = make_host(wait=False, responder=forger)
     assert_gets_no_traffic(gateway, host, "bad_signature")
 
@@ -134,7 +134,7 @@ def test_host_with_bad_signature_gets_no_traffic(
 def test_host_without_challenge_responder_gets_no_traffic(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """2.1: a server that answers the challenge with 404 gets no traffic and shows as bad_status."""
+    """A server that answers the challenge with 404 gets no traffic and shows as bad_status."""
     host = make_host(
         respond_raw(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"),
         wait=False,
@@ -148,7 +148,7 @@ def test_host_without_challenge_responder_gets_no_traffic(
 
 
 def test_relayed_challenge_is_rejected(gateway: Gateway, make_host: MakeHost) -> None:
-    """2.1: the signature covers the address, so a host cannot relay challenges to another host with
+    """The signature covers the address, so a host cannot relay challenges to another host with
     the same key.
     """
     honest = make_host()
@@ -157,7 +157,7 @@ def test_relayed_challenge_is_rejected(gateway: Gateway, make_host: MakeHost) ->
 
 
 def test_unauthorized_app_is_rejected(gateway: Gateway, make_host: MakeHost) -> None:
-    """1.4: an announced app that the host is not authorized to serve is rejected with a reason."""
+    """An announced app that the host is not authorized to serve is rejected with a reason."""
     honest = make_host()
     honest.cluster.enroll("narrow", ["narrow-*"])
     host = make_host(app=("narrow-1", honest.app, "unclaimed"), host_id="narrow")
@@ -173,7 +173,7 @@ def test_unauthorized_app_is_rejected(gateway: Gateway, make_host: MakeHost) -> 
 
 
 def test_unenrolled_host_is_never_dialed(gateway: Gateway, make_host: MakeHost) -> None:
-    """1.4: a host whose key is not enrolled stays provisional and is never dialed or routed to."""
+    """A host whose key is not enrolled stays provisional and is never dialed or routed to."""
     host = make_host(wait=False, host_id="unenrolled")
     wait_until(lambda: gateway.state("unenrolled") == "provisional")
     assert gateway.request(host.hostname).status == 404
@@ -183,7 +183,7 @@ def test_unenrolled_host_is_never_dialed(gateway: Gateway, make_host: MakeHost) 
 
 
 def test_messages_signed_with_wrong_key_are_ignored(gateway: Gateway, make_host: MakeHost) -> None:
-    """1.2, 1.4: messages for an enrolled host, including leave, are ignored if signed by another
+    """Messages for an enrolled host, including leave, are ignored if signed by another
     key.
     """
     honest = make_host()
@@ -199,7 +199,7 @@ def test_messages_signed_with_wrong_key_are_ignored(gateway: Gateway, make_host:
 
 
 def test_expired_enrollment(gateway: Gateway, make_host: MakeHost) -> None:
-    """1.4: a host with an expired enrollment gets no traffic."""
+    """A host with an expired enrollment gets no traffic."""
     cluster = make_host().cluster
     cluster.enroll("expired", ["*"], expires=time.time() - 3600)
     host = make_host(wait=False, host_id="expired")
@@ -213,7 +213,7 @@ def test_expired_enrollment(gateway: Gateway, make_host: MakeHost) -> None:
 def test_removed_enrollment_ends_routing_and_connections(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """1.4: removing an enrollment stops routing to the host and closes its connections."""
+    """Removing an enrollment stops routing to the host and closes its connections."""
     cluster = make_host().cluster
     cluster.enroll("removed")
     ends: list[bool] = []
@@ -236,7 +236,7 @@ def test_removed_enrollment_ends_routing_and_connections(
 
 
 def test_host_without_keepalive_is_unhealthy(gateway: Gateway, make_host: MakeHost) -> None:
-    """2.3: a host that closes after each response is unhealthy, with reason no_keepalive and a
+    """A host that closes after each response is unhealthy, with reason no_keepalive and a
     suggested fix.
     """
 
@@ -253,7 +253,7 @@ def test_host_without_keepalive_is_unhealthy(gateway: Gateway, make_host: MakeHo
 
 
 def test_port_takeover_receives_no_requests(gateway: Gateway, make_host: MakeHost) -> None:
-    """2.3: in 100 of 100 cases, a program that takes over a dead host's port gets no request."""
+    """In 100 of 100 cases, a program that takes over a dead host's port gets no request."""
     hosts = [make_host(wait=False) for _ in range(100)]
     hosts[0].cluster.wait_healthy(*hosts)
     for host in hosts:

@@ -86,7 +86,7 @@ def respond_with(raw: bytes) -> Callable[[Host], None]:
 def test_errors_reveal_nothing_about_the_host(
     gateway: Gateway, make_host: MakeHost, fail: Callable[[Host], None], accept: str
 ) -> None:
-    """3.10: a gateway error states only the kind of failure. The host's address, id, key and output
+    """A gateway error states only the kind of failure. The host's address, id, key and output
     appear only in the host's status.
     """
     host = make_host(serve)

@@ -54,7 +54,7 @@ def bypasses(platform: Platform) -> dict[str, str]:
 
 
 def test_deployed_app_is_internal_until_exposed(platform: Platform) -> None:
-    """13.14: until it is exposed, a deployed app is unreachable by label, hostname or route.
+    """Until it is exposed, a deployed app is unreachable by label, hostname or route.
 
     `status` reports each app that is exposed.
     """
@@ -93,7 +93,7 @@ def test_deployed_app_is_internal_until_exposed(platform: Platform) -> None:
 def test_unregistered_app_stays_internal_before_and_after_deployment(
     platform: Platform, removal_method: str
 ) -> None:
-    """13.14: an app is internal before its host starts and after its last deployment is removed."""
+    """An app is internal before its host starts and after its last deployment is removed."""
     app = f"early-{removal_method}"
     name = f"catalog-{removal_method}"
     put(platform, name, catalog(app))
@@ -111,7 +111,7 @@ def test_unregistered_app_stays_internal_before_and_after_deployment(
 
 
 def test_deleting_app_with_its_catalog_does_not_expose_its_hosts(platform: Platform) -> None:
-    """14.3: the running host does not register the app again as a public one."""
+    """The running host does not register the app again as a public one."""
     platform.cluster.host(serve, "doomed")
     platform.call_ok("POST", "changes?wait=60", {"apps": {"doomed": {}, "last": catalog("doomed")}})
     platform.call_ok("POST", "changes?wait=60", {"delete": ["apps/doomed", "apps/last"]})
@@ -120,7 +120,7 @@ def test_deleting_app_with_its_catalog_does_not_expose_its_hosts(platform: Platf
 
 
 def test_tenant_cannot_change_exposure_of_another_tenants_app(platform: Platform) -> None:
-    """13.14, 16.16: referencing the app is rejected, and removing a granted deployment does not
+    """Referencing the app is rejected, and removing a granted deployment does not
     expose it.
     """
     platform.call_ok("PUT", "tenants/acme", {})
@@ -142,7 +142,7 @@ def test_tenant_cannot_change_exposure_of_another_tenants_app(platform: Platform
 
 
 def test_catalog_forwards_only_inference_operations(platform: Platform) -> None:
-    """14.10: Ollama's management API is unreachable, however its path is spelled."""
+    """Ollama's management API is unreachable, however its path is spelled."""
     host = platform.cluster.host(serve, "ollama")
     put(platform, "local", catalog("ollama"))
     assert status(platform, "local") == 200
@@ -160,7 +160,7 @@ def test_catalog_forwards_only_inference_operations(platform: Platform) -> None:
 
 
 def test_the_default_catalog_is_served_at_the_gateways_address(platform: Platform) -> None:
-    """13.14: the gateway's address serves the default catalog only for model APIs.
+    """The gateway's address serves the default catalog only for model APIs.
 
     The catalog's access rules apply, and unknown hostnames do not serve it.
     """
@@ -178,7 +178,7 @@ def test_the_default_catalog_is_served_at_the_gateways_address(platform: Platfor
 
 
 def test_a_catalog_cannot_skip_the_policy_of_a_deployment(platform: Platform) -> None:
-    """15.17: the catalog needs the same policy."""
+    """The catalog needs the same policy."""
     platform.cluster.host(serve, "private-gpu")
     platform.call_ok(
         "PUT", "policies/local", {"plugins": [{"ip_filter": {"allow": ["127.0.0.0/8"]}}]}

@@ -1,4 +1,4 @@
-"""Limits on TLS messages that a client sends after the handshake (contract 3.12)."""
+"""Limits on TLS messages that a client sends after the handshake."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _KEY_UPDATE_COUNT = 5_000
 
 
 def test_key_updates_are_limited(cluster: Cluster, tmp_path: Path) -> None:
-    """3.12: a client that requests thousands of key updates is disconnected, because it would delay
+    """A client that requests thousands of key updates is disconnected, because it would delay
     other clients.
 
     Python's `ssl` module cannot request a key update, so the test calls OpenSSL directly.

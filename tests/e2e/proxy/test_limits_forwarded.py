@@ -1,4 +1,4 @@
-"""Rate limits for requests that one cluster forwards to another (contract 6.2, 6.5)."""
+"""Rate limits for requests that one cluster forwards to another."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]
 
 
 def test_a_caller_is_charged_where_it_is_served(federation: Federation) -> None:
-    """6.5: a caller has one window in the serving cluster, whichever gateway it connects to."""
+    """A caller has one window in the serving cluster, whichever gateway it connects to."""
     app = federation.app("c2")
     federation.host("c2", app)
     hostname = federation.hostname(app)
@@ -49,7 +49,7 @@ def test_a_caller_is_charged_where_it_is_served(federation: Federation) -> None:
 
 
 def test_clients_of_unlisted_cluster_keep_their_own_address(federation: Federation) -> None:
-    """4.5, 6.5: clients are never identified by their gateway's address, even on an existing peer
+    """Clients are never identified by their gateway's address, even on an existing peer
     connection. The app sees each client's address, and each client has its own window.
     """
     app = federation.app("c2")
@@ -70,7 +70,7 @@ def test_clients_of_unlisted_cluster_keep_their_own_address(federation: Federati
 
 
 def test_entry_gateway_limits_forwarded_requests(federation: Federation) -> None:
-    """6.5: the entry gateway also counts forwarded requests, and rejects those over the limit."""
+    """The entry gateway also counts forwarded requests, and rejects those over the limit."""
     app = federation.app("c2")
     host = federation.host("c2", app)
     caller = "X-Forwarded-For: 192.0.2.3"

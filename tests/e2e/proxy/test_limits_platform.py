@@ -1,4 +1,4 @@
-"""Changing an app's rate limit through the API while the app receives traffic (contract 6.1)."""
+"""Changing an app's rate limit through the API while the app receives traffic."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def cluster() -> Iterator[Cluster]:
 def test_limit_change_applies_quickly_and_keeps_counters(
     cluster: Cluster, tmp_path_factory: pytest.TempPathFactory, workers: int
 ) -> None:
-    """6.1: per-app limits take effect within 2 s without resetting the counters."""
+    """Per-app limits take effect within 2 s without resetting the counters."""
     settings = issuing.settings(tmp_path_factory.mktemp("issuer"))
     gateway = cluster.gateway({**settings, "processes": {"workers": workers}})
     host = cluster.host()

@@ -1,6 +1,4 @@
-"""Rate limits shared by several gateways through a real Valkey, and the fallback when it is down
-(contract 6.1, 6.6).
-"""
+"""Rate limits that several gateways share in a real Valkey, and the fallback when it is down."""
 
 from __future__ import annotations
 
@@ -79,7 +77,7 @@ def local_fallback_count(gateways: list[Gateway]) -> float:
 def test_50_callers_over_3_processes(
     limits_cluster: Cluster, gateway_trio: list[Gateway], time: int
 ) -> None:
-    """6.1, 6.6: with 50 concurrent clients of one key on 3 processes and 600 requests remaining,
+    """With 50 concurrent clients of one key on 3 processes and 600 requests remaining,
     600 are admitted, plus at most 2% (6.8) and one for each Redis timeout.
     """
     host = limits_cluster.host()
@@ -91,7 +89,7 @@ def test_50_callers_over_3_processes(
 
 
 def test_gateways_share_one_counter(limits_cluster: Cluster, gateway_trio: list[Gateway]) -> None:
-    """6.1: all gateways share one counter, which is exact for a small limit, even in preflights."""
+    """All gateways share one counter, which is exact for a small limit, even in preflights."""
     host = limits_cluster.host(app=LISTED_APP)
     caller = new_caller()
     for number, gateway in enumerate(gateway_trio * 2):
@@ -107,7 +105,7 @@ def test_gateways_share_one_counter(limits_cluster: Cluster, gateway_trio: list[
 def test_ordinary_requests_do_not_wait_for_redis(
     limits_cluster: Cluster, gateway_trio: list[Gateway]
 ) -> None:
-    """6.8: requests are reported afterward, and the other gateways' headers catch up."""
+    """Requests are reported afterward, and the other gateways' headers catch up."""
     host = limits_cluster.host()
     first, second, _ = gateway_trio
     deferred = "smartgw_rate_limit_deferred_requests_total"
@@ -130,7 +128,7 @@ def test_ordinary_requests_do_not_wait_for_redis(
 
 
 def test_unknown_hostnames_share_a_cluster_wide_counter(gateway_trio: list[Gateway]) -> None:
-    """6.4: the gateways share one counter for all unknown hostnames."""
+    """The gateways share one counter for all unknown hostnames."""
     caller = new_caller()
     results = [
         send_gets(gateway_trio[number % 3], f"none-{number}.smart-app.test", caller)[0].status
@@ -142,7 +140,7 @@ def test_unknown_hostnames_share_a_cluster_wide_counter(gateway_trio: list[Gatew
 def test_flood_of_rejected_requests_never_reaches_redis(
     limits_cluster: Cluster, gateway_trio: list[Gateway]
 ) -> None:
-    """6.6: a rejected caller is rejected locally until its retry time, without querying Redis."""
+    """A rejected caller is rejected locally until its retry time, without querying Redis."""
     host = limits_cluster.host()
     caller = new_caller()
     gateway = gateway_trio[0]
@@ -187,7 +185,7 @@ def test_apps_are_served_while_redis_is_down(
 def test_slow_redis_is_bypassed(
     limits_cluster: Cluster, gateway_trio: list[Gateway], relay: Relay
 ) -> None:
-    """6.6: when Redis is too slow, a few requests wait for the timeout and later requests skip
+    """When Redis is too slow, a few requests wait for the timeout and later requests skip
     Redis.
     """
     host = limits_cluster.host()
@@ -210,7 +208,7 @@ def test_slow_redis_is_bypassed(
 def test_client_disconnect_during_redis_check(
     limits_cluster: Cluster, gateway_trio: list[Gateway], valkey: Valkey
 ) -> None:
-    """6.6: a client that disconnects or sends garbage during the Redis check affects no other
+    """A client that disconnects or sends garbage during the Redis check affects no other
     client.
     """
     host = limits_cluster.host(app=EXACT_APP)

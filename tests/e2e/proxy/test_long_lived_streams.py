@@ -1,6 +1,4 @@
-"""Long-lived streams do not starve other requests, and errors name the limit that was reached
-(contract 3.7, 3.11, 13.8).
-"""
+"""Long-lived streams do not starve other requests, and errors name the limit that was reached."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ def paths(log: Path) -> list[str]:
 def test_pipelined_requests_do_not_starve_other_clients(
     constrained_gateway: Gateway, access_log: Path
 ) -> None:
-    """3.11: a single request from another client is answered long before the last of 1,500
+    """A single request from another client is answered long before the last of 1,500
     pipelined requests that arrived earlier.
     """
     pipelining_client, single_client = (
@@ -71,7 +71,7 @@ def test_pipelined_requests_do_not_starve_other_clients(
 
 @pytest.mark.parametrize("before", [b"", b"4000\r\n" + bytes(0x4000) + b"\r\n"])
 def test_tiny_chunks_are_decoded_across_iterations(before: bytes) -> None:
-    """3.11: one loop iteration decodes only part of a read full of tiny chunks, wherever they
+    """One loop iteration decodes only part of a read full of tiny chunks, wherever they
     start.
     """
     body = ChunkedBody(HeadLimits())
@@ -86,7 +86,7 @@ def test_tiny_chunks_are_decoded_across_iterations(before: bytes) -> None:
 
 
 def test_large_chunks_are_decoded_in_one_iteration() -> None:
-    """3.6: slicing does not slow down an ordinary upload."""
+    """Slicing does not slow down an ordinary upload."""
     body = ChunkedBody(HeadLimits())
     data = (b"10000\r\n" + bytes(0x10000) + b"\r\n") * 4
     payload, end, deferred = scheduling.feed_chunks(body, data, 0)
@@ -96,7 +96,7 @@ def test_large_chunks_are_decoded_in_one_iteration() -> None:
 def test_deferred_decoding_respects_host_backpressure(
     gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.6: deferred decoding obeys backpressure, so tiny chunks cannot pile up in memory."""
+    """Deferred decoding obeys backpressure, so tiny chunks cannot pile up in memory."""
     done = threading.Event()
     host = make_host(per_request(lambda *_: done.wait(WAIT_TIMEOUT)), small_buffers=True)
     part = TINY_CHUNK * 3_000 + b"8000\r\n" + bytes(0x8000) + b"\r\n"
@@ -112,7 +112,7 @@ def test_deferred_decoding_respects_host_backpressure(
 
 
 def test_expensive_work_is_scheduled_round_robin_by_address() -> None:
-    """3.11, 9.4: each loop iteration resumes one connection, rotating through client addresses."""
+    """Each loop iteration resumes one connection, rotating through client addresses."""
     soon: list[Callable[[], None]] = []
     executed: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)
@@ -139,7 +139,7 @@ def test_expensive_work_is_scheduled_round_robin_by_address() -> None:
 
 
 def test_unproductive_work_backs_off() -> None:
-    """9.4: other addresses are not delayed by the backoff, and a result earns back a few
+    """Other addresses are not delayed by the backoff, and a result earns back a few
     iterations.
     """
     soon: list[Callable[[], None]] = []
@@ -175,7 +175,7 @@ def test_unproductive_work_backs_off() -> None:
 
 
 def test_slow_lane_never_runs_twice_in_a_row() -> None:
-    """9.4: the slow lane never runs twice in a row, even if its work is too short for backoff."""
+    """The slow lane never runs twice in a row, even if its work is too short for backoff."""
     soon: list[Callable[[], None]] = []
     executed: list[str] = []
     loop: Any = SimpleNamespace(call_soon=soon.append)
@@ -192,7 +192,7 @@ def test_slow_lane_never_runs_twice_in_a_row() -> None:
 
 
 def test_closed_connection_is_removed_from_the_queue() -> None:
-    """3.12: a closed connection leaves the queue, where it would hold frames outside any limit."""
+    """A closed connection leaves the queue, where it would hold frames outside any limit."""
     listener = Mock(
         bounds=HeadLimits(), timeouts=Timeouts(TimeoutsConfig()), loop=Mock(time=lambda: 0.0)
     )
@@ -218,7 +218,7 @@ CHUNKS = st.lists(
 
 @given(CHUNKS, st.integers(0, 5), st.sampled_from([999, 16_384, 70_000]))
 def test_deferred_decoding_yields_same_body(chunks: list[bytes], start: int, size: int) -> None:
-    """3.5: the decoded body and its end are the same, however reads and iterations split
+    """The decoded body and its end are the same, however reads and iterations split
     the input.
     """
     stream = b"".join(chunks) + b"0\r\n\r\n"
@@ -243,7 +243,7 @@ def test_deferred_decoding_yields_same_body(chunks: list[bytes], start: int, siz
 
 
 def test_interim_response_flood_is_aborted(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.11: a host that sends endless 1xx responses has only that exchange aborted."""
+    """A host that sends endless 1xx responses has only that exchange aborted."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.read_body(request)

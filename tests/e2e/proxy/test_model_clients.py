@@ -94,7 +94,7 @@ def message(answer: RawResponse) -> str:
 
 
 def test_each_catalog_has_its_own_salt_in_the_body(metered: BudgetGateway, host: Host) -> None:
-    """13.19: the salt is added for every operation that an engine may cache."""
+    """The salt is added for every operation that an engine may cache."""
     salts = []
     for app in (catalog(metered, host), catalog(metered, host)):
         for operation in ("chat/completions", "completions", "responses", "messages", "embeddings"):
@@ -106,7 +106,7 @@ def test_each_catalog_has_its_own_salt_in_the_body(metered: BudgetGateway, host:
 
 
 def test_a_client_cannot_choose_its_salt(metered: BudgetGateway, host: Host) -> None:
-    """13.19: a client's salt is ignored regardless of its spelling, position or type."""
+    """A client's salt is ignored regardless of its spelling, position or type."""
     app = catalog(metered, host)
     for body in (
         b'{"cache_salt": "mine"}',
@@ -131,7 +131,7 @@ def test_a_client_cannot_choose_its_salt(metered: BudgetGateway, host: Host) -> 
 def test_error_messages_give_the_reason_with_actual_values(
     metered: BudgetGateway, host: Host
 ) -> None:
-    """14.19: the details must be in `message`, because the SDKs show nothing else."""
+    """The details must be in `message`, because the SDKs show nothing else."""
     app = catalog(metered, host, callers=["keys"], budget={"caller": 5_000})
     key = key_for(metered, app, "small")
     for body, parts in (
@@ -147,7 +147,7 @@ def test_error_messages_give_the_reason_with_actual_values(
 
 
 def test_token_headers_describe_the_tightest_budget(metered: BudgetGateway, host: Host) -> None:
-    """14.19: the headers use OpenAI's format and are also set on a 429."""
+    """The headers use OpenAI's format and are also set on a 429."""
     answer = post(metered, catalog(metered, host, budget={"app": 6_000}), {"max_tokens": 2_900})
     assert answer.header("x-ratelimit-limit-tokens") == "6000"
     assert 3_000 < int(answer.header("x-ratelimit-remaining-tokens")) < 3_100
@@ -171,7 +171,7 @@ def test_token_headers_describe_the_tightest_budget(metered: BudgetGateway, host
 
 
 def test_a_call_that_only_reservations_block_is_retried_soon(metered: BudgetGateway) -> None:
-    """14.11: the client must not give up until the end of the month."""
+    """The client must not give up until the end of the month."""
     received = threading.Event()
     released = threading.Event()
 
@@ -195,7 +195,7 @@ def test_a_call_that_only_reservations_block_is_retried_soon(metered: BudgetGate
 
 @pytest.mark.parametrize("is_catalog", [True, False])
 def test_a_key_sees_only_its_models(metered: BudgetGateway, host: Host, is_catalog: bool) -> None:
-    """14.9: models that a key may not use appear not to exist."""
+    """Models that a key may not use appear not to exist."""
     app = catalog(metered, host, callers=["anyone", "keys"]) if is_catalog else host.app
     key = key_for(metered, app, "sm*")
     for query in ("", "?chunked", "?long"):
@@ -215,7 +215,7 @@ def test_a_key_sees_only_its_models(metered: BudgetGateway, host: Host, is_catal
 
 @pytest.mark.parametrize("is_catalog", [True, False])
 def test_account_headers_are_removed(metered: BudgetGateway, host: Host, is_catalog: bool) -> None:
-    """14.25: account headers are removed from both requests and responses."""
+    """Account headers are removed from both requests and responses."""
     app = catalog(metered, host) if is_catalog else host.app
     sent = "OpenAI-Organization: other", "openai_project: other", "anthropic-beta: tools"
     answer = post(metered, app, {}, *sent)
@@ -226,7 +226,7 @@ def test_account_headers_are_removed(metered: BudgetGateway, host: Host, is_cata
 
 
 def test_the_sticky_cookie_passes_and_other_apps_are_unaffected(metered: BudgetGateway) -> None:
-    """14.25: the sticky cookie is allowed because the operator configured it."""
+    """The sticky cookie is allowed because the operator configured it."""
     host = metered.app(serve, sticky={"cookie": "server"})
     cookies = post(metered, host.app, {}).header_values("set-cookie")
     assert b"server=1" in cookies

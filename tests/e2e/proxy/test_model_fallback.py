@@ -1,4 +1,4 @@
-"""Fallback between model servers, deployments and clusters (contract 13.27, 13.28)."""
+"""Fallback between model servers, deployments and clusters."""
 
 from __future__ import annotations
 
@@ -615,7 +615,7 @@ def test_the_cli_sets_priorities_settings_and_statuses(
 
 
 def test_a_provider_is_called_after_every_cluster_has_failed(models: Models) -> None:
-    """14.23: only the provider's attempt is charged, and only hosts get a salt."""
+    """Only the provider's attempt is charged, and only hosts get a salt."""
     with closing(Upstream(partial(models.serve, "provider"))) as provider:
         hostname = models.catalog("far", {"url": provider.address}, "a")
         models.failing["far"] = refusing(503)
@@ -627,7 +627,7 @@ def test_a_provider_is_called_after_every_cluster_has_failed(models: Models) -> 
 
 
 def test_settings_come_from_the_deployment_then_its_app_then_the_catalog(models: Models) -> None:
-    """13.17: an app's setting counts even if it has the default value."""
+    """An app's setting counts even if it has the default value."""
     models.clusters.host("c2", "tuned", partial(models.serve, "tuned"))
     register(models.gateway, "tuned", protocol="llm", llm={"cap": "max_tokens", "model": "app"})
     llm = {"cap": "max_completion_tokens", "model": "catalog", "output": 9}

@@ -1,4 +1,4 @@
-"""14.10: Ollama's native API is routed and metered, and cannot manage the server."""
+"""Ollama's native API is routed and metered, and cannot manage the server."""
 
 import json
 from collections.abc import Iterator

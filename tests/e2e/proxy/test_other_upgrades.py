@@ -1,4 +1,4 @@
-"""Upgrades to protocols other than WebSocket, for every kind of upstream (contract 3.6)."""
+"""Upgrades to protocols other than WebSocket, for every kind of upstream."""
 
 import sys
 from collections.abc import Iterator
@@ -88,7 +88,7 @@ def handshake(method: str, path: str, hostname: str) -> bytes:
 def test_an_allowed_upgrade_works(
     site: tuple[Gateway, dict[str, str]], upstream_kind: str, method: str
 ) -> None:
-    """3.6: the app sees the client's method, and bytes pass in both directions."""
+    """The app sees the client's method, and bytes pass in both directions."""
     gateway, hostnames = site
     with gateway.downstream() as client:
         client.send(handshake(method, "/", hostnames[upstream_kind]))
@@ -103,7 +103,7 @@ def test_an_allowed_upgrade_works(
 def test_only_a_matching_101_switches(
     site: tuple[Gateway, dict[str, str]], upstream_kind: str
 ) -> None:
-    """3.6: an app may ignore the upgrade, but may not choose another protocol."""
+    """An app may ignore the upgrade, but may not choose another protocol."""
     gateway, hostnames = site
     with gateway.downstream() as client:
         client.send(handshake("POST", "/ignore", hostnames[upstream_kind]))

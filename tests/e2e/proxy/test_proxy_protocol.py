@@ -40,7 +40,7 @@ VALID_HEADERS = [
 
 @pytest.mark.parametrize(("header", "client"), VALID_HEADERS)
 def test_headers(header: bytes, client: str | None) -> None:
-    """3.5: PROXY protocol v1 and v2 headers provide the client's address."""
+    """PROXY protocol v1 and v2 headers provide the client's address."""
     local = header == version_2("192.0.2.1", command=0)
     assert parse_proxy_header(header + b"GET /") == ProxyHeader(client, len(header), local)
     for end in range(len(header)):
@@ -66,14 +66,14 @@ INVALID_HEADERS = [
 
 @pytest.mark.parametrize("data", INVALID_HEADERS)
 def test_malformed_headers(data: bytes) -> None:
-    """3.5: anything that is not a valid PROXY header is rejected."""
+    """Anything that is not a valid PROXY header is rejected."""
     with pytest.raises(InvalidProxyHeader):
         parse_proxy_header(data)
 
 
 @given(st.binary(max_size=80), st.sampled_from([b"", b"PROXY ", b"PROXY TCP4 ", SIGNATURE]))
 def test_arbitrary_input_raises_no_unexpected_exception(data: bytes, start: bytes) -> None:
-    """3.5: any input is parsed as a complete header, treated as incomplete, or rejected."""
+    """Any input is parsed as a complete header, treated as incomplete, or rejected."""
     try:
         header = parse_proxy_header(start + data)
     except InvalidProxyHeader:
@@ -97,7 +97,7 @@ def behind_balancer(cluster: Cluster) -> Iterator[Gateway]:
 def test_client_address_comes_from_proxy_header(
     behind_balancer: Gateway, make_host: MakeHost, header: bytes, client: str
 ) -> None:
-    """3.5: X-Forwarded-For comes from a trusted peer's PROXY header, never from the client."""
+    """X-Forwarded-For comes from a trusted peer's PROXY header, never from the client."""
     host = make_host()
     with behind_balancer.downstream() as downstream:
         downstream.send(
@@ -112,7 +112,7 @@ def test_client_address_comes_from_proxy_header(
 def test_connection_without_proxy_header_is_rejected(
     behind_balancer: Gateway, make_host: MakeHost
 ) -> None:
-    """3.5: a connection that does not start with a PROXY header is not served."""
+    """A connection that does not start with a PROXY header is not served."""
     host = make_host()
     with behind_balancer.downstream() as downstream:
         downstream.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
@@ -132,7 +132,7 @@ FORGED_HEADERS = (
 def test_client_with_unknown_address_is_not_trusted(
     behind_balancer: Gateway, make_host: MakeHost, header: bytes
 ) -> None:
-    """3.5: a client whose address the load balancer does not know is not trusted like the load
+    """A client whose address the load balancer does not know is not trusted like the load
     balancer, so its forwarding headers are replaced.
     """
     host = make_host()
@@ -153,7 +153,7 @@ def test_client_with_unknown_address_is_not_trusted(
 def test_trusted_proxy_values_cannot_inject_into_forwarded(
     behind_balancer: Gateway, make_host: MakeHost, forwarded_host: str
 ) -> None:
-    """3.5: a Host value reported by a trusted proxy cannot inject parameters into Forwarded."""
+    """A Host value reported by a trusted proxy cannot inject parameters into Forwarded."""
     host = make_host()
     with behind_balancer.downstream() as downstream:
         downstream.send(

@@ -1,4 +1,4 @@
-"""Rate limiting over real sockets: admission, response headers and 429 errors (contract 6)."""
+"""Rate limiting over real sockets: admission, response headers and 429 errors."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def test_retry_after_is_accurate(limits_cluster: Cluster, short_window_gateway: 
 def test_refused_requests_are_not_counted(
     limits_cluster: Cluster, short_window_gateway: Gateway
 ) -> None:
-    """6.1: a caller that keeps retrying is admitted as early as a caller that waits."""
+    """A caller that keeps retrying is admitted as early as a caller that waits."""
     host = limits_cluster.host()
     caller = new_caller()
     retry_at = exhaust_limit(short_window_gateway, host, caller) + time.monotonic()
@@ -152,7 +152,7 @@ def test_refused_requests_are_not_counted(
 
 
 def test_429_body_explains_the_limit(limits_cluster: Cluster, low_limit_gateway: Gateway) -> None:
-    """6.3: the JSON or HTML body names the limit and says how long to wait."""
+    """The JSON or HTML body names the limit and says how long to wait."""
     host = limits_cluster.host()
     caller = new_caller()
     send_gets(low_limit_gateway, host.hostname, caller, count=20)
@@ -196,7 +196,7 @@ def test_each_app_has_a_window(limits_cluster: Cluster, low_limit_gateway: Gatew
 def test_addresses_are_grouped_into_callers(
     limits_cluster: Cluster, default_gateway: Gateway, first: str, other: str, shared: bool
 ) -> None:
-    """6.1: IPv6 clients are grouped by /48. IPv4-mapped and NAT64 addresses count as IPv4."""
+    """IPv6 clients are grouped by /48. IPv4-mapped and NAT64 addresses count as IPv4."""
     host = limits_cluster.host()
     send_gets(default_gateway, host.hostname, f"X-Forwarded-For: {first}")
     (answer,) = send_gets(default_gateway, host.hostname, f"X-Forwarded-For: {other}")
@@ -216,7 +216,7 @@ def test_client_cannot_spoof_its_address(limits_cluster: Cluster) -> None:
 
 
 def test_app_can_have_custom_limit(limits_cluster: Cluster, low_limit_gateway: Gateway) -> None:
-    """6.1: an app's own limit overrides the default."""
+    """An app's own limit overrides the default."""
     host = limits_cluster.host(app=SMALL_APP)
     caller = new_caller()
     answers = send_gets(low_limit_gateway, host.hostname, caller, count=4)
@@ -240,7 +240,7 @@ def test_unknown_hostnames_share_one_window(low_limit_gateway: Gateway) -> None:
 
 
 def test_malformed_requests_keep_their_400(low_limit_gateway: Gateway) -> None:
-    """6.2: malformed requests are counted, but still get a 400 when the limit is exhausted."""
+    """Malformed requests are counted, but still get a 400 when the limit is exhausted."""
     caller = new_caller()
     request = f"GET / HTTP/1.1\r\nHost: a b\r\n{caller}\r\n\r\n".encode()
     for remaining in (5, 4, 3, 2, 1, 0, 0, 0):
@@ -308,7 +308,7 @@ RESPONSE_CASES = {
 def test_app_responses_have_rate_limit_headers(
     limits_cluster: Cluster, low_limit_gateway: Gateway, name: str
 ) -> None:
-    """6.2: every response, including streams and failures, has only the gateway's rate limit
+    """Every response, including streams and failures, has only the gateway's rate limit
     headers.
     """
     script, status = RESPONSE_CASES[name]
@@ -322,7 +322,7 @@ def test_app_responses_have_rate_limit_headers(
 def test_upgrade_has_rate_limit_headers(
     limits_cluster: Cluster, low_limit_gateway: Gateway
 ) -> None:
-    """6.2: a 101 has rate limit headers."""
+    """A 101 has rate limit headers."""
 
     def upgrade(connection: Connection, request: Request) -> None:
         accept_websocket(connection, request)
@@ -352,7 +352,7 @@ def test_upgrade_has_rate_limit_headers(
 def test_gateway_errors_have_rate_limit_headers(
     limits_cluster: Cluster, low_limit_gateway: Gateway, request_line: str, fields: str, status: int
 ) -> None:
-    """6.2: gateway errors have rate limit headers, whether or not the app has been identified."""
+    """Gateway errors have rate limit headers, whether or not the app has been identified."""
     host = limits_cluster.host()
     host.stop()
     wait_until(lambda: low_limit_gateway.state(host.host_id) != "healthy")
@@ -365,7 +365,7 @@ def test_gateway_errors_have_rate_limit_headers(
 
 
 def test_connection_errors_have_rate_limit_headers(limits_cluster: Cluster) -> None:
-    """6.2: a 408 has rate limit headers, as does the response to a connection over the limit."""
+    """A 408 has rate limit headers, as does the response to a connection over the limit."""
     gateway = limits_cluster.gateway(
         {
             "rate_limits": LOW_LIMITS,
@@ -386,7 +386,7 @@ def test_connection_errors_have_rate_limit_headers(limits_cluster: Cluster) -> N
 
 
 def test_a_preflight_is_free(limits_cluster: Cluster, low_limit_gateway: Gateway) -> None:
-    """6.2: preflights answered by the gateway are not counted, but report the remaining quota."""
+    """Preflights answered by the gateway are not counted, but report the remaining quota."""
     host = limits_cluster.host(app=LISTED_APPS[0])
     caller = new_caller()
     fields = (caller, "Origin: https://a.example", "Access-Control-Request-Method: PUT")
@@ -402,7 +402,7 @@ def test_a_preflight_is_free(limits_cluster: Cluster, low_limit_gateway: Gateway
 def test_reset_is_0_when_nothing_is_counted(
     limits_cluster: Cluster, low_limit_gateway: Gateway
 ) -> None:
-    """6.2: Reset is 0 when nothing is counted."""
+    """Reset is 0 when nothing is counted."""
     host = limits_cluster.host(app=LISTED_APPS[1])
     fields = (new_caller(), "Origin: https://a.example", "Access-Control-Request-Method: PUT")
     assert rate_limit_values(low_limit_gateway.request(host.hostname, "/", "OPTIONS", *fields)) == (
@@ -438,7 +438,7 @@ def request_gateway_api(gateway: Gateway, target: str, *fields: str) -> RawRespo
 
 
 def test_gateway_hostnames_share_one_window(low_limit_gateway: Gateway) -> None:
-    """6.2: requests to the gateway's hostnames, including 401s, share one window per address."""
+    """Requests to the gateway's hostnames, including 401s, share one window per address."""
     caller = new_caller()
     wrong = "Authorization: Bearer none"
     status_codes = [request_gateway_api(low_limit_gateway, "/healthz", caller) for _ in range(4)]
@@ -454,7 +454,7 @@ def test_gateway_hostnames_share_one_window(low_limit_gateway: Gateway) -> None:
 
 
 def test_services_have_a_separate_window(low_limit_gateway: Gateway) -> None:
-    """6.2: a service is not affected by its address's limit and does not count toward it."""
+    """A service is not affected by its address's limit and does not count toward it."""
     caller = new_caller()
     service = f"Authorization: Bearer {issuing.token()}"
     status_codes = [
@@ -483,7 +483,7 @@ def test_services_have_a_separate_window(low_limit_gateway: Gateway) -> None:
 
 
 def test_credential_checks_are_rate_limited(limits_cluster: Cluster) -> None:
-    """6.2: once an address has exhausted its limit, only a few more of its credentials are
+    """Once an address has exhausted its limit, only a few more of its credentials are
     verified.
     """
     rates = {**LOW_LIMITS, "window": 60, "service_requests": 12}

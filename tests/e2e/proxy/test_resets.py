@@ -225,7 +225,7 @@ async def _load(scenario: ResetScenario) -> None:
 
 
 def test_resets_do_not_affect_other_clients(tmp_path: Path) -> None:
-    """3.6, 6.1: whenever and on whichever gateway clients reset, other clients get their responses,
+    """Whenever and on whichever gateway clients reset, other clients get their responses,
     each request is attributed to the right address, and rate limit counts stay exact.
     """
     ids = ("c1", "c2")

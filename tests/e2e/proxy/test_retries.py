@@ -46,7 +46,7 @@ def failures(gateway: Gateway, hostname: str, method: str) -> int:
 def test_host_that_closes_verified_connections_is_avoided(
     gateway: Gateway, make_host: MakeHost, seconds: float, lost: int, method: str
 ) -> None:
-    """3.7: a host that drops requests becomes suspect and is chosen last.
+    """A host that drops requests becomes suspect and is chosen last.
 
     Requests that were already sent are not retried, so the first few may fail.
     """
@@ -63,7 +63,7 @@ def test_host_that_closes_verified_connections_is_avoided(
     "unsolicited", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"], ids=["ends", "speaks"]
 )
 async def test_read_is_retried_if_connection_fails_before_sending(unsolicited: bytes) -> None:
-    """3.7: a host that closes an idle connection just as a read request arrives receives none of
+    """A host that closes an idle connection just as a read request arrives receives none of
     it. Unsolicited data from a host is never used as a response.
     """
     loop = asyncio.get_running_loop()

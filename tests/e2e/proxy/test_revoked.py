@@ -52,7 +52,7 @@ def change_weight(gateway: Gateway, host: Host) -> None:
 
 
 def leave_routing_table(gateway: Gateway, host: Host) -> None:
-    """Make the host leave the routing table. Its open streams continue (3.8)."""
+    """Make the host leave the routing table. Its open streams continue."""
     host.cluster.heartbeating.discard(host)
     host.publish(MessageKind.LEAVE)
     wait_until(lambda: gateway.state(host.host_id) == "unhealthy")
@@ -67,7 +67,7 @@ def test_revoked_host_loses_its_streams(
     make_host: MakeHost,
     before_revoking: Callable[[Gateway, Host], None],
 ) -> None:
-    """1.4: a revoked host loses its WebSocket and its download, even after its weight has changed
+    """A revoked host loses its WebSocket and its download, even after its weight has changed
     or it has left the routing table.
     """
     host = make_host(per_request(serve_endless_streams))
@@ -81,7 +81,7 @@ def test_revoked_host_loses_its_streams(
 
 
 def announce_first_app_only(gateway: Gateway, host: Host) -> None:
-    """Announce only the host's first app. Open streams of the other app continue (3.8)."""
+    """Announce only the host's first app. Open streams of the other app continue."""
     host.apps = host.apps[:1]
     host.publish()
     wait_until(lambda: gateway.host_record(host.host_id)["apps"] == list(host.apps))
@@ -97,7 +97,7 @@ def test_revoked_app_loses_its_streams(
     make_host: MakeHost,
     before_revoking: Callable[[Gateway, Host], None],
 ) -> None:
-    """1.4, 3.8: when an enrollment no longer allows an app, that app's streams to the host close
+    """When an enrollment no longer allows an app, that app's streams to the host close
     within 2 s, regardless of what the host announces. The other app's streams continue.
     """
     apps = cluster.new_app(), cluster.new_app()
@@ -115,7 +115,7 @@ def test_revoked_app_loses_its_streams(
 def test_in_flight_write_to_revoked_host_gets_502(
     gateway: Gateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
-    """5.5: a write that was fully sent before the host was revoked gets a 502 that
+    """A write that was fully sent before the host was revoked gets a 502 that
     reports `full`.
     """
     received = threading.Event()
@@ -140,7 +140,7 @@ def test_in_flight_write_to_revoked_host_gets_502(
 def test_revoked_host_gets_no_queued_requests(
     constrained_gateway: Gateway, cluster: Cluster, make_host: MakeHost
 ) -> None:
-    """1.4, 3.8: a request queued before the revocation is not sent to the revoked host, but may go
+    """A request queued before the revocation is not sent to the revoked host, but may go
     to another host of the app.
     """
     release = threading.Event()

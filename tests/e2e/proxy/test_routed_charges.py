@@ -1,4 +1,4 @@
-"""14.16: the app that a client calls is charged once, wherever the call enters and is served."""
+"""The app that a client calls is charged once, wherever the call enters and is served."""
 
 from __future__ import annotations
 

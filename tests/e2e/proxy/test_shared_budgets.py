@@ -1,4 +1,4 @@
-"""14.11, 14.16, 14.21: two gateways share budgets through one Valkey server."""
+"""Two gateways share budgets through one Valkey server."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def metered(valkey: Valkey, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 @pytest.mark.smoke
 def test_concurrent_calls_do_not_exceed_budget(metered: BudgetGateway) -> None:
-    """14.11, 14.16: after 200 calls across two gateways, the remaining budget is exact."""
+    """After 200 calls across two gateways, the remaining budget is exact."""
     gate = threading.Event()
 
     def slow(connection: Connection, request: Request) -> None:
@@ -76,7 +76,7 @@ def test_concurrent_calls_do_not_exceed_budget(metered: BudgetGateway) -> None:
 
 
 def test_a_group_shares_its_budget_across_keys_and_apps(metered: BudgetGateway) -> None:
-    """14.11: a group's budget also applies to apps that have no budget of their own."""
+    """A group's budget also applies to apps that have no budget of their own."""
     gateway = metered.gateway
     assert gateway.internal("/api/v3/budget-groups/team", "PUT", {"month": 2})[0] == 201
     keys = [make_key(gateway, "*", budget_group="team")[1] for _ in range(3)]
@@ -93,7 +93,7 @@ def test_a_group_shares_its_budget_across_keys_and_apps(metered: BudgetGateway) 
 def test_metered_calls_are_rejected_while_redis_is_down(
     metered: BudgetGateway, valkey: Valkey
 ) -> None:
-    """14.21: calls to apps with budgets are rejected before reaching a host. Other apps keep
+    """Calls to apps with budgets are rejected before reaching a host. Other apps keep
     working.
     """
     host, unmetered_host = metered.app(), metered.cluster.host()
@@ -113,7 +113,7 @@ def test_metered_calls_are_rejected_while_redis_is_down(
 
 
 def test_added_cap_fits_remaining_daily_budget(metered: BudgetGateway) -> None:
-    """14.14: a daily budget below the default cap can be used up."""
+    """A daily budget below the default cap can be used up."""
 
     def costly(connection: Connection, request: Request) -> None:
         connection.read_body(request)
@@ -133,7 +133,7 @@ def test_added_cap_fits_remaining_daily_budget(metered: BudgetGateway) -> None:
 
 
 def test_fallback_replaces_the_reservation_in_redis(metered: BudgetGateway, valkey: Valkey) -> None:
-    """13.27, 14.14, 14.16: calls that are declined, then corrected, then answered pay once."""
+    """Calls that are declined, then corrected, then answered pay once."""
     calls = 12
     day = 1_000_000
     accepted: list[int] = []
@@ -194,7 +194,7 @@ def test_fallback_replaces_the_reservation_in_redis(metered: BudgetGateway, valk
 def test_a_call_that_redis_charged_too_late_costs_nothing(
     metered: BudgetGateway, valkey: Valkey
 ) -> None:
-    """14.16, 14.21: the call gets 503 while Redis is paused, and its charge is refunded."""
+    """The call gets 503 while Redis is paused, and its charge is refunded."""
     host = metered.app(budget={"day": DAILY_BUDGET})
     wait_until(
         lambda: metered.gateway.request(host.hostname, "/v1/models").status == 200,

@@ -1,4 +1,4 @@
-"""5.1: liveness probes distinguish slow hosts, gateways and clusters from unresponsive ones."""
+"""Liveness probes distinguish slow hosts, gateways and clusters from unresponsive ones."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def start_request(
 
 
 def test_a_slow_request_runs_once_and_is_answered(mesh: FaultyFederation) -> None:
-    """5.1, P02: whichever gateway receives it, the request runs once at the owner and
+    """Whichever gateway receives it, the request runs once at the owner and
     nowhere else.
     """
     app = mesh.app("c2")
@@ -131,7 +131,7 @@ def test_a_slow_request_runs_once_and_is_answered(mesh: FaultyFederation) -> Non
 
 
 def test_slow_responses_are_not_peer_failures(mesh: FaultyFederation) -> None:
-    """5.2: slow responses do not open a peer's circuit, and a slow probe request does not keep it
+    """Slow responses do not open a peer's circuit, and a slow probe request does not keep it
     open.
     """
     app = mesh.app("c2")
@@ -145,7 +145,7 @@ def test_slow_responses_are_not_peer_failures(mesh: FaultyFederation) -> None:
 
 
 def test_only_one_probe_is_sent_at_a_time(probing_gateway: Gateway, make_host: MakeHost) -> None:
-    """5.1: a host is probed once per `probe_after`, regardless of how many requests are waiting."""
+    """A host is probed once per `probe_after`, regardless of how many requests are waiting."""
     host = make_host(SlowHost("", SLOW_RESPONSE_SECONDS))
     before, started = len(host.upstream.challenges), time.monotonic()
     with ThreadPoolExecutor(40) as pool:
@@ -162,7 +162,7 @@ def test_only_one_probe_is_sent_at_a_time(probing_gateway: Gateway, make_host: M
 
 
 def test_fast_responses_trigger_no_probe(probing_gateway: Gateway, make_host: MakeHost) -> None:
-    """5.1: a request that is answered in time triggers no probe."""
+    """A request that is answered in time triggers no probe."""
     host = make_host(SlowHost())
     probing_gateway.request(host.hostname)
     before = len(host.upstream.challenges)
@@ -177,7 +177,7 @@ def test_fast_responses_trigger_no_probe(probing_gateway: Gateway, make_host: Ma
 def test_a_host_that_takes_no_new_connections_finishes_its_work(
     probing_gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """5.1, 11.1: a host that refuses the probe connection is alive, so it can finish draining."""
+    """A host that refuses the probe connection is alive, so it can finish draining."""
     draining = make_host(SlowHost("leaving", SLOW_RESPONSE_SECONDS))
     other = make_host(SlowHost("other"), app=draining.app)
     with ThreadPoolExecutor(8) as pool:
@@ -195,7 +195,7 @@ def test_a_host_that_takes_no_new_connections_finishes_its_work(
 def test_paused_gateway_does_not_mark_hosts_as_failed(
     probing_gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """5.1, 1.7: after a gateway pause, the response may already be waiting in the socket buffer."""
+    """After a gateway pause, the response may already be waiting in the socket buffer."""
     host = make_host(SlowHost("", SLOW_RESPONSE_SECONDS))
     make_host(SlowHost("another"), app=host.app)
     with ThreadPoolExecutor(8) as pool:
@@ -219,7 +219,7 @@ def test_paused_gateway_does_not_mark_hosts_as_failed(
 def test_read_on_frozen_host_is_retried_quickly(
     probing_gateway: Gateway, make_host: MakeHost, method: str
 ) -> None:
-    """5.1: the read is retried on the next host even though it was sent, as are all
+    """The read is retried on the next host even though it was sent, as are all
     waiting reads.
     """
     script = SlowHost("frozen")
@@ -244,7 +244,7 @@ def test_read_on_frozen_host_is_retried_quickly(
 
 
 def test_write_on_frozen_host_is_not_retried(probing_gateway: Gateway, make_host: MakeHost) -> None:
-    """5.1: a write is never sent twice, and a host that resumes can still answer it."""
+    """A write is never sent twice, and a host that resumes can still answer it."""
     script = SlowHost("frozen")
     host = make_host(script)
     other = make_host(SlowHost("other"), app=host.app)
@@ -262,7 +262,7 @@ def test_write_on_frozen_host_is_not_retried(probing_gateway: Gateway, make_host
 
 
 def test_failover_when_all_owner_hosts_are_frozen(mesh: FaultyFederation) -> None:
-    """5.1: the owner's gateway detects both frozen hosts at once, and the sender fails over."""
+    """The owner's gateway detects both frozen hosts at once, and the sender fails over."""
     app = mesh.app("c2")
     scripts = [SlowHost("c2"), SlowHost("c2")]
     hosts = [mesh.host("c2", app, script) for script in scripts]
@@ -279,7 +279,7 @@ def test_failover_when_all_owner_hosts_are_frozen(mesh: FaultyFederation) -> Non
 
 
 def test_failover_when_owner_gateway_is_frozen(mesh: FaultyFederation) -> None:
-    """5.1: a read fails over once the gateway is known to be unresponsive. A write waits and runs
+    """A read fails over once the gateway is known to be unresponsive. A write waits and runs
     once.
     """
     app = mesh.app("c2")
@@ -301,7 +301,7 @@ def test_failover_when_owner_gateway_is_frozen(mesh: FaultyFederation) -> None:
 
 
 def test_request_moves_to_owners_other_gateway(mesh: FaultyFederation) -> None:
-    """5.1, 4.2: a cluster is reachable as long as one of its gateways responds."""
+    """A cluster is reachable as long as one of its gateways responds."""
     app = mesh.app("c2")
     hosts = mesh.start_hosts(app)
     port = free_port()
@@ -326,7 +326,7 @@ def test_request_moves_to_owners_other_gateway(mesh: FaultyFederation) -> None:
 
 
 def test_per_app_timeouts(cluster: Cluster, gateway: Gateway, make_host: MakeHost) -> None:
-    """5.1: an app's response header and idle timeouts may be longer or shorter than
+    """An app's response header and idle timeouts may be longer or shorter than
     the defaults.
     """
     apps = {name: cluster.new_app(name) for name in ("usual", "patient", "hasty", "stalling")}

@@ -1,6 +1,4 @@
-"""Calls for a stored response reach the host that stores it, and only its owner has access
-(contract 13.24 to 13.26).
-"""
+"""Calls for a stored response reach the host that stores it, and only its owner has access."""
 
 from __future__ import annotations
 
@@ -194,7 +192,7 @@ def test_calls_of_a_plain_app_reach_the_host_despite_a_traffic_split(clusters: F
 def test_a_stored_response_does_not_let_a_write_reach_the_previous_owner(
     clusters: Federation,
 ) -> None:
-    """13.25: the gateway rejects the write itself, because this host has no write guard."""
+    """The gateway rejects the write itself, because this host has no write guard."""
     app = clusters.app("c2", protocol="llm", owner="c2")
     for cluster in clusters.clusters:
         clusters.host(cluster, app, model_server())
@@ -344,7 +342,7 @@ def session_server() -> Script:
 
 
 def test_a_session_stays_at_the_host_that_created_its_id(clusters: Federation) -> None:
-    """3.7: every gateway keeps a session on its original host, even after another joins."""
+    """Every gateway keeps a session on its original host, even after another joins."""
     app = clusters.app("c2")
     hosts = [clusters.host("c2", app, session_server()) for _ in range(2)]
     put(clusters, app, sticky={"header": SESSION})

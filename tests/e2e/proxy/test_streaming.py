@@ -34,7 +34,7 @@ def more_than(items: Sequence[object], count: int) -> bool:
 
 
 def test_large_download_with_stalled_client(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: sending 96 MiB to a client that pauses reading grows memory by less than 2 MiB."""
+    """Sending 96 MiB to a client that pauses reading grows memory by less than 2 MiB."""
     host = make_host(sink_and_source(threading.Event()))
     for _ in range(3):
         download(gateway, host, 32 * MIB, 0.3)
@@ -45,7 +45,7 @@ def test_large_download_with_stalled_client(gateway: Gateway, make_host: MakeHos
 
 
 def test_large_upload_with_stalled_host(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.6: sending 96 MiB to a host that pauses reading grows memory by less than 2 MiB."""
+    """Sending 96 MiB to a host that pauses reading grows memory by less than 2 MiB."""
     hold = threading.Event()
     host = make_host(sink_and_source(hold))
     for _ in range(3):
@@ -62,7 +62,7 @@ def test_large_upload_with_stalled_host(gateway: Gateway, make_host: MakeHost) -
 def test_events_arrive_one_by_one(
     gateway: Gateway, make_any_host: MakeAnyHost, framing: str
 ) -> None:
-    """3.6: a server-sent event arrives before the next one is written."""
+    """A server-sent event arrives before the next one is written."""
     received = threading.Semaphore(0)
 
     def events(connection: Connection, request: Request) -> None:
@@ -89,7 +89,7 @@ def test_events_arrive_one_by_one(
 
 
 def test_interim_response_forwarding(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
-    """3.5, P06: a 102 is forwarded before the final response. A 103, which many clients mistake for
+    """A 102 is forwarded before the final response. A 103, which many clients mistake for
     the final response, and an unsolicited 100 are dropped.
     """
     release = threading.Event()
@@ -114,7 +114,7 @@ def test_interim_response_forwarding(gateway: Gateway, make_any_host: MakeAnyHos
 def test_aborted_request_body_aborts_the_upstream(
     gateway: Gateway, make_any_host: MakeAnyHost, abort_mode: str
 ) -> None:
-    """3.6: an aborted or malformed request body aborts the upstream connection, so the host never
+    """An aborted or malformed request body aborts the upstream connection, so the host never
     sees a truncated request as complete.
     """
     ends: list[bool] = []
@@ -151,7 +151,7 @@ def test_aborted_request_body_aborts_the_upstream(
 def test_client_disconnect_cancels_upstream_request(
     gateway: Gateway, make_any_host: MakeAnyHost, answered: bool
 ) -> None:
-    """3.6: a client disconnect cancels the upstream request and does not count as a
+    """A client disconnect cancels the upstream request and does not count as a
     host failure.
     """
     ended: list[bool] = []
@@ -183,7 +183,7 @@ def test_client_disconnect_cancels_upstream_request(
 def test_truncated_response_is_detectable(
     gateway: Gateway, make_any_host: MakeAnyHost, abort_mode: str, framing: str
 ) -> None:
-    """3.6: a response that the host truncates never appears complete to the client."""
+    """A response that the host truncates never appears complete to the client."""
     head = {
         "length": b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nabc",
         "chunked": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n",
@@ -206,7 +206,7 @@ def test_truncated_response_is_detectable(
 def test_routing_change_does_not_interrupt_stream(
     gateway: Gateway, make_any_host: MakeAnyHost
 ) -> None:
-    """3.8: a host that leaves in the middle of a response can still finish it."""
+    """A host that leaves in the middle of a response can still finish it."""
     release = threading.Event()
 
     def script(connection: Connection, request: Request) -> None:

@@ -1,4 +1,4 @@
-"""Tests every timeout in contract 3.11, using a dedicated gateway with one-second timeouts."""
+"""Tests every timeout in the contract, using a dedicated gateway with one-second timeouts."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def seconds_since(started: float) -> float:
 
 @pytest.mark.parametrize("drip", [False, True])
 def test_request_header_timeout(gateway: Gateway, drip: bool) -> None:
-    """3.11, R43: the connection is closed if the headers are not complete in time, even if bytes
+    """The connection is closed if the headers are not complete in time, even if bytes
     keep trickling in.
     """
     started = time.monotonic()
@@ -67,7 +67,7 @@ def test_request_header_timeout(gateway: Gateway, drip: bool) -> None:
 
 
 def test_first_byte_timeout(gateway: Gateway) -> None:
-    """3.11: a connection that never sends anything is closed."""
+    """A connection that never sends anything is closed."""
     with gateway.downstream() as client:
         assert client.closed()
 
@@ -76,7 +76,7 @@ def test_first_byte_timeout(gateway: Gateway) -> None:
 def test_stalled_request_body_times_out(
     gateway: Gateway, make_any_host: MakeAnyHost, framing: str
 ) -> None:
-    """3.11: a stalled request body gets a 408, and the upstream connection is aborted."""
+    """A stalled request body gets a 408, and the upstream connection is aborted."""
     ended: list[bool] = []
     host = make_any_host(
         per_request(lambda connection, request: ended.append(connection.wait_closed()))
@@ -95,7 +95,7 @@ def test_stalled_request_body_times_out(
 
 
 def test_slow_request_body_does_not_time_out(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.11: a slow request body does not time out as long as it makes progress."""
+    """A slow request body does not time out as long as it makes progress."""
     host = make_host()
     with gateway.downstream() as client:
         client.send(
@@ -108,7 +108,7 @@ def test_slow_request_body_does_not_time_out(gateway: Gateway, make_host: MakeHo
 
 
 def test_keepalive_timeout(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.11: an idle connection is closed without a response."""
+    """An idle connection is closed without a response."""
     host = make_host()
     with gateway.downstream() as client:
         client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
@@ -120,7 +120,7 @@ def test_keepalive_timeout(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_connect_timeout(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.11: a connect timeout results in failover or an error that reports that nothing
+    """A connect timeout results in failover or an error that reports that nothing
     was sent.
     """
     host = make_host()
@@ -137,7 +137,7 @@ def test_connect_timeout(gateway: Gateway, make_host: MakeHost) -> None:
 
 
 def test_response_header_timeout(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
-    """3.11, 5.1, 5.5: a response header timeout closes the upstream connection and returns a 504
+    """A response header timeout closes the upstream connection and returns a 504
     that reports how much was sent.
     """
     ended: list[bool] = []
@@ -158,7 +158,7 @@ def test_response_header_timeout(gateway: Gateway, make_any_host: MakeAnyHost) -
 
 
 def test_response_header_timeout_after_upload(gateway: Gateway, make_host: MakeHost) -> None:
-    """5.1: a write has a single deadline, measured from the last body bytes received."""
+    """A write has a single deadline, measured from the last body bytes received."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.read_body(request)
@@ -180,7 +180,7 @@ def test_response_header_timeout_after_upload(gateway: Gateway, make_host: MakeH
 
 
 def test_stalled_response_times_out(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
-    """3.11: a stalled response is aborted on both sides in a way that the client can detect."""
+    """A stalled response is aborted on both sides in a way that the client can detect."""
     ended: list[bool] = []
 
     def script(connection: Connection, request: Request) -> None:
@@ -197,7 +197,7 @@ def test_stalled_response_times_out(gateway: Gateway, make_any_host: MakeAnyHost
 
 
 def test_slow_response_does_not_time_out(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.11: a response that trickles in byte by byte does not time out."""
+    """A response that trickles in byte by byte does not time out."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\n")
@@ -210,7 +210,7 @@ def test_slow_response_does_not_time_out(gateway: Gateway, make_host: MakeHost) 
 
 
 def test_client_that_stops_reading_times_out(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
-    """3.11, R43: a client that stops reading cannot hold the response or the host connection
+    """A client that stops reading cannot hold the response or the host connection
     forever.
     """
     ended: list[bool] = []
@@ -231,7 +231,7 @@ def test_client_that_stops_reading_times_out(gateway: Gateway, make_any_host: Ma
 
 
 def test_websocket_idle_timeout(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
-    """3.11: an idle WebSocket is closed on both sides."""
+    """An idle WebSocket is closed on both sides."""
     ended: list[bool] = []
 
     def script(connection: Connection, request: Request) -> None:

@@ -1,4 +1,4 @@
-"""Hosts and clients that close TLS early or violate the protocol (contract 3.6, 3.11)."""
+"""Hosts and clients that close TLS early or violate the protocol."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def post(host: Host, length: int = 0) -> bytes:
 
 
 def test_early_response_survives_immediate_host_close(site: Site) -> None:
-    """3.6: the response reaches the client even if the gateway's next write fails with a reset."""
+    """The response reaches the client even if the gateway's next write fails with a reset."""
 
     def refuse(connection: Connection) -> None:
         connection.head()
@@ -116,7 +116,7 @@ def test_early_response_survives_immediate_host_close(site: Site) -> None:
 
 
 def test_connection_is_not_reused_after_close_notify(site: Site) -> None:
-    """3.6: the connection is not reused for the next write, even though its socket is
+    """The connection is not reused for the next write, even though its socket is
     still open.
     """
 
@@ -133,7 +133,7 @@ def test_connection_is_not_reused_after_close_notify(site: Site) -> None:
 
 
 def test_half_close_reaches_a_host(site: Site) -> None:
-    """3.6: a half-close is forwarded as close_notify, and the host can keep sending."""
+    """A half-close is forwarded as close_notify, and the host can keep sending."""
 
     def echo_at_end(connection: Connection, request: Request) -> None:
         accept_websocket(connection, request)
@@ -150,7 +150,7 @@ def test_half_close_reaches_a_host(site: Site) -> None:
 
 
 def test_partial_handshake_message_closes_connection(site: Site, tmp_path: Path) -> None:
-    """3.11: a partial handshake message blocks writes, so the connection is closed without log
+    """A partial handshake message blocks writes, so the connection is closed without log
     noise.
     """
 
@@ -173,7 +173,7 @@ def test_partial_handshake_message_closes_connection(site: Site, tmp_path: Path)
 
 
 def test_client_that_renegotiates_is_disconnected(site: Site, tmp_path: Path) -> None:
-    """3.11: a client that renegotiates TLS is disconnected, so unread alerts cannot pile up."""
+    """A client that renegotiates TLS is disconnected, so unread alerts cannot pile up."""
     context = enable_forging(client_context(), tmp_path)
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     with site.client(context, "x.smart-app.test") as client:
@@ -183,7 +183,7 @@ def test_client_that_renegotiates_is_disconnected(site: Site, tmp_path: Path) ->
 
 
 def test_a_host_that_renegotiates_during_an_upload(site: Site) -> None:
-    """3.6: TLS renegotiation by a host aborts an upload, and the log explains why."""
+    """TLS renegotiation by a host aborts an upload, and the log explains why."""
     started = threading.Event()
 
     def renegotiate(connection: Connection) -> None:
@@ -205,7 +205,7 @@ def test_a_host_that_renegotiates_during_an_upload(site: Site) -> None:
 
 
 def test_handshakes_from_one_address_cannot_take_all_connections(site: Site) -> None:
-    """3.11: one address's handshakes cannot take all connections, even with a low limit."""
+    """One address's handshakes cannot take all connections, even with a low limit."""
     host = site.host()
     with contextlib.ExitStack() as idle_clients:
         for _ in range(2 * _MAX_CONNECTIONS):

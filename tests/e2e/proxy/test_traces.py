@@ -1,4 +1,4 @@
-"""17.27: exporting request traces to an OpenTelemetry collector."""
+"""Exporting request traces to an OpenTelemetry collector."""
 
 import json
 from contextlib import closing
@@ -32,14 +32,14 @@ TRACE_ID, PARENT_SPAN_ID = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7
     ],
 )
 def test_traceparent_parsing(sent: str, sampled: bool | None) -> None:
-    """17.27: `traceparent` is parsed according to W3C Trace Context."""
+    """`traceparent` is parsed according to W3C Trace Context."""
     assert parse_traceparent(sent.encode()) == (
         None if sampled is None else (TRACE_ID, PARENT_SPAN_ID, sampled)
     )
 
 
 def test_trace_spans_two_clusters(tmp_path: Path) -> None:
-    """17.27: each gateway adds a request span and an attempt span, each a child of the previous
+    """Each gateway adds a request span and an attempt span, each a child of the previous
     span, and the host receives the last span id. Unsampled requests are forwarded unchanged.
     """
     collector = Upstream(serve)
@@ -81,7 +81,7 @@ def test_trace_spans_two_clusters(tmp_path: Path) -> None:
 
 
 def test_a_request_that_reaches_no_host_has_only_a_server_span(tmp_path: Path) -> None:
-    """17.27: responses from the gateway itself are traced, and later exports still happen."""
+    """Responses from the gateway itself are traced, and later exports still happen."""
     with closing(Upstream(serve)) as collector:
         traces = {"url": f"{collector.address}/v1/traces", "sample_rate": 0}
         with Federation(tmp_path, ("c1",), settings={"traces": traces}) as federation:

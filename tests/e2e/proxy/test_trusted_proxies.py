@@ -59,7 +59,7 @@ def headers_at_app(
 def test_untrusted_client_cannot_send_proxy_headers(
     two_clusters: FaultyFederation, app: str
 ) -> None:
-    """3.5, P04: headers that apps trust from a proxy are removed from untrusted requests, however
+    """Headers that apps trust from a proxy are removed from untrusted requests, however
     they are spelled.
     """
     for fields in (
@@ -72,7 +72,7 @@ def test_untrusted_client_cannot_send_proxy_headers(
 
 
 def test_trusted_balancer_headers_are_preserved(two_clusters: FaultyFederation, app: str) -> None:
-    """3.5: a trusted proxy's headers are preserved, even when forwarded to the owner cluster."""
+    """A trusted proxy's headers are preserved, even when forwarded to the owner cluster."""
     received = headers_at_app(two_clusters, app, BALANCER_ADDRESS, PROXY_HEADERS)
     assert {name: received.get(name.lower()) for name in PROXY_HEADERS} == PROXY_HEADERS
 
@@ -92,7 +92,7 @@ def test_trusted_balancer_headers_are_preserved(two_clusters: FaultyFederation, 
 def test_app_sees_original_client_behind_balancer(
     two_clusters: FaultyFederation, app: str, fields: dict[str, str]
 ) -> None:
-    """3.5, P05: the app sees the client, scheme and host that the load balancer reports."""
+    """The app sees the client, scheme and host that the load balancer reports."""
     received = headers_at_app(two_clusters, app, BALANCER_ADDRESS, fields)
     assert received["x-forwarded-for"] == "203.0.113.7"
     assert received["x-forwarded-proto"] == "https"

@@ -1,4 +1,4 @@
-"""15.9 to 15.12 over real sockets: which upstream a route selects, and the request that it
+"""Over real sockets: which upstream a route selects, and the request that it
 receives.
 """
 
@@ -103,7 +103,7 @@ def placements(two_clusters: RulesFederation) -> dict[str, Placement]:
 def test_request_is_identical_in_every_cluster(
     two_clusters: RulesFederation, placements: dict[str, Placement], target: str
 ) -> None:
-    """15.2, 15.9, 15.11: the path and all headers are the same whether the host is in the local
+    """The path and all headers are the same whether the host is in the local
     cluster, the owner cluster or a failover cluster.
     """
     expected_target, expected_upstream, forwarded, expected_host = ROWS[target]
@@ -147,7 +147,7 @@ def test_request_is_identical_in_every_cluster(
 def test_write_goes_to_owner_of_upstream_app(
     two_clusters: RulesFederation, placements: dict[str, Placement], at: str
 ) -> None:
-    """15.9: a write from any cluster goes to the owner of the upstream app, not the route's."""
+    """A write from any cluster goes to the owner of the upstream app, not the route's."""
     other, host = placements["forwarded"].other, placements["forwarded"].hosts["other"]
     rules = {
         "routes": [{"name": "pay", "match": [{"prefix": "/"}], "to": "pay"}],
@@ -164,7 +164,7 @@ def test_write_goes_to_owner_of_upstream_app(
 def test_rewrite_to_reserved_path_is_rejected(
     two_clusters: RulesFederation, placements: dict[str, Placement]
 ) -> None:
-    """3.1: stripping a prefix cannot be used to make a host sign a challenge."""
+    """Stripping a prefix cannot be used to make a host sign a challenge."""
     placement = placements["local"]
     target = "/api/.well-known/smartgw/challenge"
     answer = two_clusters.gateways["c1"].request(
@@ -174,7 +174,7 @@ def test_rewrite_to_reserved_path_is_rejected(
 
 
 def test_suspended_or_missing_upstream_app_is_reported(two_clusters: RulesFederation) -> None:
-    """15.9, 15.10: a suspended upstream app is reported as suspended, and an app that the tenant no
+    """A suspended upstream app is reported as suspended, and an app that the tenant no
     longer has results in a 502.
     """
     other, app = two_clusters.app("c1"), two_clusters.app("c1")
@@ -202,7 +202,7 @@ def test_suspended_or_missing_upstream_app_is_reported(two_clusters: RulesFedera
 
 
 def test_callers_stick_to_their_upstream(two_clusters: RulesFederation) -> None:
-    """15.12: both gateways assign callers by the same formula, and `hosts` excludes hosts matched
+    """Both gateways assign callers by the same formula, and `hosts` excludes hosts matched
     by a version. If an upstream has no hosts, the next upstream serves without errors.
     """
     app = two_clusters.app("c1")
@@ -238,7 +238,7 @@ def test_callers_stick_to_their_upstream(two_clusters: RulesFederation) -> None:
 
 
 def test_sticky_cookie_applies_from_first_request(two_clusters: RulesFederation) -> None:
-    """15.12: the first response sets the caller cookie, and the caller stays on the same upstream
+    """The first response sets the caller cookie, and the caller stays on the same upstream
     (ingress-nginx 12444). Apps do not see the cookie.
     """
     app = two_clusters.app("c1")
@@ -281,7 +281,7 @@ def test_sticky_cookie_applies_from_first_request(two_clusters: RulesFederation)
 def test_url_upstream_gets_its_own_host_and_path(
     two_clusters: RulesFederation, tmp_path: Path
 ) -> None:
-    """15.9, 15.11: each cluster connects directly over TLS, without adding a slash (Kong 6287) or
+    """Each cluster connects directly over TLS, without adding a slash (Kong 6287) or
     headers that are meant for hosts.
     """
     server = TlsServer(tmp_path, two_clusters.ca)
@@ -303,7 +303,7 @@ def test_url_upstream_gets_its_own_host_and_path(
 def test_a_url_with_its_own_ca_and_host_header(
     two_clusters: RulesFederation, tmp_path: Path
 ) -> None:
-    """15.9, 15.11: an upstream's CA and Host apply to its health checks, but not to other
+    """An upstream's CA and Host apply to its health checks, but not to other
     upstreams.
     """
     authority = new_local_ca("private", URL_HOSTNAME, time.time())
@@ -355,7 +355,7 @@ TLS_ERROR_MESSAGES = {
 def test_server_that_fails_tls_verification_gets_no_request(
     two_clusters: RulesFederation, tmp_path: Path, defect: str
 ) -> None:
-    """15.9: the server needs a certificate for its name or, if a key is pinned, that key. Operators
+    """The server needs a certificate for its name or, if a key is pinned, that key. Operators
     can see why verification failed.
     """
     name = f"other.{URL_HOSTNAME}" if defect in ("name", "none") else URL_HOSTNAME
@@ -381,7 +381,7 @@ def test_server_that_fails_tls_verification_gets_no_request(
 
 
 def test_forbidden_addresses_are_never_dialed(two_clusters: RulesFederation) -> None:
-    """15.9, 2.5: forbidden upstream addresses are never dialed.
+    """Forbidden upstream addresses are never dialed.
 
     These are private addresses, gateway addresses, and plain HTTP outside host_networks.
     """
@@ -396,7 +396,7 @@ def test_forbidden_addresses_are_never_dialed(two_clusters: RulesFederation) -> 
 
 
 def test_failing_url_is_ejected_temporarily(two_clusters: RulesFederation) -> None:
-    """15.10: five consecutive failures result in 503s until the ejection time has passed."""
+    """Five consecutive failures result in 503s until the ejection time has passed."""
     port = free_port()
     hostname = two_clusters.app_with_upstream({"urls": [f"http://127.0.0.1:{port}"]})
     ask = two_clusters.gateways["c1"].request
@@ -407,7 +407,7 @@ def test_failing_url_is_ejected_temporarily(two_clusters: RulesFederation) -> No
 
 
 def test_health_checks_remove_and_restore_url(two_clusters: RulesFederation) -> None:
-    """15.10: a URL is removed after two failed checks and restored after two successful checks."""
+    """A URL is removed after two failed checks and restored after two successful checks."""
     answers = {"status": "200 OK"}
 
     def script(connection: Connection) -> None:

@@ -1,4 +1,4 @@
-"""Usage reports and model metrics of two clusters with two tenants (contract 14.22)."""
+"""Usage reports and model metrics of two clusters with two tenants."""
 
 import csv
 import json

@@ -55,7 +55,7 @@ def concurrent_requests(gateway: Gateway, host: Host, count: int) -> Iterator[li
 def test_queued_requests_of_disconnected_clients_are_freed(
     constrained_gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.6: 1,000 clients that disconnect while their uploads are queued leave nothing behind."""
+    """1,000 clients that disconnect while their uploads are queued leave nothing behind."""
     hold = BlockingScript()
     host = make_host(hold)
     head = f"POST / HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: 60000\r\n\r\n".encode()
@@ -76,7 +76,7 @@ def test_queued_requests_of_disconnected_clients_are_freed(
 def test_weight_change_does_not_fail_queued_requests(
     constrained_gateway: Gateway, make_host: MakeHost
 ) -> None:
-    """3.8: queued requests are still served if the host's weight changes."""
+    """Queued requests are still served if the host's weight changes."""
     hold = BlockingScript()
     host = make_host(hold)
     with concurrent_requests(constrained_gateway, host, 18) as statuses:
@@ -92,7 +92,7 @@ def test_weight_change_does_not_fail_queued_requests(
 
 
 def test_at_most_four_hosts_are_tried(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.7: a request fails after four hosts, so that it cannot take down every host of the app."""
+    """A request fails after four hosts, so that it cannot take down every host of the app."""
     hosts = [make_host()]
     hosts += [make_host(app=hosts[0].app) for _ in range(9)]
     for host in hosts:
@@ -108,7 +108,7 @@ def test_at_most_four_hosts_are_tried(gateway: Gateway, make_host: MakeHost) -> 
 
 
 def test_weights_of_a_thousand_to_one(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.7: a host with weight 1 gets almost no traffic next to a host with weight 1000."""
+    """A host with weight 1 gets almost no traffic next to a host with weight 1000."""
     light = make_host(weight=1)
     heavy = make_host(app=light.app, weight=1000)
     request = f"GET / HTTP/1.1\r\nHost: {light.hostname}\r\n\r\n".encode()
@@ -155,7 +155,7 @@ def open_websockets(gateway: Gateway, hosts: Sequence[Host], count: int) -> list
 
 
 def test_websockets_count_toward_host_load(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.7: an open WebSocket counts as an outstanding request for its host, but closed WebSockets
+    """An open WebSocket counts as an outstanding request for its host, but closed WebSockets
     and closed pooled connections do not.
     """
     first = make_host(relay)

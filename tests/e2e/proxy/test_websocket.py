@@ -31,7 +31,7 @@ def echo(connection: Connection, request: Request) -> None:
 
 
 def test_bytes_pass_both_ways(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
-    """3.6: after a valid 101, bytes are relayed unchanged in both directions."""
+    """After a valid 101, bytes are relayed unchanged in both directions."""
     host = make_any_host(per_request(echo))
     sent = os.urandom(1 << 20)
     with gateway.downstream() as client:
@@ -160,7 +160,7 @@ def test_r31_plain_response_to_an_upgrade(gateway: Gateway, make_any_host: MakeA
     ],
 )
 def test_invalid_101_is_rejected(gateway: Gateway, make_any_host: MakeAnyHost, answer: str) -> None:
-    """3.6: an invalid 101 results in a 502 and opens no tunnel."""
+    """An invalid 101 results in a 502 and opens no tunnel."""
 
     def script(connection: Connection, request: Request) -> None:
         connection.send(f"HTTP/1.1 101 Switching\r\n{answer}\r\n\r\nsecret".encode())
@@ -177,7 +177,7 @@ def test_invalid_101_is_rejected(gateway: Gateway, make_any_host: MakeAnyHost, a
 
 @pytest.mark.parametrize("edit", ["Version: 8", "no key", "bad key", "POST"])
 def test_bad_handshakes_open_no_tunnel(gateway: Gateway, make_host: MakeHost, edit: str) -> None:
-    """3.6: an invalid handshake (RFC 6455 4.1) is rejected or proxied as a normal request."""
+    """An invalid handshake (RFC 6455 4.1) is rejected or proxied as a normal request."""
     host = make_host(per_request(lambda connection, request: connection.reply(b"plain")))
     raw = {
         "Version: 8": HANDSHAKE.replace("Version: 13", "Version: 8"),
@@ -216,7 +216,7 @@ def test_frames_sent_with_the_handshake(gateway: Gateway, make_any_host: MakeAny
 def test_reset_on_one_side_closes_the_other(
     gateway: Gateway, make_any_host: MakeAnyHost, side: str
 ) -> None:
-    """3.6: a reset on either side is propagated to the other."""
+    """A reset on either side is propagated to the other."""
     ended: list[bool] = []
 
     def script(connection: Connection, request: Request) -> None:

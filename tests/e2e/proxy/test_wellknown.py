@@ -95,7 +95,7 @@ challenge.PATH, request.headers, request.body, time.monotonic(),
 def test_no_spelling_of_reserved_path_reaches_a_host(
     gateway: Gateway, permissive_host: Host
 ) -> None:
-    """3.1: a challenge to an app's hostname gets a 404 and is not forwarded, however the path is
+    """A challenge to an app's hostname gets a 404 and is not forwarded, however the path is
     spelled.
     """
     assert len(SPELLINGS) >= 40
@@ -121,7 +121,7 @@ def test_no_spelling_of_reserved_path_reaches_a_host(
 def test_similar_paths_are_forwarded_to_the_app(
     gateway: Gateway, make_host: MakeHost, raw_target: str
 ) -> None:
-    """3.1: all other paths on an app's hostname are forwarded to the app."""
+    """All other paths on an app's hostname are forwarded to the app."""
     host = make_host()
     assert gateway.request(host.hostname, raw_target).status == 200
     assert [r.raw_target.decode() for r in host.upstream.requests] == [raw_target]
@@ -131,14 +131,14 @@ def test_similar_paths_are_forwarded_to_the_app(
 def test_gateway_paths_on_app_hostname_are_forwarded(
     gateway: Gateway, make_host: MakeHost, raw_target: str
 ) -> None:
-    """3.1: the hostname is matched before any of the gateway's own routes."""
+    """The hostname is matched before any of the gateway's own routes."""
     host = make_host()
     assert gateway.request(host.hostname, raw_target).status == 200
     assert len(host.upstream.requests) == 1
 
 
 def test_host_does_not_sign_relayed_challenge(gateway: Gateway, permissive_host: Host) -> None:
-    """2.1: a challenge that a gateway relayed, here to a path that the app rewrites, is
+    """A challenge that a gateway relayed, here to a path that the app rewrites, is
     not signed.
     """
     body = challenge_for(permissive_host)

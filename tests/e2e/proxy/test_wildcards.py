@@ -1,4 +1,4 @@
-"""Wildcard hostnames, status upstreams and per-request splits on a gateway (contract 3.3, 15)."""
+"""Wildcard hostnames, status upstreams and per-request splits on a gateway."""
 
 import ssl
 from collections import Counter

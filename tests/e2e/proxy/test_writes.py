@@ -104,7 +104,7 @@ def arrivals(*hosts: AnyHost) -> Counter[bytes]:
 
 
 def test_no_write_is_executed_twice(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
-    """3.7, 5: of 1,000 writes to hosts that die at every stage, each arrives at most once."""
+    """Of 1,000 writes to hosts that die at every stage, each arrives at most once."""
     first = make_any_host(die_as_requested)
     second = make_any_host(die_as_requested, app=first.app)
 
@@ -134,7 +134,7 @@ def test_no_write_is_executed_twice(gateway: Gateway, make_any_host: MakeAnyHost
 def test_writes_fail_over_when_an_app_stops_listening(
     gateway: Gateway, make_any_host: MakeAnyHost
 ) -> None:
-    """3.7: a refused connection means that nothing was sent, so the other host serves the write."""
+    """A refused connection means that nothing was sent, so the other host serves the write."""
     first = make_any_host()
     second = make_any_host(app=first.app)
     first.upstream.close()
@@ -177,7 +177,7 @@ def reset_during_challenge(connection: Connection) -> None:
 def test_unsent_write_is_retried_on_second_host(
     gateway: Gateway, make_host: MakeHost, failure: object
 ) -> None:
-    """3.7: after a refused connection or a failed challenge, nothing was sent, so the second host
+    """After a refused connection or a failed challenge, nothing was sent, so the second host
     serves the write.
     """
     first = make_host()
@@ -204,7 +204,7 @@ def test_unsent_write_is_retried_on_second_host(
 
 
 def test_host_dies_after_successful_challenge(gateway: Gateway, make_host: MakeHost) -> None:
-    """3.7: if a verified host dies before reading the write, the write runs at most once and never
+    """If a verified host dies before reading the write, the write runs at most once and never
     gets a false 200.
     """
 
@@ -232,7 +232,7 @@ def test_host_dies_after_successful_challenge(gateway: Gateway, make_host: MakeH
 def test_pooled_connection_closes_while_write_is_sent(
     gateway: Gateway, make_any_host: MakeAnyHost, close_mode: str
 ) -> None:
-    """3.7: if a pooled connection closes just before, during or after a write, the write runs at
+    """If a pooled connection closes just before, during or after a write, the write runs at
     most once.
     """
     pause = random.Random(1)

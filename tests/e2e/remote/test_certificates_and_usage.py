@@ -1,4 +1,4 @@
-"""A remote gateway receives its tenants' certificates and reports its usage (contract 16.9)."""
+"""A remote gateway receives its tenants' certificates and reports its usage."""
 
 import contextlib
 import json

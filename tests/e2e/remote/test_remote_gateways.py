@@ -1,4 +1,4 @@
-"""End-to-end tests of remote gateways and the bundle command (contract 16.5, 16.8, 16.9)."""
+"""End-to-end tests of remote gateways and the bundle command."""
 
 import base64
 import json
@@ -66,7 +66,7 @@ def smartgw(platform: Platform, *words: object) -> int:
 def test_remote_gateway_serves_its_tenants_and_acknowledges_changes(
     platform: Platform, edge: Gateway
 ) -> None:
-    """16.9, 16.4: an ACK means the change is applied; other tenants' changes don't wait."""
+    """An ACK means the change is applied; other tenants' changes don't wait."""
     assert reason(edge.request(f"hidden.{BASE_DOMAIN}")) == "unknown_host"
     for state, expected in (("suspended", "app_suspended"), ("active", None)):
         written = platform.call_ok("PUT", "apps/shop?wait=30", {"tenant": "acme", "state": state})
@@ -85,7 +85,7 @@ def test_remote_gateway_serves_its_tenants_and_acknowledges_changes(
 
 
 def test_remote_gateway_has_no_control_api(edge: Gateway) -> None:
-    """16.9: the API of a remote gateway is read-only, except for draining."""
+    """The API of a remote gateway is read-only, except for draining."""
     assert edge.internal("/api/v3/apps/shop", "PUT", {})[0] == 404
     assert edge.internal("/api/v3/bundle")[0] == 404
     for path in openapi(undocumented=True)["paths"].keys() - openapi()["paths"].keys():
@@ -122,7 +122,7 @@ def test_one_list_has_regular_and_remote_gateways(platform: Platform, edge: Gate
 
 
 def test_undecryptable_secret_is_reported(platform: Platform, edge: Gateway) -> None:
-    """16.4, 16.17: a gateway without the encryption key does not acknowledge the change."""
+    """A gateway without the encryption key does not acknowledge the change."""
     assert platform.call_ok("PUT", "secrets/s?tenant=acme&wait=30", {"value": "v"})["refused"] == []
     rules = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:s"}}}}]}
     written = platform.call_ok("PUT", "apps/shop/rules?wait=30", rules)
@@ -133,7 +133,7 @@ def test_undecryptable_secret_is_reported(platform: Platform, edge: Gateway) -> 
 
 
 def test_token_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:
-    """16.9: the old token stays valid until the new token is first used."""
+    """The old token stays valid until the new token is first used."""
     old = (edge.folder / "token").read_text().strip()
     lost, new = (platform.call_ok("POST", "gateways/edge-1/rotate")["token"] for _ in range(2))
     assert platform.call("GET", "gateways/edge-1/bundle", token=old).status == 200
@@ -146,7 +146,7 @@ def test_token_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> N
 
 
 def test_bundle_requires_matching_token_and_certificate(platform: Platform, edge: Gateway) -> None:
-    """16.9: requesting another gateway's bundle returns the same 401 as having no token."""
+    """Requesting another gateway's bundle returns the same 401 as having no token."""
     registration = {"tenants": ["beta"], "cert_sha256": sha256(b"der").hexdigest()}
     token = platform.call_ok("PUT", "gateways/pinned", registration)["token"]
     cert_header = f":{base64.b64encode(b'der').decode()}:"
@@ -186,7 +186,7 @@ def client_certificate(pem: Path, kind: str = "ed25519") -> str:
 def test_certificate_is_accepted_with_proof_of_key_possession(
     platform: Platform, tmp_path: Path, kind: str
 ) -> None:
-    """16.9: no TLS terminator is needed. A proof is bound to one token and expires quickly."""
+    """No TLS terminator is needed. A proof is bound to one token and expires quickly."""
     own, other = tmp_path / "own.pem", tmp_path / "other.pem"
     client_certificate(other, kind)
     registration = {"tenants": ["beta"], "cert_sha256": client_certificate(own, kind)}
@@ -239,7 +239,7 @@ class Terminator(Server):
 def test_a_client_certificate_through_nginx(
     platform: Platform, tmp_path: Path, forwarded_header: str
 ) -> None:
-    """16.9: either the TLS terminator or the gateway presents the certificate.
+    """Either the TLS terminator or the gateway presents the certificate.
 
     The remote gateway runs with workers and keeps working after a reload.
     """
@@ -264,7 +264,7 @@ def test_a_client_certificate_through_nginx(
 
 
 def test_long_poll_waits_for_relevant_records(platform: Platform) -> None:
-    """16.9: the response contains only changed records. Removing the gateway ends the poll."""
+    """The response contains only changed records. Removing the gateway ends the poll."""
     token = platform.call_ok("PUT", "gateways/polls", {"tenants": ["beta"]})["token"]
     path = "gateways/polls/bundle?have="
 
@@ -285,7 +285,7 @@ def test_long_poll_waits_for_relevant_records(platform: Platform) -> None:
 
 
 def test_report_affects_only_the_reporting_gateway(platform: Platform) -> None:
-    """16.9: a remote gateway cannot change the shared state or block other tenants."""
+    """A remote gateway cannot change the shared state or block other tenants."""
     own = f"gateway-{platform.gateway.port}"
     assert platform.call("PUT", f"gateways/{own}", {"tenants": ["evil"]}).status == 409
     token = platform.call_ok("PUT", "gateways/liar", {"tenants": ["evil"]})["token"]
@@ -325,7 +325,7 @@ def test_report_affects_only_the_reporting_gateway(platform: Platform) -> None:
 def test_bundle_commands(
     platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """16.5, 16.9: create, verify and diff a bundle, and run the docs' version script."""
+    """Create, verify and diff a bundle, and run the docs' version script."""
     assert smartgw(platform, "gateways", "create", "edge-9", "--tenant", "acme") == 0
     settings = tomllib.loads(capsys.readouterr().out.partition("settings:")[2])
     assert settings["state"]["public_keys"] == [SIGNER.public_key.text]
@@ -357,7 +357,7 @@ def test_bundle_commands(
 def test_last_good_bundle_is_served_when_sources_are_missing_or_invalid(
     platform: Platform, edge: Gateway, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """16.8: the last good bundle stays active; stale, foreign and forged ones are reported."""
+    """The last good bundle stays active; stale, foreign and forged ones are reported."""
     old = platform.call_ok("GET", "bundle?gateway=edge-1")
     platform.call_ok("PUT", "apps/shop?wait=30", {"tenant": "acme", "hostnames": ["new.example"]})
     edge.kill()

@@ -62,7 +62,7 @@ def platform(tmp_path: Path) -> Iterator[Platform]:
 def test_only_changes_of_its_own_tenant_reach_the_gateway(
     platform: Platform, tmp_path: Path
 ) -> None:
-    """16.8: changes arrive as diffs, and no other tenant's name is on disk or in memory."""
+    """Changes arrive as diffs, and no other tenant's name is on disk or in memory."""
     cluster = platform.cluster
     host, _ = (cluster.host(app=f"{name}-0") for name in (OWN, FOREIGN))
     platform.gateway.kill()

@@ -1,4 +1,4 @@
-"""4.17: a tenant's move waits for its remote gateway, and for a process that is being replaced."""
+"""A tenant's move waits for its remote gateway, and for a process that is being replaced."""
 
 import threading
 from collections.abc import Iterator

@@ -71,7 +71,7 @@ def expected_variants(rollout: RolloutDriver, percent: int) -> dict[str, str]:
 
 @pytest.mark.smoke
 def test_waves_reach_gateways_and_callers(pair: Pair, app: str) -> None:
-    """16.10, 16.12, 16.14, 16.17: each caller gets the same variant on every gateway.
+    """Each caller gets the same variant on every gateway.
 
     The change reaches the shared state only when the rollout completes.
     """
@@ -102,7 +102,7 @@ def test_waves_reach_gateways_and_callers(pair: Pair, app: str) -> None:
 
 
 def test_failing_requests_trigger_a_rollback(pair: Pair, app: str) -> None:
-    """16.13, 16.14: a rolled-back change cannot resume, and a fix can follow immediately.
+    """A rolled-back change cannot resume, and a fix can follow immediately.
 
     See Argo Rollouts 2929 and 3578.
     """
@@ -120,7 +120,7 @@ def test_failing_requests_trigger_a_rollback(pair: Pair, app: str) -> None:
 
 
 def test_rejection_blocks_the_rollout_until_fixed(pair: Pair, app: str, plugins: Path) -> None:
-    """16.13, 16.14: the gateway keeps the old rules and reports the reason."""
+    """The gateway keeps the old rules and reports the reason."""
     rules = {"plugins": [{"python": {"file": "late.py"}}]}
     rollout = RolloutDriver(pair[0], strategy_for(pair[1], on_failure="stop"), rules={app: rules})
     assert "missing_plugin: no file late.py" in rollout.wait_for_state("stopped", "start")["reason"]
@@ -132,7 +132,7 @@ def test_rejection_blocks_the_rollout_until_fixed(pair: Pair, app: str, plugins:
 
 
 def test_rollout_locks_records_but_allows_suspension(pair: Pair, app: str) -> None:
-    """16.3, 16.11: a suspension applies to both variants at once and outlasts the rollout."""
+    """A suspension applies to both variants at once and outlasts the rollout."""
     first = pair[0]
     record = {**STICKY, "label": "renamed"}
     rollout = RolloutDriver(
@@ -160,7 +160,7 @@ def test_rollout_locks_records_but_allows_suspension(pair: Pair, app: str) -> No
 
 
 def test_apps_are_added_and_removed_in_waves(pair: Pair, app: str) -> None:
-    """16.10, 16.11: new references to an app that is being removed are rejected."""
+    """New references to an app that is being removed are rejected."""
     fresh = pair[0].cluster.host().app
     deleted_records = [f"apps/{app}", f"rules/{app}"]
     rollout = RolloutDriver(
@@ -191,7 +191,7 @@ def test_apps_are_added_and_removed_in_waves(pair: Pair, app: str) -> None:
 
 
 def test_abort_removes_a_new_restricted_app_completely(pair: Pair) -> None:
-    """16.14: an abort removes a new restricted app completely, so it is never exposed."""
+    """An abort removes a new restricted app completely, so it is never exposed."""
     fresh = pair[0].cluster.host().app
     change = {"apps": {fresh: {"callers": ["keys"]}}, "rules": {fresh: marked_rules("new")}}
     rollout = RolloutDriver(pair[0], strategy_for(pair[1]), **change)
@@ -207,7 +207,7 @@ def test_abort_removes_a_new_restricted_app_completely(pair: Pair) -> None:
 
 
 def test_concurrent_rollouts_select_callers_independently(pair: Pair, app: str) -> None:
-    """16.10, 16.11: one rollout changes platform-wide plugins, the other an app's rules."""
+    """One rollout changes platform-wide plugins, the other an app's rules."""
     app_rollout = RolloutDriver(pair[0], HALF_OF_CALLERS, rules={app: marked_rules("new")})
     platform_rollout = RolloutDriver(pair[0], HALF_OF_CALLERS, **marked_rules("platform"))
     for rollout in (app_rollout, platform_rollout):
@@ -222,7 +222,7 @@ def test_concurrent_rollouts_select_callers_independently(pair: Pair, app: str) 
 
 
 def test_key_or_cookie_pins_a_caller_to_its_variant(pair: Pair, app: str) -> None:
-    """16.10, 15.12: the cookie already applies to the request that creates it."""
+    """The cookie already applies to the request that creates it."""
     first, hostname = pair[0], f"{app}.{BASE_DOMAIN}"
     keys = [call(first, "POST", "keys", {"apps": [app]}) for _ in range(10)]
     register(first, app, {"sticky": "cookie"})
@@ -247,7 +247,7 @@ def test_key_or_cookie_pins_a_caller_to_its_variant(pair: Pair, app: str) -> Non
 
 
 def test_review_is_enforced(pair: Pair, app: str) -> None:
-    """16.15: direct writes are rejected, and starting needs approval from a non-author."""
+    """Direct writes are rejected, and starting needs approval from a non-author."""
     strict = pair[1]
     with pair[0].changed_settings({"rollouts": {"require_rollout": ["rules"], "approvals": 1}}):
         assert reason(call(strict, "PUT", f"apps/{app}/rules", UNMATCHED_RULES)) == "needs_rollout"
@@ -274,13 +274,13 @@ def test_review_is_enforced(pair: Pair, app: str) -> None:
 def test_invalid_strategy_error_points_to_the_field(
     pair: Pair, rollout: object, pointer: str
 ) -> None:
-    """16.10: an invalid strategy, such as a mistyped gateway name, is reported by field."""
+    """An invalid strategy, such as a mistyped gateway name, is reported by field."""
     answer = call(pair[0], "POST", "changes", {"apps": {"never": {}}, "rollout": rollout})
     assert answer["error"]["pointer"] == pointer
 
 
 def test_rollout_commands(pair: Pair, app: str, tmp_path: Path) -> None:
-    """16.10, 16.12: `apply --rollout` starts a rollout and prints the next step."""
+    """`apply --rollout` starts a rollout and prints the next step."""
     file = tmp_path / "change.json"
     file.write_text(json.dumps({"rules": {app: marked_rules("new")}}))
 
@@ -311,7 +311,7 @@ def test_rollout_commands(pair: Pair, app: str, tmp_path: Path) -> None:
 
 
 def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -> None:
-    """16.12: a wave that has had no requests waits, and every interface shows the reason."""
+    """A wave that has had no requests waits, and every interface shows the reason."""
     file = tmp_path / "change.json"
     file.write_text(json.dumps({"rules": {app: UNMATCHED_RULES}}))
     endpoint = ("--endpoint", f"127.0.0.1:{pair[0].internal_port}")
@@ -356,7 +356,7 @@ def test_an_untried_wave_is_not_promoted(pair: Pair, app: str, tmp_path: Path) -
 
 
 def test_rollout_of_a_thousand_records(pair: Pair) -> None:
-    """16.2, 16.10: a change of the maximum size can be rolled out."""
+    """A change of the maximum size can be rolled out."""
     apps = {f"many-{number}": {"limit": 7} for number in range(1000)}
     RolloutDriver(pair[0], "immediate", apps=apps).wait_for_state("complete", "start")
     assert call(pair[0], "POST", "changes", {"apps": apps})["unchanged"] == 1000

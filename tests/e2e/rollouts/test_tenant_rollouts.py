@@ -33,7 +33,7 @@ def platform() -> Iterator[Platform]:
 
 
 def test_approval_needs_a_reviewer_and_other_tenants_see_nothing(platform: Platform) -> None:
-    """16.15, 16.16, 16.17: each action needs its permission, and approvals are audited."""
+    """Each action needs its permission, and approvals are audited."""
 
     def acme(name: str, *permissions: str) -> str:
         return issuing.token(sub=name, tenants=["acme"], permissions=permissions)
@@ -54,7 +54,7 @@ def test_approval_needs_a_reviewer_and_other_tenants_see_nothing(platform: Platf
 
 
 def test_tenant_rollouts_are_limited_and_respect_the_app_quota(platform: Platform) -> None:
-    """16.16: apps that are still rolling out count toward the quota."""
+    """Apps that are still rolling out count toward the quota."""
 
     def add(number: int) -> tuple[int, str]:
         change = {"apps": {f"small-{number}": {}}, "rollout": "canary"}
@@ -67,7 +67,7 @@ def test_tenant_rollouts_are_limited_and_respect_the_app_quota(platform: Platfor
 
 
 def test_rollout_never_exposes_a_protected_app(platform: Platform) -> None:
-    """16.3: an app is never exposed before its new rules apply, or by a pending deletion."""
+    """An app is never exposed before its new rules apply, or by a pending deletion."""
     gateway = platform.gateway
     rollout = RolloutDriver(gateway, NEARLY_ALL_CALLERS, delete=["apps/blog", "rules/blog"])
     rollout.wait_for_state("paused", "start")
@@ -81,7 +81,7 @@ def test_rollout_never_exposes_a_protected_app(platform: Platform) -> None:
 
 
 def test_secret_used_by_a_rollout_cannot_be_deleted(platform: Platform) -> None:
-    """16.11, 16.17: a secret is protected while rules in a rollout refer to it."""
+    """A secret is protected while rules in a rollout refer to it."""
     platform.call_ok("PUT", "secrets/pay?tenant=beta", {"value": "v"})
     rules = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:pay"}}}}]}
     rollout = RolloutDriver(platform.gateway, "canary", rules={"hidden": rules})
@@ -90,7 +90,7 @@ def test_secret_used_by_a_rollout_cannot_be_deleted(platform: Platform) -> None:
 
 
 def test_a_catalog_keeps_its_deployments(platform: Platform) -> None:
-    """16.11, 16.16: a rollout never leaves a catalog with a deployment whose app is gone."""
+    """A rollout never leaves a catalog with a deployment whose app is gone."""
     catalog = {"llm": {}, "catalog": {"models": {"m": [{"id": "d", "app": "gpu"}]}}}
     platform.call_ok("PUT", "apps/gpu", {})
     rollout = RolloutDriver(platform.gateway, "canary", apps={"models": catalog})
@@ -104,7 +104,7 @@ def test_a_catalog_keeps_its_deployments(platform: Platform) -> None:
 def test_platform_gateway_names_are_hidden_from_tenants(
     platform: Platform, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """16.4, 16.16: the gateways are still counted, so a healthy rollout shows progress."""
+    """The gateways are still counted, so a healthy rollout shows progress."""
     token = issuing.token(tenants=["gamma"])
     assert platform.call_ok("PUT", "apps/quiet?wait=30", {}, token)["acked"] == ["platform/1"]
     change = {"rules": {"quiet": marked_rules("new")}, "rollout": "canary"}
@@ -120,7 +120,7 @@ def test_platform_gateway_names_are_hidden_from_tenants(
 
 
 def test_remote_gateway_joins_only_its_tenants_rollouts(platform: Platform) -> None:
-    """16.9, 16.11, 16.18: other tenants' rollouts neither reach nor wait for the gateway.
+    """Other tenants' rollouts neither reach nor wait for the gateway.
 
     The remote gateway also responds to probes.
     """
@@ -162,7 +162,7 @@ def test_remote_gateway_joins_only_its_tenants_rollouts(platform: Platform) -> N
 
 
 def test_rollout_completes_without_an_excluded_gateway() -> None:
-    """16.11: a rollout completes without waiting for a killed gateway that was excluded."""
+    """A rollout completes without waiting for a killed gateway that was excluded."""
     with run_platform() as isolated_platform:
         other = isolated_platform.cluster.gateway(isolated_platform.settings)
         wait_for_all_reports([isolated_platform.gateway, other])

@@ -1,4 +1,4 @@
-"""`smartgw backup create` and `smartgw backup restore` with running gateways (contract 11.9).
+"""`smartgw backup create` and `smartgw backup restore` with running gateways.
 
 NATS runs with the permissions of infra/nats/nats.conf, and the commands use the gateway's user.
 """

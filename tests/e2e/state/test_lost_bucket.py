@@ -1,4 +1,4 @@
-"""A new gateway must not make the others drop their copies of a lost bucket (contract 11.9)."""
+"""A new gateway must not make the others drop their copies of a lost bucket."""
 
 import json
 from pathlib import Path

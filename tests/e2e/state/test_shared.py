@@ -45,7 +45,7 @@ def readiness(gateway: Gateway) -> dict[str, Any]:
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_app_registration_applies_on_every_gateway(cluster: Cluster, workers: int) -> None:
-    """3.3, 3.4: every gateway serves the registered names, or 503 if suspended or retired."""
+    """Every gateway serves the registered names, or 503 if suspended or retired."""
     gateways = cluster.start(
         shared_state_gateway(cluster, processes={"workers": workers}), shared_state_gateway(cluster)
     )
@@ -78,7 +78,7 @@ def test_app_registration_applies_on_every_gateway(cluster: Cluster, workers: in
 
 
 def test_platform_enrollment_controls_routing(cluster: Cluster) -> None:
-    """1.4: an enrolled host gets traffic, and unenrolling it ends routing and connections."""
+    """An enrolled host gets traffic, and unenrolling it ends routing and connections."""
     (gateway,) = cluster.start(shared_state_gateway(cluster))
     enrolled_host, other_host = Host(cluster, "late", ["shop"]), cluster.host(app="mail")
     cluster.hosts.append(enrolled_host)
@@ -97,7 +97,7 @@ def test_platform_enrollment_controls_routing(cluster: Cluster) -> None:
 
 
 def test_only_registered_apps(cluster: Cluster) -> None:
-    """5: an app that has hosts but was never registered follows the configured policy."""
+    """An app that has hosts but was never registered follows the configured policy."""
     (gateway,) = cluster.start(shared_state_gateway(cluster, apps="registered"))
     host = cluster.host(app="shop")
     assert reason(gateway, host.hostname) == "unknown_host"
@@ -161,7 +161,7 @@ def test_a_full_resync_under_load(cluster: Cluster, monkeypatch: pytest.MonkeyPa
 
 
 def test_nothing_is_served_before_the_state_is_loaded() -> None:
-    """11.2: a gateway without the shared state is not ready.
+    """A gateway without the shared state is not ready.
 
     It never responds with "unknown host" just because the state is missing, and never serves an app
     that might be suspended.

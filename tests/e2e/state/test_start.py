@@ -45,7 +45,7 @@ def prepare_snapshot(
 
 
 def test_start_without_nats_serves_from_the_snapshot(cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: without NATS, the gateway serves from its last good snapshot and reports that.
+    """Without NATS, the gateway serves from its last good snapshot and reports that.
 
     Each host is challenged first. When NATS returns, leases start automatically.
     """
@@ -72,7 +72,7 @@ def test_start_without_nats_serves_from_the_snapshot(cluster: Cluster, tmp_path:
         request.raw_target == b"/.well-known/smartgw/challenge"
         for request in stolen.upstream.requests
     )
-    # 11.2: missing information must never result in "unknown host".
+    # Missing information must never result in "unknown host".
     assert gateway.request(f"nobody.{BASE_DOMAIN}").status == 503
     assert gateway.snapshot()["restored"]["hosts"] == 3
     assert gateway.snapshot()["generation"] == generation
@@ -86,7 +86,7 @@ def test_start_without_nats_serves_from_the_snapshot(cluster: Cluster, tmp_path:
 
 
 def test_socket_activation_without_nats(cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: a socket-activated gateway also serves as soon as its saved hosts are verified.
+    """A socket-activated gateway also serves as soon as its saved hosts are verified.
 
     It does not wait for a host table that cannot arrive.
     """
@@ -109,7 +109,7 @@ def test_socket_activation_without_nats(cluster: Cluster, tmp_path: Path) -> Non
 
 
 def test_start_without_nats_or_snapshot(cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: without a host table, the gateway is not ready and reports what is missing.
+    """Without a host table, the gateway is not ready and reports what is missing.
 
     A rejected snapshot is renamed and reported, and the gateway recovers when NATS returns.
     """
@@ -133,7 +133,7 @@ def test_start_without_nats_or_snapshot(cluster: Cluster, tmp_path: Path) -> Non
 
 
 def test_nats_outage_restarts_the_discovery_interval(cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: the host table is complete after one full heartbeat interval of listening.
+    """The host table is complete after one full heartbeat interval of listening.
 
     If NATS goes down before then, the interval restarts when it returns.
     """
@@ -158,7 +158,7 @@ def test_nats_outage_restarts_the_discovery_interval(cluster: Cluster, tmp_path:
 
 
 def test_traffic_continues_when_the_disk_fails(cluster: Cluster, tmp_path: Path) -> None:
-    """11.2: write failures show up in readiness without stopping traffic or flooding logs.
+    """Write failures show up in readiness without stopping traffic or flooding logs.
 
     Writing resumes when the disk recovers.
     """
@@ -197,5 +197,5 @@ def kills(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Future[None]"]:
 
 
 def test_kill_during_snapshot_write(kills: "Future[None]") -> None:
-    """11.2: after kill -9 during a snapshot write, the gateway restarts with its hosts."""
+    """After kill -9 during a snapshot write, the gateway restarts with its hosts."""
     kills.result()

@@ -36,7 +36,7 @@ def persistent_gateway(cluster: Cluster, folder: Path, **overrides: Any) -> Pers
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_saved_state_is_served_without_nats(cluster: Cluster, tmp_path: Path, workers: int) -> None:
-    """11.2: without NATS, the gateway serves its last good snapshot and reports its age.
+    """Without NATS, the gateway serves its last good snapshot and reports its age.
 
     The snapshot contains the shared state and the last healthy hosts.
     """
@@ -99,7 +99,7 @@ def _alter(path: Path) -> None:
 def test_corrupt_state_is_never_served(
     cluster: Cluster, tmp_path: Path, corrupt: Callable[[Path], None], why: str
 ) -> None:
-    """11.2, control plane: a truncated or modified snapshot is never served.
+    """A truncated or modified snapshot is never served.
 
     The gateway stays unready and reports the reason until it reloads the state from NATS.
     """

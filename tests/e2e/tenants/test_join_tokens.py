@@ -1,4 +1,4 @@
-"""Tenants add hosts to their own apps, and to no others (contract 16.16)."""
+"""Tenants add hosts to their own apps, and to no others."""
 
 import json
 import re

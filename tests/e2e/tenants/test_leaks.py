@@ -1,4 +1,4 @@
-"""Tokens, cookies and protected headers do not leak to apps or tenants (contract 3.5, 14.20)."""
+"""Tokens, cookies and protected headers do not leak to apps or tenants."""
 
 from collections.abc import Iterator
 from itertools import count

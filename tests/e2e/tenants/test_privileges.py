@@ -1,4 +1,4 @@
-"""A tenant never acts with the platform's privileges, in two real clusters (contract 16.16)."""
+"""A tenant never acts with the platform's privileges, in two real clusters."""
 
 from collections.abc import Iterator
 from pathlib import Path

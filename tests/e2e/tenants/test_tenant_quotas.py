@@ -1,4 +1,4 @@
-"""Tenant quotas on a real gateway (contract 16.16)."""
+"""Tenant quotas on a real gateway."""
 
 import http.client
 import json

@@ -1,4 +1,4 @@
-"""Suspending a whole tenant at a gateway with two workers (contract 16.16)."""
+"""Suspending a whole tenant at a gateway with two workers."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A tenant sees its own certificates, changes and problems, and nothing else (contract 16.16)."""
+"""A tenant sees its own certificates, changes and problems, and nothing else."""
 
 import json
 import re

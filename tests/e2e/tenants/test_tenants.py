@@ -1,4 +1,4 @@
-"""Tenant permissions, entitlements and secrets on a real gateway (contract 16.16, 16.17)."""
+"""Tenant permissions, entitlements and secrets on a real gateway."""
 
 import io
 import json
@@ -110,7 +110,7 @@ class ApiOperation:
 
 
 def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
-    """16.16: another tenant's resource is indistinguishable from a resource that does not exist."""
+    """Another tenant's resource is indistinguishable from a resource that does not exist."""
     paths = openapi(undocumented=True)["paths"]
     operations = [
         ApiOperation(path, *pair) for path, methods in paths.items() for pair in methods.items()
@@ -193,7 +193,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
 
 
 def test_tenant_cannot_take_another_tenants_resources(platform: Platform) -> None:
-    """16.16: a tenant cannot overwrite, move or deploy another tenant's resources.
+    """A tenant cannot overwrite, move or deploy another tenant's resources.
 
     The dashboard enforces the same restriction.
     """
@@ -223,7 +223,7 @@ def test_tenant_cannot_take_another_tenants_resources(platform: Platform) -> Non
 
 
 def test_reused_app_id_does_not_expose_old_history(platform: Platform) -> None:
-    """16.14, 16.16: a reused app ID does not expose the old rules, which may contain passwords."""
+    """A reused app ID does not expose the old rules, which may contain passwords."""
 
     def written(bearer: str, marker: str) -> object:
         platform.call_ok("PUT", "apps/heir", {}, bearer)
@@ -256,7 +256,7 @@ def write_via_each_path(
 
 
 def test_concurrent_writes_leave_no_orphaned_records(platform: Platform) -> None:
-    """16.2, 16.16: concurrent writes leave no rules or catalog that outlives its app."""
+    """Concurrent writes leave no rules or catalog that outlives its app."""
 
     def statuses(*calls: tuple[str, str, object]) -> list[int]:
         sent = [
@@ -281,7 +281,7 @@ def test_concurrent_writes_leave_no_orphaned_records(platform: Platform) -> None
 
 
 def test_only_the_platform_can_lift_a_suspension(platform: Platform) -> None:
-    """16.16: a tenant cannot overwrite the suspension, delete the app or roll it back."""
+    """A tenant cannot overwrite the suspension, delete the app or roll it back."""
     refused = 403, "not_allowed"
     instance = {"apps": {"spam": {"state": "retired"}}, "rules": {"spam": {}}}
     platform.call_ok("POST", "changes", instance, ACME)
@@ -302,7 +302,7 @@ def test_only_the_platform_can_lift_a_suspension(platform: Platform) -> None:
 
 
 def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
-    """16.16: the domains cannot move to the tenant's other apps by `from`, release or a
+    """The domains cannot move to the tenant's other apps by `from`, release or a
     new proof.
     """
     zone, domain = "dns/zones/example.org", "*.scam.example.org"
@@ -337,7 +337,7 @@ def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
 
 
 def test_tenant_cannot_claim_unregistered_app(platform: Platform) -> None:
-    """16.16: a tenant cannot claim an unregistered app and take over its hosts or callers."""
+    """A tenant cannot claim an unregistered app and take over its hosts or callers."""
     app = platform.cluster.new_app()
     platform.cluster.enroll("not-started", [app])
     assert write_via_each_path(platform, ACME, app, {"label": "elsewhere"}) == {(409, "name_taken")}
@@ -346,7 +346,7 @@ def test_tenant_cannot_claim_unregistered_app(platform: Platform) -> None:
 
 
 def test_hostnames_and_python_plugins_require_platform_grant(platform: Platform) -> None:
-    """15.13, 16.16: hostnames and Python plugins require a grant from the platform.
+    """Hostnames and Python plugins require a grant from the platform.
 
     A tenant without a record keeps what it was granted, but cannot add more.
     """
@@ -361,7 +361,7 @@ def test_hostnames_and_python_plugins_require_platform_grant(platform: Platform)
 
 
 def test_plain_http_upstream_requires_platform_grant(platform: Platform) -> None:
-    """15.9, 16.16: a plain HTTP upstream needs a grant, since it could reach others' hosts."""
+    """A plain HTTP upstream needs a grant, since it could reach others' hosts."""
     platform.call_ok("PUT", "apps/tunnel", {}, ACME)
     path, url = "apps/tunnel/rules", "http://127.0.0.1:8000"
     granted_rules = {"upstreams": {"inside": {"urls": ["https://example.com", url]}}}
@@ -374,7 +374,7 @@ def test_plain_http_upstream_requires_platform_grant(platform: Platform) -> None
 
 
 def test_tenant_record_limits_are_enforced(platform: Platform) -> None:
-    """16.16: the limits on apps, routes and plugins apply to every write path."""
+    """The limits on apps, routes and plugins apply to every write path."""
     assert (
         smartgw(platform, "tenants set small --apps 2 --routes 1 --hostnames 0 --plugins headers")
         == 0
@@ -398,7 +398,7 @@ def test_tenant_record_limits_are_enforced(platform: Platform) -> None:
 
 
 def test_rejected_rules_leave_no_parts_behind(platform: Platform) -> None:
-    """16.2, 16.16: rejected rules leave no parts behind that could fill the shared state.
+    """Rejected rules leave no parts behind that could fill the shared state.
 
     This includes rules that are rejected for a secret in the last part.
     """
@@ -416,7 +416,7 @@ def test_rejected_rules_leave_no_parts_behind(platform: Platform) -> None:
 
 
 def test_remote_gateways_per_tenant_are_limited(platform: Platform) -> None:
-    """16.9: remote gateways are limited per tenant because they consume platform resources."""
+    """Remote gateways are limited per tenant because they consume platform resources."""
     instance = (
         platform.call("PUT", f"gateways/b{n}", {"tenants": ["beta"]}, BETA) for n in range(11)
     )
@@ -425,7 +425,7 @@ def test_remote_gateways_per_tenant_are_limited(platform: Platform) -> None:
 
 @pytest.mark.parametrize("tenants", [None, ["acme"]])
 def test_dry_run_requires_read_permission(platform: Platform, tenants: list[str] | None) -> None:
-    """16.16: a dry run requires read permission because it reveals the current records."""
+    """A dry run requires read permission because it reveals the current records."""
     change = {"apps": {"dry": {}}, "dry_run": True}
     for permission, status in (("read", 200), ("write", 403)):
         assert (
@@ -444,7 +444,7 @@ def echo(connection: Connection) -> None:
 def test_secret_is_revealed_only_to_the_app(
     platform: Platform, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """16.17: secret values never appear in responses, the audit log, logs or the state store."""
+    """Secret values never appear in responses, the audit log, logs or the state store."""
     host = platform.cluster.host(echo)
     path, fields = f"apps/{host.app}/rules", {"set": {"X-Key": "Bearer secret:stripe"}}
     rules = {"plugins": [{"headers": {"request": fields}}]}
@@ -479,7 +479,7 @@ def test_secret_is_revealed_only_to_the_app(
 
 
 def test_a_secret_under_an_unknown_key_locks_its_app(platform: Platform) -> None:
-    """9.4, 16.17: a gateway that cannot decrypt a secret rejects all requests to the app that uses
+    """A gateway that cannot decrypt a secret rejects all requests to the app that uses
     it.
     """
     host = platform.cluster.host()

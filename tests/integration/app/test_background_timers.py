@@ -39,7 +39,7 @@ class JwksEndpoint:
 
 
 async def test_a_key_removed_from_a_jwks_url_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """10.2: only polling notices a removed key, because a known key never triggers a fetch."""
+    """Only polling notices a removed key, because a known key never triggers a fetch."""
     monkeypatch.setattr(authentication, "URL_POLL_SECONDS", 0.01)
     monkeypatch.setattr(authentication, "RETRY_SECONDS", 3_600.0)
     endpoint = JwksEndpoint()
@@ -55,7 +55,7 @@ async def test_a_key_removed_from_a_jwks_url_is_dropped(monkeypatch: pytest.Monk
 
 
 async def test_a_failed_jwks_fetch_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """10.2: the retry does not wait for the regular polling interval."""
+    """The retry does not wait for the regular polling interval."""
     monkeypatch.setattr(authentication, "RETRY_SECONDS", 0.01)
     endpoint = JwksEndpoint(status=503)
     async with serving(endpoint.application) as address:
@@ -72,7 +72,7 @@ async def test_a_failed_jwks_fetch_is_retried(monkeypatch: pytest.MonkeyPatch) -
 async def test_a_signed_zone_is_signed_again_every_week(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.9: re-signing happens even if the zone is never modified."""
+    """Re-signing happens even if the zone is never modified."""
     monkeypatch.setattr(keys, "_TICK_SECONDS", 0.01)
     _, nameserver = with_zones(with_encryption(tmp_path))
     origin = wire("a.z.")
@@ -101,7 +101,7 @@ async def test_a_signed_zone_is_signed_again_every_week(
 
 
 def test_the_sidecar_times_out_an_incomplete_request() -> None:
-    """3.11: the periodic sweep finds the expired deadline."""
+    """The periodic sweep finds the expired deadline."""
     with (
         closing(Upstream(serve)) as app,
         sidecar(app.port) as running,
@@ -116,7 +116,7 @@ def test_the_sidecar_times_out_an_incomplete_request() -> None:
 def test_a_host_replaces_a_tunnel_whose_pings_go_unanswered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """13.7: a host replaces a tunnel whose pings go unanswered, even if it stays open."""
+    """A host replaces a tunnel whose pings go unanswered, even if it stays open."""
     gateway = FakeTunnelGateway()
     with closing(Upstream(serve)) as app, run_tunnel_host(gateway, app.port):
         monkeypatch.setattr(connection, "PING_SECONDS", 1.0)

@@ -39,7 +39,7 @@ def pebble() -> Iterator[Pebble]:
 
 
 def test_a_certificate_for_a_domain_and_its_wildcard(pebble: Pebble) -> None:
-    """9.1: both names are validated by two simultaneous TXT values at the same DNS name."""
+    """Both names are validated by two simultaneous TXT values at the same DNS name."""
     published: list[ChallengeProof] = []
     key = new_account_key()
     account = Account(pebble.directory, key, pebble.ca_file)
@@ -48,7 +48,7 @@ def test_a_certificate_for_a_domain_and_its_wildcard(pebble: Pebble) -> None:
     assert load_certificate(chain, private, time.time(), names).names == frozenset(names)
     assert {proof.domain for proof in published} == {"smart-app.example"}
     assert len({proof.answer for proof in published}) == 2
-    # 9.5: the account is permanent because CAA records refer to it.
+    # The account is permanent because CAA records refer to it.
     second_result = Account(pebble.directory, key, pebble.ca_file)
     second_result.order(OrderRequest(["shop.example.com"], [ChallengeType.HTTP]), published.extend)
     assert second_result.ensure_registered().account == account.ensure_registered().account != ""
@@ -56,7 +56,7 @@ def test_a_certificate_for_a_domain_and_its_wildcard(pebble: Pebble) -> None:
 
 
 def test_ca_errors_are_classified(pebble: Pebble) -> None:
-    """9.6: a rejection counts as a failure for the hostname, but an unreachable CA does not."""
+    """A rejection counts as a failure for the hostname, but an unreachable CA does not."""
 
     def fail_if_called(_: Sequence[ChallengeProof]) -> None:
         raise AssertionError("there is nothing to prove")
@@ -83,7 +83,7 @@ def test_ca_errors_are_classified(pebble: Pebble) -> None:
 def test_replaces_is_omitted_if_the_ca_lacks_renewal_information(
     pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.3: some CAs reject an order that has a field they did not advertise (mod_md 406)."""
+    """Some CAs reject an order that has a field they did not advertise (mod_md 406)."""
     sent: list[object] = []
     post = client.ClientNetwork.post
 
@@ -109,7 +109,7 @@ def ca() -> Iterator[Acme2Certifier]:
 
 
 def test_a_renewal_names_the_certificate_it_replaces(ca: Acme2Certifier) -> None:
-    """9.3, 9.6: renewal happens within the CA's suggested window, with a safety margin."""
+    """Renewal happens within the CA's suggested window, with a safety margin."""
     external = ExternalAccount("smartgw", EXTERNAL_KEY)
     account = Account(ca.directory, new_account_key(), external=external)
     assert account.ensure_registered().caa_identities == (CAA_IDENTITY,)
@@ -138,7 +138,7 @@ def test_a_renewal_names_the_certificate_it_replaces(ca: Acme2Certifier) -> None
 
 
 def test_a_ca_can_require_external_account_binding(ca: Acme2Certifier) -> None:
-    """9.6: a missing binding is reported to the operator and is not a hostname failure."""
+    """A missing binding is reported to the operator and is not a hostname failure."""
     account = Account(ca.directory, new_account_key())
     with pytest.raises(OrderFailed) as rejection:
         account.ensure_registered()
@@ -146,7 +146,7 @@ def test_a_ca_can_require_external_account_binding(ca: Acme2Certifier) -> None:
 
 
 def test_a_certificate_of_another_account_is_renewed() -> None:
-    """9.6: Let's Encrypt rejects the replacement with `unauthorized` (go-acme/lego 2789)."""
+    """Let's Encrypt rejects the replacement with `unauthorized` (go-acme/lego 2789)."""
     assert (
         decide_retry(Step.ORDER, 403, "unauthorized", replaces=True).action
         is NextAction.WITHOUT_REPLACES
@@ -157,7 +157,7 @@ def test_a_certificate_of_another_account_is_renewed() -> None:
 def test_an_expired_challenge_does_not_block_later_orders(
     pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.6: when the CA rejects a challenge response, the next order succeeds without intervention.
+    """When the CA rejects a challenge response, the next order succeeds without intervention.
 
     See cert-manager 4676, 5434 and 8847.
     """
@@ -181,7 +181,7 @@ def test_an_expired_challenge_does_not_block_later_orders(
 
 
 def test_an_abandoned_order_does_not_block_later_orders(pebble: Pebble) -> None:
-    """9.6: challenges are not persisted, so an expired one cannot block renewals."""
+    """Challenges are not persisted, so an expired one cannot block renewals."""
 
     def fail(_: Sequence[ChallengeProof]) -> None:
         raise InterruptedError
@@ -195,7 +195,7 @@ def test_an_abandoned_order_does_not_block_later_orders(pebble: Pebble) -> None:
 
 
 def test_the_contact_address_is_set_and_updated(pebble: Pebble) -> None:
-    """9.5: the account stays the same, and a rejected address does not block orders."""
+    """The account stays the same, and a rejected address does not block orders."""
     key = new_account_key()
 
     def account(contact: str | None) -> Account:

@@ -1,4 +1,4 @@
-"""A CA's own reason and retry time are passed on, bounded and printable (contract 9.6)."""
+"""A CA's own reason and retry time are passed on, bounded and printable."""
 
 import asyncio
 import time

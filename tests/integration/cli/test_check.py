@@ -1,4 +1,4 @@
-"""11.5, 12.4: `smartgw config check` prints every error, or a short summary."""
+"""`smartgw config check` prints every error, or a short summary."""
 
 import json
 from pathlib import Path
@@ -25,7 +25,7 @@ def file(tmp_path: Path) -> Path:
 def test_a_valid_configuration_prints_a_summary(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: the command exits with code 0 and prints a summary for the operator to review."""
+    """The command exits with code 0 and prints a summary for the operator to review."""
     assert main.main(["config", "check", "--config", str(file)]) == 0
     out = capsys.readouterr().out
     assert "of cluster eu-1" in out
@@ -35,7 +35,7 @@ def test_a_valid_configuration_prints_a_summary(
 def test_the_summary_has_every_listener_and_service(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: the summary includes HTTPS, peer connections, DNS and Redis."""
+    """The summary includes HTTPS, peer connections, DNS and Redis."""
     keyfile.generate(file.parent / "cluster.seed")
     file.write_text(
         VALID_CONFIG + '[listen]\nhttps = ["0.0.0.0:443"]\npeers = "0.0.0.0:8443"\n'
@@ -59,7 +59,7 @@ def test_the_summary_has_every_listener_and_service(
 def test_a_wildcard_private_listener_is_rejected(
     file: Path, capsys: pytest.CaptureFixture[str], address: str
 ) -> None:
-    """13.14: every client of `listen.private` is trusted, so it belongs on a private network."""
+    """Every client of `listen.private` is trusted, so it belongs on a private network."""
     file.write_text(VALID_CONFIG + f'[listen]\nprivate = ["{address}"]\n')
     assert main.main(["config", "check", "--config", str(file)]) == 1
     assert "without a credential" in capsys.readouterr().out
@@ -68,7 +68,7 @@ def test_a_wildcard_private_listener_is_rejected(
 def test_an_invalid_configuration_lists_every_error(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """11.5: each error has a file, line, key, message and fix. The exit code is 1."""
+    """Each error has a file, line, key, message and fix. The exit code is 1."""
     file.write_text(VALID_CONFIG + "[processes]\ndrain_timeout = 0\n[limits]\nhaeders = 1\n")
     assert main.main(["config", "check", "--config", str(file)]) == 1
     captured = capsys.readouterr()
@@ -83,7 +83,7 @@ def test_an_invalid_configuration_lists_every_error(
 
 
 def test_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: --json prints the same information as JSON."""
+    """--json prints the same information as JSON."""
     assert main.main(["config", "check", "--json", "--config", str(file)]) == 0
     good = json.loads(capsys.readouterr().out)
     assert (good["ok"], good["problems"]) == (True, [])
@@ -96,14 +96,14 @@ def test_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_serve_refuses_what_check_refuses(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """11.5: an invalid configuration is rejected at startup."""
+    """An invalid configuration is rejected at startup."""
     file.write_text(VALID_CONFIG.replace("eu-1", "eu.1"))
     assert main.main(["serve", "--config", str(file)]) == 1
     assert f"{file}:1: cluster: 'eu.1' is not a valid ID" in capsys.readouterr().err
 
 
 def test_the_cluster_list_is_validated(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """4.3, 11.5, 11.2: a missing file is not an error, because the gateway can serve without it."""
+    """A missing file is not an error, because the gateway can serve without it."""
     folder = file.parent
     key = keyfile.generate(folder / "cluster.seed").public_key
     extra_config = '[identity]\nseed_file = "cluster.seed"\n[peers]\nfile = "clusters.json"\n'
@@ -133,7 +133,7 @@ def test_the_cluster_list_is_validated(file: Path, capsys: pytest.CaptureFixture
 
 
 def test_validators_are_named(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """4.3: the summary names the source of the cluster list without querying it."""
+    """The summary names the source of the cluster list without querying it."""
     keyfile.generate(file.parent / "cluster.seed")
     extra_config = (
         '[peers]\nvalidators = ["https://a.example"]\n[identity]\nseed_file = "cluster.seed"\n'
@@ -144,7 +144,7 @@ def test_validators_are_named(file: Path, capsys: pytest.CaptureFixture[str]) ->
 
 
 def test_plugins_get_a_test_run(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """15.14: each Python plugin runs once, and a failure is reported as an error."""
+    """Each Python plugin runs once, and a failure is reported as an error."""
     folder = file.parent / "plugins"
     folder.mkdir()
     file.write_text(VALID_CONFIG + f'[plugins]\ndir = "{folder}"\n')

@@ -1,4 +1,4 @@
-"""12.4: tests for `smartgw host`, configured by options or environment variables."""
+"""Tests for `smartgw host`, configured by options or environment variables."""
 
 import asyncio
 import json
@@ -41,7 +41,7 @@ async def wait_for_message(
 
 @pytest.mark.parametrize("raw", [False, True])
 async def test_host_lifecycle(tmp_path: Path, raw: bool) -> None:
-    """12.4: the host announces itself, signs challenges, relays, and leaves on SIGTERM."""
+    """The host announces itself, signs challenges, relays, and leaves on SIGTERM."""
     key = tmp_path / "h.seed"
     public = keyfile.generate(key).public_key
     app = Upstream(serve)
@@ -102,7 +102,7 @@ async def test_host_lifecycle(tmp_path: Path, raw: bool) -> None:
 
 
 def test_the_host_serves_without_nats(tmp_path: Path) -> None:
-    """1.7: a NATS outage affects neither the app nor the shutdown."""
+    """A NATS outage affects neither the app nor the shutdown."""
     key = tmp_path / "h.seed"
     keyfile.generate(key)
     app = Upstream(serve)
@@ -155,7 +155,7 @@ VALID_OPTIONS = {
 def test_invalid_options_are_usage_errors(
     change: dict[str, str | None], expected_error: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: the error names the option and its valid form. The exit code is 2."""
+    """The error names the option and its valid form. The exit code is 2."""
     options = {**VALID_OPTIONS, **change}
     argv = [word for name, value in options.items() if value is not None for word in (name, value)]
     with pytest.raises(SystemExit) as exc_info:
@@ -169,7 +169,7 @@ def test_invalid_options_are_usage_errors(
 def test_an_invalid_variable_is_a_usage_error(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: the error names the environment variable."""
+    """The error names the environment variable."""
     monkeypatch.setenv("SMARTGW_HOST_APP", "shop,,blog")
     argv = [
         word for name, value in VALID_OPTIONS.items() if name != "--app" for word in (name, value)
@@ -184,7 +184,7 @@ def test_an_invalid_variable_is_a_usage_error(
 def test_a_startup_failure_prints_one_line(
     failure: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: a startup failure exits with code 1."""
+    """A startup failure exits with code 1."""
     key = tmp_path / "h.seed"
     other = tmp_path / "other"
     other.write_text("nothing of use")

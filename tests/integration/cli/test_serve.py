@@ -1,4 +1,4 @@
-"""11.1, 12.4: the `smartgw serve` process starts without NATS and shuts down gracefully."""
+"""The `smartgw serve` process starts without NATS and shuts down gracefully."""
 
 import json
 import os
@@ -49,7 +49,7 @@ def lines_until(process: subprocess.Popen[str], word: str) -> Iterator[str]:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_triggers_a_graceful_shutdown(file: Path, number: signal.Signals) -> None:
-    """11.1: SIGTERM and Ctrl-C exit with code 0."""
+    """SIGTERM and Ctrl-C exit with code 0."""
     with serve(file, "--json") as process:
         try:
             lines = [json.loads(line) for line in lines_until(process, "serving on")]
@@ -63,7 +63,7 @@ def test_a_signal_triggers_a_graceful_shutdown(file: Path, number: signal.Signal
 
 
 def test_a_port_in_use_prints_one_line(file: Path) -> None:
-    """12.4: the error is a single line, and the exit code is 1."""
+    """The error is a single line, and the exit code is 1."""
     with socket.socket() as occupied:
         occupied.bind(("127.0.0.1", 0))
         occupied.listen()

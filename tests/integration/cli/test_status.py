@@ -71,7 +71,7 @@ def parse(*words: str) -> argparse.Namespace:
 async def test_the_table_shows_problems_clusters_and_details(
     endpoint: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.22: problems come first, then the clusters, then the requested sections.
+    """Problems come first, then the clusters, then the requested sections.
 
     Rows that need attention are listed first, with a reason.
     """
@@ -79,7 +79,7 @@ async def test_the_table_shows_problems_clusters_and_details(
     code = await asyncio.to_thread(status.run, parse("--endpoint", endpoint, *flags))
     lines = capsys.readouterr().out.splitlines()
     assert code == 0
-    # 17.22: problems come first, each with its cause, duration, effect and next step.
+    # Problems come first, each with its cause, duration, effect and next step.
     assert lines[0] == "critical  NATS is down: no connection to a:1 (refused)."
     assert re.fullmatch(
         r" {10}Since \d\d:\d\d UTC, for 2 m \d s. 43 known hosts keep serving traffic. New",
@@ -112,7 +112,7 @@ async def test_the_table_shows_problems_clusters_and_details(
     ]
     assert lines[8].split() == ["HOST", "STATE", "FOR", "ADDRESS", "APPS", "REASON"]
     assert lines[9].startswith("h2")
-    # 1.5: a state's reason is shown, and a host cannot inject terminal escapes through it.
+    # A state's reason is shown, and a host cannot inject terminal escapes through it.
     assert lines[9].endswith("  verification: ?[31mtimeout (2 s)")
     assert max(map(len, lines)) <= 80
     assert "... and 1442 more (--json shows all)" in lines
@@ -120,7 +120,7 @@ async def test_the_table_shows_problems_clusters_and_details(
 
 
 async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: every command supports `--json`."""
+    """Every command supports `--json`."""
     code = await asyncio.to_thread(status.run, parse("--endpoint", endpoint, "--json"))
     (gateway,) = json.loads(capsys.readouterr().out)["gateways"]
     assert code == 0
@@ -133,7 +133,7 @@ async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixtur
     ("silent", "begins"), [(0, "Nothing is wrong."), (1, "Some gateways are not")]
 )
 def test_an_unresponsive_gateway_is_not_reported_as_healthy(silent: int, begins: str) -> None:
-    """17.22: an unresponsive gateway is not shown as healthy, even before its peers notice."""
+    """An unresponsive gateway is not shown as healthy, even before its peers notice."""
     lines = status._lines(
         [{"problems": []}], {"connected": False, "clusters": [], "gateways": []}, silent, parse()
     )
@@ -144,7 +144,7 @@ def test_an_unresponsive_gateway_is_not_reported_as_healthy(silent: int, begins:
 def test_an_unreachable_gateway_fails_with_a_hint(
     endpoint_text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: the command exits with code 1 and suggests a fix."""
+    """The command exits with code 1 and suggests a fix."""
     assert status.run(parse("--endpoint", endpoint_text)) == 1
     error = capsys.readouterr().err
     assert f"cannot reach a gateway at {endpoint_text}" in error
@@ -170,7 +170,7 @@ def test_an_unreachable_gateway_fails_with_a_hint(
     ],
 )
 def test_the_clusters_are_shown(peers: dict[str, Any], line: str | None) -> None:
-    """4.4: the mode of the directory is shown in status."""
+    """The mode of the directory is shown in status."""
     states = peers.pop("states")
     clusters = [{"id": f"c{n}", "state": state} for n, state in enumerate(states)]
     section = {"epoch": "ac4a", "affinity": True, "failover": True, "clusters": clusters} | peers
@@ -196,7 +196,7 @@ def test_the_clusters_are_shown(peers: dict[str, Any], line: str | None) -> None
     ],
 )
 def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | None) -> None:
-    """11.2: status shows how stale the shared state may be."""
+    """Status shows how stale the shared state may be."""
     facts = {"records": 1, "revision": 7, "digest": "0123456789abcdef" * 2}
     section = None if shared is None else facts | shared
     matching_lines = [
@@ -227,7 +227,7 @@ def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | No
     ],
 )
 def test_zones_are_shown(dns: dict[str, Any], line: str | None) -> None:
-    """8.4, 11.3: status shows the number of zones, the listen addresses and any problems."""
+    """Status shows the number of zones, the listen addresses and any problems."""
     facts = {"zones": 0, "records": 0, "listen": [], "known": True, "queries": 0, "limited": 0}
     matching_lines = list(status.gateway_details({"dns": {**facts, "errors": {}, **dns}}))
     # Long output continues on the next line.

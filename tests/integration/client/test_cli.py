@@ -1,4 +1,4 @@
-"""12.4: tests for the CLI's help, exit codes and handling of missing extras."""
+"""Tests for the CLI's help, exit codes and handling of missing extras."""
 
 import re
 import subprocess
@@ -22,7 +22,7 @@ def smartgw(*argv: str, without: tuple[str, ...] = ()) -> subprocess.CompletedPr
 
 
 def test_help_lists_public_commands_in_50_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    """12.4: `smartgw --help` groups all public commands by task, and imports none of them."""
+    """`smartgw --help` groups all public commands by task, and imports none of them."""
     monkeypatch.setenv("COLUMNS", "80")
     modules = tuple(entry.location.partition(":")[0] for entry in main.COMMANDS.values())
     result = smartgw("--help", without=modules)
@@ -43,7 +43,7 @@ def test_help_lists_public_commands_in_50_lines(monkeypatch: pytest.MonkeyPatch)
     "argv", [[], ["nothing"], ["config", "check", "--nothing"], ["debug", "keypairs", "create"]]
 )
 def test_usage_errors_exit_with_code_2(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: usage errors are printed to stderr."""
+    """Usage errors are printed to stderr."""
     with pytest.raises(SystemExit) as exc_info:
         main.main(argv)
     assert exc_info.value.code == 2
@@ -52,7 +52,7 @@ def test_usage_errors_exit_with_code_2(argv: list[str], capsys: pytest.CaptureFi
 
 @pytest.mark.parametrize("argv", [["serve"], ["config", "check"]])
 def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
-    """11.5: a command that needs an extra prints one line that says what to install."""
+    """A command that needs an extra prints one line that says what to install."""
     result = smartgw(*argv, without=("pydantic", "aiohttp", "uvloop", "idna"))
     assert result.returncode == 1
     assert "./install --role gateway" in result.stderr
@@ -60,7 +60,7 @@ def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
 
 
 def test_a_bare_install_runs_commands_that_need_no_extra(tmp_path: Path) -> None:
-    """11.5: the sidecar and the API clients need only the base SDK."""
+    """The sidecar and the API clients need only the base SDK."""
     base_modules = {
         "nats",
         "nkeys",
@@ -88,12 +88,12 @@ def test_a_bare_install_runs_commands_that_need_no_extra(tmp_path: Path) -> None
 
 
 def test_version() -> None:
-    """12.4: `smartgw --version` prints the package version."""
+    """`smartgw --version` prints the package version."""
     assert smartgw("--version").stdout.startswith("smartgw 0.")
 
 
 def test_a_closed_pipe_causes_no_traceback() -> None:
-    """12.4: the command exits silently when its output pipe is closed."""
+    """The command exits silently when its output pipe is closed."""
     program = "import sys; from smartgw.__main__ import main; sys.exit(main())"
     with subprocess.Popen(
         [sys.executable, "-uc", program, "config", "check"],
@@ -111,7 +111,7 @@ def test_a_closed_pipe_causes_no_traceback() -> None:
 def test_a_non_utf8_argument_is_a_usage_error(
     argv: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: invalid UTF-8 causes a usage error, not a traceback."""
+    """Invalid UTF-8 causes a usage error, not a traceback."""
     monkeypatch.setenv("SMARTGW_ENDPOINT", "127.0.0.1:1")
     assert main.main([*argv, "sh\udcffop"]) == 2
     assert "not valid UTF-8" in capsys.readouterr().err

@@ -105,7 +105,7 @@ LLM_OPTIONS: dict[str, tuple[list[str], object]] = {
 
 @pytest.mark.parametrize("command", ["models set chat", "models set chat m gpu=gpu"])
 async def test_every_llm_setting_has_an_option(run: Run, command: str) -> None:
-    """14.10: each option sets its own field, keeps the others, and can restore the default."""
+    """Each option sets its own field, keeps the others, and can restore the default."""
 
     async def settings_after(*options: str) -> Any:
         code, _, errors = await run(*command.split(), *options)
@@ -134,7 +134,7 @@ async def test_llm_options_need_an_llm_app(run: Run) -> None:
 
 
 async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
-    """12.4: `smartgw apps` reads and writes app registrations."""
+    """`smartgw apps` reads and writes app registrations."""
     assert await run("apps") == (
         0,
         "No apps. To create one, run: smartgw apps create APP\n",
@@ -204,7 +204,7 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
     ("action", "state"), [("suspend", "suspended"), ("retire", "retired"), ("resume", "active")]
 )
 async def test_each_app_state_has_a_subcommand(run: Run, action: str, state: str) -> None:
-    """3.4, 12.4: suspend, retire and resume change the state and nothing else."""
+    """Suspend, retire and resume change the state and nothing else."""
     await run("apps", "set", "shop", "--limit", "7", "--state", "suspended")
     code, out, _ = await run("apps", action, "shop", "--json")
     app = json.loads(out)
@@ -216,7 +216,7 @@ async def test_each_app_state_has_a_subcommand(run: Run, action: str, state: str
 
 
 async def test_rejections_show_the_gateway_error_message(run: Run, gateway: Gateway) -> None:
-    """12.4: a rejected request exits with code 1 and explains the error and the fix."""
+    """A rejected request exits with code 1 and explains the error and the fix."""
     await run("apps", "set", "shop")
     code, _, err = await run("apps", "set", "store", "--label", "shop")
     assert (code, err) == (1, "smartgw apps: /label: shop is already used by another app\n")
@@ -258,7 +258,7 @@ async def test_rejections_show_the_gateway_error_message(run: Run, gateway: Gate
     ],
 )
 async def test_usage_errors_exit_with_code_2(run: Run, args: tuple[str, ...]) -> None:
-    """12.4: invalid arguments are usage errors."""
+    """Invalid arguments are usage errors."""
     code, _, err = await run(*args)
     assert (code, ": error: " in err) == (2, True)
 
@@ -267,20 +267,20 @@ async def test_usage_errors_exit_with_code_2(run: Run, args: tuple[str, ...]) ->
     "command", ["apps", "hosts", "hosts enroll", "explain", "debug dev-tokens"]
 )
 async def test_help_has_valid_examples(run: Run, command: str) -> None:
-    """12.4: the examples in --help are accepted by the parser."""
+    """The examples in --help are accepted by the parser."""
     code, out, _ = await run(*command.split(), "--help")
     assert (code, "examples:" in out) == (0, True)
 
 
 async def test_an_unreachable_gateway_is_reported(run: Run) -> None:
-    """12.4: the command exits with code 1 and suggests a fix."""
+    """The command exits with code 1 and suggests a fix."""
     for command in ("apps", "hosts", "hosts enrollments"):
         code, _, err = await run(*command.split(), "--endpoint", "127.0.0.1:1")
         assert (code, "cannot reach a gateway at 127.0.0.1:1" in err) == (1, True)
 
 
 async def test_an_unauthorized_user_gets_a_hint(run: Run, tmp_path: Path) -> None:
-    """12.4: the error for an invalid token suggests a fix and does not print the token."""
+    """The error for an invalid token suggests a fix and does not print the token."""
     for command in ("apps", "hosts", "hosts enrollments", "status", "gateways drain"):
         code, _, err = await run(*command.split(), "--token", "a.b.c")
         assert (code, "--token-file" in err, "a.b.c" in err) == (1, True, False)
@@ -305,7 +305,7 @@ async def test_an_unauthorized_user_gets_a_hint(run: Run, tmp_path: Path) -> Non
 async def test_the_closest_name_is_suggested(
     run: Run, gateway: Gateway, args: str, expected_hint: str
 ) -> None:
-    """12.4: every command suggests the closest match for a mistyped app or host."""
+    """Every command suggests the closest match for a mistyped app or host."""
     gateway.all_hosts = [FakeHost("shop-1"), FakeHost("blog-1")]
     await run("apps", "set", "shop")
     await run("hosts", "enroll", "shop-1", "--key", KEY, "--app", "shop")
@@ -317,7 +317,7 @@ async def test_the_closest_name_is_suggested(
 
 
 async def test_hosts_are_shown_with_their_reasons(run: Run) -> None:
-    """12.4, 1.5: every state shows its reason."""
+    """Every state shows its reason."""
     code, out, _ = await run("hosts")
     assert code == 0
     assert [line.split()[0] for line in out.splitlines()] == ["HOST", "h2", "h1"]
@@ -329,7 +329,7 @@ async def test_hosts_are_shown_with_their_reasons(run: Run) -> None:
 
 
 async def test_a_host_is_enrolled_and_removed(run: Run) -> None:
-    """1.4, 12.4: an enrollment defaults to the gateway's own cluster."""
+    """An enrollment defaults to the gateway's own cluster."""
     assert (await run("hosts", "enrollments"))[1].startswith("No hosts are enrolled")
     code, out, _ = await run(
         "hosts", "enroll", "shop-1", "--key", KEY, "--app", "shop", "--app", "shop-*"
@@ -352,7 +352,7 @@ async def test_a_host_is_enrolled_and_removed(run: Run) -> None:
 
 
 async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> None:
-    """17.12: the command shows recent traffic by host, errors by reason and failed requests."""
+    """The command shows recent traffic by host, errors by reason and failed requests."""
     await run("apps", "set", "shop")
     counts = TrafficCounts()
     for host, status in (("h1", 200), ("h1", 500), ("", 503)):
@@ -394,7 +394,7 @@ async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> 
 
 
 async def test_a_refusal_is_explained(run: Run, gateway: Gateway) -> None:
-    """10.4, 12.4: `explain` shows the outcome and the reason why each host gets no requests."""
+    """`explain` shows the outcome and the reason why each host gets no requests."""
     gateway.all_hosts = [FakeHost("h1", state="unhealthy", reason="lease_expired")]
     code, out, _ = await run("explain", "shop.smart-app.test")
     lines = out.splitlines()
@@ -407,7 +407,7 @@ async def test_a_refusal_is_explained(run: Run, gateway: Gateway) -> None:
 
 
 async def test_explain_shows_related_problems(run: Run, gateway: Gateway) -> None:
-    """17.9: `explain` shows the problems that any gateway reports for the app or its clusters."""
+    """`explain` shows the problems that any gateway reports for the app or its clusters."""
     for ago in (9, 8):
         report = root_causes([LIMITED, NATS_FINDING], GATEWAY)
         gateway.monitor.history.update(report, time.time() - ago)
@@ -421,7 +421,7 @@ async def test_explain_shows_related_problems(run: Run, gateway: Gateway) -> Non
 
 
 async def test_explain_does_not_blame_hosts_for_a_rate_limit(run: Run, gateway: Gateway) -> None:
-    """10.4: a rate-limited caller sees the limit as the reason, not a healthy host."""
+    """A rate-limited caller sees the limit as the reason, not a healthy host."""
     gateway.all_hosts = [
         FakeHost("h1"),
         FakeHost("h2", state="drained", reason="verified"),
@@ -445,7 +445,7 @@ async def test_explain_does_not_blame_hosts_for_a_rate_limit(run: Run, gateway: 
 
 
 async def test_explain_lists_the_candidates(run: Run, gateway: Gateway) -> None:
-    """10.4: candidates are listed in the order in which they would be tried."""
+    """Candidates are listed in the order in which they would be tried."""
     host = {
         **{"host_id": "h1", "address": "http://10.0.0.5:9000", "weight": 100},
         **{"outstanding": 2, "suspect": True},
@@ -474,7 +474,7 @@ async def test_explain_lists_the_candidates(run: Run, gateway: Gateway) -> None:
 
 
 async def test_explain_accepts_a_url(run: Run, gateway: Gateway) -> None:
-    """10.4: a URL pasted from a browser is explained with its path."""
+    """A URL pasted from a browser is explained with its path."""
     await run("explain", "https://ann:secret@shop.smart-app.test:8443/cart?item=7#pay")
     await run("explain", "https://shop.smart-app.test/", "--path", "/other")
     assert [
@@ -486,7 +486,7 @@ async def test_explain_accepts_a_url(run: Run, gateway: Gateway) -> None:
 
 
 async def test_explain_handles_an_unknown_hostname(run: Run, gateway: Gateway) -> None:
-    """10.4, 12.4: an app ID resolves to its hostname, and a typo gets the closest match."""
+    """An app ID resolves to its hostname, and a typo gets the closest match."""
     unknown = {"status": 404, "reason": "unknown_host", "app_id": None}
     gateway.explained = {**REJECTED_EXPLANATION, **unknown}
     await run("apps", "set", "shop", "--label", "store")
@@ -502,7 +502,7 @@ async def test_explain_handles_an_unknown_hostname(run: Run, gateway: Gateway) -
 
 
 async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
-    """17.9: the ID of a host, cluster, gateway or failed request is recognized."""
+    """The ID of a host, cluster, gateway or failed request is recognized."""
     gateway.explained = {**REJECTED_EXPLANATION, "reason": "unknown_host", "app_id": None}
     code, out, _ = await run("explain", "h2")
     assert (code, out.splitlines()[0]) == (0, "g1 of cluster east: host h2 is unhealthy: left")
@@ -540,13 +540,13 @@ async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
     "args", [("--client", "x"), ("--method", "G T"), ("--path", "x"), ("--origin", "a b")]
 )
 async def test_explain_rejects_invalid_queries(run: Run, args: tuple[str, ...]) -> None:
-    """10.4: the error describes the valid form."""
+    """The error describes the valid form."""
     code, _, err = await run("explain", "shop.smart-app.test", *args)
     assert (code, err.startswith(f"smartgw explain: {args[0][2:]}: ")) == (1, True)
 
 
 async def test_explain_fails_without_a_data_plane(run: Run, gateway: Gateway) -> None:
-    """10.4: explain needs a process that serves traffic."""
+    """Explain needs a process that serves traffic."""
     gateway.broken = True
     code, _, err = await run("explain", "shop.smart-app.test")
     assert (code, err) == (1, "smartgw explain: no worker responded; try again\n")
@@ -556,7 +556,7 @@ async def test_explain_fails_without_a_data_plane(run: Run, gateway: Gateway) ->
 
 
 async def test_dev_tokens_creates_a_local_issuer(run: Run, tmp_path: Path) -> None:
-    """12.4, 10.2: `smartgw debug dev-tokens create` generates a key, a key set and valid tokens."""
+    """`smartgw debug dev-tokens create` generates a key, a key set and valid tokens."""
     key = tmp_path / "issuer.seed"
     code, out, _ = await run("debug", "dev-tokens", "init", str(key))
     assert (code, "smartgw config set 'auth.issuer=" in out) == (0, True)
@@ -591,6 +591,6 @@ async def test_dev_tokens_creates_a_local_issuer(run: Run, tmp_path: Path) -> No
 
 
 async def test_an_invalid_key_file_is_reported(run: Run, tmp_path: Path) -> None:
-    """12.4: the error says how to create a key file."""
+    """The error says how to create a key file."""
     code, _, err = await run("debug", "dev-tokens", "create", str(tmp_path / "none"))
     assert (code, "dev-tokens init" in err) == (1, True)

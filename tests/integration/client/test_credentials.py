@@ -1,4 +1,4 @@
-"""12.4, 10.1: tests that a token is sent only to the gateway that the user specified."""
+"""Tests that a token is sent only to the gateway that the user specified."""
 
 import asyncio
 import contextlib
@@ -103,7 +103,7 @@ def test_a_discovered_demo_receives_no_token_from_the_environment(
     words: list[str],
     token_source: str,
 ) -> None:
-    """12.4: a variable may be set for a real installation, but an option is deliberate."""
+    """A variable may be set for a real installation, but an option is deliberate."""
     server = make_server()
     plant_demo(folder, server.address)
     (folder / "token").write_text(SECRET)
@@ -123,7 +123,7 @@ def test_a_discovered_demo_receives_no_token_from_the_environment(
 def test_an_explicit_gateway_receives_the_user_token(
     make_server: Callable[..., UntrustedServer], folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: a gateway that the user specifies gets the user's token, even next to a demo."""
+    """A gateway that the user specifies gets the user's token, even next to a demo."""
     server, other = make_server(), make_server()
     plant_demo(folder, other.address)
     monkeypatch.setenv("SMARTGW_ENDPOINT", server.address)
@@ -139,7 +139,7 @@ def test_an_explicit_gateway_receives_the_user_token(
 def test_redirects_are_not_followed(
     make_server: Callable[..., UntrustedServer], status: int
 ) -> None:
-    """12.4: a gateway cannot redirect a token to another server."""
+    """A gateway cannot redirect a token to another server."""
     redirector, redirect_target = make_server(), make_server()
     redirect_headers = f"Location: http://{redirect_target.address}/\r\nContent-Length: 0\r\n\r\n"
     redirector.answer = lambda request: f"HTTP/1.1 {status} Moved\r\n{redirect_headers}"
@@ -150,7 +150,7 @@ def test_redirects_are_not_followed(
 def test_http_proxies_are_not_used(
     make_server: Callable[..., UntrustedServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: an HTTP proxy never sees a token."""
+    """An HTTP proxy never sees a token."""
     proxy, gateway = make_server(), make_server()
     for name in ("http_proxy", "HTTP_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"):
         monkeypatch.setenv(name, f"http://{proxy.address}")
@@ -163,7 +163,7 @@ def test_http_proxies_are_not_used(
 def test_localhost_resolves_to_the_ipv4_loopback_address(
     make_server: Callable[..., UntrustedServer], name: str
 ) -> None:
-    """12.4: neither DNS nor another user's server on the same port at [::1] is contacted."""
+    """Neither DNS nor another user's server on the same port at [::1] is contacted."""
     gateway = make_server()
     other = make_server("::1", gateway.port)
     send_api_request(ApiEndpoint(f"{name}:{gateway.port}", SECRET), "GET", "/x")
@@ -190,7 +190,7 @@ def test_localhost_resolves_to_the_ipv4_loopback_address(
 def test_hostnames_that_resolve_to_public_addresses(
     host: str, reached: str, readable: bool
 ) -> None:
-    """12.4: a token is not sent over plain HTTP if the hostname resolves to a public address."""
+    """A token is not sent over plain HTTP if the hostname resolves to a public address."""
     assert would_expose_token(host, ConnectionAddresses("10.0.0.1", reached, 9080)) is readable
 
 
@@ -198,7 +198,7 @@ def test_hostnames_that_resolve_to_public_addresses(
 def test_a_password_in_an_address_is_not_printed(
     address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: an address with credentials is rejected without echoing any part of them."""
+    """An address with credentials is rejected without echoing any part of them."""
     monkeypatch.setenv("SMARTGW_ENDPOINT", address)
     assert main(["status"]) == 1
     captured = capsys.readouterr()
@@ -210,7 +210,7 @@ def test_a_password_in_an_address_is_not_printed(
 def test_another_users_demo_is_ignored_by_default(
     make_server: Callable[..., UntrustedServer], folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: another user's demo.json is used only with an explicit directory or under sudo."""
+    """Another user's demo.json is used only with an explicit directory or under sudo."""
     server = make_server()
     os.chown(plant_demo(folder, server.address), 4321, 4321)
     monkeypatch.setenv("SMARTGW_TOKEN", SECRET)
@@ -271,7 +271,7 @@ async def request_as_operator(address: str) -> int:
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "::"])
 async def test_the_operator_is_authenticated_automatically(folder: Path, host: str) -> None:
-    """10.1: the gateway's own user needs no explicit token, whatever the listen address."""
+    """The gateway's own user needs no explicit token, whatever the listen address."""
     async with running(folder, host) as gateway:
         for address in (gateway.address, f"http://{gateway.address}", f"localhost:{gateway.port}"):
             assert await request_as_operator(address) == 200
@@ -286,7 +286,7 @@ async def test_the_operator_is_authenticated_automatically(folder: Path, host: s
 def test_the_operator_is_authenticated_during_a_handover(
     make_server: Callable[..., UntrustedServer], folder: Path, order: str
 ) -> None:
-    """11.1: two processes accept on one socket, and only the new one's token is in the file."""
+    """Two processes accept on one socket, and only the new one's token is in the file."""
     server = make_server()
     processes = {"old": Operator(), "new": Operator()}
     for process in processes.values():
@@ -313,7 +313,7 @@ def test_the_operator_is_authenticated_during_a_handover(
 async def test_an_impostor_does_not_receive_the_operator_token(
     make_server: Callable[..., UntrustedServer], folder: Path, host: str, passes_on: bool
 ) -> None:
-    """10.1: a server on the same port at another address gets no token, even by relaying."""
+    """A server on the same port at another address gets no token, even by relaying."""
     async with running(folder) as gateway:
         server = make_server(host, gateway.port)
 
@@ -336,7 +336,7 @@ async def test_an_impostor_does_not_receive_the_operator_token(
 async def test_a_server_that_took_over_the_port_receives_no_token(
     make_server: Callable[..., UntrustedServer], folder: Path
 ) -> None:
-    """10.1: the token file left by a crashed gateway is not sent to the port's new owner."""
+    """The token file left by a crashed gateway is not sent to the port's new owner."""
     async with running(folder) as gateway:
         token = gateway.token
     server = make_server("127.0.0.1", gateway.port)
@@ -348,7 +348,7 @@ async def test_a_server_that_took_over_the_port_receives_no_token(
 
 @pytest.mark.parametrize("defect", [None, "name", "mode", "link", "folder", "text", "far", "port"])
 def test_only_a_verified_token_file_is_read(folder: Path, defect: str | None) -> None:
-    """10.1: the file named in a 401 is read only if it is a gateway's private token file.
+    """The file named in a 401 is read only if it is a gateway's private token file.
 
     The gateway must be local and must prove that it has the token for the address it was reached
     at.
@@ -372,12 +372,12 @@ def test_only_a_verified_token_file_is_read(folder: Path, defect: str | None) ->
 
 @pytest.mark.parametrize("nonce", ["", "short", "x" * 65, "a b c d e f g h i j", "ö" * 20])
 def test_a_nonce_is_bounded(nonce: str) -> None:
-    """10.1: a client cannot make the gateway sign arbitrary data with the token."""
+    """A client cannot make the gateway sign arbitrary data with the token."""
     assert proof(SECRET, nonce, "127.0.0.1", 9080) is None
 
 
 def test_addresses_are_normalized_in_the_proof() -> None:
-    """10.1: a dual-stack listener sees an IPv4 client as an IPv4-mapped address."""
+    """A dual-stack listener sees an IPv4 client as an IPv4-mapped address."""
     forms = {proof(SECRET, "n" * 22, host, 1) for host in ("127.0.0.1", "::ffff:127.0.0.1")}
     assert len(forms) == 1
     assert proof(SECRET, "n" * 22, "fe80::1%eth0", 1) == proof(SECRET, "n" * 22, "fe80::1", 1)
@@ -386,7 +386,7 @@ def test_addresses_are_normalized_in_the_proof() -> None:
 def test_an_explicit_token_has_no_fallback(
     make_server: Callable[..., UntrustedServer], folder: Path
 ) -> None:
-    """12.4: a user who passes an invalid token gets an error."""
+    """A user who passes an invalid token gets an error."""
     server = make_server()
     with pytest.raises(CommandError, match="missing, invalid or expired"):
         response_body(send_api_request(ApiEndpoint(server.address, "wrong"), "GET", "/x"))

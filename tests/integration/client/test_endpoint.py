@@ -35,7 +35,7 @@ def resolve_endpoint(folder: Path | None, *args: str) -> ApiEndpoint:
 
 
 def test_endpoint_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """12.4: the order is the option, SMARTGW_ENDPOINT, a demo, then the default."""
+    """The order is the option, SMARTGW_ENDPOINT, a demo, then the default."""
     assert resolve_endpoint(None) == ApiEndpoint("127.0.0.1:9080")
     demo = plant_demo(tmp_path, "127.0.0.1:9")
     folder = demo.parent
@@ -60,7 +60,7 @@ def test_endpoint_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.parametrize("address", ["10.0.0.1:80", "example.com:80", "127.0.0.1.example:80", ""])
 def test_a_demo_must_listen_on_loopback(tmp_path: Path, address: str) -> None:
-    """17.30: planted files cannot direct a command to another server."""
+    """Planted files cannot direct a command to another server."""
     plant_demo(tmp_path, address)
     with pytest.raises(CommandError, match="does not listen on 127"):
         resolve_endpoint(None)
@@ -72,7 +72,7 @@ def test_a_demo_that_others_can_write_to_is_ignored(tmp_path: Path) -> None:
 
 
 def test_token_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """12.4: the order is the options, then the environment."""
+    """The order is the options, then the environment."""
     file, other = tmp_path / "token", tmp_path / "other"
     file.write_text("from-file\n")
     other.write_text("from-other\n")
@@ -89,7 +89,7 @@ def test_token_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.parametrize("text", ["", "\n", "se cret", "secret\nother", "secret\x00", "x" * 20_000])
 def test_a_malformed_token_is_not_printed(tmp_path: Path, text: str) -> None:
-    """12.4: an empty or corrupt token file is reported without printing its contents."""
+    """An empty or corrupt token file is reported without printing its contents."""
     file = tmp_path / "token"
     file.write_text(text)
     for args in (["--token-file", str(file)], ["--token", text]):
@@ -99,7 +99,7 @@ def test_a_malformed_token_is_not_printed(tmp_path: Path, text: str) -> None:
 
 
 async def test_an_unanswered_write_is_reported_as_possibly_applied(tmp_path: Path) -> None:
-    """10.3: a request that was sent is neither reported as unreachable nor retried."""
+    """A request that was sent is neither reported as unreachable nor retried."""
     methods: list[str] = []
 
     async def drop_connection(request: web.Request) -> web.Response:
@@ -126,7 +126,7 @@ async def test_an_unanswered_write_is_reported_as_possibly_applied(tmp_path: Pat
     "address", ["127.0.0.1:1", "h:0", "h:65536", "ftp://h", "http://h/path", "http://[", "a b"]
 )
 def test_an_unreachable_gateway_is_reported(address: str) -> None:
-    """12.4: the error suggests a fix."""
+    """The error suggests a fix."""
     with pytest.raises(Unreachable, match="--endpoint HOST:PORT"):
         send_api_request(ApiEndpoint(address), "GET", "/x")
 
@@ -140,7 +140,7 @@ def test_the_fix_also_suits_a_machine_without_a_gateway(address: str, fix: str) 
 
 
 def test_all_gateways_are_queried_concurrently(capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: partial results are returned, and each failed gateway is listed with its error."""
+    """Partial results are returned, and each failed gateway is listed with its error."""
     barrier = threading.Barrier(3, timeout=30)
 
     def query(gateway: ApiEndpoint) -> dict[str, str]:
@@ -162,7 +162,7 @@ def test_all_gateways_are_queried_concurrently(capsys: pytest.CaptureFixture[str
 
 
 def test_an_error_from_all_gateways_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: an invalid query fails everywhere, so the error and the fix are printed once."""
+    """An invalid query fails everywhere, so the error and the fix are printed once."""
     found = [{"endpoint": name, "error": "client: no address; write 192.0.2.1"} for name in "ab"]
     assert report_failed_gateways("explain", found) == 1
     expected = "smartgw explain: client: no address; write 192.0.2.1\n"
@@ -170,6 +170,6 @@ def test_an_error_from_all_gateways_is_printed_once(capsys: pytest.CaptureFixtur
 
 
 def test_an_internal_error_is_propagated() -> None:
-    """12.4: an error that did not come from a gateway aborts the command."""
+    """An error that did not come from a gateway aborts the command."""
     with pytest.raises(ZeroDivisionError):
         query_gateways([ApiEndpoint("a:1")], lambda gateway: {"x": 1 // 0})

@@ -1,4 +1,4 @@
-"""12.4: All output fits 80 columns."""
+"""All output fits 80 columns."""
 
 import os
 import pty
@@ -29,7 +29,7 @@ CELLS = st.lists(WORDS, max_size=8).map(" ".join)
 
 @given(st.integers(1, 6).flatmap(lambda n: st.lists(st.tuples(*[CELLS] * n), min_size=1)))
 def test_a_table_fits_and_loses_nothing(rows: list[tuple[str, ...]]) -> None:
-    """12.4: a table fits in 80 columns and keeps all of its content, whatever the cells hold."""
+    """A table fits in 80 columns and keeps all of its content, whatever the cells hold."""
     lines = list(table(rows))
     assert max(map(len, lines)) <= WIDTH
     words = sorted(word for row in rows for cell in row for word in cell.split())
@@ -37,7 +37,7 @@ def test_a_table_fits_and_loses_nothing(rows: list[tuple[str, ...]]) -> None:
 
 
 def test_columns_that_do_not_fit_continue_on_the_next_line() -> None:
-    """12.4: names and dates are not split and stay aligned with their headings."""
+    """Names and dates are not split and stay aligned with their headings."""
     name = "checkout.eu-central.staging.shop.example.com"
     expiry = "2027-03-26 10:44:16 UTC"
     renewal = "2027-02-24T10:44:16Z"
@@ -51,13 +51,13 @@ def test_columns_that_do_not_fit_continue_on_the_next_line() -> None:
 
 
 def test_a_name_longer_than_a_line_is_not_split() -> None:
-    """12.4: a name that is longer than a line is not split, in any column."""
+    """A name that is longer than a line is not split, in any column."""
     name = "a" * 60 + "." + "b" * 40
     assert " ".join(table([(name, "valid", f"see {name}")])).split() == [name, "valid", "see", name]
 
 
 def test_table_wrapping_keeps_values_copyable() -> None:
-    """12.4: sentences in the last column move to their own lines, and words are split last."""
+    """Sentences in the last column move to their own lines, and words are split last."""
     address = "http://gateway-17.internal.example:9000"
     reason = "by an operator; smartgw hosts undrain shop-1"
     apps = "shop, blog, accounts, orders, search"
@@ -73,14 +73,14 @@ def test_table_wrapping_keeps_values_copyable() -> None:
 
 
 def test_a_duration_is_not_split() -> None:
-    """12.4: lists are wrapped first, and a number stays with its unit."""
+    """Lists are wrapped first, and a number stays with its unit."""
     row = ("host-ed20056512bea264", "unhealthy", "13 m", "127.0.0.1:36589" * 2, "a, b, c", "left")
     assert "  13 m  " in next(iter(table([row])))
 
 
 @given(CELLS, st.integers(20, 90))
 def test_long_lines_are_folded(line: str, columns: int) -> None:
-    """12.4: a long line continues on indented lines. An overlong word is not split."""
+    """A long line continues on indented lines. An overlong word is not split."""
     first, *rest = wrap_line(f"  {line}", columns)
     assert all(
         len(output_line) <= columns or " " not in output_line.strip()
@@ -92,7 +92,7 @@ def test_long_lines_are_folded(line: str, columns: int) -> None:
 
 
 def test_text_wraps_beside_its_heading() -> None:
-    """12.4: continuation lines align with the start of the text."""
+    """Continuation lines align with the start of the text."""
     assert with_label("limit  ", "a " * 60)[1].startswith("       a")
     assert with_label("limit  ", "") == ["limit"]
     facts = [f"fact {number:02}" for number in range(12)]
@@ -104,7 +104,7 @@ def test_text_wraps_beside_its_heading() -> None:
 def test_watch_output_fits_the_screen(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """17.22: `status --watch` fits the terminal and says how many lines were omitted."""
+    """`status --watch` fits the terminal and says how many lines were omitted."""
     monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((80, 24)))
     redraw(["first", "long " * 20, *map(str, range(98))], 2)
     lines = capfd.readouterr().out.splitlines()
@@ -119,7 +119,7 @@ def test_watch_output_fits_the_screen(
 def test_output_fits_a_narrow_terminal(
     columns: int, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: A terminal breaks a long line at any character, so every line must fit."""
+    """A terminal breaks a long line at any character, so every line must fit."""
     monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((columns, 24)))
     unsplit_values = (
         "2027-01-31 12:00 UTC",
@@ -139,7 +139,7 @@ def test_output_fits_a_narrow_terminal(
 
 
 def test_control_characters_are_escaped() -> None:
-    """12.4: untrusted values are displayed as plain text."""
+    """Untrusted values are displayed as plain text."""
     assert sanitize("a\x1b[2J\r\nb\u202ec") == "a?[2J??b?c"
 
 
@@ -148,7 +148,7 @@ def test_control_characters_are_escaped() -> None:
     [(0.4, "0 s"), (61, "1 m 1 s"), (3600, "1 h 0 m"), (90_000, "1 d 1 h")],
 )
 def test_durations(seconds: float, text: str) -> None:
-    """1.5: durations are human-readable."""
+    """Durations are human-readable."""
     assert duration(seconds) == text
 
 
@@ -168,7 +168,7 @@ def run_in_terminal(columns: int, *words: str, **variables: str) -> str:
 
 @pytest.mark.parametrize("words", [("status",), ("apps", "shoow"), ("--help",)])
 def test_errors_and_help_at_a_terminal(words: tuple[str, ...]) -> None:
-    """12.4: errors are wrapped on a terminal, and NO_COLOR disables colors."""
+    """Errors are wrapped on a terminal, and NO_COLOR disables colors."""
     for columns in (80, 200):
         output = run_in_terminal(columns, *words, SMARTGW_ENDPOINT="127.0.0.1:1", NO_COLOR="1")
         assert "smartgw" in output

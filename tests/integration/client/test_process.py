@@ -7,7 +7,7 @@ import sys
 
 
 def test_every_line_of_a_message_has_its_time_and_level() -> None:
-    """11.1: filtering by level finds every line of a multiline error."""
+    """Filtering by level finds every line of a multiline error."""
     program = (
         "import logging; from smartgw.client.process import log_to_stderr as log; "
         "log('info', as_json=False); logging.error('one:\\n%s', 'two')"
@@ -20,7 +20,7 @@ def test_every_line_of_a_message_has_its_time_and_level() -> None:
 
 
 def test_a_terminal_gets_lines_that_fit() -> None:
-    """17.23: the output of `smartgw host` fits the width of a terminal."""
+    """The output of `smartgw host` fits the width of a terminal."""
     program = (
         "import logging; from smartgw.client.process import log_to_stderr as log; "
         "log('info', as_json=False); logging.error('word ' * 40)"
@@ -35,7 +35,7 @@ def test_a_terminal_gets_lines_that_fit() -> None:
 
 
 def test_a_copyable_snippet_is_logged_verbatim() -> None:
-    """17.31: a configuration entry at the end of a message can be copied from the log as is."""
+    """A configuration entry at the end of a message can be copied from the log as is."""
     program = (
         "import logging; from smartgw.client.process import log_to_stderr as log; "
         "log('info', as_json=False); entry = '[[host]]\\nid = 1\\n'; "

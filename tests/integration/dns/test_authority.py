@@ -86,7 +86,7 @@ async def net() -> AsyncIterator[DnsNetwork]:
 
 
 async def test_name_servers_are_queried_directly(net: DnsNetwork) -> None:
-    """7.6: name servers are queried directly, since a resolver could cache a negative answer."""
+    """Name servers are queried directly, since a resolver could cache a negative answer."""
     net.ns1.records[NAME, "TXT"] = ['"smartgw-" "verify=abc"']
     result = await net.authority.query(NAME, "TXT", "example.com")
     assert result.zone == "example.com"
@@ -99,7 +99,7 @@ async def test_name_servers_are_queried_directly(net: DnsNetwork) -> None:
 
 
 async def test_a_delegation_is_followed(net: DnsNetwork) -> None:
-    """7.6: the child zone's name servers are queried, not the parent's."""
+    """The child zone's name servers are queried, not the parent's."""
     net.ns1.delegations = net.ns2.delegations = {"shop.example.com": "ns.shop.example.com."}
     third = Server(("127.0.0.4", net.ns1.address[1]))
     try:
@@ -113,14 +113,14 @@ async def test_a_delegation_is_followed(net: DnsNetwork) -> None:
 
 
 async def test_a_server_with_a_private_address_is_not_queried(net: DnsNetwork) -> None:
-    """7.2: a tenant's DNS records cannot direct queries to internal machines."""
+    """A tenant's DNS records cannot direct queries to internal machines."""
     net.resolver.records["ns2.example.com", "A"] = ["10.0.0.5"]
     result = await net.authority.query(NAME, "TXT", "example.com")
     assert list(result.servers) == ["ns1.example.com"]
 
 
 async def test_bogus_signatures_are_distinguished_from_timeouts(net: DnsNetwork) -> None:
-    """7.7: `dnssec_bogus` and `no_answer` need different fixes.
+    """`dnssec_bogus` and `no_answer` need different fixes.
 
     The name servers of a domain with bogus signatures are therefore still found and queried.
     """
@@ -135,7 +135,7 @@ async def test_bogus_signatures_are_distinguished_from_timeouts(net: DnsNetwork)
 
 
 async def test_a_local_zone_is_answered_without_the_network(net: DnsNetwork) -> None:
-    """8.4: zones that this gateway serves need no external query."""
+    """Zones that this gateway serves need no external query."""
     net.catalog = ZoneCatalog.of([zone(f'{NAME}. 60 TXT "ours"', "example.com.")])
     result = await net.authority.query(NAME, "TXT", "example.com")
     assert result.servers[LOCAL_SERVER_NAME].texts == (b"ours",)

@@ -25,7 +25,7 @@ def resolver(request: pytest.FixtureRequest) -> Iterator[Resolver]:
 
 
 async def test_the_resolver_answer_is_relayed(resolver: Resolver) -> None:
-    """8.2: queries from services are forwarded to the configured upstream resolvers."""
+    """Queries from services are forwarded to the configured upstream resolvers."""
     dns_forwarder = Forwarder([resolver.address])
     answer = await dns_forwarder.query(wire("www.elsewhere.test."), 1)
     as_json = message_json(wire("www.elsewhere.test."), 1, answer)
@@ -40,14 +40,14 @@ async def test_the_resolver_answer_is_relayed(resolver: Resolver) -> None:
 
 @pytest.mark.parametrize("resolver", [respond_nxdomain], indirect=True)
 async def test_nxdomain_is_relayed(resolver: Resolver) -> None:
-    """8.2: NXDOMAIN is a valid answer and includes the SOA for negative caching."""
+    """NXDOMAIN is a valid answer and includes the SOA for negative caching."""
     answer = await Forwarder([resolver.address]).query(wire("no.test."), 1)
     assert answer.rcode() == dns.rcode.NXDOMAIN
     assert cache_seconds(message_json(wire("no.test."), 1, answer)) == 60
 
 
 async def test_any_queries_are_not_forwarded(resolver: Resolver) -> None:
-    """8.2: an ANY query is rejected without contacting a resolver (RFC 8482)."""
+    """An ANY query is rejected without contacting a resolver (RFC 8482)."""
     dns_forwarder = Forwarder([resolver.address])
     for rdtype in (255, 128):
         assert (
@@ -61,7 +61,7 @@ async def test_any_queries_are_not_forwarded(resolver: Resolver) -> None:
 async def test_an_unanswered_query_times_out(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.2: every query has a timeout, and the number of pending queries is bounded."""
+    """Every query has a timeout, and the number of pending queries is bounded."""
     monkeypatch.setattr(forwarder, "FORWARD_TIMEOUT", 0.4)
     dns_forwarder = Forwarder([resolver.address], max_concurrent=2)
     answers = await asyncio.gather(*(dns_forwarder.query(wire("x.test."), 1) for _ in range(5)))
@@ -70,7 +70,7 @@ async def test_an_unanswered_query_times_out(
 
 
 async def test_a_reply_echoes_the_query_id_and_question(resolver: Resolver) -> None:
-    """8.1: the resolver's answer is wrapped in a message for the client (RFC 8484)."""
+    """The resolver's answer is wrapped in a message for the client (RFC 8484)."""
     query = dns.message.make_query("WWW.elsewhere.test.", "A", use_edns=True)
     answer = await Forwarder([resolver.address]).query(wire("WWW.elsewhere.test."), 1)
     packet = reply(query.to_wire(), answer)
@@ -86,7 +86,7 @@ async def test_a_reply_echoes_the_query_id_and_question(resolver: Resolver) -> N
 
 
 def test_an_oversized_answer_is_truncated() -> None:
-    """8.1: a resolver's answer can fill a message, leaving no room for the OPT record."""
+    """A resolver's answer can fill a message, leaving no room for the OPT record."""
     query = dns.message.make_query("x.", "A", use_edns=True)
     answer = dns.message.make_response(query)
     addresses = [f"10.0.{number >> 8}.{number & 255}" for number in range(5_000)]

@@ -21,7 +21,7 @@ FUZZ_SECONDS = 2.0
 
 
 def test_a_short_fuzzing_run_finds_nothing() -> None:
-    """8.4: there are no crashes or oversized answers, including over sockets."""
+    """There are no crashes or oversized answers, including over sockets."""
     assert list(run(FUZZ_SECONDS, 20_261)) == []
 
 
@@ -32,7 +32,7 @@ def test_a_long_fuzzing_run_finds_nothing() -> None:
 
 
 def test_generated_packets_are_varied_and_reproducible() -> None:
-    """8.4: packets mix valid, malformed and ignorable input, and a seed reproduces them."""
+    """Packets mix valid, malformed and ignorable input, and a seed reproduces them."""
     generator, same_seed_generator = Packets(7), Packets(7)
     sent = [generator.next() for _ in range(600)]
     assert sent == [same_seed_generator.next() for _ in range(600)]
@@ -63,7 +63,7 @@ QUERY = bytes((1, 2, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0)) + b"\4mail\x09smart-app\4tes
 def test_an_injected_bug_is_detected(
     change: Callable[[bytes], bytes | None], expected_finding: str
 ) -> None:
-    """8.4: the fuzzer detects an incorrect answer."""
+    """The fuzzer detects an incorrect answer."""
     answer = make_responder().udp(QUERY, "192.0.2.7")
     assert answer is not None
     assert response_error(QUERY, answer, udp=True) == ""
@@ -71,7 +71,7 @@ def test_an_injected_bug_is_detected(
 
 
 def test_state_dependent_bugs_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.3: the fuzzer detects a cached answer that belongs to another query, and a crash."""
+    """The fuzzer detects a cached answer that belongs to another query, and a crash."""
     fuzz_responder = make_responder()
     assert compare_with_fresh(fuzz_responder, QUERY, "192.0.2.7") == ""
     tcp = Responder.tcp

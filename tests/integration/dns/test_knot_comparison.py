@@ -18,7 +18,7 @@ DNS_DOCS = REPO / "docs/internals/dns-server.md"
 
 @pytest.mark.needs("dig", "kdig")
 def test_answers_match_knot() -> None:
-    """8.4: answers match Knot's, except for exactly the documented differences."""
+    """Answers match Knot's, except for exactly the documented differences."""
     find_daemon("knotd")
     unexpected, labels = compare()
     assert unexpected == []
@@ -26,7 +26,7 @@ def test_answers_match_knot() -> None:
 
 
 def test_the_commands_cover_all_options() -> None:
-    """8.4: every tool option that affects an authoritative server is exercised."""
+    """Every tool option that affects an authoritative server is exercised."""
     words = {word.partition("=")[0] for line in commands() for word in line}
     assert {
         *("+tcp", "+edns", "+bufsize", "+cookie", "+nsid", "+subnet", "+padding", "+keepopen"),
@@ -36,7 +36,7 @@ def test_the_commands_cover_all_options() -> None:
 
 
 def test_dig_and_kdig_output_parse_identically() -> None:
-    """8.4: both tools' output for the same answer parses to the same result."""
+    """Both tools' output for the same answer parses to the same result."""
     (dig_answer,) = parse_tool_output(
         ";; ->>HEADER<<- opcode: QUERY, status: NOERROR, id: 17\n"
         ";; flags: qr aa; QUERY: 1, ANSWER: 1, AUTHORITY: 0, ADDITIONAL: 0\n\n"
@@ -54,7 +54,7 @@ def test_dig_and_kdig_output_parse_identically() -> None:
 
 
 def test_intentional_differences_are_documented() -> None:
-    """8.4: the docs list every allowed difference with its reason."""
+    """The docs list every allowed difference with its reason."""
     text = DNS_DOCS.read_text()
     for difference in EXPECTED_DIFFERENCES:
         assert f"| {difference.label} |" in text

@@ -16,7 +16,7 @@ from tests.support.dns.servers import REFERENCE_SERVERS, run_reference_servers
     "count", [8, pytest.param(500, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])]
 )
 def test_answers_match_the_reference_servers_where_they_agree(count: int) -> None:
-    """8.3: answers match those of BIND, NSD, Knot and PowerDNS."""
+    """Answers match those of BIND, NSD, Knot and PowerDNS."""
     zones = [generate(1, number) for number in range(count)]
     assert sum(len(zone.questions) for zone in zones) == 40 * count
     catalog = ZoneCatalog.of(master.read(zone.text, max_records=1_000) for zone in zones)
@@ -36,7 +36,7 @@ def test_answers_match_the_reference_servers_where_they_agree(count: int) -> Non
 
 
 def test_generated_zones_cover_all_lookup_features() -> None:
-    """8.3: the comparison includes wildcards, delegations and chains."""
+    """The comparison includes wildcards, delegations and chains."""
     zones = [generate(1, number) for number in range(60)]
     lines = [line for zone in zones for line in zone.text.splitlines()]
     for rdtype in ("CNAME", "DNAME", "NS", "DS", "MX"):

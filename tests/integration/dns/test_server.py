@@ -42,7 +42,7 @@ async def query_udp(dns_server: Server, name: str = "a.z.") -> dns.message.Messa
 
 
 async def test_all_addresses_are_served_over_udp_and_tcp() -> None:
-    """8.4: the zones answer on UDP and TCP, IPv4 and IPv6."""
+    """The zones answer on UDP and TCP, IPv4 and IPv6."""
     async with serving("127.0.0.1", "::1") as dns_server:
         for host, port in dns_server.addresses:
             query = dns.message.make_query("Some.Name.Z.", "A")
@@ -60,7 +60,7 @@ async def test_all_addresses_are_served_over_udp_and_tcp() -> None:
     ("host", "asked_at"), [("0.0.0.0", "127.0.0.1"), ("0.0.0.0", "127.8.9.10"), ("::", "::1")]
 )
 async def test_an_answer_comes_from_the_queried_address(host: str, asked_at: str) -> None:
-    """8.4: a server on a wildcard address replies from the query's destination address."""
+    """A server on a wildcard address replies from the query's destination address."""
     async with serving(host) as dns_server:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with socket.socket(family, socket.SOCK_DGRAM) as client:
@@ -79,7 +79,7 @@ async def test_an_answer_comes_from_the_queried_address(host: str, asked_at: str
 
 
 async def test_malformed_datagrams_do_not_disrupt_the_server() -> None:
-    """8.4: malformed packets are dropped or get FORMERR, and the next query is answered."""
+    """Malformed packets are dropped or get FORMERR, and the next query is answered."""
     async with serving() as dns_server:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.setblocking(False)
@@ -100,7 +100,7 @@ async def test_malformed_datagrams_do_not_disrupt_the_server() -> None:
 
 
 async def test_many_messages_in_one_segment_are_answered_in_order() -> None:
-    """8.4: TCP pipelining (RFC 7766 6.2.1.1) with more queries than one loop iteration handles."""
+    """TCP pipelining (RFC 7766 6.2.1.1) with more queries than one loop iteration handles."""
     async with serving() as dns_server, connected(dns_server) as (reader, writer):
         writer.write(b"".join(framed_query(f"n{ident}.z.", "A", ident) for ident in range(500)))
         for ident in range(500):
@@ -112,7 +112,7 @@ async def test_many_messages_in_one_segment_are_answered_in_order() -> None:
 async def test_expensive_messages_are_deferred_but_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """8.4: no pipelined message is lost, even if it needs the slow dnspython parser."""
+    """No pipelined message is lost, even if it needs the slow dnspython parser."""
     monkeypatch.setattr(server, "_RETRY_DELAY", 0.01)
     options: list[dns.edns.Option] = [dns.edns.GenericOption(dns.edns.NSID, b"")]
     async with serving() as dns_server, connected(dns_server) as (reader, writer):
@@ -130,7 +130,7 @@ async def test_expensive_messages_are_deferred_but_answered(
 
 
 async def test_a_message_can_be_split_at_any_byte() -> None:
-    """8.4: a TCP message that is split at any offset is answered once it is complete."""
+    """A TCP message that is split at any offset is answered once it is complete."""
     async with serving() as dns_server, connected(dns_server) as (reader, writer):
         message = framed_query() + framed_query("b.z.")
         for cut in range(1, len(message)):
@@ -142,7 +142,7 @@ async def test_a_message_can_be_split_at_any_byte() -> None:
 
 
 async def test_a_client_that_closes_its_side_gets_its_answers() -> None:
-    """8.4: after a half-close, all pending queries are answered before the connection closes."""
+    """After a half-close, all pending queries are answered before the connection closes."""
     async with serving() as dns_server, connected(dns_server) as (reader, writer):
         writer.write(b"".join(framed_query("big.z.", "TXT", ident) for ident in range(100)))
         writer.write_eof()
@@ -152,7 +152,7 @@ async def test_a_client_that_closes_its_side_gets_its_answers() -> None:
 
 @pytest.mark.parametrize("packet", [b"\0\0", b"\0\3abc", b"\0\x0c" + b"\0\0\x80" + bytes(9)])
 async def test_a_malformed_message_closes_the_connection(packet: bytes) -> None:
-    """8.4: a client that does not speak DNS is disconnected, and others are unaffected."""
+    """A client that does not speak DNS is disconnected, and others are unaffected."""
     async with serving() as dns_server, connected(dns_server) as (reader, writer):
         writer.write(packet + framed_query())
         assert await is_at_eof(reader)
@@ -162,7 +162,7 @@ async def test_a_malformed_message_closes_the_connection(packet: bytes) -> None:
 
 
 async def test_a_client_that_does_not_read_costs_little() -> None:
-    """8.4: buffering for a client that does not read is bounded, and no answer is lost."""
+    """Buffering for a client that does not read is bounded, and no answer is lost."""
     count = 400  # 50 KiB each, far more than the kernel buffers
     async with serving() as dns_server, connected(dns_server) as (reader, writer):
         active_writer = b"".join(
@@ -191,7 +191,7 @@ async def test_a_client_that_does_not_read_costs_little() -> None:
 async def test_an_idle_connection_is_closed(
     monkeypatch: pytest.MonkeyPatch, answer_count: int, partial_input: bytes
 ) -> None:
-    """8.4: the idle timeout (RFC 7766 6.2.3) runs from the last answer, despite partial input."""
+    """The idle timeout (RFC 7766 6.2.3) runs from the last answer, despite partial input."""
     monkeypatch.setattr(server, "_SWEEP_SECONDS", 0.01)
     async with serving(idle=0.2) as dns_server, connected(dns_server) as (reader, writer):
         writer.write(framed_query() * answer_count)
@@ -207,7 +207,7 @@ async def test_an_idle_connection_is_closed(
 
 
 async def test_connections_are_limited_per_network(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: a network that reaches its connection limit does not affect other networks."""
+    """A network that reaches its connection limit does not affect other networks."""
     monkeypatch.setattr(server, "_MAX_CONNECTIONS_PER_NETWORK", 3)
     monkeypatch.setattr(server, "_MIN_IDLE_SECONDS", 60.0)
     async with serving() as dns_server, contextlib.AsyncExitStack() as stack:
@@ -232,7 +232,7 @@ async def test_connections_are_limited_per_network(monkeypatch: pytest.MonkeyPat
 async def test_the_longest_idle_connection_is_evicted_at_the_limit(
     monkeypatch: pytest.MonkeyPatch, grace_period: float
 ) -> None:
-    """8.4: idle connections cannot lock others out, but each gets a one-second grace period."""
+    """Idle connections cannot lock others out, but each gets a one-second grace period."""
     monkeypatch.setattr(server, "_MIN_IDLE_SECONDS", grace_period)
     async with (
         serving(connections=2) as dns_server,
@@ -257,7 +257,7 @@ async def test_the_longest_idle_connection_is_evicted_at_the_limit(
 async def test_idle_connections_do_not_block_udp(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """8.4: at the connection limit, UDP and active connections keep working."""
+    """At the connection limit, UDP and active connections keep working."""
     # On a slow machine, the first connections would become old enough to be evicted.
     monkeypatch.setattr("smartgw_dns.server._MIN_IDLE_SECONDS", 2 * WAIT_TIMEOUT)
     async with (
@@ -290,7 +290,7 @@ def open_files() -> set[str]:
 
 
 async def test_stop_leaves_nothing_open() -> None:
-    """8.4: stop() closes all sockets and connections, whatever their state."""
+    """stop() closes all sockets and connections, whatever their state."""
     before = open_files()
     dns_server = None
     async with contextlib.AsyncExitStack() as stack:
@@ -310,7 +310,7 @@ async def test_stop_leaves_nothing_open() -> None:
 
 
 async def test_a_server_that_did_not_start_can_be_stopped() -> None:
-    """8.4: stop() is safe after a failed start."""
+    """stop() is safe after a failed start."""
     before = open_files()
     dns_server = Server(Responder(bytes(32), 0, lambda: 1e9), [bind("127.0.0.1", 0)])
     await dns_server.stop()
@@ -318,7 +318,7 @@ async def test_a_server_that_did_not_start_can_be_stopped() -> None:
 
 
 def test_a_non_local_address_cannot_be_bound() -> None:
-    """8.4: binding a non-local address reports an error and leaks no socket."""
+    """Binding a non-local address reports an error and leaks no socket."""
     before = open_files()
     for port in (0, 53_535):
         with pytest.raises(OSError, match=r"192\.0\.2\.1|assign"):
@@ -371,7 +371,7 @@ def sharing() -> Iterator[tuple[int, list[subprocess.Popen[str]]]]:
 def test_two_processes_share_an_address(
     sharing: tuple[int, list[subprocess.Popen[str]]],
 ) -> None:
-    """8.4: with SO_REUSEPORT, both processes get clients and every client gets an answer."""
+    """With SO_REUSEPORT, both processes get clients and every client gets an answer."""
     port, processes = sharing
     for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):
         for _ in range(40):

@@ -1,4 +1,4 @@
-"""Signatures, NSEC records and proofs (8.9, 8.11)."""
+"""Signatures, NSEC records and proofs."""
 
 import random
 import time
@@ -41,12 +41,12 @@ def make_responder(*zones: Zone) -> Responder:
 
 @given(st.lists(_NAMES))
 def test_ranks_are_in_canonical_order(keys: list[bytes]) -> None:
-    """8.9: names with arbitrary octets sort as specified in RFC 4034 6.1."""
+    """Names with arbitrary octets sort as specified in RFC 4034 6.1."""
     assert [*map(key_of_rank, sorted(map(rank, keys)))] == sorted(keys, key=name_of)
 
 
 def test_the_order_follows_changes() -> None:
-    """8.9: the order stays correct as its chunks split and empty, and old versions
+    """The order stays correct as its chunks split and empty, and old versions
     are unchanged.
     """
     keys = [wire(f"n{number}.z.") for number in range(1_500)]
@@ -59,7 +59,7 @@ def test_the_order_follows_changes() -> None:
 
 
 def test_signatures_match_dnspython() -> None:
-    """8.9: a signature depends only on the records, the key and the week (RFC 6979)."""
+    """A signature depends only on the records, the key and the week (RFC 6979)."""
     signed_zone = signed(zone("Www MX 2 B.z.\nWww MX 2 a.z.\n* TXT b\n* TXT aa\nc CNAME WWW\n"))
     parsed = dns.zone.from_text("".join(master.write(signed_zone)), relativize=False)
     private = PrivateECDSAP256SHA256.from_pem(KEYS[0].sealed.encode())
@@ -76,7 +76,7 @@ def test_signatures_match_dnspython() -> None:
 @pytest.mark.parametrize("number", range(6))
 @pytest.mark.extended
 def test_generated_zones_verify_and_caches_change_no_answer(number: int) -> None:
-    """8.9: BIND accepts the zone with one key or two, and a cached answer has the right proof."""
+    """BIND accepts the zone with one key or two, and a cached answer has the right proof."""
     generated = generate(1, number)
     signed_zone = signed(
         master.read(generated.text), None, replace(SIGNING, keys=KEYS[: 1 + number % 2])
@@ -97,7 +97,7 @@ GAPS = "".join(f"{label} TXT x\n" for label in ("b", "d", "f.e", "h")) + "g NS g
 
 @pytest.mark.parametrize("wildcard", ["", "* A 192.0.2.1", "* CNAME x.d", "* CNAME x.g"])
 def test_each_gap_has_its_own_proof_once(wildcard: str) -> None:
-    """8.9: an answer built from shared parts has the proof for its own name, or sets TC."""
+    """An answer built from shared parts has the proof for its own name, or sets TC."""
     responder = make_responder(
         signed(zone(f"{GAPS}{wildcard}\n"), None, replace(SIGNING, keys=KEYS))
     )
@@ -114,7 +114,7 @@ def test_each_gap_has_its_own_proof_once(wildcard: str) -> None:
 
 
 def test_a_dname_that_leads_to_its_own_wildcard_answers_there() -> None:
-    """8.3, 8.9: the answer matches Knot, BIND, NSD and PowerDNS and has the wildcard proof."""
+    """The answer matches Knot, BIND, NSD and PowerDNS and has the wildcard proof."""
     catalog = ZoneCatalog.of([signed(zone("*.a DNAME a\n"))])
     result = response(prove(catalog.lookup_wire(wire("c.*.a.z."), DNAME)))
     assert {owner for owner, _, kind, _ in result.answer if kind == "DNAME"} == {"*.a.z.", "c.a.z."}
@@ -122,7 +122,7 @@ def test_a_dname_that_leads_to_its_own_wildcard_answers_there() -> None:
 
 
 def test_a_proof_is_built_once_per_gap(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.9: a proof is reused for all types and name lengths until a zone change or eviction."""
+    """A proof is reused for all types and name lengths until a zone change or eviction."""
     first = signed(zone(GAPS))
     responder = make_responder(first)
 
@@ -142,7 +142,7 @@ def test_a_proof_is_built_once_per_gap(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_signatures_are_sent_on_request_and_never_partially() -> None:
-    """8.9: only a query with DO gets proofs, and TC is set if they do not fit."""
+    """Only a query with DO gets proofs, and TC is set if they do not fit."""
     responder = make_responder(signed(zone("m A 192.0.2.1\n"), None, replace(SIGNING, keys=KEYS)))
 
     def answer(payload: int, *, dnssec: bool) -> tuple[int, bool]:
@@ -167,7 +167,7 @@ def test_signatures_are_sent_on_request_and_never_partially() -> None:
     ],
 )
 def test_a_zone_that_would_not_validate_is_not_signed(line: str, rule: str) -> None:
-    """8.11: a zone that would not validate is not signed, initially or after an edit."""
+    """A zone that would not validate is not signed, initially or after an edit."""
     for before in (None, signed(zone(""))):
         with pytest.raises(EditRefused) as exc_info:
             signed(zone(f"{line}\n"), before)

@@ -1,4 +1,4 @@
-"""Transfers and NOTIFY, with dnspython as the secondary (8.7, 8.8)."""
+"""Transfers and NOTIFY, with dnspython as the secondary."""
 
 import asyncio
 import contextlib
@@ -110,7 +110,7 @@ def lines(messages: Iterable[bytes | None]) -> list[str]:
 def test_unauthenticated_clients_get_no_zone_data(
     key: dns.tsig.Key | None, ahead: int, rcode: str, error: int | None, is_signed: bool
 ) -> None:
-    """8.7: a missing, foreign or wrong key, or a stale time, gets only the RFC 8945 error."""
+    """A missing, foreign or wrong key, or a stale time, gets only the RFC 8945 error."""
     rig = Rig(LARGE_ZONE)
     rig.ahead = ahead
     datagram = rig.responder.udp(request(key, 0).to_wire(), "::1") or b""
@@ -121,7 +121,7 @@ def test_unauthenticated_clients_get_no_zone_data(
 
 
 def test_a_damaged_request_raises_nothing() -> None:
-    """8.7: changing any octet gets the request rejected, unless TSIG does not cover that octet."""
+    """Changing any octet gets the request rejected, unless TSIG does not cover that octet."""
     rig, packet = Rig(zone("")), request(serial=0).to_wire()
     transfers: list[Transfer] = []
     for at, bits in itertools.product(range(len(packet)), (0x01, 0xC0)):
@@ -131,7 +131,7 @@ def test_a_damaged_request_raises_nothing() -> None:
 
 
 def test_a_flood_leaves_time_for_secondaries() -> None:
-    """8.7: unauthenticated clients exhaust the slow-path budget, but not that of secondaries."""
+    """Unauthenticated clients exhaust the slow-path budget, but not that of secondaries."""
     clock = iter([0.0, 0.0, 0.11])
     responder = Responder(bytes(32), 0, lambda: next(clock, 0.11))
     known = replace(ZONE_SECONDARY, addresses=(("::2", 53),))
@@ -148,7 +148,7 @@ def test_a_flood_leaves_time_for_secondaries() -> None:
 def test_forged_signatures_use_up_the_slow_path_budget(
     secret: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.7: verification costs ten times as much as parsing. Valid signatures block no client."""
+    """Verification costs ten times as much as parsing. Valid signatures block no client."""
     now = [0.0]
 
     def slow_verify(*args: Any) -> TsigExchange:
@@ -165,7 +165,7 @@ def test_forged_signatures_use_up_the_slow_path_budget(
 
 
 def test_another_algorithm_does_not_reach_dnspython(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.7: an unauthenticated packet with 126 labels in its algorithm name used to take 5 ms."""
+    """An unauthenticated packet with 126 labels in its algorithm name used to take 5 ms."""
     monkeypatch.delattr("smartgw_dns.transfers.primary.TsigExchange")
     responder, known = Rig(zone("")).responder, replace(ZONE_SECONDARY, addresses=(("::2", 53),))
     primary = responder.signed = Primary(responder, [known], time.time)
@@ -176,7 +176,7 @@ def test_another_algorithm_does_not_reach_dnspython(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_transfer_is_a_consistent_snapshot() -> None:
-    """8.7: concurrent writes affect neither a transfer nor another that shares its messages."""
+    """Concurrent writes affect neither a transfer nor another that shares its messages."""
     rig = Rig(LARGE_ZONE)
     expected = lines(rig.begin(request()))
     first, second = rig.begin(request()), rig.begin(request())
@@ -186,7 +186,7 @@ def test_a_transfer_is_a_consistent_snapshot() -> None:
 
 
 def test_the_last_ten_versions_are_transferred_incrementally() -> None:
-    """8.7: an older serial gets the full zone, and the current serial gets only the SOA."""
+    """An older serial gets the full zone, and the current serial gets only the SOA."""
     rig = Rig(LARGE_ZONE)
     for _ in range(11):
         rig.write()
@@ -196,7 +196,7 @@ def test_the_last_ten_versions_are_transferred_incrementally() -> None:
 
 @given(st.lists(changes(), max_size=16), st.integers(0, 10))
 def test_an_ixfr_produces_the_next_signed_version(steps: list[Change], cut: int) -> None:
-    """8.7, 8.9: applying an IXFR yields the same zone that a restarted gateway would sign."""
+    """Applying an IXFR yields the same zone that a restarted gateway would sign."""
     plain = zone("a.b A 192.0.2.1\n")
     versions = [signed(plain)]
     for step in steps:
@@ -220,13 +220,13 @@ def test_an_ixfr_produces_the_next_signed_version(steps: list[Change], cut: int)
 
 
 def test_no_refresh_outlives_the_signatures() -> None:
-    """8.9: transfers stop once the SOA EXPIRE time would outlast the unrenewed signatures."""
+    """Transfers stop once the SOA EXPIRE time would outlast the unrenewed signatures."""
     stale = replace(SIGNING, renewed=SIGNING.renewed - 3 * WEEK)
     assert Rig(signed(zone(""), None, stale)).first(request(serial=1)).rcode() == dns.rcode.SERVFAIL
 
 
 def test_a_catalog_lists_only_the_zones_of_its_key() -> None:
-    """8.8: no other key may read the catalog."""
+    """No other key may read the catalog."""
     rig = Rig(zone(""))
     assert rig.primary.list_zones({ORIGIN: True, wire("a.z."): True}, 7) == [CATALOG_SECONDARY]
     assert rig.primary.list_zones({wire("a.z."): True}, 8) == []
@@ -236,7 +236,7 @@ def test_a_catalog_lists_only_the_zones_of_its_key() -> None:
 
 
 async def test_transfers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.7: transfers are limited in duration and in number per key."""
+    """Transfers are limited in duration and in number per key."""
     rig, copy = Rig(LARGE_ZONE), dns.zone.Zone("z.")
     running = [rig.begin(request()) for _ in range(MAX_CONCURRENT_TRANSFERS)]
     assert rig.first(request()).rcode() == dns.rcode.SERVFAIL
@@ -253,7 +253,7 @@ async def test_transfers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_notify_is_retried_until_the_secondary_has_the_zone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """8.8: retries back off, and a standby gateway does not notify an up-to-date secondary."""
+    """Retries back off, and a standby gateway does not notify an up-to-date secondary."""
     for name, seconds in (("FIRST_PAUSE", 0.01), ("STANDBY", 0.01), ("MAX_PAUSE", 0.06)):
         monkeypatch.setattr(notifier, name, seconds)
     monkeypatch.setattr(notifier, "_RESPONSE_TIMEOUT", 50)

@@ -57,7 +57,7 @@ async def listening(url: str) -> AsyncIterator[MessageCollector]:
 
 
 async def test_announces_sends_heartbeats_and_leaves() -> None:
-    """1.1-1.3: heartbeats carry the full description, and boot and sequence numbers increase."""
+    """Heartbeats carry the full description, and boot and sequence numbers increase."""
     async with Nats() as nats, listening(nats.url) as collector:
         before = time.time_ns() // 1_000_000
         async with make_agent(nats.url, heartbeat=0.05) as agent:
@@ -82,7 +82,7 @@ async def test_announces_sends_heartbeats_and_leaves() -> None:
 
 
 async def test_update_announces_at_once() -> None:
-    """2.2: a new address is announced immediately, and the old one stays valid for a while."""
+    """A new address is announced immediately, and the old one stays valid for a while."""
     async with Nats() as nats, listening(nats.url) as collector, make_agent(nats.url) as agent:
         await collector.until(1)
         agent.update(address="http://10.0.0.6:9000/", apps=["shop"])
@@ -102,7 +102,7 @@ async def test_update_announces_at_once() -> None:
 
 
 async def test_readiness_changes_are_announced_immediately() -> None:
-    """3.7: a host announces when its app stops and resumes accepting connections."""
+    """A host announces when its app stops and resumes accepting connections."""
     async with Nats() as nats, listening(nats.url) as collector:
         agent = make_agent(nats.url)
         agent.update(ready=False)
@@ -121,7 +121,7 @@ async def test_readiness_changes_are_announced_immediately() -> None:
 
 
 async def test_the_old_address_expires(monkeypatch: pytest.MonkeyPatch) -> None:
-    """2.1: after a move, the host signs challenges only for its current address."""
+    """After a move, the host signs challenges only for its current address."""
     monkeypatch.setattr(agent_module, "OLD_ADDRESS_SECONDS", 0.05)
     agent = make_agent("nats://127.0.0.1:1")
     agent.update(address="http://10.0.0.6:9000")
@@ -131,7 +131,7 @@ async def test_the_old_address_expires(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_the_agent_runs_without_nats() -> None:
-    """1.7: without NATS, the agent starts, queues no messages and stops cleanly."""
+    """Without NATS, the agent starts, queues no messages and stops cleanly."""
     port = free_port()
     async with (
         asyncio.timeout(WAIT_TIMEOUT),
@@ -143,7 +143,7 @@ async def test_the_agent_runs_without_nats() -> None:
 
 
 async def test_announces_again_when_nats_returns() -> None:
-    """1.3: the first message after an outage is a fresh announcement, not a stale heartbeat."""
+    """The first message after an outage is a fresh announcement, not a stale heartbeat."""
     async with (
         Nats() as nats,
         listening(nats.url) as collector,
@@ -164,7 +164,7 @@ async def test_announces_again_when_nats_returns() -> None:
 
 
 async def test_a_frozen_nats_server_does_not_block_shutdown() -> None:
-    """1.1: the leave message is best effort and has a timeout."""
+    """The leave message is best effort and has a timeout."""
     async with Nats() as nats:
         async with asyncio.timeout(WAIT_TIMEOUT), make_agent(nats.url) as agent:
             await until(lambda: agent.nats_connected)
@@ -173,7 +173,7 @@ async def test_a_frozen_nats_server_does_not_block_shutdown() -> None:
 
 
 async def test_the_boot_id_increases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """1.2: boot IDs increase across restarts, even if the clock goes backward."""
+    """Boot IDs increase across restarts, even if the clock goes backward."""
     boot_file = tmp_path / "boot"
     future = time.time_ns() // 1_000_000 + 3_600_000
     boot_file.write_text(f"{future}\n")
@@ -206,7 +206,7 @@ async def test_the_boot_id_increases(tmp_path: Path, monkeypatch: pytest.MonkeyP
     ],
 )
 def test_invalid_arguments_are_rejected(change: dict[str, object], expected_error: str) -> None:
-    """1.2: values that no gateway would accept are rejected before anything is sent."""
+    """Values that no gateway would accept are rejected before anything is sent."""
     valid_arguments: dict[str, object] = {
         "cluster": "c1",
         "host_id": "h1",

@@ -1,4 +1,4 @@
-"""12.4: a bare port stands for an app on either loopback address."""
+"""A bare port stands for an app on either loopback address."""
 
 import asyncio
 import errno

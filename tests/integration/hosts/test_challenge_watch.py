@@ -1,4 +1,4 @@
-"""17.31: tests for the warning that a host logs when no gateway has challenged it."""
+"""Tests for the warning that a host logs when no gateway has challenged it."""
 
 import asyncio
 import logging
@@ -54,12 +54,12 @@ def warnings(
 def test_the_warning_is_logged_once_and_then_rarely(
     arguments: dict[str, object], expected: list[tuple[int, int]]
 ) -> None:
-    """17.31: an unchallenged host logs a warning after 10 s and then every 10 minutes."""
+    """An unchallenged host logs a warning after 10 s and then every 10 minutes."""
     assert warnings(**arguments) == expected  # type: ignore[arg-type]
 
 
 def test_recovery_is_logged_once() -> None:
-    """17.31: a warning is followed by a message when the problem is resolved."""
+    """A warning is followed by a message when the problem is resolved."""
     watch = ChallengeWatch(0.0)
     assert not watch.record_challenge(1.0)
     assert watch.overdue_seconds(200.0, connected=True) is not None
@@ -73,7 +73,7 @@ def test_recovery_is_logged_once() -> None:
 async def test_an_unchallenged_host_lists_the_likely_causes(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """17.31: the causes are a missing enrollment (entry included) or a wrong cluster or NATS."""
+    """The causes are a missing enrollment (entry included) or a wrong cluster or NATS."""
     monkeypatch.setattr(agent, "FIRST_CHALLENGE_SECONDS", 0.3)
     monkeypatch.setattr(agent_module, "WATCH_INTERVAL", 0.05)
     caplog.set_level(logging.INFO)

@@ -57,7 +57,7 @@ async def fetch_error(source: ClustersSource) -> str:
 
 
 async def test_a_list_and_its_age() -> None:
-    """4.8: the host gets the list and its age from its cluster's gateway."""
+    """The host gets the list and its age from its cluster's gateway."""
     async with validator() as server:
         server.response = http_response(list_text("a", "b"), 200, "Age: 7")
         source = source_of(server)
@@ -95,7 +95,7 @@ async def test_every_framing(response: bytes | list[bytes]) -> None:
 
 @pytest.mark.parametrize("age", ["x", "-1", "1.5", "", "9" * 10, "1, 2"])
 async def test_an_unparsable_age(age: str) -> None:
-    """4.4: a list of unknown age counts as expired."""
+    """A list of unknown age counts as expired."""
     async with validator() as server:
         server.response = http_response(list_text("a"), 200, f"Age: {age}")
         result = await source_of(server).fetch()
@@ -104,7 +104,7 @@ async def test_an_unparsable_age(age: str) -> None:
 
 
 async def test_a_gateway_without_a_list() -> None:
-    """4.4, 4.8: the gateway reports that it has no directory or no active list."""
+    """The gateway reports that it has no directory or no active list."""
     async with validator() as server:
         server.response = error_response(404, "no_directory")
         assert await source_of(server).fetch() is NoListReason.ALONE
@@ -141,21 +141,21 @@ async def test_a_gateway_without_a_list() -> None:
 async def test_an_invalid_response_is_reported(
     response: bytes | list[bytes], expected_error: str
 ) -> None:
-    """4.3: an invalid response is rejected with a one-line message."""
+    """An invalid response is rejected with a one-line message."""
     async with validator() as server:
         server.response = response
         assert expected_error in await fetch_error(source_of(server))
 
 
 async def test_an_unreachable_gateway() -> None:
-    """4.4: a refused connection or an unresolvable gateway name is reported."""
+    """A refused connection or an unresolvable gateway name is reported."""
     dead = ClustersSource(parse_address(f"http://127.0.0.1:{free_port()}"))
     assert await fetch_error(dead) == "connection refused"
     assert await fetch_error(ClustersSource(parse_address("http://nobody.invalid")))
 
 
 async def test_an_unresponsive_gateway_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """4.8: a request times out if the gateway accepts the connection but never responds."""
+    """A request times out if the gateway accepts the connection but never responds."""
     monkeypatch.setattr(source, "TIMEOUT", 0.1)
     async with validator() as server:
         server.response = None

@@ -1,4 +1,4 @@
-"""13.32: the container agent verifies the certificates of containers as it is told to."""
+"""The container agent verifies the certificates of containers as it is told to."""
 
 import asyncio
 import math

@@ -200,7 +200,7 @@ async def running_discovery(
 
 
 async def test_announce_verify_route() -> None:
-    """1.5, 2.1: an enrolled host that announces itself is challenged, then healthy."""
+    """An enrolled host that announces itself is challenged, then healthy."""
     async with Nats() as server, running_discovery(server) as harness:
         harness.publish(SimulatedHost(apps=("shop", "blog")), MessageKind.ANNOUNCE)
         await harness.until(lambda: harness.state() == HostState.HEALTHY)
@@ -211,14 +211,14 @@ async def test_announce_verify_route() -> None:
 
 
 async def test_a_heartbeat_acts_as_an_announcement() -> None:
-    """1.3: a gateway that has just started fills its pool from heartbeats alone."""
+    """A gateway that has just started fills its pool from heartbeats alone."""
     async with Nats() as server, running_discovery(server) as harness:
         harness.publish(SimulatedHost())
         await harness.until(lambda: harness.state() == HostState.HEALTHY)
 
 
 async def test_leave() -> None:
-    """1.5: a host that leaves is unhealthy at once; a forged leave removes nobody (1.2)."""
+    """A host that leaves is unhealthy at once; a forged leave removes nobody."""
     async with Nats() as server, running_discovery(server) as harness:
         speaker = SimulatedHost()
         async with harness.sending_heartbeats(speaker):
@@ -233,7 +233,7 @@ async def test_leave() -> None:
 
 
 async def test_two_processes_with_one_id() -> None:
-    """17.7: the older process is reported while it sends messages, and forgotten when it stops."""
+    """The older process is reported while it sends messages, and forgotten when it stops."""
     async with Nats() as server, running_discovery(server) as harness:
         older = SimulatedHost(address="http://10.0.0.2:8001")
 
@@ -256,7 +256,7 @@ async def test_two_processes_with_one_id() -> None:
 
 
 async def test_missed_heartbeats_and_return() -> None:
-    """1.6: three missed heartbeats make a host unhealthy; it returns only by a fresh proof."""
+    """Three missed heartbeats make a host unhealthy; it returns only by a fresh proof."""
     async with Nats() as server, running_discovery(server) as harness:
         speaker = SimulatedHost()
         harness.publish(speaker)
@@ -272,7 +272,7 @@ async def test_missed_heartbeats_and_return() -> None:
 
 
 async def test_a_nats_outage_demotes_no_host() -> None:
-    """1.7: no lease expires during a NATS outage or right after it."""
+    """No lease expires during a NATS outage or right after it."""
     async with Nats() as server, running_discovery(server) as harness:
         speakers = SimulatedHost("h1"), SimulatedHost("h2")
         async with harness.sending_heartbeats(*speakers):
@@ -296,7 +296,7 @@ async def test_a_nats_outage_demotes_no_host() -> None:
 
 @pytest.mark.parametrize("ping_timeout", [0.5, 5.0], ids=["no answer", "a late answer"])
 async def test_a_frozen_nats_server_demotes_no_host(ping_timeout: float) -> None:
-    """1.7: a frozen server counts as an outage, because heartbeats queue behind its late PONG."""
+    """A frozen server counts as an outage, because heartbeats queue behind its late PONG."""
     async with Nats() as server, running_discovery(server, ping_timeout=ping_timeout) as harness:
         harness.publish(SimulatedHost())
         await harness.until(lambda: harness.state() == HostState.HEALTHY)
@@ -313,7 +313,7 @@ async def test_a_frozen_nats_server_demotes_no_host(ping_timeout: float) -> None
 
 
 async def test_a_gateway_stall_demotes_no_host() -> None:
-    """1.7: after a 12 s stall, every lease is renewed for a full term."""
+    """After a 12 s stall, every lease is renewed for a full term."""
     async with Nats() as server, running_discovery(server) as harness:
         harness.publish(SimulatedHost())
         await harness.until(lambda: harness.state() == HostState.HEALTHY)
@@ -324,7 +324,7 @@ async def test_a_gateway_stall_demotes_no_host() -> None:
 
 
 async def test_a_proof_that_fails_in_a_stall_is_repeated() -> None:
-    """1.7: a response that was missed during a gateway stall does not count against the host."""
+    """A response that was missed during a gateway stall does not count against the host."""
     async with Nats() as server, running_discovery(server) as harness:
         harness.prober.verdicts["h1"] = Verdict(Proof.TIMEOUT)
         harness.prober.proceed.clear()
@@ -364,7 +364,7 @@ asyncio.run(main())
 
 
 async def test_an_unattempted_proof_changes_nothing() -> None:
-    """2.2: without a free port for the challenge, the host keeps its state and is retried."""
+    """Without a free port for the challenge, the host keeps its state and is retried."""
     not_tried = Verdict(Proof.NOT_TRIED, "no port")
     speakers = SimulatedHost(), SimulatedHost("h2")
     async with (
@@ -386,7 +386,7 @@ async def test_an_unattempted_proof_changes_nothing() -> None:
 
 @pytest.mark.extended
 async def test_a_suspended_gateway_demotes_no_host() -> None:
-    """1.7: a gateway that gets no CPU time for two lease terms keeps its hosts."""
+    """A gateway that gets no CPU time for two lease terms keeps its hosts."""
     root = REPO
     async with (
         Nats() as server,
@@ -413,7 +413,7 @@ async def test_a_suspended_gateway_demotes_no_host() -> None:
 
 
 async def test_a_removed_enrollment_ends_routing() -> None:
-    """1.4: removing an enrollment stops routing within 2 s, and adding one starts it."""
+    """Removing an enrollment stops routing within 2 s, and adding one starts it."""
     registry = EnrollmentRegistry(CLUSTER)
 
     def enroll(host: str) -> None:
@@ -434,7 +434,7 @@ async def test_a_removed_enrollment_ends_routing() -> None:
 
 
 async def test_a_provisional_host_is_never_dialed() -> None:
-    """1.4: a key that is not enrolled stays provisional and is never challenged."""
+    """A key that is not enrolled stays provisional and is never challenged."""
     async with Nats() as server, running_discovery(server) as harness:
         async with harness.sending_heartbeats(SimulatedHost("unenrolled"), SimulatedHost("h1")):
             await harness.until(lambda: harness.state("h1") == HostState.HEALTHY)
@@ -444,7 +444,7 @@ async def test_a_provisional_host_is_never_dialed() -> None:
 
 
 async def test_rejected_messages_are_counted_and_do_not_affect_others() -> None:
-    """1.2: unsigned, badly signed, stale and replayed messages are counted and ignored."""
+    """Unsigned, badly signed, stale and replayed messages are counted and ignored."""
     async with Nats() as server, running_discovery(server) as harness:
         speaker = SimulatedHost()
         harness.publisher.publish(f"smartgw.{CLUSTER}.host.h1.heartbeat", b"{}")
@@ -470,7 +470,7 @@ async def test_rejected_messages_are_counted_and_do_not_affect_others() -> None:
 async def test_prober_and_table_errors_do_not_stop_discovery(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """1.8: an exception for one host fails only that host's proof."""
+    """An exception for one host fails only that host's proof."""
     monkeypatch.setattr(listener_module, "RETRY_SECONDS", 0.05)
     async with Nats() as server, running_discovery(server) as harness:
         harness.prober.raises.add("h1")
@@ -493,7 +493,7 @@ async def test_prober_and_table_errors_do_not_stop_discovery(
 
 
 async def test_a_hanging_proof_releases_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """2.1: a proof times out whatever the prober is waiting for."""
+    """A proof times out whatever the prober is waiting for."""
     monkeypatch.setattr(listener_module, "VERIFICATION_TIMEOUT", 0.2)
     async with (
         Nats() as server,
@@ -506,7 +506,7 @@ async def test_a_hanging_proof_releases_its_slot(monkeypatch: pytest.MonkeyPatch
 
 
 async def test_suspect_is_challenged_at_once() -> None:
-    """3.7: a host that the data path could not reach is challenged at once."""
+    """A host that the data path could not reach is challenged at once."""
     async with (
         Nats() as server,
         running_discovery(server) as harness,
@@ -521,7 +521,7 @@ async def test_suspect_is_challenged_at_once() -> None:
 
 
 async def test_locally_dropped_heartbeats_do_not_count_as_missed() -> None:
-    """1.7: heartbeats that the gateway dropped do not count against the host."""
+    """Heartbeats that the gateway dropped do not count against the host."""
     async with Nats() as server, running_discovery(server) as harness:
         harness.publish(SimulatedHost())
         await harness.until(lambda: harness.state() == HostState.HEALTHY)
@@ -534,7 +534,7 @@ async def test_locally_dropped_heartbeats_do_not_count_as_missed() -> None:
 
 @pytest.mark.extended
 async def test_many_hosts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """1.8: 1,000 simultaneous hosts are verified 64 at a time, and changes arrive in batches."""
+    """1,000 simultaneous hosts are verified 64 at a time, and changes arrive in batches."""
     names = [f"h{number}" for number in range(1000)]
     async with (
         Nats() as server,
@@ -559,7 +559,7 @@ async def test_many_hosts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_hosts_with_many_apps_are_applied_one_at_a_time() -> None:
-    """1.8, 1.4: hosts with many apps are applied one at a time, and unenrolled hosts go first."""
+    """Hosts with many apps are applied one at a time, and unenrolled hosts go first."""
     names = [f"h{number}" for number in range(10)]
     trust, apps = FixedTrust(*names), tuple(f"app-{number}" for number in range(MANY_APPS))
     async with Nats() as server, running_discovery(server, trust, PoolSettings()) as harness:

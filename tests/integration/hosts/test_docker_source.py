@@ -1,4 +1,4 @@
-"""13.37: the Docker source follows real Docker and Podman engines."""
+"""The Docker source follows real Docker and Podman engines."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,4 +1,4 @@
-"""Tests for the write guard in the ASGI and aiohttp middleware (4.8)."""
+"""Tests for the write guard in the ASGI and aiohttp middleware."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ class Asgi:
 
 
 async def test_asgi_refuses_a_write() -> None:
-    """4.8: by default the SDK returns 421 with the owner and epoch, without calling the app."""
+    """By default the SDK returns 421 with the owner and epoch, without calling the app."""
     async with agent() as source:
         server = Asgi(source)
         status, fields, body = await server.request(REMOTE_APP)
@@ -124,7 +124,7 @@ async def test_asgi_refuses_a_write() -> None:
 
 
 async def test_asgi_flags_writes_when_the_owner_is_unknown() -> None:
-    """4.8: a host without a cluster list accepts the write and flags it."""
+    """A host without a cluster list accepts the write and flags it."""
     async with agent(listed=False) as source:
         server = Asgi(source)
         assert await server.request(REMOTE_APP) == (
@@ -136,7 +136,7 @@ async def test_asgi_flags_writes_when_the_owner_is_unknown() -> None:
 
 
 async def test_asgi_still_answers_challenges() -> None:
-    """2.1, 4.8: a challenge is a POST but does not count as a write."""
+    """A challenge is a POST but does not count as a write."""
     async with agent() as source:
         asked = new_challenge()
         status, fields, body = await Asgi(source).request(
@@ -147,7 +147,7 @@ async def test_asgi_still_answers_challenges() -> None:
 
 
 async def test_the_guard_is_configurable() -> None:
-    """4.8: the guard can be replaced or disabled, and a bare Responder has none."""
+    """The guard can be replaced or disabled, and a bare Responder has none."""
     async with agent() as source:
         assert (await Asgi(source, guard=False).request(REMOTE_APP))[0] == 200
         assert (await Asgi(responder()).request(REMOTE_APP))[0] == 200
@@ -160,7 +160,7 @@ async def test_the_guard_is_configurable() -> None:
 
 
 async def test_the_guard_can_be_called_directly() -> None:
-    """4.8: the write guard can be called directly for work that does not arrive over HTTP."""
+    """The write guard can be called directly for work that does not arrive over HTTP."""
     async with agent() as source:
         assert source.owner_of(REMOTE_APP) == "c2"
         assert source.guard.check(LOCAL_APP)
@@ -173,7 +173,7 @@ async def test_the_guard_can_be_called_directly() -> None:
 
 
 async def test_apps_that_are_announced_later() -> None:
-    """4.8: the guard uses the host's current list of apps."""
+    """The guard uses the host's current list of apps."""
     async with agent() as source:
         source.update(apps=[REMOTE_APP])
         ip_host_headers = [(b"host", b"10.0.0.5:9000")]
@@ -227,7 +227,7 @@ async def send_request(
 
 
 async def test_aiohttp_refuses_a_write() -> None:
-    """4.8: by default the SDK returns 421 with the owner and epoch, without calling the app."""
+    """By default the SDK returns 421 with the owner and epoch, without calling the app."""
     async with agent() as source, served(source) as (url, handled):
         assert_refused(*await send_request(url, REMOTE_APP))
         assert_refused(*await send_request(url, REMOTE_APP, "PUT", b"x" * 200_000))
@@ -240,7 +240,7 @@ async def test_aiohttp_refuses_a_write() -> None:
 
 
 async def test_aiohttp_flags_writes_when_the_owner_is_unknown() -> None:
-    """4.8: the write is accepted and flagged, unless the handler already sent the headers."""
+    """The write is accepted and flagged, unless the handler already sent the headers."""
     async with agent(listed=False) as source, served(source) as (url, _):
         assert await send_request(url, REMOTE_APP) == (200, "unknown: yes", b"app")
         assert (await send_request(f"{url}/moved", REMOTE_APP))[:2] == (302, "unknown: yes")

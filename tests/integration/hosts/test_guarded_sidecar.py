@@ -1,4 +1,4 @@
-"""The guard in the sidecar: a write for another cluster's app never reaches the app (4.8)."""
+"""The guard in the sidecar: a write for another cluster's app never reaches the app."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def assert_refused(response: RawResponse) -> None:
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "MKCOL", "post"])
 def test_a_write_is_refused(gateway: LiveValidator, method: str) -> None:
-    """4.8: a non-owner returns the SDK's 421 with the owner and epoch, without calling the app."""
+    """A non-owner returns the SDK's 421 with the owner and epoch, without calling the app."""
     with guarded_sidecar(gateway) as (app, running):
         assert_refused(send_request(running, head(REMOTE_APP, method, length=2), b"{}"))
         assert send_request(running, head(LOCAL_APP, method, length=2), b"{}").status == 200
@@ -83,7 +83,7 @@ def test_a_write_is_refused(gateway: LiveValidator, method: str) -> None:
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS"])
 def test_reads_pass(gateway: LiveValidator, method: str) -> None:
-    """4.8: the rule applies only to writes, so reads are served anywhere and are not flagged."""
+    """The rule applies only to writes, so reads are served anywhere and are not flagged."""
     with guarded_sidecar(gateway) as (app, running):
         response = send_request(running, head(REMOTE_APP, method), method=method)
         assert (response.status, response.header_values("x-smartgw-owner")) == (200, [])
@@ -91,7 +91,7 @@ def test_reads_pass(gateway: LiveValidator, method: str) -> None:
 
 
 def test_the_gateway_names_the_app(gateway: LiveValidator) -> None:
-    """4.8: X-Smartgw-App identifies the app when the hostname does not contain its label."""
+    """X-Smartgw-App identifies the app when the hostname does not contain its label."""
     with guarded_sidecar(gateway) as (app, running):
         assert_refused(send_request(running, head("shop", "POST", f"X-Smartgw-App: {REMOTE_APP}")))
         assert (
@@ -102,7 +102,7 @@ def test_the_gateway_names_the_app(gateway: LiveValidator) -> None:
 
 
 def test_the_connection_stays_usable(gateway: LiveValidator) -> None:
-    """4.8, RFC 9112 9.3: the body of a refused write is never read as a request."""
+    """RFC 9112 9.3: the body of a refused write is never read as a request."""
     smuggled = head(LOCAL_APP, "DELETE")
     with guarded_sidecar(gateway) as (app, running), running.connect() as client:
         for _ in range(2):
@@ -125,7 +125,7 @@ def test_the_connection_stays_usable(gateway: LiveValidator) -> None:
 
 
 def test_expect(gateway: LiveValidator) -> None:
-    """4.8, RFC 9110 10.1.1: a client that expects 100 gets the 421 and sends no body."""
+    """RFC 9110 10.1.1: a client that expects 100 gets the 421 and sends no body."""
     with guarded_sidecar(gateway) as (app, running), running.connect() as client:
         client.send(head(REMOTE_APP, "PUT", "Expect: 100-continue", length=1_000_000))
         response = client.read_response("PUT")
@@ -137,7 +137,7 @@ def test_expect(gateway: LiveValidator) -> None:
 
 
 def test_without_a_list_writes_are_flagged() -> None:
-    """4.8: a host without a cluster list accepts the write and flags it."""
+    """A host without a cluster list accepts the write and flags it."""
     with guarded_sidecar() as (app, running):
         response = send_request(running, head(REMOTE_APP))
         assert (response.status, response.header_values("x-smartgw-owner")) == (200, [])
@@ -151,7 +151,7 @@ def test_without_a_list_writes_are_flagged() -> None:
 
 
 def test_the_flag_is_added_alongside_other_sidecar_headers() -> None:
-    """4.8: the flag is also set on a reframed response that closes its connection."""
+    """The flag is also set on a reframed response that closes its connection."""
     with guarded_sidecar(script=respond_raw(b"HTTP/1.1 200 OK\r\n\r\nok", then_close=True)) as (
         _,
         running,
@@ -166,7 +166,7 @@ def test_the_flag_is_added_alongside_other_sidecar_headers() -> None:
 
 
 def test_an_app_cannot_set_the_owner_header(gateway: LiveValidator) -> None:
-    """4.8: only the SDK may set the header, so the sidecar does not trust the app's value."""
+    """Only the SDK may set the header, so the sidecar does not trust the app's value."""
     forged = b"x-smartgw-owner: c2; epoch=0\r\nX_Smartgw_Owner: c2\r\n"
     forged += b"X-Smartgw-Owner-Unknown: yes\r\n"
     app_response = b"HTTP/1.1 421 Misdirected\r\n" + forged + b"Content-Length: 0\r\n\r\n"
@@ -178,7 +178,7 @@ def test_an_app_cannot_set_the_owner_header(gateway: LiveValidator) -> None:
 
 
 def test_raw_relays_everything(gateway: LiveValidator) -> None:
-    """4.8: with --raw, the sidecar does not parse requests and therefore rejects none."""
+    """With --raw, the sidecar does not parse requests and therefore rejects none."""
     with guarded_sidecar(gateway, raw=True) as (app, running):
         response = send_request(running, head(REMOTE_APP))
         assert (response.status, response.header_values("x-smartgw-owner")) == (200, [])

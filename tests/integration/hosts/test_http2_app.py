@@ -18,7 +18,7 @@ from tests.support.tcp_servers import listening
 async def test_a_hung_app_leaks_no_connections(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """3.7: every failed attempt to reach the app closes its connection."""
+    """Every failed attempt to reach the app closes its connection."""
     monkeypatch.setattr(http2_app, "CONNECT_TIMEOUT", 0.01)
     ended = asyncio.Event()
 

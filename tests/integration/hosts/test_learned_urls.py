@@ -1,4 +1,4 @@
-"""A tunnel host does not trust a learned URL more than its configured ones (contract 13.13)."""
+"""A tunnel host does not trust a learned URL more than its configured ones."""
 
 import asyncio
 from pathlib import Path

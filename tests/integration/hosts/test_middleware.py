@@ -64,7 +64,7 @@ class AsgiServer:
 
 
 async def test_asgi_signs() -> None:
-    """2.1: a challenge is answered on the app's own port, and the app never sees it."""
+    """A challenge is answered on the app's own port, and the app never sees it."""
     host_challenge = new_challenge()
     body = challenge_body(host_challenge)
     server = AsgiServer()
@@ -89,7 +89,7 @@ async def test_asgi_signs() -> None:
     ],
 )
 async def test_asgi_leaves_the_rest_to_the_app(scope: Event) -> None:
-    """2.1: other spellings of the path, WebSockets and lifespan events pass through unchanged."""
+    """Other spellings of the path, WebSockets and lifespan events pass through unchanged."""
     server = AsgiServer()
     await server.request([b""], **scope)
     assert len(server.scopes) == 1
@@ -106,7 +106,7 @@ async def test_asgi_leaves_the_rest_to_the_app(scope: Event) -> None:
     ],
 )
 async def test_asgi_signs_only_challenges(scope: Event, expected: int) -> None:
-    """2.1: only a POST of exactly that raw target without Via or Forwarded is signed."""
+    """Only a POST of exactly that raw target without Via or Forwarded is signed."""
     server = AsgiServer()
     status, answer = await server.request([challenge_body(new_challenge())], **scope)
     assert status == expected
@@ -115,14 +115,14 @@ async def test_asgi_signs_only_challenges(scope: Event, expected: int) -> None:
 
 
 async def test_asgi_without_a_raw_path() -> None:
-    """2.1: if the server provides no raw path, the decoded path must match exactly."""
+    """If the server provides no raw path, the decoded path must match exactly."""
     host_challenge = new_challenge()
     status, answer = await AsgiServer().request([challenge_body(host_challenge)], raw_path=None)
     assert is_valid_proof(host_challenge, status, answer)
 
 
 async def test_asgi_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """2.1: an oversized body, a slow body or a disconnect blocks nothing."""
+    """An oversized body, a slow body or a disconnect blocks nothing."""
     monkeypatch.setattr(middleware, "BODY_TIMEOUT", 0.05)
     assert (await AsgiServer().request([b"x" * 4000] * 1000))[0] == 400
     assert (await AsgiServer().request([b"x" * 10_000_000]))[0] == 400
@@ -165,7 +165,7 @@ async def exchange(port: int, *parts: bytes, end: bool = False) -> tuple[int, by
 
 
 async def test_aiohttp_signs(port: int) -> None:
-    """2.1: challenges need no route, and all other requests reach the app."""
+    """Challenges need no route, and all other requests reach the app."""
     host_challenge = new_challenge()
     status, answer = await exchange(port, challenge.request(host_challenge))
     assert is_valid_proof(host_challenge, status, answer)
@@ -186,7 +186,7 @@ async def test_aiohttp_signs(port: int) -> None:
     ],
 )
 async def test_aiohttp_does_not_sign(port: int, old: bytes, new: bytes, expected: int) -> None:
-    """2.1: only a well-formed challenge for this host is signed."""
+    """Only a well-formed challenge for this host is signed."""
     request = challenge.request(new_challenge())
     assert old in request
     status, answer = await exchange(port, request.replace(old, new, 1))
@@ -195,7 +195,7 @@ async def test_aiohttp_does_not_sign(port: int, old: bytes, new: bytes, expected
 
 
 async def test_aiohttp_is_bounded(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """2.1: an oversized body is not read to the end, and a slow body times out."""
+    """An oversized body is not read to the end, and a slow body times out."""
     monkeypatch.setattr(middleware, "BODY_TIMEOUT", 0.05)
     head = b"POST " + PATH + b" HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n"
     assert (await exchange(port, head % 1_000_000, b"x" * 20_000))[0] == 400
@@ -203,7 +203,7 @@ async def test_aiohttp_is_bounded(port: int, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_aiohttp_is_imported_lazily() -> None:
-    """12: the SDK for backends needs no aiohttp until an aiohttp app asks for its middleware."""
+    """The SDK for backends needs no aiohttp until an aiohttp app asks for its middleware."""
     code = (
         "import sys; sys.modules['aiohttp'] = None; import smartgw_hosts.middleware,"
         "smartgw_hosts.sidecar.server"

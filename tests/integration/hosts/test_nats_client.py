@@ -278,7 +278,7 @@ async def test_a_denied_publish_is_logged_and_keeps_the_connection(
 
 
 def test_a_publish_on_a_broken_connection_raises_nothing() -> None:
-    """16.19: uvloop closes the socket before the read loop ends, and then refuses writes."""
+    """uvloop closes the socket before the read loop ends, and then refuses writes."""
 
     async def publish_on() -> None:
         async with Nats() as server, running_client(server.url) as (nats_client, _):
@@ -313,7 +313,7 @@ async def test_publishes_while_offline_are_never_replayed() -> None:
 
 
 async def test_a_slow_server_gets_a_longer_timeout() -> None:
-    """11.1: a server that 1,000 clients dial at once is slow, and redialing keeps it slow."""
+    """A server that 1,000 clients dial at once is slow, and redialing keeps it slow."""
     with Nats() as server, Relay(server.port) as relay:
         relay.delay = 0.3
         async with running_client(f"nats://127.0.0.1:{relay.port}", timeout=0.2) as (
@@ -393,7 +393,7 @@ async def test_the_client_reconnects_to_a_restarted_server(
 
 
 async def test_no_server_yet() -> None:
-    """11.2: the client starts without a server and connects when one appears."""
+    """The client starts without a server and connects when one appears."""
     server = Nats()
     try:
         async with running_client(server.url, up=False) as (nats_client, messages):
@@ -441,7 +441,7 @@ async def test_other_cluster_servers_are_discovered() -> None:
 
 
 async def test_malicious_messages_do_not_affect_others() -> None:
-    """1.2, 1.8: neither a non-UTF-8 subject nor a corrupt header block ends the read loop."""
+    """Neither a non-UTF-8 subject nor a corrupt header block ends the read loop."""
     async with Nats() as server, running_client(server.url) as (nats_client, messages):
         await raw_publish(
             server,
@@ -628,7 +628,7 @@ class SlowJob:
 
 
 async def test_the_before_hook_runs_ahead_of_each_batch() -> None:
-    """1.8: the hook runs before messages are read and before each batch is handled."""
+    """The hook runs before messages are read and before each batch is handled."""
     events: list[str] = []
     nats_client = NatsClient(
         ("nats://127.0.0.1:1",), name="before", before_batch=lambda: events.append("before")
@@ -663,7 +663,7 @@ async def test_the_before_hook_runs_ahead_of_each_batch() -> None:
 
 @pytest.mark.parametrize("hurry", [False, True])
 async def test_jobs_keep_their_order(hurry: bool) -> None:
-    """1.8: slow work runs on a thread while the loop is idle, and messages finish in order.
+    """Slow work runs on a thread while the loop is idle, and messages finish in order.
 
     Each message finishes before a ping that was sent after it returns.
     """
@@ -710,7 +710,7 @@ async def test_a_job_exception_affects_only_its_message(caplog: pytest.LogCaptur
 
 
 async def test_no_job_waits_for_the_thread() -> None:
-    """1.8: a thread that is starved, as it is when the loop never sleeps, blocks nothing."""
+    """A thread that is starved, as it is when the loop never sleeps, blocks nothing."""
     finished: list[bytes] = []
     stuck = threading.Event()
     loop_thread = threading.get_ident()
@@ -734,7 +734,7 @@ async def test_no_job_waits_for_the_thread() -> None:
 async def test_processing_continues_after_failures(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """1.7: neither a failing `before` hook nor a thread that cannot start stops the client."""
+    """Neither a failing `before` hook nor a thread that cannot start stops the client."""
     finished: list[bytes] = []
     fails = True
 
@@ -763,7 +763,7 @@ async def test_processing_continues_after_failures(
 
 
 async def test_a_burst_leaves_no_backlog_for_the_thread() -> None:
-    """1.8: memory stays bounded when thousands of jobs are processed without a pause."""
+    """Memory stays bounded when thousands of jobs are processed without a pause."""
     finished: list[bytes] = []
     nats_client = NatsClient(("nats://127.0.0.1:1",), name="jobs")
     peak = 0
@@ -803,7 +803,7 @@ async def test_jobs_stop_with_the_client() -> None:
 
 
 async def test_a_backlog_raises_the_priority_of_the_queue() -> None:
-    """1.8: a backlog that is long, large or old gets more time on the event loop."""
+    """A backlog that is long, large or old gets more time on the event loop."""
     nats_client = NatsClient(("nats://127.0.0.1:1",), name="press")
     nats_client.subscribe("t.>", lambda *_: None, limit=100)
     now = time.monotonic()
@@ -816,7 +816,7 @@ async def test_a_backlog_raises_the_priority_of_the_queue() -> None:
 
 
 async def test_all_parts_of_a_message_count_toward_the_limit() -> None:
-    """1.8: the queue is bounded whichever part of a message is large."""
+    """The queue is bounded whichever part of a message is large."""
     for subject, payload, reply, headers in (
         (b"t." + b"\xff" * 4_000, b"", b"", b""),
         (b"t.a", bytes(8_000), b"", b""),

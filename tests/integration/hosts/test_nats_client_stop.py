@@ -1,4 +1,4 @@
-"""11.1: a gateway stops on request, whatever state its NATS connection is in."""
+"""A gateway stops on request, whatever state its NATS connection is in."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from tests.support.servers import WAIT_TIMEOUT, free_port
 
 @pytest.mark.parametrize("steps", range(16))
 async def test_stop_ends_a_dial_at_any_step(steps: int) -> None:
-    """11.1: a cancellation that coincides with a refused connection is not lost."""
+    """A cancellation that coincides with a refused connection is not lost."""
     client = NatsClient([f"nats://127.0.0.1:{free_port()}"], name="test")
     await client.start()
     for _ in range(steps):

@@ -66,7 +66,7 @@ async def _until(names: CachingResolver, *addresses: str) -> None:
 
 
 async def test_cached_addresses_are_used_during_a_dns_outage(zone: Zone) -> None:
-    """2.5: an outage breaks nothing that works, and changes are picked up afterward."""
+    """An outage breaks nothing that works, and changes are picked up afterward."""
     names = CachingResolver(lookup=zone.lookup, lifetime=0)
     assert await _resolved(names, "app.test") == ("127.0.0.1",)
     zone.outage.set()
@@ -80,7 +80,7 @@ async def test_cached_addresses_are_used_during_a_dns_outage(zone: Zone) -> None
 
 
 async def test_one_hosts_lookups_do_not_block_others(zone: Zone) -> None:
-    """2.5: a host has at most two concurrent lookups, whatever it announces."""
+    """A host has at most two concurrent lookups, whatever it announces."""
     names = CachingResolver(threads=4, lookup=zone.lookup)
     greedy = [asyncio.create_task(names.resolve(f"lost{n}.test", "greedy")) for n in range(200)]
     assert await _resolved(names, "app.test", "modest") == ("127.0.0.1",)
@@ -96,7 +96,7 @@ async def test_one_hosts_lookups_do_not_block_others(zone: Zone) -> None:
 async def test_slow_owners_leave_half_of_the_threads_to_the_others(
     zone: Zone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """2.5: many hosts with unresolvable names cannot block other lookups either."""
+    """Many hosts with unresolvable names cannot block other lookups either."""
     monkeypatch.setattr(resolver, "SLOW_SECONDS", 0.05)
     short_lookup, long_lookup = stub(zone.server, zone.stopping, 0.2), zone.lookup
     names = CachingResolver(threads=8, lookup=lambda name: look_up(name))
@@ -116,7 +116,7 @@ async def test_slow_owners_leave_half_of_the_threads_to_the_others(
 
 
 async def test_a_verified_address_is_preferred_over_an_unverified_answer(zone: Zone) -> None:
-    """2.5: the last good address is used until a proof fails, not until DNS changes."""
+    """The last good address is used until a proof fails, not until DNS changes."""
     names = CachingResolver(lookup=zone.lookup)
     assert await names.resolve("app.test") == ("127.0.0.1",)
     names.accept("app.test", "127.0.0.1", proven=True)
@@ -131,7 +131,7 @@ async def test_a_verified_address_is_preferred_over_an_unverified_answer(zone: Z
 
 
 async def test_the_cache_is_bounded(zone: Zone, monkeypatch: pytest.MonkeyPatch) -> None:
-    """2.5: a host that keeps announcing new names does not evict other hosts' entries."""
+    """A host that keeps announcing new names does not evict other hosts' entries."""
     monkeypatch.setattr(resolver, "MAX_OWNERS", 2)
     names = CachingResolver(lookup=zone.lookup)
     await names.resolve("app.test", "modest")
@@ -146,7 +146,7 @@ async def test_the_cache_is_bounded(zone: Zone, monkeypatch: pytest.MonkeyPatch)
 
 
 async def test_names_without_an_address_are_refused(zone: Zone) -> None:
-    """2.5: an unresolvable name fails immediately with a descriptive error."""
+    """An unresolvable name fails immediately with a descriptive error."""
     names = CachingResolver(lookup=zone.lookup)
     for name in ("nobody.test", "nobody.test"):
         with pytest.raises(socket.gaierror, match="not known"):
@@ -156,7 +156,7 @@ async def test_names_without_an_address_are_refused(zone: Zone) -> None:
 
 
 async def test_addresses_and_the_names_of_this_machine_need_no_dns() -> None:
-    """2.5: an IP address is not looked up."""
+    """An IP address is not looked up."""
 
     def fails(name: str) -> tuple[str, ...]:
         raise AssertionError(name)
@@ -169,7 +169,7 @@ async def test_addresses_and_the_names_of_this_machine_need_no_dns() -> None:
 
 
 async def test_cached_addresses_are_shared_between_processes(zone: Zone) -> None:
-    """2.5, 11.1: a worker that starts during a DNS outage reaches the same hosts as the others."""
+    """A worker that starts during a DNS outage reaches the same hosts as the others."""
     zone.outage.set()
     names = CachingResolver(lookup=zone.lookup)
     names.learn("app.test", ("127.0.0.5",), "h1")
@@ -179,7 +179,7 @@ async def test_cached_addresses_are_shared_between_processes(zone: Zone) -> None
 
 
 async def test_a_connection_uses_the_first_address_that_accepts_it(zone: Zone) -> None:
-    """2.5: later connections start with the address that accepted the first connection."""
+    """Later connections start with the address that accepted the first connection."""
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.3", 0)
     port = server.sockets[0].getsockname()[1]
     zone.addresses["app.test."] = ["127.0.0.2", "127.0.0.3"]
@@ -196,7 +196,7 @@ async def test_a_connection_uses_the_first_address_that_accepts_it(zone: Zone) -
 async def test_a_host_finds_a_gateways_new_address_after_a_second(
     zone: Zone, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """13.6: a starting gateway waits only briefly, and the old addresses may still answer."""
+    """A starting gateway waits only briefly, and the old addresses may still answer."""
     clock = Mock()
     monkeypatch.setattr(resolver, "time", clock)
     monkeypatch.setattr(resolver, "REFRESH_SECONDS", 20.0)

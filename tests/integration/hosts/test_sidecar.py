@@ -40,7 +40,7 @@ def lines_of(answer: RawResponse) -> list[bytes]:
 
 
 def test_challenges_and_requests_on_one_connection() -> None:
-    """2.3: a challenge can be answered at any time on a connection that carries requests."""
+    """A challenge can be answered at any time on a connection that carries requests."""
     with app_with_sidecar() as (app, running), running.connect() as client:
         for _ in range(3):
             assert_answers_challenge(client)
@@ -61,7 +61,7 @@ def test_challenges_and_requests_on_one_connection() -> None:
     ],
 )
 def test_refused_challenges(old: bytes, new: bytes, status: int) -> None:
-    """2.1: only challenges for this host that come directly from a gateway are signed."""
+    """Only challenges for this host that come directly from a gateway are signed."""
     with app_with_sidecar() as (app, running), running.connect() as client:
         client.send(challenge.request(new_challenge()).replace(old, new, 1))
         answer = client.read_response("POST")
@@ -81,7 +81,7 @@ def test_refused_challenges(old: bytes, new: bytes, status: int) -> None:
     ],
 )
 def test_other_spellings_of_the_challenge_path_reach_the_app(target: bytes) -> None:
-    """2.1: a request is a challenge only if its raw target matches byte for byte."""
+    """A request is a challenge only if its raw target matches byte for byte."""
     with app_with_sidecar() as (app, running), running.connect() as client:
         client.send(challenge.request(new_challenge()).replace(PATH, target, 1))
         target = target.removeprefix(b"http://shop")  # the app gets its path
@@ -91,7 +91,7 @@ def test_other_spellings_of_the_challenge_path_reach_the_app(target: bytes) -> N
 
 @pytest.mark.parametrize("framing", ["length", "chunked"])
 def test_challenge_inside_a_body(framing: str) -> None:
-    """2.1: bytes that are framed as a body are never parsed as a challenge."""
+    """Bytes that are framed as a body are never parsed as a challenge."""
     smuggled = challenge.request(new_challenge())
     head = b"POST /a HTTP/1.1\r\nHost: shop\r\n"
     if framing == "length":
@@ -112,7 +112,7 @@ def test_challenge_inside_a_body(framing: str) -> None:
 
 
 def test_challenge_pipelined_after_a_request() -> None:
-    """2.1: a pipelined challenge is answered in order, after the app's response."""
+    """A pipelined challenge is answered in order, after the app's response."""
     host_challenge = new_challenge()
     with app_with_sidecar() as (app, running), running.connect() as client:
         client.send(GET, challenge.request(host_challenge), GET)
@@ -139,7 +139,7 @@ def test_challenge_pipelined_after_a_request() -> None:
     ],
 )
 def test_ambiguous_framing_is_rejected(extra: bytes) -> None:
-    """2.1: ambiguous framing closes the connection, so that it cannot smuggle a challenge."""
+    """Ambiguous framing closes the connection, so that it cannot smuggle a challenge."""
     with app_with_sidecar() as (app, running), running.connect() as client:
         client.send(
             b"POST /a HTTP/1.1\r\nHost: shop\r\n",
@@ -154,7 +154,7 @@ def test_ambiguous_framing_is_rejected(extra: bytes) -> None:
 
 
 def test_malformed_chunk_aborts_the_app() -> None:
-    """3.6: the app sees an aborted connection, never a truncated request that seems complete."""
+    """The app sees an aborted connection, never a truncated request that seems complete."""
     started = threading.Event()
     ends: list[bool] = []
 
@@ -177,7 +177,7 @@ def test_malformed_chunk_aborts_the_app() -> None:
 
 
 def test_head_and_challenge_bounds() -> None:
-    """3.11: request heads are bounded, and a challenge body is limited to 4 KiB."""
+    """Request heads are bounded, and a challenge body is limited to 4 KiB."""
     with app_with_sidecar() as (app, running):
         with running.connect() as client:
             client.send(b"GET / HTTP/1.1\r\nHost: s\r\nX: ", b"x" * 100_000)
@@ -195,7 +195,7 @@ def test_head_and_challenge_bounds() -> None:
 
 
 def test_messages_pass_byte_for_byte() -> None:
-    """3.5: the method, target, header order and duplicate headers are preserved both ways."""
+    """The method, target, header order and duplicate headers are preserved both ways."""
     request = [
         b"PurGe //a%2Fb%27;d/%2520/../?x=%21&y=a+b&& HTTP/1.1",
         b"X-A: 1",
@@ -229,7 +229,7 @@ def test_messages_pass_byte_for_byte() -> None:
 
 @pytest.mark.parametrize("version", ["1.1\r\nHost: b.example", "1.0"])
 def test_an_absolute_form_target(version: str) -> None:
-    """3.2, 3.5: the app gets the path and host from the URL, and all other headers unchanged."""
+    """The app gets the path and host from the URL, and all other headers unchanged."""
     with app_with_sidecar() as (app, sidecar), sidecar.connect() as client:
         client.send(
             f"GET http://a.example/x HTTP/{version}\r\nCookie: c\r\nX-D: e\r\n\r\n".encode()
@@ -241,7 +241,7 @@ def test_an_absolute_form_target(version: str) -> None:
 
 
 def test_hop_by_hop_headers_are_removed() -> None:
-    """3.5: only hop-by-hop headers and those listed in Connection are removed."""
+    """Only hop-by-hop headers and those listed in Connection are removed."""
     sent = (
         b"GET / HTTP/1.1\r\nHost: shop\r\nConnection: X-Own, close, Host, Content-Length\r\n"
         b"X-Own: 1\r\nKeep-Alive: 5\r\nProxy-Connection: x\r\nUpgrade: h2c\r\nX-Kept: 1\r\n"
@@ -263,7 +263,7 @@ def test_hop_by_hop_headers_are_removed() -> None:
 
 
 def test_chunked_both_ways_with_trailers() -> None:
-    """3.5: chunked bodies and trailers are relayed, except for framing headers in trailers."""
+    """Chunked bodies and trailers are relayed, except for framing headers in trailers."""
 
     def script(connection: Connection) -> None:
         request = connection.request()
@@ -288,7 +288,7 @@ def test_chunked_both_ways_with_trailers() -> None:
 
 
 def test_events_are_relayed_individually() -> None:
-    """3.6: data from the app reaches the client immediately."""
+    """Data from the app reaches the client immediately."""
     proceed = threading.Event()
 
     def handle(connection: Connection, request: Request) -> None:
@@ -305,7 +305,7 @@ def test_events_are_relayed_individually() -> None:
 
 
 def test_tcp_nodelay_is_set_on_an_inherited_socket() -> None:
-    """3.6: small writes are sent immediately, even on an inherited socket."""
+    """Small writes are sent immediately, even on an inherited socket."""
 
     async def inherited() -> int:
         with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -319,7 +319,7 @@ def test_tcp_nodelay_is_set_on_an_inherited_socket() -> None:
 
 
 def test_interim_responses() -> None:
-    """3.5: 1xx pass unchanged; 100 goes only to a client that sent Expect, and only once."""
+    """1xx pass unchanged; 100 goes only to a client that sent Expect, and only once."""
 
     def handle(connection: Connection, request: Request) -> None:
         connection.send(
@@ -352,7 +352,7 @@ def test_interim_responses() -> None:
     ],
 )
 def test_responses_without_a_body(method: str, raw: bytes) -> None:
-    """3.5: HEAD, 204 and 304 responses have no body, whatever their Content-Length."""
+    """HEAD, 204 and 304 responses have no body, whatever their Content-Length."""
     with app_with_sidecar(respond_raw(raw)) as (_, running), running.connect() as client:
         for _ in range(2):
             client.send(method.encode() + b" / HTTP/1.1\r\nHost: s\r\n\r\n")
@@ -361,7 +361,7 @@ def test_responses_without_a_body(method: str, raw: bytes) -> None:
 
 
 def test_a_sloppy_response_is_normalized() -> None:
-    """3.6: spaces before a colon and folded lines do not reach the gateway (RFC 9112 5)."""
+    """Spaces before a colon and folded lines do not reach the gateway (RFC 9112 5)."""
     raw = b"HTTP/1.1 200 OK\r\nX-A : 1\r\nX-B: a\r\n b\r\nContent-Length: 2\r\n\r\nok"
     with app_with_sidecar(respond_raw(raw)) as (_, running), running.connect() as client:
         client.send(b"GET / HTTP/1.1\r\nHost: s\r\n\r\n")
@@ -372,7 +372,7 @@ def test_a_sloppy_response_is_normalized() -> None:
 
 
 def test_app_that_closes_after_each_response() -> None:
-    """2.3: a verified gateway connection outlives the connections to the app."""
+    """A verified gateway connection outlives the connections to the app."""
 
     def script(connection: Connection) -> None:
         request = connection.request()
@@ -395,7 +395,7 @@ def test_app_that_closes_after_each_response() -> None:
 
 
 def test_http_1_0_client() -> None:
-    """3.5: an HTTP/1.0 client gets a close-delimited body instead of chunks."""
+    """An HTTP/1.0 client gets a close-delimited body instead of chunks."""
     raw = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"
     with app_with_sidecar(respond_raw(raw)) as (_, running), running.connect() as client:
         client.send(b"GET / HTTP/1.0\r\nHost: s\r\n\r\n")
@@ -404,7 +404,7 @@ def test_http_1_0_client() -> None:
 
 
 def test_app_connections_are_reused() -> None:
-    """3.7: idle connections are reused unless the app has closed them."""
+    """Idle connections are reused unless the app has closed them."""
     with app_with_sidecar() as (app, running):
         with running.connect() as client:
             for _ in range(5):
@@ -420,7 +420,7 @@ def test_app_connections_are_reused() -> None:
 
 
 def test_app_down(caplog: pytest.LogCaptureFixture) -> None:
-    """3.7: an unreachable app causes a 502 with a reason, and the connection stays usable.
+    """An unreachable app causes a 502 with a reason, and the connection stays usable.
 
     The response does not reveal the app's address. The outage and the recovery are each logged
     once.
@@ -455,7 +455,7 @@ def test_app_down(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_requests_are_never_retried() -> None:
-    """3.7: a partly sent request is never resent, even on a reused connection."""
+    """A partly sent request is never resent, even on a reused connection."""
     received: list[bytes] = []
 
     def script(connection: Connection) -> None:
@@ -496,7 +496,7 @@ def test_requests_are_never_retried() -> None:
     ],
 )
 def test_malformed_responses(raw: bytes) -> None:
-    """3.5: an ambiguously framed response becomes a 502, and the connection stays in sync."""
+    """An ambiguously framed response becomes a 502, and the connection stays in sync."""
     with (
         app_with_sidecar(respond_raw(raw, then_close=True)) as (_, running),
         running.connect() as client,
@@ -518,7 +518,7 @@ def test_malformed_responses(raw: bytes) -> None:
     ],
 )
 def test_truncated_responses_stay_truncated(raw: bytes, ending: str) -> None:
-    """3.6: the client can tell when the app was killed in the middle of a body."""
+    """The client can tell when the app was killed in the middle of a body."""
     started = threading.Event()
 
     def script(connection: Connection) -> None:
@@ -538,7 +538,7 @@ def test_truncated_responses_stay_truncated(raw: bytes, ending: str) -> None:
 
 
 def test_close_delimited_response_that_is_reset() -> None:
-    """3.6: a reset is not a valid end of a close-delimited response."""
+    """A reset is not a valid end of a close-delimited response."""
     started = threading.Event()
 
     def script(connection: Connection) -> None:
@@ -555,7 +555,7 @@ def test_close_delimited_response_that_is_reset() -> None:
 
 
 def test_extra_bytes_are_never_the_next_response() -> None:
-    """3.5: bytes after a response are discarded, and the app's connection is closed."""
+    """Bytes after a response are discarded, and the app's connection is closed."""
     raw = (
         b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok" + b"HTTP/1.1 200 OK\r\nX-Evil: 1\r\n\r\n"
     )
@@ -568,7 +568,7 @@ def test_extra_bytes_are_never_the_next_response() -> None:
 
 
 def test_client_disconnect() -> None:
-    """3.6: a client that disconnects cancels its request."""
+    """A client that disconnects cancels its request."""
     request_received, disconnected = threading.Event(), threading.Event()
 
     def handle(connection: Connection, request: Request) -> None:
@@ -605,7 +605,7 @@ def upload(client: Downstream, size: int) -> threading.Thread:
 
 @pytest.mark.parametrize("ending", ["fin", "reset"])
 def test_early_response(ending: str) -> None:
-    """3.6: an early final response (413 during an upload) reaches the client."""
+    """An early final response (413 during an upload) reaches the client."""
     size = 28 << 20
 
     def script(connection: Connection) -> None:
@@ -628,7 +628,7 @@ def test_early_response(ending: str) -> None:
 
 
 def test_early_response_to_expect() -> None:
-    """3.6: the connection closes, because a rejected client may or may not send the body."""
+    """The connection closes, because a rejected client may or may not send the body."""
     script = per_request(lambda connection, _: connection.reply(b"", "417 No"))
     with app_with_sidecar(script) as (_, running), running.connect() as client:
         client.send(
@@ -640,7 +640,7 @@ def test_early_response_to_expect() -> None:
 
 
 def test_response_before_the_request_is_complete() -> None:
-    """3.6: an app may respond early. Its connection is reused only if it read the full body."""
+    """An app may respond early. Its connection is reused only if it read the full body."""
 
     def script(connection: Connection) -> None:
         request = connection.head()
@@ -663,7 +663,7 @@ def test_response_before_the_request_is_complete() -> None:
 
 
 def test_upgrade() -> None:
-    """3.6: after a 101, bytes flow both ways, and a half-close leaves the other direction open."""
+    """After a 101, bytes flow both ways, and a half-close leaves the other direction open."""
 
     def script(connection: Connection) -> None:
         accept_websocket(connection, connection.head(), b"early")
@@ -690,7 +690,7 @@ def test_upgrade() -> None:
 
 
 def test_upgrade_cut_by_the_app() -> None:
-    """3.6: a reset of an upgraded stream is propagated as a reset."""
+    """A reset of an upgraded stream is propagated as a reset."""
 
     def script(connection: Connection) -> None:
         accept_websocket(connection, connection.head())
@@ -706,7 +706,7 @@ def test_upgrade_cut_by_the_app() -> None:
 
 
 def test_refused_upgrade() -> None:
-    """3.6: a 200 response to an upgrade is relayed normally and opens no tunnel."""
+    """A 200 response to an upgrade is relayed normally and opens no tunnel."""
     with app_with_sidecar() as (_, running), running.connect() as client:
         client.send(HANDSHAKE.format(hostname="shop").encode())
         assert client.read_response().status == 200
@@ -724,7 +724,7 @@ def peak_growth(work: Callable[[], None]) -> int:
 
 
 def test_large_bodies_are_streamed() -> None:
-    """3.6: memory stays bounded for 96 MiB each way, even when either reader stalls."""
+    """Memory stays bounded for 96 MiB each way, even when either reader stalls."""
     size = 96 << 20
     block = bytes(1 << 20)
 

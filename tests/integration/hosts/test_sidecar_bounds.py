@@ -30,7 +30,7 @@ SWITCHING_PROTOCOLS = (
 )
 @pytest.mark.parametrize("path", [b"/", challenge.PATH])
 def test_stalled_bodies_time_out(partial_body: bytes, path: bytes) -> None:
-    """3.11: a client cannot hold a connection by announcing a body and never sending it."""
+    """A client cannot hold a connection by announcing a body and never sending it."""
     with app_with_sidecar() as (_, running), running.connect() as client:
         client.send(
             b"POST %s HTTP/1.1\r\nHost: s\r\nContent-Length: 99\r\n\r\n" % path + partial_body
@@ -42,7 +42,7 @@ def test_stalled_bodies_time_out(partial_body: bytes, path: bytes) -> None:
 
 
 def test_a_slow_body_does_not_time_out() -> None:
-    """3.11: progress resets the timeout, and the app may take its time to respond."""
+    """Progress resets the timeout, and the app may take its time to respond."""
     finished = threading.Event()
 
     def respond_slowly(connection: Connection, request: Request) -> None:
@@ -63,7 +63,7 @@ def test_a_slow_body_does_not_time_out() -> None:
 
 
 def test_an_unread_response_times_out() -> None:
-    """3.11: a client cannot hold a connection by requesting a large body and not reading it."""
+    """A client cannot hold a connection by requesting a large body and not reading it."""
     script = per_request(lambda connection, _: connection.reply(bytes(64 << 20)))
     with app_with_sidecar(script) as (_, running), running.connect(receive_buffer=4096) as client:
         client.send(GET)
@@ -73,7 +73,7 @@ def test_an_unread_response_times_out() -> None:
 
 
 def test_idle_tunnels_are_closed() -> None:
-    """3.11: an idle tunnel is closed on both sides, while an active one stays open."""
+    """An idle tunnel is closed on both sides, while an active one stays open."""
     closed_event = threading.Event()
 
     def script(connection: Connection) -> None:
@@ -97,7 +97,7 @@ def test_idle_tunnels_are_closed() -> None:
 
 
 def test_a_connection_flood_cannot_lock_out_a_gateway() -> None:
-    """3.11: unchallenged connections get at most half of the slots, or a quarter per address.
+    """Unchallenged connections get at most half of the slots, or a quarter per address.
 
     Connections that send nothing are evicted.
     """
@@ -121,7 +121,7 @@ def test_a_connection_flood_cannot_lock_out_a_gateway() -> None:
 
 
 def test_bounded_connections() -> None:
-    """3.11: the number of connections is limited, and a freed slot is reused."""
+    """The number of connections is limited, and a freed slot is reused."""
     with app_with_sidecar(connections=2) as (_, running):
         first = running.connect()
         assert_answers_challenge(first)
@@ -138,7 +138,7 @@ def test_bounded_connections() -> None:
 
 
 def test_slow_request_heads_time_out() -> None:
-    """3.11: a late request head gets 408, and an idle connection is closed."""
+    """A late request head gets 408, and an idle connection is closed."""
     with app_with_sidecar() as (_, running), running.connect() as slow:
         slow.send(b"GET / HT")
         running.wait_for_deadline(HEAD_TIMEOUT)

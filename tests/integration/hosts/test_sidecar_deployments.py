@@ -1,4 +1,4 @@
-"""Tests that a host with several model servers routes each call by its deployment (13.18)."""
+"""Tests that a host with several model servers routes each call by its deployment."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def respond_with(name: bytes) -> Script:
 
 
 def test_a_call_reaches_the_server_of_its_deployment() -> None:
-    """13.18, 13.17: a deployment without a server uses the app, and ownership is not checked."""
+    """A deployment without a server uses the app, and ownership is not checked."""
     with ExitStack() as stack:
         apps = [Upstream(respond_with(name)) for name in (b"app", b"canary", b"others")]
         for app in apps:
@@ -53,6 +53,6 @@ def test_a_call_reaches_the_server_of_its_deployment() -> None:
     "text", ["http://a:1", "a b=http://a:1", "a=ftp://a:1", "a=b", ANY_DEPLOYMENT]
 )
 def test_servers_are_read_strictly(text: str) -> None:
-    """13.18: a server is either `ID=ADDRESS` or an address with an ID placeholder."""
+    """A server is either `ID=ADDRESS` or an address with an ID placeholder."""
     with pytest.raises(ValueError, match="must"):
         read_server(text)

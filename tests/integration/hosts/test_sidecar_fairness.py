@@ -64,7 +64,7 @@ def instrumented_sidecar(app: Upstream) -> Iterator[tuple[RunningSidecar, Iterat
 
 
 def test_empty_lines() -> None:
-    """3.11: one empty line before a request is tolerated (RFC 9112 2.2), but a flood is not."""
+    """One empty line before a request is tolerated (RFC 9112 2.2), but a flood is not."""
     app = Upstream(serve)
     with instrumented_sidecar(app) as (running, _):
         with running.connect() as client:
@@ -81,7 +81,7 @@ def test_empty_lines() -> None:
 
 
 def test_pipelined_challenges(monkeypatch: pytest.MonkeyPatch) -> None:
-    """3.11: one pipelined request is handled per loop iteration, and all are answered in order."""
+    """One pipelined request is handled per loop iteration, and all are answered in order."""
     with instrumented_sidecar(Upstream(serve)) as (running, iterations):
         counted = iterations.counting(replies.answer_challenge)
         monkeypatch.setattr(http, "answer_challenge", counted)
@@ -97,7 +97,7 @@ def test_pipelined_challenges(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("side", ["request", "answer"])
 def test_tiny_chunks(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
-    """3.11: a body of many tiny chunks is read across loop iterations and relayed unchanged."""
+    """A body of many tiny chunks is read across loop iterations and relayed unchanged."""
     count = 100_000
 
     def flood(connection: Connection) -> None:
@@ -125,7 +125,7 @@ def test_tiny_chunks(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
 
 
 def test_many_interim_responses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """3.11: a few interim responses are read per loop iteration, and all are relayed."""
+    """A few interim responses are read per loop iteration, and all are relayed."""
     count = 5_000
 
     def script(connection: Connection) -> None:
@@ -146,7 +146,7 @@ def test_many_interim_responses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_flood_before_close_is_fully_relayed() -> None:
-    """3.6: everything that the app sent before closing is relayed, however much it is."""
+    """Everything that the app sent before closing is relayed, however much it is."""
 
     def script(connection: Connection) -> None:
         connection.request()
@@ -162,7 +162,7 @@ def test_a_flood_before_close_is_fully_relayed() -> None:
 
 @pytest.mark.parametrize("size", [1, 255, 256, 8_192, 100_000])
 def test_feed_some(size: int) -> None:
-    """3.11: each call parses a limited number of chunks until the body is complete."""
+    """Each call parses a limited number of chunks until the body is complete."""
     times = max(300_000 // size, 1)
     data = b"HEAD" + chunk(b"x" * size) * times + last_chunk([b"a: b"]) + b"NEXT"
     body = ChunkedBody(HeadLimits())

@@ -54,7 +54,7 @@ def assert_echoed(client: Downstream, data: bytes) -> None:
 
 
 def test_challenge_then_bytes() -> None:
-    """12.4: the challenge that opens a connection is answered, then bytes pass unparsed."""
+    """The challenge that opens a connection is answered, then bytes pass unparsed."""
     with front() as (app, running), running.connect() as client:
         prove(client)
         assert app.accepted == 0
@@ -68,7 +68,7 @@ def test_challenge_then_bytes() -> None:
 
 @pytest.mark.parametrize("step", [1, 3, 50])
 def test_challenge_in_pieces(step: int) -> None:
-    """12.4: a challenge works however it is split into packets and whatever follows it."""
+    """A challenge works however it is split into packets and whatever follows it."""
     host_challenge = new_challenge()
     raw_request = challenge.request(host_challenge) + b"next"
     with front() as (_, running), running.connect() as client:
@@ -80,7 +80,7 @@ def test_challenge_in_pieces(step: int) -> None:
 
 
 def test_a_connection_without_a_challenge_is_relayed() -> None:
-    """12.4: a connection that does not open with a challenge is relayed from its first byte."""
+    """A connection that does not open with a challenge is relayed from its first byte."""
     raw_request = challenge.request(new_challenge())
     prefixes = [
         b"GET / HTTP/1.1\r\nHost: s\r\n\r\n" + raw_request,
@@ -105,7 +105,7 @@ def test_a_connection_without_a_challenge_is_relayed() -> None:
 
 
 def test_refused_challenge() -> None:
-    """2.1: a challenge that came through a gateway is refused here, and not relayed."""
+    """A challenge that came through a gateway is refused here, and not relayed."""
     with front() as (app, running), running.connect() as client:
         client.send(
             challenge.request(new_challenge()).replace(b"Accept", b"Via: 1.1 c1\r\nAccept", 1)
@@ -116,7 +116,7 @@ def test_refused_challenge() -> None:
 
 
 def test_half_close_by_the_app() -> None:
-    """12.4: the app can still receive data after it half-closes."""
+    """The app can still receive data after it half-closes."""
     received: list[bytes] = []
     finished = threading.Event()
 
@@ -139,7 +139,7 @@ def test_half_close_by_the_app() -> None:
 
 
 def test_resets_pass() -> None:
-    """12.4: a reset on either side is propagated to the other."""
+    """A reset on either side is propagated to the other."""
     started, ended = threading.Event(), threading.Event()
 
     def script(connection: Connection) -> None:
@@ -166,7 +166,7 @@ def test_resets_pass() -> None:
 
 
 def test_app_down() -> None:
-    """12.4: without an app, the challenge is still answered, and further data causes a reset."""
+    """Without an app, the challenge is still answered, and further data causes a reset."""
     app = Upstream(echo)
     app.close()
     with sidecar(app.port, raw=True) as running, running.connect() as client:
@@ -177,7 +177,7 @@ def test_app_down() -> None:
 
 
 def test_back_pressure() -> None:
-    """3.6: a side that stops reading blocks the sender after a bounded number of bytes."""
+    """A side that stops reading blocks the sender after a bounded number of bytes."""
     finished = threading.Event()
     with front(lambda connection: finished.wait(WAIT_TIMEOUT)) as (_, running):
         client = running.connect(timeout=0.3)
@@ -191,7 +191,7 @@ def test_back_pressure() -> None:
 
 
 def test_waiting_is_bounded() -> None:
-    """3.11: a connection that never sends anything is closed, while a relayed one stays open."""
+    """A connection that never sends anything is closed, while a relayed one stays open."""
     with front() as (_, running), running.connect() as silent, running.connect() as relayed:
         silent.send(b"POST /.well-known/")
         assert_echoed(relayed, b"x")
@@ -201,7 +201,7 @@ def test_waiting_is_bounded() -> None:
 
 
 def test_idle_tunnels_are_closed() -> None:
-    """3.11: an idle tunnel is closed with or without a challenge, while a busy one stays open."""
+    """An idle tunnel is closed with or without a challenge, while a busy one stays open."""
     with front() as (_, running), running.connect() as proven, running.connect() as other:
         prove(proven)
         for _ in range(6):
@@ -214,7 +214,7 @@ def test_idle_tunnels_are_closed() -> None:
 
 
 def test_a_connection_flood_cannot_lock_out_a_gateway() -> None:
-    """3.11: unchallenged tunnels from one address get at most a quarter of the slots."""
+    """Unchallenged tunnels from one address get at most a quarter of the slots."""
     with front(connections=8) as (_, running):
         flood_clients = []
         for number in range(4):
@@ -235,7 +235,7 @@ def test_a_connection_flood_cannot_lock_out_a_gateway() -> None:
 
 
 def test_stop() -> None:
-    """11.1: idle connections close immediately, and relayed ones are allowed to finish."""
+    """Idle connections close immediately, and relayed ones are allowed to finish."""
     with front() as (_, running), running.connect() as idle, running.connect() as relayed:
         prove(idle)
         assert_echoed(relayed, b"x")
@@ -250,7 +250,7 @@ def test_stop() -> None:
 
 
 def test_a_non_challenge_is_detected_as_early_as_possible() -> None:
-    """12.4: relaying starts at the first byte that rules out a challenge."""
+    """Relaying starts at the first byte that rules out a challenge."""
     raw_request = challenge.request(new_challenge())
     assert all(
         parse_initial_challenge(raw_request[:size]) is None for size in range(len(raw_request))

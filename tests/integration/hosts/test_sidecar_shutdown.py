@@ -20,7 +20,7 @@ from tests.support.upstreams import (
 
 
 def test_graceful_stop() -> None:
-    """11.1: stopping ends idle connections, finishes what is in flight and accepts no more."""
+    """Stopping ends idle connections, finishes what is in flight and accepts no more."""
     started, release = threading.Event(), threading.Event()
 
     def handle(connection: Connection, request: Request) -> None:
@@ -50,7 +50,7 @@ def test_graceful_stop() -> None:
 
 
 def test_stop_aborts_requests_after_the_timeout() -> None:
-    """11.1: requests that are still in flight after the grace period are aborted."""
+    """Requests that are still in flight after the grace period are aborted."""
     started, release = threading.Event(), threading.Event()
 
     def never_respond(connection: Connection, request: Request) -> None:
@@ -69,7 +69,7 @@ def test_stop_aborts_requests_after_the_timeout() -> None:
 
 
 def test_port_is_taken() -> None:
-    """11.5: a port that cannot be bound is a startup error."""
+    """A port that cannot be bound is a startup error."""
     with app_with_sidecar() as (_, running):
         second = Sidecar(responder(), ("127.0.0.1", running.port), ("127.0.0.1", 1))
         with pytest.raises(OSError, match="in use"):
@@ -78,7 +78,7 @@ def test_port_is_taken() -> None:
 
 @pytest.mark.parametrize("iterations", range(6))
 async def test_stopping_closes_a_connection_that_is_being_accepted(iterations: int) -> None:
-    """11.1: an accept takes several event loop iterations, and the sidecar may stop in any."""
+    """An accept takes several event loop iterations, and the sidecar may stop in any."""
     sidecar = Sidecar(responder(), ("127.0.0.1", 0), ("127.0.0.1", 1))
     await sidecar.start()
     with socket.create_connection(("127.0.0.1", sidecar.port)) as client:

@@ -37,7 +37,7 @@ def on_loop(running: RunningSidecar, function: Callable[[], object]) -> object:
 
 @pytest.mark.parametrize("raw", [False, True])
 def test_the_agent_is_notified_when_the_app_stops_and_returns(raw: bool) -> None:
-    """3.7: the sidecar reports when its app stops and resumes accepting connections."""
+    """The sidecar reports when its app stops and resumes accepting connections."""
     reports: Queue[bool] = Queue()
     app = Upstream(serve)
     app.refuse()
@@ -62,7 +62,7 @@ def test_the_agent_is_notified_when_the_app_stops_and_returns(raw: bool) -> None
 
 
 def test_an_app_outage_is_detected_without_traffic(monkeypatch: pytest.MonkeyPatch) -> None:
-    """3.7: the status shows the outage even though no request has failed."""
+    """The status shows the outage even though no request has failed."""
     monkeypatch.setattr("smartgw_hosts.sidecar.upstream.CONNECT_PROBE_INTERVAL", 0.05)
     reports: Queue[bool] = Queue()
     app = Upstream(serve)
@@ -73,7 +73,7 @@ def test_an_app_outage_is_detected_without_traffic(monkeypatch: pytest.MonkeyPat
 
 
 def test_an_app_that_does_not_speak_http2() -> None:
-    """3.7, 3.13: a sidecar that announces HTTP/2 reports whether its app supports it."""
+    """A sidecar that announces HTTP/2 reports whether its app supports it."""
     reports: Queue[bool] = Queue()
     responses = [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\0\0\0\4\0\0\0\0\0"]
 
@@ -95,7 +95,7 @@ def test_an_app_that_does_not_speak_http2() -> None:
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "POST"])
 def test_a_raw_sidecar_reports_that_nothing_was_sent(method: str) -> None:
-    """3.7: without an app, a raw sidecar sends the gateway an HTTP error that says so."""
+    """Without an app, a raw sidecar sends the gateway an HTTP error that says so."""
     app = Upstream(serve)
     app.close()
     body = b"" if method != "POST" else bytes(300_000)
@@ -133,7 +133,7 @@ def reset(connection: Connection, request: Request) -> None:
     ],
 )
 def test_sidecar_errors_are_marked(script: object, reason: str, field: str) -> None:
-    """3.7, 4.7: a gateway can distinguish sidecar errors from app responses and see what
+    """A gateway can distinguish sidecar errors from app responses and see what
     was sent.
     """
     app = Upstream(script or serve)  # type: ignore[arg-type]
@@ -157,7 +157,7 @@ def test_sidecar_errors_are_marked(script: object, reason: str, field: str) -> N
     ],
 )
 def test_a_read_request_that_an_exiting_app_left_unread(head: bytes, sent: str) -> None:
-    """3.7: a request is reported as unsent only if another host can safely retry it.
+    """A request is reported as unsent only if another host can safely retry it.
 
     A reset is not sufficient proof for a write or for a request with a body.
     """
@@ -170,7 +170,7 @@ def test_a_read_request_that_an_exiting_app_left_unread(head: bytes, sent: str) 
 
 
 def test_an_app_cannot_claim_that_nothing_was_sent() -> None:
-    """3.5, 3.7: only the sidecar may set the header, so the app's copy is removed."""
+    """Only the sidecar may set the header, so the app's copy is removed."""
     forged = b"HTTP/1.1 502 No\r\nX-Smartgw-Answer: " + NOT_SENT.encode()
     app = Upstream(respond_raw(forged + b"\r\nContent-Length: 2\r\n\r\nno"))
     with sidecar(app.port) as running, running.connect() as client:
@@ -181,7 +181,7 @@ def test_an_app_cannot_claim_that_nothing_was_sent() -> None:
 
 
 def test_a_pooled_connection_that_the_app_closed_is_not_used() -> None:
-    """3.7: an unsent request is not lost when the app exits."""
+    """An unsent request is not lost when the app exits."""
     ended = threading.Event()
 
     def script(connection: Connection) -> None:

@@ -1,4 +1,4 @@
-"""12.10: the behavior that depends on the operating system.
+"""The behavior that depends on the operating system.
 
 CI also runs this file on macOS and Windows, so it uses neither conftest.py nor tests/support.
 """

@@ -53,7 +53,7 @@ def tunnel(upstream: Upstream) -> Iterator[Http2Client]:
 
 
 def test_requests_reach_the_app(tunnel: Http2Client, upstream: Upstream) -> None:
-    """13.2: each stream is one request to the app, with a body of any length."""
+    """Each stream is one request to the app, with a body of any length."""
     assert tunnel.read_response(tunnel.request("/a?b=%2F")).body == b"GET 0"
     assert upstream.requests[-1].raw_target == b"/a?b=%2F"
     assert upstream.requests[-1].header("host") == APP
@@ -64,7 +64,7 @@ def test_requests_reach_the_app(tunnel: Http2Client, upstream: Upstream) -> None
 
 
 def test_interim_responses_and_trailers_are_relayed(tunnel: Http2Client) -> None:
-    """13.9, 3.5: 1xx responses and trailers behave as they do for a direct host."""
+    """1xx responses and trailers behave as they do for a direct host."""
     stream = tunnel.read_response(tunnel.request("/trailers"))
     assert [dict(head)[b":status"] for head in stream.interim] == [b"103"]
     assert stream.body == b"ok"
@@ -72,7 +72,7 @@ def test_interim_responses_and_trailers_are_relayed(tunnel: Http2Client) -> None
 
 
 def test_an_early_response_ends_the_upload(tunnel: Http2Client) -> None:
-    """3.6: a response during an upload is delivered, and the rest of the body is canceled."""
+    """A response during an upload is delivered, and the rest of the body is canceled."""
     number = tunnel.request("/early", "POST", body=b"x", end=False)
     stream = tunnel.read_response(number)
     assert stream.status == 413
@@ -80,7 +80,7 @@ def test_an_early_response_ends_the_upload(tunnel: Http2Client) -> None:
 
 
 def test_a_websocket_is_relayed(tunnel: Http2Client) -> None:
-    """13.10: WebSockets use RFC 8441."""
+    """WebSockets use RFC 8441."""
     tunnel.receive_until(lambda: tunnel.h2.remote_settings.enable_connect_protocol)
     number = tunnel.request("/ws", "CONNECT", (":protocol", "websocket"), end=False)
     stream = tunnel.streams[number]
@@ -94,7 +94,7 @@ def test_a_websocket_is_relayed(tunnel: Http2Client) -> None:
 
 
 def test_a_half_closed_relay_delivers_its_last_bytes() -> None:
-    """13.10: data that arrives together with the end of the stream still reaches the app."""
+    """Data that arrives together with the end of the stream still reaches the app."""
     gateway = FakeTunnelGateway()
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
@@ -122,7 +122,7 @@ def test_a_half_closed_relay_delivers_its_last_bytes() -> None:
 def test_many_clients_that_leave_do_not_end_the_tunnel(
     tunnel: Http2Client, upstream: Upstream
 ) -> None:
-    """13.10: the tunnel survives any number of aborted requests, and the app sees each abort."""
+    """The tunnel survives any number of aborted requests, and the app sees each abort."""
     for _ in range(1_500):
         number = tunnel.request("/", "POST", body=b"x", end=False)
         tunnel.h2.reset_stream(number, 8)
@@ -131,7 +131,7 @@ def test_many_clients_that_leave_do_not_end_the_tunnel(
 
 
 def test_a_host_redials_after_a_non_http_response(upstream: Upstream) -> None:
-    """13.7: the host reconnects even if another server briefly occupies the address."""
+    """The host reconnects even if another server briefly occupies the address."""
     gateway = FakeTunnelGateway()
     with run_tunnel_host(gateway, upstream.port):
         other = AcceptedConnection(gateway.listener.accept()[0])
@@ -143,7 +143,7 @@ def test_a_host_redials_after_a_non_http_response(upstream: Upstream) -> None:
 
 
 def test_a_stopping_host_finishes_its_requests(upstream: Upstream) -> None:
-    """13.11: the host sends GOAWAY, finishes the requests in flight and then closes."""
+    """The host sends GOAWAY, finishes the requests in flight and then closes."""
     gateway = FakeTunnelGateway()
     with run_tunnel_host(gateway, upstream.port) as end, gateway.tunnel() as client:
         number = client.request("/", "POST", body=b"x", end=False)
@@ -155,7 +155,7 @@ def test_a_stopping_host_finishes_its_requests(upstream: Upstream) -> None:
 
 
 def test_a_host_reports_that_its_app_is_down() -> None:
-    """3.7, 13.2: readiness is fixed per tunnel, so the host replaces the tunnel with a new one."""
+    """Readiness is fixed per tunnel, so the host replaces the tunnel with a new one."""
     gateway = FakeTunnelGateway()
     with (
         closing(Upstream(app)) as upstream,
@@ -177,7 +177,7 @@ def test_a_host_reports_that_its_app_is_down() -> None:
 
 
 def test_a_host_stops_when_a_newer_process_runs(upstream: Upstream) -> None:
-    """13.3: the host reports that it was superseded and does not redial."""
+    """The host reports that it was superseded and does not redial."""
     gateway = FakeTunnelGateway()
     with run_tunnel_host(gateway, upstream.port, superseded=True):
         accepted, _ = gateway.admit()

@@ -1,4 +1,4 @@
-"""12.4: the upstream options of a host, against real servers."""
+"""The upstream options of a host, against real servers."""
 
 from __future__ import annotations
 
@@ -320,7 +320,7 @@ def test_options_that_cannot_be_honored_are_rejected(
 def test_an_early_response_survives_a_failed_upload(
     tls_app: TlsServer, scheme: str, run: Any
 ) -> None:
-    """3.6: the app responds and closes, and the host writes more before it reads the response."""
+    """The app responds and closes, and the host writes more before it reads the response."""
     closed = threading.Event()
 
     def reject(connection: Connection) -> None:
@@ -402,7 +402,7 @@ def test_only_an_intact_tls_response_is_complete(tls_app: TlsServer, ending: str
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_reads_are_small_while_buffers_are_tight(tls_app: TlsServer, scheme: str, run: Any) -> None:
-    """13.10: this also holds after an upgrade has given the connection to another protocol."""
+    """This also holds after an upgrade has given the connection to another protocol."""
     body = os.urandom(2_000_000)
 
     def respond(connection: Connection) -> None:
@@ -433,7 +433,7 @@ def test_reads_are_small_while_buffers_are_tight(tls_app: TlsServer, scheme: str
 async def test_a_restarted_app_does_not_wait_for_its_next_health_check(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """5.7: requests may be waiting for the app."""
+    """Requests may be waiting for the app."""
     monkeypatch.setattr(upstream, "CHECK_INTERVAL", 3_600)
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -64,7 +64,7 @@ def rejects_remote_app(guard: WriteGuard) -> bool:
 
 
 async def test_a_write_is_refused_by_the_gateways_list() -> None:
-    """4.8: the list comes from the cluster's gateway, and a non-owner rejects writes."""
+    """The list comes from the cluster's gateway, and a non-owner rejects writes."""
     async with validator() as gateway:
         gateway.response = LIST_RESPONSE
         async with running_guard(gateway.url) as guard:
@@ -83,7 +83,7 @@ async def test_a_write_is_refused_by_the_gateways_list() -> None:
 
 
 async def test_without_gateways_all_writes_are_accepted() -> None:
-    """4.8: a host without a cluster list accepts the write and flags it."""
+    """A host without a cluster list accepts the write and flags it."""
     async with running_guard() as guard:
         assert guard.check(REMOTE_APP) is False
         assert guard.owner_of(REMOTE_APP) is None
@@ -92,7 +92,7 @@ async def test_without_gateways_all_writes_are_accepted() -> None:
 
 
 async def test_the_first_gateway_with_a_list_is_used() -> None:
-    """4.3: gateways are tried in the configured order, and lists are never merged."""
+    """Gateways are tried in the configured order, and lists are never merged."""
     async with validator() as first, validator() as second:
         first.response = http_response(b"<html>")
         second.response = LIST_RESPONSE
@@ -105,7 +105,7 @@ async def test_the_first_gateway_with_a_list_is_used() -> None:
 
 
 async def test_a_starting_gateway_does_not_override_one_with_a_list() -> None:
-    """4.4: one gateway that has no list yet does not make the owner unknown."""
+    """One gateway that has no list yet does not make the owner unknown."""
     async with validator() as first, validator() as second:
         first.response = UNKNOWN_RESPONSE
         second.response = LIST_RESPONSE
@@ -117,7 +117,7 @@ async def test_a_starting_gateway_does_not_override_one_with_a_list() -> None:
 
 
 async def test_the_owner_is_unknown_when_the_gateways_say_so() -> None:
-    """4.4, 4.8: once the gateways know no owners and serve locally, the host accepts writes."""
+    """Once the gateways know no owners and serve locally, the host accepts writes."""
     async with validator() as gateway:
         gateway.response = LIST_RESPONSE
         async with running_guard(gateway.url) as guard:
@@ -134,7 +134,7 @@ async def test_the_owner_is_unknown_when_the_gateways_say_so() -> None:
 
 @pytest.mark.parametrize("outage", ["refuses", "hangs", "talks nonsense"])
 async def test_grace(outage: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """4.4: without a gateway, the last list is used for a grace period, then writes
+    """Without a gateway, the last list is used for a grace period, then writes
     are accepted.
     """
     monkeypatch.setattr(rules, "LIST_GRACE_SECONDS", 0.5)
@@ -157,7 +157,7 @@ async def test_grace(outage: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_a_list_that_is_too_old() -> None:
-    """4.4: a list expires on the host no later than it does on the gateway."""
+    """A list expires on the host no later than it does on the gateway."""
     async with validator() as gateway:
         gateway.response = http_response(list_text(*IDS), 200, "Age: 30")
         async with running_guard(gateway.url) as guard:
@@ -166,7 +166,7 @@ async def test_a_list_that_is_too_old() -> None:
 
 
 async def test_a_rejected_write_triggers_a_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
-    """4.6, 4.8: the sender may have a newer list, so the host polls immediately."""
+    """The sender may have a newer list, so the host polls immediately."""
     monkeypatch.setattr(write_guard, "POLL_INTERVAL", 3600.0)
     async with validator() as gateway:
         gateway.response = LIST_RESPONSE
@@ -180,7 +180,7 @@ async def test_a_rejected_write_triggers_a_refresh(monkeypatch: pytest.MonkeyPat
 async def test_polling_continues_after_an_internal_error(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """4.8: the error is logged, and the next poll tries again."""
+    """The error is logged, and the next poll tries again."""
     async with validator() as gateway:
         gateway.response = LIST_RESPONSE
 
@@ -197,7 +197,7 @@ async def test_polling_continues_after_an_internal_error(
 
 
 async def test_log_messages_are_rate_limited(caplog: pytest.LogCaptureFixture) -> None:
-    """4.8: the list, rejected writes and flagged writes are each logged at most once a minute."""
+    """The list, rejected writes and flagged writes are each logged at most once a minute."""
     caplog.set_level(logging.INFO, "smartgw_hosts.write_guard")
     async with validator() as gateway:
         gateway.response = b""
@@ -223,6 +223,6 @@ async def test_log_messages_are_rate_limited(caplog: pytest.LogCaptureFixture) -
 
 @pytest.mark.parametrize("url", ["10.0.0.1:80", "ftp://x", "http://a/b", "http://a b", ""])
 def test_a_bad_url(url: str) -> None:
-    """4.8: an invalid gateway URL is rejected when the host is created."""
+    """An invalid gateway URL is rejected when the host is created."""
     with pytest.raises(ValueError, match=r"gateway '.*' (must|has)"):
         WriteGuard("c1", tuple, [url])

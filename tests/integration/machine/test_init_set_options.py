@@ -1,4 +1,4 @@
-"""11.5: `smartgw init --set` while the shared state is briefly unavailable."""
+"""`smartgw init --set` while the shared state is briefly unavailable."""
 
 import json
 from pathlib import Path

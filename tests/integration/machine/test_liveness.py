@@ -1,4 +1,4 @@
-"""Tells a hung server from one that is slow or still starting (contract 18.2)."""
+"""Tells a hung server from one that is slow or still starting."""
 
 import asyncio
 import signal

@@ -250,7 +250,7 @@ async def test_five_machines_survive_the_loss_of_two(
 
 
 async def test_silent_routes_are_closed(site: NatsInstallation, first: NatsMachine) -> None:
-    """20.4: a dead route does not linger for 90 seconds and block its replacement."""
+    """A dead route does not linger for 90 seconds and block its replacement."""
     second = await site.join("b")
     second.freeze()
     log = first.directory.root / "nats.log"

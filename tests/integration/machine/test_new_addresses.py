@@ -1,4 +1,4 @@
-"""The files and decisions behind a change of address (contract 18.70 to 18.72)."""
+"""The files and decisions behind a change of address."""
 
 import argparse
 import tomllib

@@ -1,4 +1,4 @@
-"""The supervisor's child processes, logs and unit file (contract 18.2)."""
+"""The supervisor's child processes, logs and unit file."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""18.38: other machines cannot block the query that precedes a start."""
+"""Other machines cannot block the query that precedes a start."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""A new machine's configuration and preflight checks (contract 18.10, 18.11)."""
+"""A new machine's configuration and preflight checks."""
 
 import json
 import os

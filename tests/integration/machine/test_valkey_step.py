@@ -1,4 +1,4 @@
-"""The Valkey step with real servers and the gateway's own budget client (contract 18.50)."""
+"""The Valkey step with real servers and the gateway's own budget client."""
 
 import asyncio
 import contextlib

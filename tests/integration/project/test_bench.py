@@ -85,13 +85,13 @@ ERRORS = """\
 
 @pytest.mark.parametrize(("middle", "errors"), [("", 0), (ERRORS, 27)])
 def test_wrk_output_is_parsed(middle: str, errors: int) -> None:
-    """12.7: the result has the rate, p50, p99 and error count."""
+    """The result has the rate, p50, p99 and error count."""
     assert parse_wrk(WRK + middle + TOTALS) == Result(54321, 27160.5, 850.0, 4250.0, errors)
 
 
 @pytest.mark.parametrize("text", ["", "unable to connect to 127.0.0.1:1", WRK, TOTALS])
 def test_incomplete_output_is_an_error(text: str) -> None:
-    """12.7: missing values are never invented."""
+    """Missing values are never invented."""
     with pytest.raises(LoadFailed):
         parse_wrk(text)
 
@@ -101,19 +101,19 @@ def test_incomplete_output_is_an_error(text: str) -> None:
     [("71.00us", 71.0), ("1.20ms", 1200.0), ("2.00s", 2e6), ("1.50m", 90e6), ("1.00h", 3.6e9)],
 )
 def test_wrk_durations_are_parsed(text: str, value: float) -> None:
-    """12.7: durations are converted to microseconds from any unit."""
+    """Durations are converted to microseconds from any unit."""
     assert microseconds(text) == value
 
 
 @pytest.mark.parametrize("text", ["", "71", "us", "1.2 ms", "-nan"])
 def test_an_invalid_duration_is_rejected(text: str) -> None:
-    """12.7: missing values are never invented."""
+    """Missing values are never invented."""
     with pytest.raises(LoadFailed):
         microseconds(text)
 
 
 def test_the_websocket_clients_result_is_read_back() -> None:
-    """12.7: the WebSocket client reports the same values as wrk."""
+    """The WebSocket client reports the same values as wrk."""
     result = Result(10, 5.0, 1.5, 2.5, 0)
     assert read_result(write_result(result)) == result
     for text in ("", "{}", "[1]", "no upgrade"):
@@ -139,7 +139,7 @@ def samples(*values: tuple[float, float]) -> list[Sample]:
 def test_noisy_samples_are_discarded(
     values: Sequence[tuple[float, float]], cpu: float, counted: int, discarded: int, noisy: bool
 ) -> None:
-    """12.7: results are medians. Samples taken on a busy machine are discarded and counted."""
+    """Results are medians. Samples taken on a busy machine are discarded and counted."""
     result = row("get-1k-c1", "nginx", samples(*values))
     actual = (result.cpu_us, result.samples, result.discarded, result.noisy)
     assert actual == (cpu, counted, discarded, noisy)
@@ -149,7 +149,7 @@ def test_noisy_samples_are_discarded(
 
 
 def test_stolen_time_counts_as_busy() -> None:
-    """12.7: CPU time that the hypervisor steals was not available to the benchmark."""
+    """CPU time that the hypervisor steals was not available to the benchmark."""
     stat = "cpu  100 0 50 9999 800 1 2 47 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n"
     assert busy_seconds(stat) == pytest.approx(2.0)
 
@@ -167,7 +167,7 @@ ROWS = [
 
 
 def test_ratios_are_against_the_best_variant() -> None:
-    """12.7: ratios are relative to the best nginx variant and to Caddy."""
+    """Ratios are relative to the best nginx variant and to Caddy."""
     text = report.case_table(ROWS, "get-1k-c1")
     smartgw_row = next(line for line in text.splitlines() if line.startswith("| smartgw"))
     assert [cell.strip() for cell in smartgw_row.split("|")][4:6] == ["1.50", "0.30"]
@@ -177,14 +177,14 @@ def test_ratios_are_against_the_best_variant() -> None:
 
 
 def test_the_overview_has_a_line_for_each_case() -> None:
-    """12.7: tables show ratios and leave unmeasured cells empty."""
+    """Tables show ratios and leave unmeasured cells empty."""
     lines = report.overview(ROWS).splitlines()
     assert lines[2] == "| get-1k-c1 | 16.0 | 80.0 | 24.0 | 1.50 |  |  |  | 0.30 |"
     assert lines[4] == "| get-1k-c32 |  |  | 25.0 |  |  |  |  |  |"
 
 
 def test_the_json_has_the_fields_in_the_contract() -> None:
-    """12.7: the JSON output describes the machine and has the row fields in the contract."""
+    """The JSON output describes the machine and has the row fields in the contract."""
     results = report.results({"cores": "2"}, ROWS)
     rows = results["rows"]
     assert results["machine"] == {"cores": "2"}
@@ -194,7 +194,7 @@ def test_the_json_has_the_fields_in_the_contract() -> None:
 
 
 def test_only_what_is_between_the_markers_is_replaced() -> None:
-    """12.7: the command generates the tables in the docs."""
+    """The command generates the tables in the docs."""
     page = f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n"
     fresh = report.replace_section(page, "new\n")
     assert fresh == f"before\n{report.BEGIN}\n\nnew\n\n{report.END}\nafter\n"
@@ -206,7 +206,7 @@ def test_only_what_is_between_the_markers_is_replaced() -> None:
 def test_a_failure_loses_only_its_own_sample(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.7: a proxy that is down or fails once does not end the run."""
+    """A proxy that is down or fails once does not end the run."""
     steady, flaky, down = (Mock(case=CASES[0]) for _ in range(3))
     outcomes: list[LoadFailed | Sample] = [LoadFailed("stalled"), *samples((20, 0.0), (20, 0.0))]
     flaky_results = iter(outcomes)
@@ -242,7 +242,7 @@ def test_progress_is_printed_without_a_terminal(capsys: pytest.CaptureFixture[st
 
 @pytest.mark.needs("wrk")
 async def test_wrk_sends_different_headers_in_every_varied_request() -> None:
-    """12.7: URLs and header blocks never repeat, and requests come from many addresses."""
+    """URLs and header blocks never repeat, and requests come from many addresses."""
     (case,) = (case for case in CASES if case.name == VARIED)
     request_count = 5_000
     received: asyncio.Future[list[bytes]] = asyncio.get_running_loop().create_future()
@@ -272,7 +272,7 @@ async def test_wrk_sends_different_headers_in_every_varied_request() -> None:
 
 @pytest.mark.needs("nginx")
 def test_the_upstream_varies_every_response(tmp_path: Path) -> None:
-    """12.7: the ETag, request ID, cookie and body length change."""
+    """The ETag, request ID, cookie and body length change."""
     port = free_port()
     command = nginx_command(tmp_path, upstream_conf(tmp_path, port, signer=free_port()))
     responses = []
@@ -301,7 +301,7 @@ def test_the_upstream_varies_every_response(tmp_path: Path) -> None:
 
 
 def test_the_history_has_one_column_for_each_release() -> None:
-    """12.7: a second run of a release replaces its first, and earlier releases stay."""
+    """A second run of a release replaces its first, and earlier releases stay."""
     page = f"{report.BEGIN}\n{report.table(['case', '1.0'], [['gone', '1.90']])}\n{report.END}"
     rows = [Row(VARIED, "nginx", cpu_us=16.0), Row(VARIED, "smartgw", cpu_us=24.0)]
     page = history.with_release(page, "1.1", rows)
@@ -312,7 +312,7 @@ def test_the_history_has_one_column_for_each_release() -> None:
 
 
 def test_more_clusters_forward_more() -> None:
-    """12.7, 4.1: two clusters forward half of their requests, so they serve less than twice."""
+    """Two clusters forward half of their requests, so they serve less than twice."""
     rows = [Row(DIRECT, "smartgw", cpu_us=20.0), Row(DIRECT, "smartgw_forward-32", cpu_us=40.0)]
     _, _, one_cluster, two_clusters, *_ = report.clusters(rows).splitlines()
     assert one_cluster == "| 1 | 0 % | 20.0 | 1.00 |"
@@ -320,7 +320,7 @@ def test_more_clusters_forward_more() -> None:
 
 
 def test_names_choose_cases_and_proxies() -> None:
-    """12.7: the arguments of `./run bench [names]` select what is measured."""
+    """The arguments of `./run bench [names]` select what is measured."""
     names = [proxy.name for proxy in PROXIES]
     assert select_names(["get-1k-c*"], NAMES) == ("get-1k-c1", "get-1k-c32", "get-1k-c256")
     assert select_names(["haproxy*", "caddy"], names) == (
@@ -337,7 +337,7 @@ def test_names_choose_cases_and_proxies() -> None:
     [["get-2k"], ["--rounds", "0"], ["--seconds", "61"], ["--docs", "nginx"], ["--chart", "nginx"]],
 )
 def test_usage_errors_are_rejected(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: the command exits with code 2 and shows the valid usage."""
+    """The command exits with code 2 and shows the valid usage."""
     with pytest.raises(SystemExit) as end:
         arguments(argv)
     assert end.value.code == 2
@@ -348,7 +348,7 @@ def test_usage_errors_are_rejected(argv: list[str], capsys: pytest.CaptureFixtur
     "crowd", [FEW_ROUTES, MANY_ROUTES, MANY_HOSTS], ids=lambda crowd: crowd.name
 )
 def test_each_fleet_has_its_stated_number_of_hosts_and_routes(crowd: ScaleCase) -> None:
-    """12.7: the benchmark covers up to 100,000 routes and hosts."""
+    """The benchmark covers up to 100,000 routes and hosts."""
     apps = [app for apps in crowd.apps for app in apps]
     assert len(crowd.apps) == crowd.hosts
     assert len(apps) == len(set(apps)) == crowd.routes == len(crowd.hostnames)
@@ -358,12 +358,12 @@ def test_each_fleet_has_its_stated_number_of_hosts_and_routes(crowd: ScaleCase) 
 
 
 def test_wrk_rotates_through_the_hostnames() -> None:
-    """12.7: requests are spread across all routes and hosts."""
+    """Requests are spread across all routes and hosts."""
     assert 'names = {"a.test","b.test"}' in rotation_script(["a.test", "b.test"])
 
 
 def test_names_are_unique() -> None:
-    """12.7: a row is identified by its case and proxy."""
+    """A row is identified by its case and proxy."""
     assert len(set(NAMES)) == len(NAMES)
     assert len({proxy.name for proxy in PROXIES}) == len(PROXIES)
     assert {case.websocket for case in CASES} == {True, False}
@@ -374,7 +374,7 @@ def _now_ms() -> int:
 
 
 async def test_the_signer_signs_and_echoes() -> None:
-    """2.1: upstream connections are verified in the benchmark too."""
+    """Upstream connections are verified in the benchmark too."""
     identity = Identity.from_seed(bytes(32))
     address = "http://127.0.0.1:9000"
     responder = ChallengeResponder(identity, "host-1", "bench", lambda: (address,))
@@ -402,7 +402,7 @@ async def test_the_signer_signs_and_echoes() -> None:
 
 
 def test_forwards_are_compared_with_a_local_request() -> None:
-    """12.7: the forwarding benchmark shows total CPU, added p50 and the rate with the
+    """The forwarding benchmark shows total CPU, added p50 and the rate with the
     owner down.
     """
     rows = [
@@ -420,7 +420,7 @@ def test_forwards_are_compared_with_a_local_request() -> None:
 
 
 def test_a_tunnel_host_is_compared_with_a_direct_host() -> None:
-    """12.7, 13: one run measures a tunnel host and a direct host to show the extra cost."""
+    """One run measures a tunnel host and a direct host to show the extra cost."""
     rows = [Row(DIRECT, "smartgw", cpu_us=20.0), Row(TUNNEL, "smartgw", cpu_us=30.0)]
     assert " 1.50 times " in report.tunnel(rows)
     assert report.tunnel(rows[:1]) == ""
@@ -428,6 +428,6 @@ def test_a_tunnel_host_is_compared_with_a_direct_host() -> None:
 
 @pytest.mark.parametrize(("count", "dead_owner"), [(2, False), (32, False), (3, True)])
 def test_the_intended_cluster_owns_the_requested_app(count: int, dead_owner: bool) -> None:
-    """4.1: the benchmark measures a forward, or a failover when the owner is down."""
+    """The benchmark measures a forward, or a failover when the owner is down."""
     entry, *others = other_cluster_ids("bench", count, dead_owner=dead_owner)
     assert owner(APP, ["bench", entry, *others]) == (others[0] if dead_owner else "bench")

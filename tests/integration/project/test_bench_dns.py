@@ -35,19 +35,19 @@ Statistics:
 
 
 def test_dnsperf_output_is_parsed() -> None:
-    """12.7: the result has queries, rate and errors (lost queries and unexpected rcodes)."""
+    """The result has queries, rate and errors (lost queries and unexpected rcodes)."""
     assert parse_dnsperf(DNSPERF) == Load(51_230, 51_208.901972, 234)
 
 
 @pytest.mark.parametrize("text", ["", "Error: unable to connect", DNSPERF[:120]])
 def test_incomplete_output_is_an_error(text: str) -> None:
-    """12.7: missing values are never invented."""
+    """Missing values are never invented."""
     with pytest.raises(LoadFailed):
         parse_dnsperf(text)
 
 
 def test_fresh_names_are_never_repeated() -> None:
-    """12.7: no name appears in two rounds, and dnsperf reads the list only once."""
+    """No name appears in two rounds, and dnsperf reads the list only once."""
     first_round, second_round = (
         set(islice(questions(FRESH, 1, round_number), 1_000)) for round_number in (1, 2)
     )
@@ -57,13 +57,13 @@ def test_fresh_names_are_never_repeated() -> None:
 
 
 def test_repeated_names_are_the_same_in_every_round() -> None:
-    """12.7: the same hostnames are queried until the time is up."""
+    """The same hostnames are queried until the time is up."""
     assert list(questions(REPEATED, 1, 1)) == list(questions(REPEATED, 2, 9))
     assert "-n" not in command(REPEATED, 53, 2, Path("q"))
 
 
 def test_ratios_are_against_bind_and_knot() -> None:
-    """12.7: CPU per query is compared with the other servers in the same case."""
+    """CPU per query is compared with the other servers in the same case."""
     rows = [
         Row(case, name, cpu_us=cpu, cpu_us_min=cpu, cpu_us_max=cpu, rps=9.0, pss_mib=1.0)
         for case, name, cpu in (
@@ -93,7 +93,7 @@ def test_ratios_are_against_bind_and_knot() -> None:
 def test_names_choose_cases_and_servers(
     tmp_path: Path, names: list[str], cases: set[str], servers: int, http: bool
 ) -> None:
-    """12.7: the arguments of `./run bench [names]` select what is measured."""
+    """The arguments of `./run bench [names]` select what is measured."""
     guard = ProcessGuard()
     try:
         run = Run(arguments(names), tmp_path, guard)
@@ -105,7 +105,7 @@ def test_names_choose_cases_and_servers(
 
 
 def test_missing_programs_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """12.7: a missing program is reported with install instructions, and the rest still runs."""
+    """A missing program is reported with install instructions, and the rest still runs."""
     cores = Cores.of_this_process()
     monkeypatch.setenv("PATH", str(tmp_path))
     pace = Pace(1, 1, 0.0)
@@ -115,7 +115,7 @@ def test_missing_programs_are_reported(tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.needs("dnsperf")
 def test_the_smartgw_server_is_measured(tmp_path: Path) -> None:
-    """12.7: CPU per query is measured, and there are no wrong answers."""
+    """CPU per query is measured, and there are no wrong answers."""
     (smartgw_server,) = (server for server in SERVERS if server.name == "smartgw")
     cores, pace = Cores.of_this_process(), Pace(1, 1, 0.0)
     deadline = time.monotonic() + 60

@@ -76,7 +76,7 @@ def contents(root: Path) -> dict[str, str]:
 
 
 def test_the_published_figures_match_the_data_file() -> None:
-    """12.7: if this fails, run `./run bench --render`."""
+    """If this fails, run `./run bench --render`."""
     for path, text in publish.render(REPO).items():
         assert path.read_text() == text, path.name
 
@@ -93,7 +93,7 @@ def test_the_chart_run_measures_exactly_the_published_rows(root: Path) -> None:
 
 
 def test_one_run_updates_every_figure(root: Path) -> None:
-    """12.7: the chart, the tables, the targets, the history and the README."""
+    """The chart, the tables, the targets, the history and the README."""
     assert run_chart(ROWS) == 0
     files = contents(root)
     page = files[publish.PAGE]
@@ -113,7 +113,7 @@ def test_one_run_updates_every_figure(root: Path) -> None:
 
 
 def test_rendering_is_repeatable_without_measuring(root: Path) -> None:
-    """12.7: the data file alone determines the figures."""
+    """The data file alone determines the figures."""
     before = contents(root)
     run_chart(ROWS)
     published = contents(root)
@@ -131,7 +131,7 @@ def test_the_data_file_is_written_even_if_rendering_fails(root: Path) -> None:
 
 
 def test_a_failed_stage_keeps_the_earlier_results(root: Path) -> None:
-    """12.7: missing rows are named, and never filled in from an earlier run."""
+    """Missing rows are named, and never filled in from an earlier run."""
     run_chart(ROWS)
     assert run_chart([row for row in ROWS if row.case == VARIED], OSError("disk full")) == 1
     page = (root / publish.PAGE).read_text()
@@ -144,7 +144,7 @@ def test_a_failed_stage_keeps_the_earlier_results(root: Path) -> None:
 
 @pytest.mark.parametrize(("errors", "code", "cell"), [(3, 0, "50 µs"), (51, 1, "no result")])
 def test_errors_are_disclosed(root: Path, errors: int, code: int, cell: str) -> None:
-    """12.7: a row with many errors is left out, because errors are cheap to produce."""
+    """A row with many errors is left out, because errors are cheap to produce."""
     rows = [replace(row, errors=errors) if row.proxy == "nginx" else row for row in ROWS]
     assert run_chart(rows) == code
     page = (root / publish.PAGE).read_text()
@@ -160,7 +160,7 @@ def test_rate_limit_checks_that_skipped_valkey_are_disclosed(root: Path) -> None
 def test_an_uncompiled_or_empty_run_changes_nothing(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.7: the published results stay as they are."""
+    """The published results stay as they are."""
     before = contents(root)
     assert run_chart([]) == 1
     monkeypatch.setattr(bench, "_compile", lambda: "as Python (no compiler)")
@@ -169,7 +169,7 @@ def test_an_uncompiled_or_empty_run_changes_nothing(
 
 
 def test_the_bars_of_a_section_share_one_scale() -> None:
-    """12.7: other cases and variants are left out, and a busy machine is disclosed."""
+    """Other cases and variants are left out, and a busy machine is disclosed."""
     rows = [
         Row(VARIED_TLS, "smartgw_workers", cpu_us=30.0),
         Row(VARIED_TLS, "smartgw", cpu_us=28.0),

@@ -1,4 +1,4 @@
-"""12.5: `./run test --cases PATH`."""
+"""`./run test --cases PATH`."""
 
 import shutil
 import subprocess

@@ -1,4 +1,4 @@
-"""17.33: the installer, with a tiny package in place of the gateway.
+"""The installer, with a tiny package in place of the gateway.
 
 tests/e2e/guides/test_upgrade_and_backup.py runs it with the real package under systemd.
 """

@@ -99,7 +99,7 @@ def test_a_seed_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
 
 
 async def test_the_gateway_receives_host_messages(secured_nats: SecuredNats) -> None:
-    """1.1: with these permissions a host's agent reaches the gateway's subscription."""
+    """With these permissions a host's agent reaches the gateway's subscription."""
     subjects: asyncio.Queue[str] = asyncio.Queue()
     gateway = NatsClient(
         [secured_nats.url], name="gateway", nkey_seed=secured_nats.seeds["gateway"].strip()
@@ -127,7 +127,7 @@ async def test_the_gateway_receives_host_messages(secured_nats: SecuredNats) -> 
 
 
 async def test_the_gateway_reports_its_problems(secured_nats: SecuredNats) -> None:
-    """17.5: with these permissions, a gateway receives all reports and publishes its own."""
+    """With these permissions, a gateway receives all reports and publishes its own."""
     subjects: asyncio.Queue[str] = asyncio.Queue()
     gateway = NatsClient(
         [secured_nats.url], name="reports", nkey_seed=secured_nats.seeds["gateway"].strip()
@@ -187,7 +187,7 @@ async def test_the_gateway_shares_the_state(secured_nats: SecuredNats) -> None:
 async def test_users_cannot_publish_on_other_subjects(
     secured_nats: SecuredNats, user: str, subject: str
 ) -> None:
-    """1.1: a host can publish only on its own subjects.
+    """A host can publish only on its own subjects.
 
     The gateway cannot publish discovery messages, and can write state only to its own bucket.
     """
@@ -216,7 +216,7 @@ async def test_users_cannot_publish_on_other_subjects(
 async def test_users_cannot_subscribe_to_other_subjects(
     secured_nats: SecuredNats, user: str, subject: str
 ) -> None:
-    """1.1: hosts receive nothing, and the gateway receives only its own cluster's hosts."""
+    """Hosts receive nothing, and the gateway receives only its own cluster's hosts."""
     received_subject = "smartgw.eu-1.host.shop-2.heartbeat"
     errors: list[str] = []
     gateway, publisher = (

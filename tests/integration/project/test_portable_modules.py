@@ -1,4 +1,4 @@
-"""12.10: the portable modules leave everything that depends on the system to one module.
+"""The portable modules leave everything that depends on the system to one module.
 
 `mypy --platform` rejects the calls that a system lacks, unless a condition hides them. These tests
 reject such conditions, and the calls that exist on Windows but fail there.

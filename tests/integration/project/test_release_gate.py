@@ -1,4 +1,4 @@
-"""17.35: tests the release gate with the real scanner and real vulnerabilities."""
+"""Tests the release gate with the real scanner and real vulnerabilities."""
 
 import json
 import zipfile
@@ -70,7 +70,7 @@ def candidate(work: Path, pyyaml: str = "6.0.1", libc: str = "2.36-9+deb12u3") -
 
 @needs_scanner
 def test_a_known_vulnerability_blocks_a_release(tmp_path: Path, database: Path) -> None:
-    """17.35: the gate names the vulnerability and keeps the reports of both candidates."""
+    """The gate names the vulnerability and keeps the reports of both candidates."""
     local = f"--database={database}"
     assert main(["gate", str(candidate(tmp_path, pyyaml="5.3")), local]) == 1
     assert main(["gate", str(candidate(tmp_path, libc="2.36-9+deb12u1")), local]) == 1
@@ -93,7 +93,7 @@ def test_a_known_vulnerability_blocks_a_release(tmp_path: Path, database: Path) 
 def test_bundled_programs_are_scanned_by_their_upstream_versions(
     tmp_path: Path, database: Path, versions: tuple[str, ...], findings: int
 ) -> None:
-    """17.35: NATS, its Go runtime, Valkey and nghttp2 can each block a release."""
+    """NATS, its Go runtime, Valkey and nghttp2 can each block a release."""
     listed = [*components.native_components()]
     for component, version in zip(listed, versions, strict=False):
         component["version"] = version
@@ -116,7 +116,7 @@ def test_bundled_programs_are_scanned_by_their_upstream_versions(
 def test_nothing_passes_unchecked(
     tmp_path: Path, database: Path, monkeypatch: pytest.MonkeyPatch, failure: str
 ) -> None:
-    """17.35: without a usable database, the gate fails and the candidate is not released."""
+    """Without a usable database, the gate fails and the candidate is not released."""
     folder, export = candidate(tmp_path), database / "osv-scanner/npm/all.zip"
     options = [f"--database={database}"]
 
@@ -145,7 +145,7 @@ def test_nothing_passes_unchecked(
 def test_a_changed_candidate_is_not_checked(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """17.35: removing a component list does not bypass the gate."""
+    """Removing a component list does not bypass the gate."""
     folder = candidate(tmp_path)
     (folder / "image.cdx.json").unlink()
     assert main(["gate", str(folder)]) == 1
@@ -153,7 +153,7 @@ def test_a_changed_candidate_is_not_checked(
 
 
 def test_the_latest_verdict_comes_first(tmp_path: Path) -> None:
-    """17.35: a rejected candidate can pass later, and a release keeps its name and all reports."""
+    """A rejected candidate can pass later, and a release keeps its name and all reports."""
     folder, names = candidate(tmp_path), []
     for verdict in ("refused", "unchecked", "passed", "refused"):
         folder = file_report(folder, gate.Verdict(verdict), verdict)
@@ -191,14 +191,14 @@ def scanned(score: str, word: str | None = None) -> dict[str, Any]:
     ],
 )
 def test_the_higher_rating_decides(score: str, word: str | None, stops: bool) -> None:
-    """17.35: a vulnerability that is unrated or rated HIGH or above blocks a release."""
+    """A vulnerability that is unrated or rated HIGH or above blocks a release."""
     (finding,) = gate.findings({CONTROL}, scanned(score, word), {})
     assert finding.blocks_release is stops
 
 
 @pytest.mark.parametrize(("day", "stops"), [(1, False), (2, True)])
 def test_an_exception_expires(day: int, stops: bool) -> None:
-    """17.35: an exception names any of the vulnerability's IDs, a reason and an expiry date."""
+    """An exception names any of the vulnerability's IDs, a reason and an expiry date."""
     today = date(2030, 1, day)
     accepted = gate.read_accepted('[CVE-1]\nreason = "unused"\nuntil = 2030-01-01', today)
     (finding,) = gate.findings({CONTROL}, scanned("9.8"), accepted)
@@ -208,6 +208,6 @@ def test_an_exception_expires(day: int, stops: bool) -> None:
 
 
 def test_a_skipped_component_is_not_clean() -> None:
-    """17.35: the scanner must return a result for every component."""
+    """The scanner must return a result for every component."""
     with pytest.raises(gate.Unchecked, match="skipped idna"):
         gate.findings({gate.Package("PyPI", "idna", "3.10")}, scanned("9.8"), {})

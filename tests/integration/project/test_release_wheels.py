@@ -1,4 +1,4 @@
-"""17.33: tests the sdist and pure wheels. Compiled wheels are tested in tests/e2e/release."""
+"""Tests the sdist and pure wheels. Compiled wheels are tested in tests/e2e/release."""
 
 import json
 import os
@@ -53,13 +53,13 @@ def test_install_guide_refers_to_files_in_the_sdist(source: Path) -> None:
 
 
 def test_clone_and_sdist_give_the_same_wheel(source: Path, wheel: Path, tmp_path: Path) -> None:
-    """17.33: without compilation, a clone and an sdist produce byte-identical wheels."""
+    """Without compilation, a clone and an sdist produce byte-identical wheels."""
     assert wheel.name.endswith("-py3-none-any.whl")
     assert build("wheel", source, tmp_path, CC="no-compiler").read_bytes() == wheel.read_bytes()
 
 
 def test_the_record_notices_each_change(wheel: Path, tmp_path: Path) -> None:
-    """17.33: a wheel records its source and reports every file that differs from it."""
+    """A wheel records its source and reports every file that differs from it."""
     shutil.unpack_archive(wheel, tmp_path, "zip")
     reported, clone = (
         json.loads(version(tmp_path, "--verify", "--json").stdout),
@@ -87,12 +87,12 @@ def test_the_record_notices_each_change(wheel: Path, tmp_path: Path) -> None:
 
 
 def test_the_sdk_is_small(source: Path, tmp_path: Path) -> None:
-    """17.33: the SDK wheel is smaller than 256 KiB."""
+    """The SDK wheel is smaller than 256 KiB."""
     assert build("wheel", source / "hosts", tmp_path).stat().st_size < 256 * 1024
 
 
 def test_all_parts_have_one_version() -> None:
-    """17.33: the SDK wheel also has the same dependencies as the pure wheel."""
+    """The SDK wheel also has the same dependencies as the pure wheel."""
     main_project, sdk = (
         tomllib.loads((folder / "pyproject.toml").read_text())["project"]
         for folder in (REPO, REPO / "hosts")
@@ -115,21 +115,21 @@ def test_all_parts_have_one_version() -> None:
 
 
 def test_releases_are_built_by_the_tools_that_are_tested() -> None:
-    """17.33: both lock files have the same compiler and build backend."""
+    """Both lock files have the same compiler and build backend."""
     release, tested = pins("infra/release/requirements.lock"), pins("requirements-dev.lock")
     for tool in ("hatchling", "mypy", "setuptools"):
         assert release[tool] == tested[tool]
 
 
 def test_the_requirements_are_for_every_python() -> None:
-    """17.33: the requirements have hashes and backports for older Pythons, but no dev tools."""
+    """The requirements have hashes and backports for older Pythons, but no dev tools."""
     hashed = set(re.findall(r"(?m)^(\S+)==.+\n +--hash", "".join(artifacts.requirements(REPO))))
     assert {"async-timeout", "backports-zstd", "shtab", "valkey", "hatchling"} <= hashed
     assert not {"ruff", "pytest"} & hashed
 
 
 def test_docs_never_suggest_installing_by_name(source: Path) -> None:
-    """17.33: the docs never install by name, which anyone could own on a public index."""
+    """The docs never install by name, which anyone could own on a public index."""
     by_name = re.compile(r"install (-\S+ )*['\"`]?smart[-_]gateway")
     texts = [*source.rglob("*.py"), *source.rglob("*.md")]
     assert [path.name for path in texts if by_name.search(path.read_text())] == []

@@ -1,4 +1,4 @@
-"""12.6: tests for `./run` and the lock files that it installs from."""
+"""Tests for `./run` and the lock files that it installs from."""
 
 import importlib.metadata
 import os
@@ -30,7 +30,7 @@ def test_a_lock_holds_hashes_and_no_addresses(lock: str) -> None:
 
 
 def test_the_locks_hold_what_the_project_needs() -> None:
-    """12.6: the runtime lock covers the gateway and its servers. The dev lock covers everything."""
+    """The runtime lock covers the gateway and its servers. The dev lock covers everything."""
     project = tomllib.loads((REPO / "pyproject.toml").read_text())
 
     def names(*extras: str) -> set[str]:
@@ -52,7 +52,7 @@ def test_the_locks_hold_what_the_project_needs() -> None:
 
 
 def test_the_lock_includes_all_transitive_dependencies() -> None:
-    """12.6: installers use only the lock file, so it must be complete.
+    """Installers use only the lock file, so it must be complete.
 
     The test relies on the development lock being installed.
     """
@@ -116,7 +116,7 @@ def run(checkout: Path, *argv: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_other_commands_run_inside_the_environment(checkout: Path) -> None:
-    """12.6: other commands run inside the environment, and their exit code is passed on."""
+    """Other commands run inside the environment, and their exit code is passed on."""
     program = "import os, sys; print(os.environ['VIRTUAL_ENV']); sys.exit(7)"
     result = run(checkout, "python", "-c", program)
     assert result.returncode == 7
@@ -137,7 +137,7 @@ def test_other_commands_run_inside_the_environment(checkout: Path) -> None:
 def test_only_development_installs_its_tools(
     tmp_path: Path, argv: list[str], installs: bool
 ) -> None:
-    """12.6: the demo and `smartgw` install only the runtime dependencies."""
+    """The demo and `smartgw` install only the runtime dependencies."""
     fake_environment(tmp_path, "requirements.lock")
     # This environment cannot install anything, so any attempt is detected.
     (tmp_path / ".venv/bin/python").unlink()
@@ -160,7 +160,7 @@ def test_bytecode_is_kept_inside_the_environment(checkout: Path) -> None:
 
 
 def test_an_unknown_command_is_reported(checkout: Path) -> None:
-    """12.6: a misspelled command gets a one-line error."""
+    """A misspelled command gets a one-line error."""
     result = run(checkout, "no-such-command")
     assert result.returncode == 127
     assert "no-such-command" in result.stderr
@@ -172,7 +172,7 @@ def test_an_unknown_command_is_reported(checkout: Path) -> None:
     [("dmeo", "demo"), ("tests", "test"), ("smartgv", "smartgw"), ("status", "smartgw status")],
 )
 def test_a_typo_installs_nothing(tmp_path: Path, typed: str, suggestion: str) -> None:
-    """12.6, 17.23: the closest command is suggested immediately, before any installation."""
+    """The closest command is suggested immediately, before any installation."""
     fake_environment(tmp_path, "requirements.lock")
     result = run(tmp_path, typed)
     expected = f"run: there is no command {typed}; did you mean ./run {suggestion}?\n"
@@ -180,7 +180,7 @@ def test_a_typo_installs_nothing(tmp_path: Path, typed: str, suggestion: str) ->
 
 
 def test_help_needs_no_environment(tmp_path: Path) -> None:
-    """12.6: help is printed immediately, and a missing command is a usage error."""
+    """Help is printed immediately, and a missing command is a usage error."""
     shutil.copy(REPO / "run", tmp_path)
     assert run(tmp_path, "--help").stdout.startswith("usage: ./run COMMAND")
     assert run(tmp_path).returncode == run(tmp_path, "").returncode == 2

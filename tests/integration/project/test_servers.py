@@ -66,7 +66,7 @@ def test_a_missing_binary_names_the_variable(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.skipif(sys.platform != "linux", reason="PR_SET_PDEATHSIG is Linux's")
 def test_a_server_dies_with_its_parent(tmp_path: Path) -> None:
-    """12.1: no process is left behind, even after SIGKILL."""
+    """No process is left behind, even after SIGKILL."""
     code = (
         "from tests.support.servers import Nats; import time; print(Nats().start().pid, flush=True)"
     )

@@ -1,4 +1,4 @@
-"""12.8: which tests each form of `./run test` selects."""
+"""Which tests each form of `./run test` selects."""
 
 import pytest
 

@@ -225,7 +225,7 @@ async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     ],
 )
 async def test_an_error_affects_only_one_request(rig: Rig, app: str, raises: str) -> None:
-    """3.6: whenever a request raises, the others on the same connection still get responses.
+    """Whenever a request raises, the others on the same connection still get responses.
 
     No connection, concurrency slot or counter is leaked.
     """
@@ -251,7 +251,7 @@ async def test_an_error_affects_only_one_request(rig: Rig, app: str, raises: str
 
 
 async def test_a_failed_request_gets_a_gateway_error(rig: Rig) -> None:
-    """3.6, 3.10: an internal error produces an error response and is counted and logged."""
+    """An internal error produces an error response and is counted and logged."""
     logged: list[str] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: logged.append(str(context["exception"])))

@@ -1,4 +1,4 @@
-"""15.13: plugins cannot grow a head beyond the limits, nor expand secrets without limit."""
+"""Plugins cannot grow a head beyond the limits, nor expand secrets without limit."""
 
 import json
 from collections.abc import AsyncIterator

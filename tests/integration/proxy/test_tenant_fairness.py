@@ -185,7 +185,7 @@ async def test_overflow_windows_refuse_only_if_redis_cannot_decide(
 
 
 async def test_overflow_windows_and_single_gateways_always_ask_redis() -> None:
-    """6.8: the headers from an overflow window would include the requests of other callers."""
+    """The headers from an overflow window would include the requests of other callers."""
     with Valkey() as server:
         async with running(rate_limits={"requests": 1_000_000, "max_callers": 1_000}) as gateway:
             limits, counters = gateway.proxy.limits, gateway.proxy.counters
@@ -250,7 +250,7 @@ async def test_a_silent_login_service_holds_up_no_other_tenant(
 
 
 async def test_a_plugin_result_counts_even_if_the_exit_is_reported_first() -> None:
-    """15.14: otherwise, one tenant's crash would fail the call that ran before it."""
+    """Otherwise, one tenant's crash would fail the call that ran before it."""
     events: list[object] = []
     process = PythonProcess(
         5, lambda _, result: events.append(result), lambda _: events.append("ended")

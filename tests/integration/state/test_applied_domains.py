@@ -1,4 +1,4 @@
-"""Verified domains in changes, against a real bucket (contract 16.2, 16.21)."""
+"""Verified domains in changes, against a real bucket."""
 
 from typing import Any
 

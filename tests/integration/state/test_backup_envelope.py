@@ -1,4 +1,4 @@
-"""A backup file cannot be changed or forged without a secret key (contract 11.9)."""
+"""A backup file cannot be changed or forged without a secret key."""
 
 import io
 import json

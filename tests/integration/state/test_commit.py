@@ -1,4 +1,4 @@
-"""Tests for multi-record changes in a real bucket (contract 16.2)."""
+"""Tests for multi-record changes in a real bucket."""
 
 import asyncio
 import json
@@ -33,7 +33,7 @@ def watch_limits(gateway: GatewayStore) -> list[list[int | None]]:
 
 
 async def test_a_change_is_never_partially_visible(gateways: StoreGroup) -> None:
-    """16.2: a change is never partially visible, even with two writers and full resyncs."""
+    """A change is never partially visible, even with two writers and full resyncs."""
     writers = await gateways.add(), await gateways.add()
     observed = watch_limits(await gateways.add(reconcile=0.01))
 
@@ -50,7 +50,7 @@ async def test_a_change_is_never_partially_visible(gateways: StoreGroup) -> None
 
 
 async def test_the_largest_change(gateways: StoreGroup) -> None:
-    """16.2: 1,000 records and 8 MiB are accepted, 1,001 are not, and a repeat changes nothing."""
+    """1,000 records and 8 MiB are accepted, 1,001 are not, and a repeat changes nothing."""
     store = (await gateways.add()).store
     large = change_of(*(RulesHead(f"app-{n}", b"x" * MAX_PART_BYTES) for n in range(200)))
     with pytest.raises(ChangeRefused, match="1,001"):
@@ -61,7 +61,7 @@ async def test_the_largest_change(gateways: StoreGroup) -> None:
 
 
 async def test_a_stream_of_writes_starves_no_change(gateways: StoreGroup) -> None:
-    """16.2: a steady stream of writes does not starve a change that creates apps."""
+    """A steady stream of writes does not starve a change that creates apps."""
     first_store, second_store = (await gateways.add()).store, (await gateways.add()).store
     change, plans = apps_with_limit(500, 1), []
 
@@ -79,7 +79,7 @@ async def test_a_stream_of_writes_starves_no_change(gateways: StoreGroup) -> Non
 
 
 async def test_names_move_within_a_change(gateways: StoreGroup) -> None:
-    """16.2, 3.3: two apps can swap labels but cannot share one."""
+    """Two apps can swap labels but cannot share one."""
     store = (await gateways.add()).store
 
     async def label(label_a: str, label_b: str) -> None:
@@ -95,7 +95,7 @@ async def test_names_move_within_a_change(gateways: StoreGroup) -> None:
 
 
 async def test_a_bucket_without_atomic_batches(gateways: StoreGroup) -> None:
-    """16.2: the first multi-record change enables batches on the bucket."""
+    """The first multi-record change enables batches on the bucket."""
     subject, request = jetstream.create_bucket_request(BUCKET, 1)
     await gateways.jetstream_request(subject, {**json.loads(request), "allow_atomic": False})
     store = (await gateways.add()).store
@@ -105,7 +105,7 @@ async def test_a_bucket_without_atomic_batches(gateways: StoreGroup) -> None:
 async def test_the_bucket_records_the_author_and_the_replaced_revision(
     gateways: StoreGroup,
 ) -> None:
-    """16.17: the bucket records the author and replaced revision, even for deletions."""
+    """The bucket records the author and replaced revision, even for deletions."""
     store = (await gateways.add()).store
     await store.commit(lambda _: apps_with_limit(2, 1))
     note = "ü\r\nKV-Operation: DEL"
@@ -121,7 +121,7 @@ async def test_the_bucket_records_the_author_and_the_replaced_revision(
 
 
 async def test_the_generation_rises_with_a_restore(gateways: StoreGroup) -> None:
-    """16: the generation only increases and is the same on all gateways."""
+    """The generation only increases and is the same on all gateways."""
     first_store, second_store = (await gateways.add()).store, (await gateways.add()).store
     await first_store.commit(lambda _: apps_with_limit(2, 1))
     backup = await back_up(await gateways.client(), BUCKET)
@@ -135,7 +135,7 @@ async def test_the_generation_rises_with_a_restore(gateways: StoreGroup) -> None
 async def test_a_deleted_record_does_not_return(
     gateways: StoreGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """7.5: the record stays deleted even after the bucket drops its deletion marker."""
+    """The record stays deleted even after the bucket drops its deletion marker."""
     monkeypatch.setattr(jetstream, "DELETE_MARKER_TTL", 1)
     store = (await gateways.add()).store
     await store.write(register(app_id="a"))

@@ -1,4 +1,4 @@
-"""Data without the current format marker is refused and left unchanged (contract 11.2)."""
+"""Data without the current format marker is refused and left unchanged."""
 
 import gzip
 import json
@@ -98,7 +98,7 @@ def test_an_unmarked_backup_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_new_record_version_waits_for_older_gateways(monkeypatch: pytest.MonkeyPatch) -> None:
-    """16.4: a record that a gateway can read is never replaced with one that it cannot."""
+    """A record that a gateway can read is never replaced with one that it cannot."""
     change = {app_key("shop"): App("shop")}
     state, _ = ConfigState().with_change(change)
     monkeypatch.setattr(acks, "kind_at", lambda key: replace(kind_at(key), version=2))

@@ -88,7 +88,7 @@ def test_a_snapshot_survives_only_a_planned_key_change(
 
 
 def test_a_snapshot_survives_a_restart(folder: HostsFolder) -> None:
-    """11.2: the last good snapshot is loaded, and generations keep increasing across restarts."""
+    """The last good snapshot is loaded, and generations keep increasing across restarts."""
     fresh = reopen(folder)
     contents = fresh.load()
     assert contents is not None
@@ -105,7 +105,7 @@ def test_a_snapshot_survives_a_restart(folder: HostsFolder) -> None:
 
 
 def test_an_identity_is_generated(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """9.5: without a configured identity, the gateway generates a private one and logs that."""
+    """Without a configured identity, the gateway generates a private one and logs that."""
     with caplog.at_level(logging.INFO):
         make_hosts_folder(tmp_path / "state").load()
     seed = tmp_path / "state/identity.seed"
@@ -116,7 +116,7 @@ def test_an_identity_is_generated(tmp_path: Path, caplog: pytest.LogCaptureFixtu
 
 
 def test_the_configured_identity_signs_snapshots(tmp_path: Path) -> None:
-    """9.5: a snapshot that another identity signed is rejected."""
+    """A snapshot that another identity signed is rejected."""
     configured = make_hosts_folder(tmp_path / "state", seed_file(tmp_path / "a.seed", "a"))
     configured.write(HOSTS, 1000.0)
     configured.close()
@@ -142,7 +142,7 @@ def test_a_rejected_file_is_quarantined(
     corrupt: object,
     expected_error: FileRejectReason,
 ) -> None:
-    """11.2: a rejected file is renamed with the reason, so that the next start is clean."""
+    """A rejected file is renamed with the reason, so that the next start is clean."""
     path = folder.path / "snapshot"
     path.write_bytes(corrupt(path.read_bytes()))  # type: ignore[operator]
     fresh = reopen(folder)
@@ -161,7 +161,7 @@ def test_a_rejected_file_is_quarantined(
 def test_a_restored_older_snapshot_is_rejected(
     folder: HostsFolder, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """11.2: the log explains how to force the gateway to use the older snapshot."""
+    """The log explains how to force the gateway to use the older snapshot."""
     old = (folder.path / "snapshot").read_bytes()
     folder.write(HOSTS, 2000.0)
     folder.close()
@@ -176,7 +176,7 @@ def test_a_restored_older_snapshot_is_rejected(
 
 
 def test_refused_files_are_bounded(folder: HostsFolder) -> None:
-    """11.2: repeatedly rejected files do not fill the disk."""
+    """Repeatedly rejected files do not fill the disk."""
     for number in range(1, 13):
         (folder.path / "snapshot").write_bytes(b"%d" % number)
         assert reopen(folder).load() is None
@@ -186,7 +186,7 @@ def test_refused_files_are_bounded(folder: HostsFolder) -> None:
 
 
 def test_a_snapshot_that_is_not_a_regular_file(folder: HostsFolder) -> None:
-    """11.2: the gateway starts whatever is at the snapshot's path."""
+    """The gateway starts whatever is at the snapshot's path."""
     path = folder.path / "snapshot"
     for make in (os.mkdir, os.mkfifo, lambda path: os.symlink("nowhere", path)):
         path.unlink(missing_ok=True)
@@ -200,7 +200,7 @@ def test_a_snapshot_that_is_not_a_regular_file(folder: HostsFolder) -> None:
 def test_a_failed_write_keeps_the_previous_snapshot(
     folder: HostsFolder, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
-    """11.2: a full or failing disk loses the new snapshot, never the previous one."""
+    """A full or failing disk loses the new snapshot, never the previous one."""
 
     def fail(descriptor: int) -> None:
         raise OSError(code, os.strerror(code))
@@ -217,7 +217,7 @@ def test_a_failed_write_keeps_the_previous_snapshot(
 
 
 def test_one_process_writes(folder: HostsFolder) -> None:
-    """11.1, 11.2: during a handover, the new process starts writing after the old one stops."""
+    """During a handover, the new process starts writing after the old one stops."""
     old, new = reopen(folder), reopen(folder)
     old.write(HOSTS, 2000.0)
     assert new.load() is not None
@@ -256,7 +256,7 @@ while True:
 
 @pytest.mark.extended
 def test_a_kill_during_a_write_leaves_a_complete_snapshot(tmp_path: Path) -> None:
-    """11.2: killing the process at any point in a write leaves a complete snapshot."""
+    """Killing the process at any point in a write leaves a complete snapshot."""
     root = REPO
     generation = 0
     command, pipe = [sys.executable, "-c", WRITER_PROGRAM, str(tmp_path / "s")], subprocess.PIPE
@@ -278,7 +278,7 @@ def test_a_kill_during_a_write_leaves_a_complete_snapshot(tmp_path: Path) -> Non
 
 
 def test_a_snapshot_from_another_identity_is_ignored(folder: HostsFolder) -> None:
-    """11.2: a snapshot with a foreign signature is not used."""
+    """A snapshot with a foreign signature is not used."""
     data = encode(HOSTS, cluster="c1", generation=9, time=1, identity=identity_of("thief"))
     (folder.path / "snapshot").write_bytes(data)
     fresh = reopen(folder)
@@ -288,7 +288,7 @@ def test_a_snapshot_from_another_identity_is_ignored(folder: HostsFolder) -> Non
 
 @pytest.mark.parametrize("tunneled", [0, 1])
 async def test_tunneled_hosts_suffice_without_nats(folder: HostsFolder, tunneled: int) -> None:
-    """11.2: a gateway becomes ready even if all of its hosts use tunnels."""
+    """A gateway becomes ready even if all of its hosts use tunnels."""
     folder.write([], 1001.0, 1)
     folder.close()
     now = 0.0
@@ -302,7 +302,7 @@ async def test_tunneled_hosts_suffice_without_nats(folder: HostsFolder, tunneled
 
 
 async def test_restored_hosts_count_once_the_routing_table_has_them(folder: HostsFolder) -> None:
-    """11.2: a gateway that became ready any earlier would respond with `no_upstream`."""
+    """A gateway that became ready any earlier would respond with `no_upstream`."""
     driver = PoolDriver(enrollment("h0"), enrollment("h1"))
     first, second = (driver.add_healthy_host(SimulatedHost(name)) for name in ("h0", "h1"))
     writer = HostSnapshotWriter(folder.path, "c1", None, driver.pool.records, clock=lambda: 0.0)
@@ -317,7 +317,7 @@ async def test_restored_hosts_count_once_the_routing_table_has_them(folder: Host
 
 
 async def test_stopping_keeps_a_write_that_is_waiting_for_a_thread(folder: HostsFolder) -> None:
-    """11.2: the last change is saved even if its write had only just been scheduled."""
+    """The last change is saved even if its write had only just been scheduled."""
     scheduled, free_thread = asyncio.Event(), threading.Event()
 
     def records() -> list[HostRecord]:

@@ -58,7 +58,7 @@ claims = st.builds(
 
 @given(claims)
 def test_a_claim_round_trips(record: DomainClaim) -> None:
-    """7.5: all gateways decode a claim identically."""
+    """All gateways decode a claim identically."""
     assert decode(key_of(record), encode(record)) == record
 
 
@@ -80,7 +80,7 @@ def test_a_claim_round_trips(record: DomainClaim) -> None:
     ],
 )
 def test_a_malformed_claim_is_not_decoded(change: dict[str, object]) -> None:
-    """7.5: a record in an unknown format is never partially read."""
+    """A record in an unknown format is never partially read."""
     fields = json.loads(encode(SHOP)) | change
     with pytest.raises(UnreadableRecord):
         decode(key_of(SHOP), json.dumps(fields).encode())
@@ -117,7 +117,7 @@ class RoutingHarness:
 
 
 def test_a_domain_is_served_while_its_claim_is_active() -> None:
-    """7.1, 7.4: `active` and `failing` are served, no other state is."""
+    """`active` and `failing` are served, no other state is."""
     routing = RoutingHarness()
     routing.write(register(app_id="shop"))
     for state in ClaimState:
@@ -135,7 +135,7 @@ def test_a_domain_is_served_while_its_claim_is_active() -> None:
 
 
 def test_exact_names_take_precedence_over_a_wildcard() -> None:
-    """7.2: `*.` matches one label, unless an app has that exact name."""
+    """`*.` matches one label, unless an app has that exact name."""
     routing = RoutingHarness()
     for app_id in ("shop", "blog"):
         routing.write(register(app_id=app_id))
@@ -150,7 +150,7 @@ def test_exact_names_take_precedence_over_a_wildcard() -> None:
 
 
 def test_a_wildcard_does_not_match_a_base_domain() -> None:
-    """3.3: the gateways' own hostnames take precedence over those of any app."""
+    """The gateways' own hostnames take precedence over those of any app."""
     table = RoutingTable(["apps.example.com"], [])
     routing = RoutingHarness()
     routing.table = table
@@ -161,7 +161,7 @@ def test_a_wildcard_does_not_match_a_base_domain() -> None:
 
 
 def test_a_domain_moves_between_apps() -> None:
-    """7.8: the previous app loses the domain, in whatever order a gateway sees the two records."""
+    """The previous app loses the domain, in whatever order a gateway sees the two records."""
     routing = RoutingHarness()
     for app_id in ("one", "two"):
         routing.write(register(app_id=app_id))
@@ -175,7 +175,7 @@ def test_a_domain_moves_between_apps() -> None:
 
 
 async def test_a_name_has_one_owner_across_record_kinds() -> None:
-    """7.8: domains and app hostnames share one namespace."""
+    """Domains and app hostnames share one namespace."""
     async with Nats(jetstream=True) as server:
         gateways = StoreGroup(server)
         try:

@@ -1,4 +1,4 @@
-"""20.1: changes reach the disk cache at once, and a NATS server that defers syncing is reported."""
+"""Changes reach the disk cache at once, and a NATS server that defers syncing is reported."""
 
 from pathlib import Path
 

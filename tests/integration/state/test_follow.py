@@ -176,7 +176,7 @@ async def test_the_bucket_is_emptied(gateways: StoreGroup) -> None:
 
 
 async def test_the_state_survives_a_lost_bucket(gateways: StoreGroup) -> None:
-    """11.2: the applied state is kept when the bucket is deleted or recreated empty.
+    """The applied state is kept when the bucket is deleted or recreated empty.
 
     Writes are rejected, so that the first write does not become the entire state.
     """

@@ -1,4 +1,4 @@
-"""No sequence of writes gives a tenant a name or a model that it was not granted (contract 16.16).
+"""No sequence of writes gives a tenant a name or a model that it was not granted.
 
 The scenarios pin down the errors. The state machine tries random sequences of all write paths.
 """

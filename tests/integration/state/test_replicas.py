@@ -99,7 +99,7 @@ async def test_every_server_is_restarted_in_turn(gateways: StoreGroup) -> None:
 
 
 async def test_names_stay_unique_across_servers(gateways: StoreGroup) -> None:
-    """5: a label belongs to one app, even when gateways use different NATS servers."""
+    """A label belongs to one app, even when gateways use different NATS servers."""
     writes = [
         gateways.all[n % 3].store.write(register(app_id=f"app-{n}", label=f"label-{n % 10}"))
         for n in range(90)
@@ -156,7 +156,7 @@ async def test_without_a_majority_nothing_is_written(gateways: StoreGroup) -> No
 async def test_a_gateway_on_the_minority_side_cannot_confirm_its_state(
     gateways: StoreGroup,
 ) -> None:
-    """4.9: the last server still describes the bucket, although it may have missed a move."""
+    """The last server still describes the bucket, although it may have missed a move."""
     info = await gateways.jetstream_request(jetstream.bucket_info_subject(BUCKET))
     leader = int(info["cluster"]["leader"].removeprefix("n"))
     store = gateways.all[leader].store

@@ -1,4 +1,4 @@
-"""Backup files, and restores under gateways that follow the bucket (contract 11.9)."""
+"""Backup files, and restores under gateways that follow the bucket."""
 
 import ast
 from collections.abc import AsyncIterator

@@ -25,7 +25,7 @@ KEY = Identity.from_seed(bytes(32)).public_key
 
 
 async def test_a_write_on_one_gateway_is_applied_on_all(gateways: StoreGroup) -> None:
-    """7.5: a mapping that is created on any gateway is served by all of them within 2 s."""
+    """A mapping that is created on any gateway is served by all of them within 2 s."""
     first_gateway, second_gateway = await gateways.add(), await gateways.add()
     stored = await first_gateway.store.write(SHOP)
     assert first_gateway.store.state.stored(app_key("shop")) == stored
@@ -50,7 +50,7 @@ async def test_a_write_on_one_gateway_is_applied_on_all(gateways: StoreGroup) ->
 
 
 async def test_a_write_is_conditional_on_its_revision(gateways: StoreGroup) -> None:
-    """10.3: a failed If-Match raises a conflict that carries the current revision."""
+    """A failed If-Match raises a conflict that carries the current revision."""
     first_gateway, second_gateway = await gateways.add(), await gateways.add()
     first = await first_gateway.store.write(SHOP, 0)
     with pytest.raises(Conflict) as exc_info:
@@ -86,7 +86,7 @@ async def test_an_old_deletion_is_not_counted_as_missed(gateways: StoreGroup) ->
 
 
 async def test_a_label_belongs_to_one_app(gateways: StoreGroup) -> None:
-    """3.3, 5: a conflict names the app that has the name, unless the gateway reserves it."""
+    """A conflict names the app that has the name, unless the gateway reserves it."""
     first_gateway, second_gateway = await gateways.add(), await gateways.add()
     await first_gateway.store.write(SHOP)
     for record, name, holder in (
@@ -126,7 +126,7 @@ async def test_a_label_belongs_to_one_app(gateways: StoreGroup) -> None:
 
 @pytest.mark.usefixtures("long_nats_timeouts")
 async def test_exactly_one_concurrent_claim_wins_a_name(gateways: StoreGroup) -> None:
-    """5: a label belongs to one app, even with concurrent writes on several gateways."""
+    """A label belongs to one app, even with concurrent writes on several gateways."""
     for _ in range(3):
         await gateways.add()
     stores = [gateway.store for gateway in gateways.all]
@@ -224,7 +224,7 @@ async def test_unreadable_records_are_preserved(gateways: StoreGroup) -> None:
 
 
 async def test_two_records_that_contradict_each_other(gateways: StoreGroup) -> None:
-    """5: a label belongs to one app, even if records were written to the bucket manually."""
+    """A label belongs to one app, even if records were written to the bucket manually."""
     first_gateway, second_gateway = await gateways.add(), await gateways.add()
     await first_gateway.store.write(SHOP)
     twin = register(app_id="twin", label="shop", hostnames=["www.shop.example", "twin.example"])
@@ -313,7 +313,7 @@ async def test_writes_time_out_when_nats_is_frozen(gateways: StoreGroup) -> None
 async def test_a_failed_write_reports_whether_it_may_have_been_stored(
     gateways: StoreGroup, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
-    """10.3: a write that was sent may have been stored, unless a reply says otherwise."""
+    """A write that was sent may have been stored, unless a reply says otherwise."""
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
     monkeypatch.setattr("smartgw.state.store.CHANGE_TIMEOUT", 0.2 if way == "no time" else 8.0)
@@ -358,7 +358,7 @@ async def test_jetstream_is_disabled() -> None:
 
 
 async def test_the_state_of_an_app_reaches_its_policy(gateways: StoreGroup) -> None:
-    """3.4: every gateway learns that an app is suspended or retired."""
+    """Every gateway learns that an app is suspended or retired."""
     gateway = await gateways.add()
     await gateway.store.write(register(app_id="shop", state="retired"))
     app = get_app(gateway.store.state, "shop")

@@ -61,7 +61,7 @@ def large_zone(text: str = "") -> Zone:
 
 
 async def test_a_change_is_applied_on_another_gateway(pair: list[ZoneGateway]) -> None:
-    """8.4, 8.6: every gateway applies a change within 2 s, with a higher serial."""
+    """Every gateway applies a change within 2 s, with a higher serial."""
     first_gateway, second_gateway = pair
     await first_gateway.writer.put(None, zone("www A 192.0.2.1\n"))
     assert first_gateway.query("www.z. A") == "NOERROR | AA | www.z. A 192.0.2.1"
@@ -78,7 +78,7 @@ async def test_a_change_is_applied_on_another_gateway(pair: list[ZoneGateway]) -
 async def test_of_two_changes_to_one_version_the_second_is_refused(
     pair: list[ZoneGateway],
 ) -> None:
-    """10.3: a concurrent change never silently overwrites another."""
+    """A concurrent change never silently overwrites another."""
     first_gateway, second_gateway = pair
     await first_gateway.writer.put(None, zone(""))
     await until(lambda: second_gateway.zones.version(ORIGIN) is not None)
@@ -95,7 +95,7 @@ async def test_of_two_changes_to_one_version_the_second_is_refused(
 
 
 async def test_a_large_zone_changes_in_parts(pair: list[ZoneGateway]) -> None:
-    """8.6: concurrent writes to a large zone lose no change and leave no orphaned part."""
+    """Concurrent writes to a large zone lose no change and leave no orphaned part."""
     first_gateway, second_gateway = pair
     first = large_zone()
     await first_gateway.writer.put(None, first)
@@ -145,7 +145,7 @@ def _parts(gateway: ZoneGateway) -> set[str]:
 
 
 async def test_a_zone_is_applied_only_when_complete(pair: list[ZoneGateway]) -> None:
-    """8.6: a partial zone is never served, and the previous version stays active."""
+    """A partial zone is never served, and the previous version stays active."""
     first_gateway, second_gateway = pair
     await first_gateway.writer.put(None, zone("www A 192.0.2.1\n"))
     await until(lambda: second_gateway.zones.version(ORIGIN) is not None)
@@ -173,7 +173,7 @@ async def test_a_zone_is_applied_only_when_complete(pair: list[ZoneGateway]) -> 
 async def test_an_unreadable_record_keeps_the_previous_version_active(
     nats_server: Nats, pair: list[ZoneGateway]
 ) -> None:
-    """7.5: a corrupt record or one in a newer format is skipped and counted."""
+    """A corrupt record or one in a newer format is skipped and counted."""
     first_gateway, second_gateway = pair
     await first_gateway.writer.put(None, zone("www A 192.0.2.1\n"))
     await until(lambda: second_gateway.zones.version(ORIGIN) is not None)
@@ -199,7 +199,7 @@ async def test_an_unreadable_record_keeps_the_previous_version_active(
 
 
 async def test_a_corrupt_part_is_rewritten(nats_server: Nats, pair: list[ZoneGateway]) -> None:
-    """8.6: the next change to a zone also rewrites its unreadable parts."""
+    """The next change to a zone also rewrites its unreadable parts."""
     first_gateway, second_gateway = pair
     new_zone = large_zone("www A 192.0.2.1\n")
     await first_gateway.writer.put(None, new_zone)
@@ -221,7 +221,7 @@ async def test_a_corrupt_part_is_rewritten(nats_server: Nats, pair: list[ZoneGat
 async def test_without_nats_writes_fail_and_zones_stay_active(
     nats_server: Nats, pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """7.5, 11.2: a change is either stored or rejected, and queries are still answered."""
+    """A change is either stored or rejected, and queries are still answered."""
     first_gateway, _ = pair
     await first_gateway.writer.put(None, large_zone("www A 192.0.2.1\n"))
     monkeypatch.setattr("smartgw.state.store.RESPONSE_TIMEOUT", 0.2)
@@ -235,7 +235,7 @@ async def test_without_nats_writes_fail_and_zones_stay_active(
 async def test_orphaned_parts_are_removed_by_a_later_change(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: parts that no zone refers to are eventually deleted."""
+    """Parts that no zone refers to are eventually deleted."""
     first_gateway, second_gateway = pair
     new_zone = large_zone()
     await first_gateway.writer.put(None, new_zone)
@@ -254,7 +254,7 @@ async def test_orphaned_parts_are_removed_by_a_later_change(
 async def test_unused_parts_are_deleted_when_the_store_recovers(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch, restored: bool
 ) -> None:
-    """8.6, 8.11: a failed deletion is retried, except for parts that a restored backup needs."""
+    """A failed deletion is retried, except for parts that a restored backup needs."""
     first_gateway, second_gateway = pair
     await first_gateway.writer.put(None, large_zone())
     version, attempted = first_gateway.version(), list[str]()
@@ -280,7 +280,7 @@ async def test_unused_parts_are_deleted_when_the_store_recovers(
 async def test_parts_of_a_possibly_stored_zone_are_kept(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a writer that is canceled while storing a zone does not delete the zone's parts."""
+    """A writer that is canceled while storing a zone does not delete the zone's parts."""
     first_gateway, second_gateway = pair
     write = first_gateway.store.write
 
@@ -301,7 +301,7 @@ async def test_parts_of_a_possibly_stored_zone_are_kept(
 async def test_a_part_without_a_head_changes_nothing(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """10.3: if the acknowledgment for a part is lost, the change is not stored."""
+    """If the acknowledgment for a part is lost, the change is not stored."""
     first_gateway, _ = pair
 
     async def write_without_ack(record: Record, expect: int | None = None) -> Stored:
@@ -316,7 +316,7 @@ async def test_a_part_without_a_head_changes_nothing(
 async def test_a_zone_with_too_many_parts_is_refused_before_one_is_written(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a zone of any size is either stored or rejected as too large."""
+    """A zone of any size is either stored or rejected as too large."""
     first_gateway, _ = pair
     monkeypatch.setattr(store, "MAX_MESSAGE_BYTES", 600)
     await first_gateway.writer.put(None, zone("www A 192.0.2.1\n"))
@@ -330,7 +330,7 @@ async def test_a_zone_with_too_many_parts_is_refused_before_one_is_written(
 async def test_a_zone_that_fails_to_build_is_not_retried(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a large zone with corrupt parts is attempted only once until it is rewritten."""
+    """A large zone with corrupt parts is attempted only once until it is rewritten."""
     first_gateway, second_gateway = pair
     builds: list[bytes] = []
     make = catalog._build_full
@@ -372,7 +372,7 @@ async def test_a_zone_that_fails_to_build_is_not_retried(
 async def test_an_internal_error_in_one_zone_does_not_affect_others(
     nats_server: Nats, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.4: a zone that fails to build never causes queries for other zones to be refused."""
+    """A zone that fails to build never causes queries for other zones to be refused."""
     (first_gateway,) = await start(nats_server, 1)
     for name in ("a.", "bad.", "z."):
         await first_gateway.writer.put(None, build(wire(name), _small(name)))
@@ -403,7 +403,7 @@ async def test_an_internal_error_in_one_zone_does_not_affect_others(
 
 
 async def test_no_zone_waits_for_a_large_one(pair: list[ZoneGateway]) -> None:
-    """8.6: other zones are applied while a large zone is being built."""
+    """Other zones are applied while a large zone is being built."""
     first_gateway, second_gateway = pair
     await second_gateway.writer.put(None, build(wire("small."), _small("small.")))
     release = threading.Event()
@@ -424,7 +424,7 @@ async def test_no_zone_waits_for_a_large_one(pair: list[ZoneGateway]) -> None:
 async def test_slow_builds_do_not_block_traffic(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a large zone is built off the event loop, even on an update or with a false size."""
+    """A large zone is built off the event loop, even on an update or with a false size."""
     first_gateway, _ = pair
     check, threads = catalog._verify, list[threading.Thread]()
 
@@ -458,7 +458,7 @@ async def test_slow_builds_do_not_block_traffic(
 async def test_many_small_zones_are_applied_together(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a bulk load of zones causes one catalog update, not thousands."""
+    """A bulk load of zones causes one catalog update, not thousands."""
     first_gateway, second_gateway = pair
     zones = [build(wire(f"z{n}."), _small(f"z{n}.")) for n in range(300)]
     # However slow the writes are, the other gateway sees them as a single batch.

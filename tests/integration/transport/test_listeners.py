@@ -33,7 +33,7 @@ def bind_listener(name: str, port: int) -> ListeningSocket:
 
 
 def test_inherited_sockets_are_matched_by_address() -> None:
-    """11.1: configured sockets are reused, unused ones are closed and missing ones are bound."""
+    """Configured sockets are reused, unused ones are closed and missing ones are bound."""
     ports = [free_port() for _ in range(4)]
     reused, spare, internal = bind_listener("http", ports[0]), bind_listener("http", ports[1]), None
     internal = bind_listener("internal", ports[2])
@@ -47,7 +47,7 @@ def test_inherited_sockets_are_matched_by_address() -> None:
 
 
 def test_peer_connections_have_a_dedicated_socket() -> None:
-    """4.5, 11.1: the TLS listener for peers is handed over like any other listener."""
+    """The TLS listener for peers is handed over like any other listener."""
     ports = [free_port() for _ in range(3)]
     http, peers, internal = (f"127.0.0.1:{port}" for port in ports)
     listeners = acquire(settings([http], internal, peers), [], [])
@@ -62,7 +62,7 @@ def test_peer_connections_have_a_dedicated_socket() -> None:
 
 
 def test_a_bind_failure_closes_all_sockets() -> None:
-    """11.5: the error names the address in use, and no file descriptor leaks."""
+    """The error names the address in use, and no file descriptor leaks."""
     occupied, port = bind_listener("http", free_port()), free_port()
     occupied.socket.listen()
     inherited = bind_listener("internal", free_port())
@@ -75,7 +75,7 @@ def test_a_bind_failure_closes_all_sockets() -> None:
 
 
 def test_activated_sockets_replace_configured_sockets_of_the_same_name() -> None:
-    """11.1: sockets from the service manager take precedence over the configured addresses."""
+    """Sockets from the service manager take precedence over the configured addresses."""
     activated = bind_listener("http", free_port())
     internal = f"127.0.0.1:{free_port()}"
     listeners = acquire(settings(["127.0.0.1:1", "127.0.0.1:2"], internal), [activated], [])
@@ -86,13 +86,13 @@ def test_activated_sockets_replace_configured_sockets_of_the_same_name() -> None
 
 @pytest.mark.parametrize("env", [{}, {"LISTEN_PID": "1", "LISTEN_FDS": "2"}])
 def test_sockets_of_another_process_are_left_alone(env: dict[str, str]) -> None:
-    """11.1: LISTEN_FDS applies only to the process in LISTEN_PID. Both variables are unset."""
+    """LISTEN_FDS applies only to the process in LISTEN_PID. Both variables are unset."""
     assert activated_sockets(env, os.getpid()) == []
     assert env == {}
 
 
 def test_a_descriptor_that_is_not_a_socket_is_reported(tmp_path: Path) -> None:
-    """11.5: the error names the unusable descriptor that the service manager passed."""
+    """The error names the unusable descriptor that the service manager passed."""
     script = (
         "import os; from smartgw.transport.listeners import activated_sockets\n"
         f"fd = os.open({str(tmp_path)!r}, os.O_RDONLY); os.dup2(fd, 3)\n"
@@ -106,7 +106,7 @@ def test_a_descriptor_that_is_not_a_socket_is_reported(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("drains", [1, 2, 3])
 def test_clients_are_served_again_after_repeated_drains(drains: int) -> None:
-    """11.1: one undo reverses any number of drains, so new connections don't appear closed."""
+    """One undo reverses any number of drains, so new connections don't appear closed."""
     listener = bind_listener("http", free_port())
     with listener.socket as listening:
         listening.listen()

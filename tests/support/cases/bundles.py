@@ -1,4 +1,4 @@
-"""Runs bundle and permission cases against real gateways (contract 16)."""
+"""Runs bundle and permission cases against real gateways."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -14,7 +14,7 @@ from tests.support.tenant_gateways import FileSource, Platform, make_remote_gate
 
 
 def bundles(file: Path) -> Iterator[Outcome]:
-    """16.6: A remote gateway's verdict on each bundle.
+    """A remote gateway's verdict on each bundle.
 
     The same gateway is reused until it accepts a bundle.
     """
@@ -51,7 +51,7 @@ def _generation_marker(case: Mapping[str, Any]) -> str:
 
 
 def permissions(file: Path) -> Iterator[Outcome]:
-    """16.16: The response status of each action."""
+    """The response status of each action."""
     with run_platform() as platform:
         yield from check_permissions(platform, file)
 

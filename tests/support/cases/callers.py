@@ -1,4 +1,4 @@
-"""Runs key, header, token and scope cases (contract 14)."""
+"""Runs key, header, token and scope cases."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SKEW = 30.0
 
 
 def keys(file: Path) -> Iterator[Outcome]:
-    """14.4, 14.8: Which API keys are well formed and grant access to an app."""
+    """Which API keys are well formed and grant access to an app."""
     for case in lines(file):
         key_id = parse_key_id(case["text"])
         if "record" not in case:
@@ -56,7 +56,7 @@ def api_key_from(record: Mapping[str, Any]) -> ApiKey:
 
 
 def fields(file: Path) -> Iterator[Outcome]:
-    """14.6, 14.20: The credential extracted from a request, and the headers forwarded."""
+    """The credential extracted from a request, and the headers forwarded."""
     for case in lines(file):
         header_lines = [f"{name}: {value}".encode() for name, value in case["fields"]]
         access = read_access_policy({"callers": case["callers"]}) or OPEN_ACCESS
@@ -75,7 +75,7 @@ def fields(file: Path) -> Iterator[Outcome]:
 
 
 def tokens(file: Path) -> Iterator[Outcome]:
-    """14.7: Which tokens are valid, and which callers they admit to an app."""
+    """Which tokens are valid, and which callers they admit to an app."""
     issuers = {
         name: Issuer(
             name,
@@ -106,7 +106,7 @@ def tokens(file: Path) -> Iterator[Outcome]:
 
 
 def scopes(file: Path) -> Iterator[Outcome]:
-    """14.9: Which requests a key's scopes allow."""
+    """Which requests a key's scopes allow."""
     for case in lines(file):
         key, model = case["key"], case["model"]
         method, target = case["method"].encode(), case["target"].encode()

@@ -1,4 +1,4 @@
-"""Runs budget, call, usage and operation cases (contract 14)."""
+"""Runs budget, call, usage and operation cases."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _INPUTS = ("at", "take", "settle", "cost", "budgets")
 
 
 def operations(file: Path) -> Iterator[Outcome]:
-    """14.10: Which operations an app supports, and their cost."""
+    """Which operations an app supports, and their cost."""
     for case in lines(file):
         llm = {"llm": {"paths": case["paths"]}} if case["protocol"] == "llm" else {}
         access = read_access_policy({"protocol": case["protocol"], "callers": ["keys"], **llm})
@@ -40,7 +40,7 @@ def operations(file: Path) -> Iterator[Outcome]:
 
 
 def calls(file: Path) -> Iterator[Outcome]:
-    """14.12 to 14.15: The units a call reserves, and the request sent to the host."""
+    """The units a call reserves, and the request sent to the host."""
     for case in lines(file):
         body, expected = case["body"].encode(), with_current_reason(case["want"])
         found = [evaluate_call(case, body, step) for step in (len(body), 7, 1)]
@@ -77,7 +77,7 @@ def evaluate_call(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, 
 
 
 def usage(file: Path) -> Iterator[Outcome]:
-    """14.16, 14.17: The cost of a response, whether read in chunks or byte by byte."""
+    """The cost of a response, whether read in chunks or byte by byte."""
     for case in lines(file):
         pieces = [piece.encode() for piece in case["answer"]["pieces"]]
         full_body = b"".join(pieces)
@@ -168,7 +168,7 @@ class BudgetSteps:
 
 
 def buckets(file: Path) -> Iterator[Outcome]:
-    """14.11, 14.16: Budgets in memory and in real Valkey, using each case's clock."""
+    """Budgets in memory and in real Valkey, using each case's clock."""
     with Valkey() as server, contextlib.closing(Script(server)) as script:
         for case in lines(file):
             found = [BudgetSteps(case, backend).play() for backend in (None, script)]

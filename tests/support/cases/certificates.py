@@ -1,4 +1,4 @@
-"""Runs certificate cases (contract 9)."""
+"""Runs certificate cases."""
 
 import base64
 import json
@@ -29,7 +29,7 @@ SERVED = ("active", "failing", "vouched")
 
 
 def schedules(file: Path) -> Iterator[Outcome]:
-    """9.3: When the next attempt is due, and which gateway makes it."""
+    """When the next attempt is due, and which gateway makes it."""
     for case in lines(file):
         issued, window = case["certificate"], case.get("window")
         if issued is not None:
@@ -47,7 +47,7 @@ def schedules(file: Path) -> Iterator[Outcome]:
 
 
 def orders(file: Path) -> Iterator[Outcome]:
-    """9.2: Whether an order starts, and how the domain is validated."""
+    """Whether an order starts, and how the domain is validated."""
     for case in lines(file):
         wanted = OrderCandidate(
             case["domain"],
@@ -75,7 +75,7 @@ def orders(file: Path) -> Iterator[Outcome]:
 
 
 def caa(file: Path) -> Iterator[Outcome]:
-    """9.2: Whether CAA allows our CA to issue, using only the lookups that the case provides."""
+    """Whether CAA allows our CA to issue, using only the lookups that the case provides."""
     for case in lines(file):
         caa_query = CaaIssuer(
             ("authority.example",), "https://authority.example/acct/17", case["way"]
@@ -100,7 +100,7 @@ def _caa(text: str) -> Caa:
 
 
 def leases(file: Path) -> Iterator[Outcome]:
-    """9.3: Only one order runs per name, even if a gateway crashes or freezes."""
+    """Only one order runs per name, even if a gateway crashes or freezes."""
     for case in lines(file):
         name = _NameRecord()
         expected, actual = [], []
@@ -142,7 +142,7 @@ class _NameRecord:
 
 
 def answers(file: Path) -> Iterator[Outcome]:
-    """9.6: How each response from the CA is handled."""
+    """How each response from the CA is handled."""
     for step, status, kind, after, then, failed, description in rows(file):
         actual = decide_retry(
             step,
@@ -162,7 +162,7 @@ def answers(file: Path) -> Iterator[Outcome]:
 
 
 def sni(file: Path) -> Iterator[Outcome]:
-    """9.8: Which certificate is selected for an SNI name."""
+    """Which certificate is selected for an SNI name."""
     store = json.loads(file.with_name("store.json").read_text())
     ids: dict[Certificate, str] = {}
     for entry in store["certificates"]:
@@ -181,7 +181,7 @@ def sni(file: Path) -> Iterator[Outcome]:
 
 
 def checks(file: Path) -> Iterator[Outcome]:
-    """9.7: Whether a certificate is activated."""
+    """Whether a certificate is activated."""
     for case in lines(file):
         actual = "good"
         try:

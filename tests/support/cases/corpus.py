@@ -246,7 +246,7 @@ def lanes(
 
 
 def run(manifest: Path, *, tls: bool = False, tunnel: bool = False) -> Iterator[Outcome]:
-    """12.5: Malformed messages are rejected, and all others are forwarded once and intact."""
+    """Malformed messages are rejected, and all others are forwarded once and intact."""
     cases: list[Case] = json.loads(manifest.read_text())
     results: dict[str, Result] = {}
     waiting = iter(cases)

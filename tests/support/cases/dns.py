@@ -1,4 +1,4 @@
-"""Runs DNS cases (contract 8).
+"""Runs DNS cases.
 
 In the JSONL format (FerretDataset from dns-groot), each line has a zone, a query, and the rcode, AA
 flag and three sections that authoritative servers agree on. In the TSV format, all queries go to
@@ -239,7 +239,7 @@ def zone_file(queries: Path) -> Path:
 
 
 def run(file: Path, *, udp: bool = False) -> Iterator[Outcome]:
-    """8.3: Every section of an encoded answer matches the reference servers."""
+    """Every section of an encoded answer matches the reference servers."""
     cases = query_cases(file, zone_file(file)) if file.suffix == ".tsv" else ferret_cases(file)
     backend = SocketBackend() if udp else PacketBackend()
     for case in cases:

@@ -1,4 +1,4 @@
-"""Runs custom domain cases (contract 7)."""
+"""Runs custom domain cases."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -36,7 +36,7 @@ ZONE = "example.com"
 
 
 def names(file: Path) -> Iterator[Outcome]:
-    """7.3: The canonical form of a name, or the reason it is rejected."""
+    """The canonical form of a name, or the reason it is rejected."""
     for written, expected, *_ in rows(file):
         try:
             actual = canonical_domain(json.loads(written), RESERVED, is_public_suffix)
@@ -46,7 +46,7 @@ def names(file: Path) -> Iterator[Outcome]:
 
 
 def proof_checks(file: Path) -> Iterator[Outcome]:
-    """7.2, 7.6, 7.7: One cluster's verdict and reason, given what it observes."""
+    """One cluster's verdict and reason, given what it observes."""
     for case in lines(file):
         found = PROOF_CHECKS[case["proof"]](case)
         actual = {"verdict": found.verdict.value, "reason": found.reason and found.reason.value}
@@ -118,7 +118,7 @@ def dns_answer(found: Mapping[str, Any] | None) -> DnsAnswer:
 
 
 def verdicts(file: Path) -> Iterator[Outcome]:
-    """7.6: The combined verdict of several clusters."""
+    """The combined verdict of several clusters."""
     for proven_count, missing_count, unclear, quorum, expected, *_ in rows(file):
         all_verdicts = [ProofVerdict.PROVEN] * int(proven_count) + [ProofVerdict.GONE] * int(
             missing_count
@@ -132,7 +132,7 @@ def verdicts(file: Path) -> Iterator[Outcome]:
 
 
 def lifecycles(file: Path) -> Iterator[Outcome]:
-    """7.4: The lifecycle of a claim, step by step."""
+    """The lifecycle of a claim, step by step."""
     for case in lines(file):
         claim: ClaimLifecycle | None = None
         expected, actual = [], []
@@ -170,7 +170,7 @@ def apply_claim_step(
 
 
 def contests(file: Path) -> Iterator[Outcome]:
-    """7.8: Which app gets a domain that another app already holds."""
+    """Which app gets a domain that another app already holds."""
     for state, proof, seen, tenant, named, expected, description in rows(file):
         vouched = proof == "vouched"
         holder = None

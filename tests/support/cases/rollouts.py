@@ -1,4 +1,4 @@
-"""Runs step-by-step rollout cases (contract 16)."""
+"""Runs step-by-step rollout cases."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -43,7 +43,7 @@ def apply_event(machine: RolloutMachine, step: Mapping[str, Any], author: str) -
 
 
 def rollouts(file: Path) -> Iterator[Outcome]:
-    """16.10 to 16.15: The state after each event, and which gateways have the new rules."""
+    """The state after each event, and which gateways have the new rules."""
     for case in map(translate_fields, lines(file)):
         strategy = Strategy(**{name: case[name] for name in Strategy.model_fields if name in case})
         progress = initial_progress(
@@ -68,7 +68,7 @@ def rollouts(file: Path) -> Iterator[Outcome]:
 
 
 def callers(file: Path) -> Iterator[Outcome]:
-    """16.10: Which callers get the new rules."""
+    """Which callers get the new rules."""
     for case in lines(file):
         actual = has_new_rules(case["rollout"], case["caller"], case["callers"])
         yield json.dumps(case), case["new"], actual

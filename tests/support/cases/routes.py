@@ -1,4 +1,4 @@
-"""Runs routing cases through a real gateway (contract 15).
+"""Runs routing cases through a real gateway.
 
 Addresses in `urls` are replaced with a local test server.
 """
@@ -141,7 +141,7 @@ def run(check: Callable[[RouteGateway, Path], Iterator[Outcome]], file: Path) ->
 
 
 def requests(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
-    """15.3 to 15.7, 15.11: Which route a request matches, and what its upstream receives."""
+    """Which route a request matches, and what its upstream receives."""
     tables = json.loads(file.with_name("tables.json").read_text())
     responses: list[tuple[dict[str, Any], str, RawResponse]] = []
     table = None
@@ -175,7 +175,7 @@ def outcome(
 
 
 def writes(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
-    """15.8: The location of errors in rules, and which routes are unreachable."""
+    """The location of errors in rules, and which routes are unreachable."""
     for case in map(translate_write, lines(file)):
         status, body = gateway.write(case["rules"])
         if status == 400:
@@ -192,7 +192,7 @@ def writes(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
 
 
 def splits(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
-    """15.12: Which upstream a caller is assigned to."""
+    """Which upstream a caller is assigned to."""
     weights, sent_requests = None, []
     for case in lines(file):
         if case["to"] != weights:

@@ -1,4 +1,4 @@
-"""Runs tunnel and model catalog cases (contract 13)."""
+"""Runs tunnel and model catalog cases."""
 
 import asyncio
 import base64
@@ -43,7 +43,7 @@ _FAILURES = {
 
 
 def handshakes(file: Path) -> Iterator[Outcome]:
-    """13.3, 13.5: Which handshakes are accepted, and how the others are rejected."""
+    """Which handshakes are accepted, and how the others are rejected."""
     gateway = json.loads(file.with_name("gateway.json").read_text())
     for case in map(translate_handshake, lines(file)):
         request = base64.b64decode(case["request"])
@@ -108,7 +108,7 @@ def tunnel_trust(gateway: Mapping[str, Any]) -> TunnelTrust:
 
 
 def retries(file: Path) -> Iterator[Outcome]:
-    """13.9: Whether a request is retried when its tunnel fails.
+    """Whether a request is retried when its tunnel fails.
 
     This checks only the retry rules. tests/e2e/gateway/test_tunnel_retries.py runs many of the
     cases against a real gateway, including `goaway_higher`, which never reaches these rules.
@@ -139,7 +139,7 @@ def retries(file: Path) -> Iterator[Outcome]:
 
 
 def callers(file: Path) -> Iterator[Outcome]:
-    """13.12: Unauthenticated clients are rate limited, but enrolled hosts are not."""
+    """Unauthenticated clients are rate limited, but enrolled hosts are not."""
     for case in lines(file):
         limit = HandshakeLimiter()
         expected = [event[3] for event in case["events"]]
@@ -160,7 +160,7 @@ def _handshake_status(
 
 
 def bodies(file: Path) -> Iterator[Outcome]:
-    """13.15: Which model a call requests."""
+    """Which model a call requests."""
     for case in lines(file):
         body, kind = base64.b64decode(case["body"]), case["content_type"].encode()
         try:
@@ -175,7 +175,7 @@ def bodies(file: Path) -> Iterator[Outcome]:
 
 
 def draws(file: Path) -> Iterator[Outcome]:
-    """13.17: Deployments are chosen by weight among those that are available."""
+    """Deployments are chosen by weight among those that are available."""
     for deployments, can_serve, number, expected in rows(file):
         parts = [part.split(":") for part in deployments.split()]
         weighted = tuple(Deployment(name, name, int(weight)) for name, weight in parts)
@@ -187,7 +187,7 @@ def draws(file: Path) -> Iterator[Outcome]:
 
 
 def salts(file: Path) -> Iterator[Outcome]:
-    """13.19: the salts of a catalog."""
+    """The salts of a catalog."""
     for case in json.loads(file.read_text()):
         identity = Identity.from_seed(bytes.fromhex(case["identity_seed"]))
         found = salts_of(identity, case["app_id"])
@@ -195,7 +195,7 @@ def salts(file: Path) -> Iterator[Outcome]:
 
 
 def outcomes(file: Path) -> Iterator[Outcome]:
-    """13.21: Each request has exactly one outcome."""
+    """Each request has exactly one outcome."""
     for status, reason, expected, description in rows(file):
         known = None if reason == "-" else Reason(REASONS.get(reason, reason))
         expected = OUTCOMES.get(expected, expected)
@@ -203,7 +203,7 @@ def outcomes(file: Path) -> Iterator[Outcome]:
 
 
 def models(file: Path) -> Iterator[Outcome]:
-    """13.14, 13.16, 13.17: Where catalog calls are routed, and how others are rejected."""
+    """Where catalog calls are routed, and how others are rejected."""
 
     async def run_calls() -> list[Outcome]:
         gateway = Catalogs(json.loads(file.with_name("catalogues.json").read_text()))

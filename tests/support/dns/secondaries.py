@@ -258,7 +258,7 @@ class Primaries:
             )
             if response.status != 503:
                 break
-            # A busy machine can stall NATS, in which case a client retries (contract 7.5).
+            # A busy machine can stall NATS, in which case a client retries.
             print("repeated:", method, path, response.body)
             time.sleep(1)
         assert response.status < 300, json.dumps(response.body)

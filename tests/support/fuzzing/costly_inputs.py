@@ -2,7 +2,7 @@
 
 Add an entry here whenever the code starts to parse a new header, field or option.
 tests/support/fuzzing/cost.py measures the inputs, and tests/e2e/gateway/test_parsing_cost.py and
-`./run bench parsing-cost` use the results (contract 3.11, 6, 8).
+`./run bench parsing-cost` use the results.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ RESPONSE_HEADERS = (
 """The equivalent list for a host's response headers."""
 
 MAX_HEADER_BYTES, TARGET_BYTES, HEAD_BYTES, MAX_HEADERS = 16_384, 8_192, 32_768, 100
-"""The limits from contract 3.11."""
+"""The limits from the contract."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -112,7 +112,7 @@ ALLOWED = (
         "",
         _only_an_eight_bit_target,
         "Clients do send raw UTF-8 in targets. It is no delimiter of anything here and passes byte "
-        "for byte (contract 3.5), so the framing is as sure as without it.",
+        "for byte, so the framing is as sure as without it.",
     ),
     Allowance(
         frozenset(("keeps",)),
@@ -124,7 +124,7 @@ ALLOWED = (
         frozenset(("accepted",)),
         "",
         _has_control_trailer,
-        "Framing fields in a trailer section are taken out (contract 3.5; RFC 9110 6.5.1 lets them "
+        "Framing fields in a trailer section are taken out (RFC 9110 6.5.1 lets them "
         "be ignored). h11 and llhttp refuse some values of them.",
     ),
     Allowance(
@@ -269,7 +269,7 @@ def _same_start(our_reading: Reading, other_reading: Reading) -> bool:
     path = (url.path or b"/") + (b"" if url.query is None else b"?" + url.query)
     if method == b"OPTIONS" and not url.path and url.query is None:
         path = b"*"
-    # We preserve an empty query (contract 3.5), but llhttp treats it as absent.
+    # We preserve an empty query, but llhttp treats it as absent.
     same_path = path == our_reading.start[1] or path + b"?" == our_reading.start[1]
     host = (
         our_reading.host.rpartition(b":")[0]

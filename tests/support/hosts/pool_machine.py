@@ -264,7 +264,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(host_id=hosts, kind=kinds, key=keys, boots=st.integers(-1, 1))
     def forge(self, host_id: str, kind: MessageKind, key: str, boots: int) -> None:
-        """1.2: A forged leave must not remove a host, nor a forged heartbeat keep one alive."""
+        """A forged leave must not remove a host, nor a forged heartbeat keep one alive."""
         simulated_host = self.simulated_hosts[host_id]
         if identity_of(key) is simulated_host.identity or key == (simulated_host.signer or host_id):
             return
@@ -392,7 +392,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(ago=st.sampled_from([0.0, 0.0, 1.0, 20.0]))
     def receive_nats_pong(self, ago: float) -> None:
-        """1.7: A lease expires only after NATS answers a PING sent after the lease was due."""
+        """A lease expires only after NATS answers a PING sent after the lease was due."""
         before, now, ping_sent_at = (
             {r.host_id: r for r in self.pool.records()},
             self.now,
@@ -414,7 +414,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule()
     def stall(self) -> None:
-        """1.7: A 12 s stall does not evict any host."""
+        """A 12 s stall does not evict any host."""
         self.now += 12.0
         self.held_until = self.now + LEASE_SECONDS
         before, now = self.pool.records(), self.now
@@ -425,7 +425,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def healthy_is_enrolled_and_proven(self) -> None:
-        """1.4, 1.5, 2.2 and N03: A healthy host is enrolled and verified with its enrolled key."""
+        """A healthy host is enrolled and verified with its enrolled key."""
         for record in self.pool.records():
             if record.state is HostState.HEALTHY:
                 entry = self.active_enrollment(record.host_id, self.last_tick)
@@ -437,7 +437,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def apps_are_allowed(self) -> None:
-        """1.4 and N06: A host serves only its enrolled apps, and every other app has a reason."""
+        """A host serves only its enrolled apps, and every other app has a reason."""
         for record in self.pool.records():
             entry = self.list.get(record.host_id)
             for app in record.apps:
@@ -449,7 +449,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def states_show_reason_and_since(self) -> None:
-        """1.5: Every state has a reason and a start time."""
+        """Every state has a reason and a start time."""
         for record in self.pool.records():
             assert record.reason
             assert 0.0 <= record.since <= self.now
@@ -458,7 +458,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def provisional_hosts_are_capped(self) -> None:
-        """1.5: Provisional hosts are capped in number and never evict another host."""
+        """Provisional hosts are capped in number and never evict another host."""
         provisional = [
             record
             for record in self.pool.records()
@@ -468,14 +468,14 @@ class PoolMachine(RuleBasedStateMachine):
 
     @invariant()
     def pending_challenges_are_bounded(self) -> None:
-        """1.8: At most one challenge is pending per address, and at most two per host."""
+        """At most one challenge is pending per address, and at most two per host."""
         pending = [a.verify for t, a in self.issued.items() if self.pool.is_ticket_valid(t)]
         assert len({(verify.host_id, verify.address) for verify in pending}) == len(pending)
         for host_id in IDS:
             assert sum(verify.host_id == host_id for verify in pending) <= 2
 
     def teardown(self) -> None:
-        """1.9: Replaying the recorded messages offline produces the same table."""
+        """Replaying the recorded messages offline produces the same table."""
         replayed_pool = Pool(CLUSTER, SETTINGS)
         for event, actions in self.history:
             assert event(replayed_pool) == actions

@@ -1,4 +1,4 @@
-"""Tests which IP addresses share a rate limit key (contract 6.1)."""
+"""Tests which IP addresses share a rate limit key."""
 
 import pytest
 
@@ -19,7 +19,7 @@ from smartgw.base.client_ip import client_ip_key, pack_ipv4
     ],
 )
 def test_addresses_share_a_key(first: str, second: str) -> None:
-    """6.1: IPv6 is grouped by /48; mapped and NAT64 addresses count as IPv4."""
+    """IPv6 is grouped by /48; mapped and NAT64 addresses count as IPv4."""
     assert client_ip_key(first) == client_ip_key(second)
 
 
@@ -36,13 +36,13 @@ def test_addresses_share_a_key(first: str, second: str) -> None:
     ],
 )
 def test_addresses_have_different_keys(first: str, second: str) -> None:
-    """6.1: unrelated addresses are counted separately."""
+    """Unrelated addresses are counted separately."""
     assert client_ip_key(first) != client_ip_key(second)
 
 
 @pytest.mark.parametrize("text", ["unix", "", "not:an:address", "1.2.3"])
 def test_non_ip_peer_names_get_their_own_key(text: str) -> None:
-    """6.1: non-IP peer names get their own key."""
+    """Non-IP peer names get their own key."""
     assert client_ip_key(text) == text
 
 
@@ -51,6 +51,6 @@ def test_non_ip_peer_names_get_their_own_key(text: str) -> None:
     ["", "1.2.3", "01.2.3.4", "0x1.2.3.4", "1.2.3.256", "1.2.3.4 ", "1.2.3.4\0", "1.2.3.²", "::1"],
 )
 def test_only_canonical_ipv4_addresses_are_packed(text: str) -> None:
-    """6.1: a client cannot get a second rate limit window by spelling its address differently."""
+    """A client cannot get a second rate limit window by spelling its address differently."""
     assert pack_ipv4("1.2.3.4") == b"\x01\x02\x03\x04"
     assert pack_ipv4(text) == b""

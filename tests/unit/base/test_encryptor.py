@@ -1,4 +1,4 @@
-"""9.4: encryption of secrets in the shared state."""
+"""Encryption of secrets in the shared state."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ OLD, NEW = (Identity.from_seed(bytes([number]) * 32) for number in (1, 2))
 
 @given(st.text(), st.binary(max_size=300))
 def test_ciphertext_is_bound_to_its_record_name(name: str, secret: bytes) -> None:
-    """9.4: ciphertext is bound to its record name."""
+    """Ciphertext is bound to its record name."""
     encryptor = Encryptor([OLD])
     sealed = encryptor.seal(name, secret)
     assert encryptor.open(name, sealed) == secret
@@ -26,7 +26,7 @@ def test_ciphertext_is_bound_to_its_record_name(name: str, secret: bytes) -> Non
 
 
 def test_an_altered_secret_is_refused() -> None:
-    """9.4: write access to the state is not enough to forge a secret."""
+    """Write access to the state is not enough to forge a secret."""
     encryptor = Encryptor([OLD])
     sealed = encryptor.seal("shop", b"secret")
     for index in range(16, len(sealed)):
@@ -36,7 +36,7 @@ def test_an_altered_secret_is_refused() -> None:
 
 
 def test_both_keys_work_during_rotation() -> None:
-    """9.4: at every step, each gateway can decrypt the others' secrets."""
+    """At every step, each gateway can decrypt the others' secrets."""
     steps = [Encryptor(keys) for keys in ([OLD], [OLD, NEW], [NEW, OLD], [NEW])]
     for number, encryptor in enumerate(steps):
         for other in steps[max(0, number - 1) : number + 2]:
@@ -45,13 +45,13 @@ def test_both_keys_work_during_rotation() -> None:
 
 
 def test_missing_key_is_reported() -> None:
-    """9.4: the error suggests a fix and reveals no secret."""
+    """The error suggests a fix and reveals no secret."""
     with pytest.raises(DecryptionError, match=r"encryption\.key_file"):
         Encryptor([NEW]).open("shop", Encryptor([OLD]).seal("shop", b"secret"))
 
 
 def test_cluster_identity_is_the_default_encryption_key(tmp_path: Path) -> None:
-    """9.4: `encryption.key_file` takes precedence; with neither, there is no shared key."""
+    """`encryption.key_file` takes precedence; with neither, there is no shared key."""
     values: dict[str, object] = {
         "cluster": "east",
         "gateway": "gw-1",

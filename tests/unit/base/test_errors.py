@@ -45,7 +45,7 @@ REASONS = st.sampled_from(list(Reason))
 
 @pytest.mark.parametrize("reason", list(Reason))
 def test_every_reason_has_a_response(reason: Reason) -> None:
-    """3.10: each reason has a status, a source, a message and an error type."""
+    """Each reason has a status, a source, a message and an error type."""
     answer = ERROR_SPECS[reason]
     assert answer.phrase == HTTPStatus(answer.status).phrase.replace("-URI", " URI") or (
         answer.phrase in ("URI Too Long", "Request Header Fields Too Large", "Content Too Large")
@@ -78,12 +78,12 @@ def test_every_reason_has_a_response(reason: Reason) -> None:
     ],
 )
 def test_statuses_match_the_contract(reason: Reason, status: int) -> None:
-    """3.4, 3.5, 5: each gateway error has its status, such as 404 for an unknown hostname."""
+    """Each gateway error has its status, such as 404 for an unknown hostname."""
     assert ERROR_SPECS[reason].status == status
 
 
 def test_refused_messages() -> None:
-    """3.2: every parser rejection has an error response that closes the connection."""
+    """Every parser rejection has an error response that closes the connection."""
     refused: set[int] = set()
     for module in (heads, syntax, chunked):
         source = Path(module.__file__ or "").read_text()
@@ -129,19 +129,19 @@ def test_refused_messages() -> None:
     ],
 )
 def test_accept_header_selects_html_or_json(accept: bytes | None, page: bool) -> None:
-    """3.10: errors are JSON for API clients and a small HTML page for browsers, by Accept."""
+    """Errors are JSON for API clients and a small HTML page for browsers, by Accept."""
     assert wants_html(accept) is page
 
 
 @given(st.binary(max_size=60))
 def test_any_accept(accept: bytes) -> None:
-    """3.10: any Accept header can be evaluated without an error."""
+    """Any Accept header can be evaluated without an error."""
     assert wants_html(accept) in (True, False)
 
 
 @pytest.mark.parametrize("detail", ["", "no connection in time"])
 def test_json(detail: str) -> None:
-    """3.10: the JSON body has the status, reason, message, request ID and optional detail."""
+    """The JSON body has the status, reason, message, request ID and optional detail."""
     media_type, payload = body(Reason.NO_UPSTREAM, "id-1", detail, as_html=False)
     assert media_type == "application/json"
     error = {
@@ -179,7 +179,7 @@ ANY_TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=40) | st.j
 
 @given(REASONS, ANY_TEXT, ANY_TEXT)
 def test_page(reason: Reason, request_id: str, detail: str) -> None:
-    """3.10: the HTML page has the reason code and escapes all input."""
+    """The HTML page has the reason code and escapes all input."""
     media_type, payload = body(reason, request_id, detail, as_html=True)
     assert media_type == "text/html; charset=utf-8"
     page = PageParser(payload.decode())
@@ -191,7 +191,7 @@ def test_page(reason: Reason, request_id: str, detail: str) -> None:
 
 @pytest.mark.parametrize("reason", Reason)
 def test_page_has_no_internal_terms(reason: Reason) -> None:
-    """3.10: only the reason code is technical."""
+    """Only the reason code is technical."""
     page = body(reason, "id", "cluster main has no host", as_html=True)[1].decode()
     text = page.partition("<body>")[2].replace(reason.value, "").lower()
     assert not re.search(r"\b(cluster|host|gateway|upstream|plugin|route|app|tenant)s?\b", text)
@@ -199,7 +199,7 @@ def test_page_has_no_internal_terms(reason: Reason) -> None:
 
 @given(REASONS, ANY_TEXT, ANY_TEXT)
 def test_any_json(reason: Reason, request_id: str, detail: str) -> None:
-    """3.10: the body is valid JSON for any detail and request ID."""
+    """The body is valid JSON for any detail and request ID."""
     error = json.loads(body(reason, request_id, detail, as_html=False)[1])["error"]
     assert (error["status"], error["reason"]) == (ERROR_SPECS[reason].status, reason.value)
     assert (error["request_id"], error.get("detail", "")) == (request_id, detail)
@@ -207,7 +207,7 @@ def test_any_json(reason: Reason, request_id: str, detail: str) -> None:
 
 @given(REASONS, ANY_TEXT)
 def test_proxy_status(reason: Reason, detail: str) -> None:
-    """3.10 (RFC 9209, RFC 9651): Proxy-Status names the gateway and the error, with details as one
+    """RFC 9209, RFC 9651: Proxy-Status names the gateway and the error, with details as one
     string.
     """
     value = proxy_status(reason, detail).decode("ascii")
@@ -222,7 +222,7 @@ def test_proxy_status(reason: Reason, detail: str) -> None:
 
 
 def test_counts_are_pluralized_correctly() -> None:
-    """3.10: counts are pluralized correctly."""
+    """Counts are pluralized correctly."""
     assert [pluralize(n, "request") for n in (0, 1, 2, 6000)] == [
         *("0 requests", "1 request", "2 requests", "6,000 requests")
     ]

@@ -25,13 +25,13 @@ def fill(limit: int, holders: int) -> list[int]:
     [(100, 1, 50), (90, 2, 30), (100, 3, 25), (1000, 9, 100)],
 )
 def test_greedy_holders_leave_one_share_free(limit: int, holders: int, expected_share: int) -> None:
-    """3.11: one app or caller cannot exhaust a shared resource."""
+    """One app or caller cannot exhaust a shared resource."""
     assert fill(limit, holders) == [expected_share] * holders
 
 
 @given(st.integers(1, 300), st.integers(1, 20))
 def test_shares_stay_within_the_limit_and_leave_room(limit: int, holders: int) -> None:
-    """3.11: the total is bounded, and a new holder can acquire."""
+    """The total is bounded, and a new holder can acquire."""
     held = fill(limit, holders)
     assert sum(held) <= limit
     assert limit < 2 or can_acquire_share(limit, sum(held), 0) or sum(held) == limit
@@ -42,12 +42,12 @@ def test_shares_stay_within_the_limit_and_leave_room(limit: int, holders: int) -
     [(256, 50_000, (96, 96)), (1_048_576, 50_000, (50_000, 992_548)), (10, 50_000, (1, 1))],
 )
 def test_descriptors_are_divided(files: int, requested: int, limits: tuple[int, int]) -> None:
-    """3.11: descriptors are split between clients, hosts and a reserve."""
+    """Descriptors are split between clients, hosts and a reserve."""
     assert connection_limits(files, requested) == limits
 
 
 def test_memory_pressure_has_hysteresis() -> None:
-    """3.11: connections are rejected above 90% and accepted again below 80%."""
+    """Connections are rejected above 90% and accepted again below 80%."""
     pressure = MemoryPressure(1000)
     assert [pressure.update(size) for size in (899, 901, 850, 801, 799, 850)] == [
         *(False, True, True, True, False, False)
@@ -56,7 +56,7 @@ def test_memory_pressure_has_hysteresis() -> None:
 
 
 def test_requests_are_refused_after_connections() -> None:
-    """3.11: new requests are rejected above 95% and accepted again below 90%."""
+    """New requests are rejected above 95% and accepted again below 90%."""
     pressure = MemoryPressure(1000)
     found = []
     for size in (499, 501, 940, 951, 910, 899, 940):

@@ -44,7 +44,7 @@ INVALID_HOSTNAMES = [
 
 @pytest.mark.parametrize(("text", "hostname"), HOSTNAMES)
 def test_hostname_is_canonicalized(text: str, hostname: str) -> None:
-    """3.2: IDN hostnames are converted by IDNA 2008 with a round-trip check."""
+    """IDN hostnames are converted by IDNA 2008 with a round-trip check."""
     assert canonical_hostname(text) == hostname
     assert canonical_hostname(hostname) == hostname
     assert is_hostname(hostname)
@@ -52,7 +52,7 @@ def test_hostname_is_canonicalized(text: str, hostname: str) -> None:
 
 @pytest.mark.parametrize("text", INVALID_HOSTNAMES)
 def test_invalid_hostname_is_rejected(text: str) -> None:
-    """3.2: names that fail a round trip or resemble an IP address are rejected."""
+    """Names that fail a round trip or resemble an IP address are rejected."""
     with pytest.raises(ValueError, match=r".: |must|not"):
         canonical_hostname(text)
     assert not is_hostname(text)
@@ -62,14 +62,14 @@ def test_invalid_hostname_is_rejected(text: str) -> None:
     ("text", "label"), [("shop", "shop"), ("Shop", "shop"), ("ü", "xn--tda"), ("1", "1")]
 )
 def test_label_is_canonicalized(text: str, label: str) -> None:
-    """3.3: an app's label is a single DNS label."""
+    """An app's label is a single DNS label."""
     assert canonical_label(text) == label
     assert is_label(label)
 
 
 @pytest.mark.parametrize("text", ["", "a.b", "-a", "a-", "a_b", "a" * 64, "*", "a\n"])
 def test_invalid_label_is_rejected(text: str) -> None:
-    """3.3: only a single label is covered by the wildcard certificate."""
+    """Only a single label is covered by the wildcard certificate."""
     with pytest.raises(ValueError, match="must be"):
         canonical_label(text)
     assert not is_label(text)
@@ -90,7 +90,7 @@ def test_invalid_label_is_rejected(text: str) -> None:
     ],
 )
 def test_origin_is_canonicalized(text: str, origin: str) -> None:
-    """3.9: origins are compared exactly with the serialized origin."""
+    """Origins are compared exactly with the serialized origin."""
     assert canonical_origin(text) == origin
     assert is_origin(origin)
 
@@ -110,7 +110,7 @@ def test_origin_is_canonicalized(text: str, origin: str) -> None:
     ],
 )
 def test_invalid_origin_is_rejected(text: str) -> None:
-    """3.9: wildcard, opaque and malformed origins are rejected."""
+    """Wildcard, opaque and malformed origins are rejected."""
     with pytest.raises(ValueError, match=r"must be|not|Expected|At least|longer"):
         canonical_origin(text)
     assert not is_origin(text)
@@ -118,7 +118,7 @@ def test_invalid_origin_is_rejected(text: str) -> None:
 
 @given(st.text(max_size=40))
 def test_canonicalization_is_idempotent(text: str) -> None:
-    """3.2: canonicalization is idempotent."""
+    """Canonicalization is idempotent."""
     for canonical, is_valid in ((canonical_hostname, is_hostname), (canonical_origin, is_origin)):
         try:
             normalized = canonical(text)
@@ -130,7 +130,7 @@ def test_canonicalization_is_idempotent(text: str) -> None:
 
 
 def test_bulk_validation_matches_individual_validation() -> None:
-    """3.2: bulk validation matches individual validation."""
+    """Bulk validation matches individual validation."""
     parts = ("", ".", "-", "a", "7", "0x", "A", "\n", "\ud800", "xn--", "b" * 63, "c." * 126)
     for text in map("".join, product(parts, repeat=4)):
         assert are_hostnames([text, "a.de"]) == is_hostname(text), text

@@ -43,7 +43,7 @@ from smartgw.base.hostnames import hostname_of
     ],
 )
 def test_hostnames(authority: bytes, hostname: bytes) -> None:
-    """3.2: hostnames are lowercased A-labels without a port or trailing dot (R01-R04)."""
+    """Hostnames are lowercased A-labels without a port or trailing dot (R01-R04)."""
     assert hostname_of(authority) == hostname
 
 
@@ -75,13 +75,13 @@ def test_hostnames(authority: bytes, hostname: bytes) -> None:
     ],
 )
 def test_invalid_authority_has_no_hostname(authority: bytes) -> None:
-    """3.2: `a b`, `a,b`, `x@evil`, `[::1` and raw UTF-8 are invalid (R03, R06)."""
+    """`a b`, `a,b`, `x@evil`, `[::1` and raw UTF-8 are invalid (R03, R06)."""
     assert hostname_of(authority) is None
 
 
 @given(st.binary(max_size=30) | st.text("aZ-_.:[]0f%@ ", max_size=20).map(str.encode))
 def test_normalization_is_idempotent(authority: bytes) -> None:
-    """3.2: hostname normalization is idempotent, regardless of case and port."""
+    """Hostname normalization is idempotent, regardless of case and port."""
     hostname = hostname_of(authority)
     if hostname is not None:
         assert hostname_of(hostname) == hostname
@@ -95,7 +95,7 @@ LABEL = st.from_regex(r"[a-z0-9_]([a-z0-9_-]{0,10}[a-z0-9_])?", fullmatch=True)
 
 @given(st.lists(LABEL, min_size=1, max_size=8), st.sampled_from(["", ":", ":80", ":65535"]))
 def test_valid_labels_form_a_hostname(labels: list[str], port: str) -> None:
-    """3.2: valid names are accepted with or without a port or trailing dot."""
+    """Valid names are accepted with or without a port or trailing dot."""
     name = ".".join(labels)
     assert hostname_of(f"{name}{port}".encode()) == name.encode()
     assert hostname_of(f"{name.upper()}.{port}".encode()) == name.encode()

@@ -29,7 +29,7 @@ ids = st.text(min_size=1, max_size=60)
 def test_renewal_leaves_a_sixth_of_the_lifetime(
     name: str, lifetime: Period, window: Period
 ) -> None:
-    """9.3: any CA renewal window leaves time to fix problems."""
+    """Any CA renewal window leaves time to fix problems."""
     moment = renewal_time(IssuedCertificate(name, lifetime), window)
     assert 6 * (lifetime.end - moment) >= lifetime.end - lifetime.start
 
@@ -38,7 +38,7 @@ def test_renewal_leaves_a_sixth_of_the_lifetime(
 def test_retry_delay_is_bounded(
     name: str, lifetime: Period, window: Period, now: int, count: int, retry_after: int
 ) -> None:
-    """9.3: attempts are between a minute and a week apart."""
+    """Attempts are between a minute and a week apart."""
     issued = IssuedCertificate(name, lifetime)
     due = next_attempt(issued, window, Failures(count, now, retry_after), now)
     assert due >= now + min(60, MIN_RETRY_DELAY)
@@ -47,14 +47,14 @@ def test_retry_delay_is_bounded(
 
 @given(st.lists(st.builds(Caa, st.integers(0, 255), st.text(), st.text()), max_size=4))
 def test_arbitrary_caa_records_produce_a_verdict(records: list[Caa]) -> None:
-    """9.2: CAA records are untrusted input."""
+    """CAA records are untrusted input."""
     query = CaaIssuer(("authority.example",), "https://authority.example/acct/17", "http-01")
     lookup = CaaLookup("shop.example.com", query)
     assert lookup.feed(records) in (None, *CaaVerdict)
 
 
 def test_endless_alias_chain_is_inconclusive() -> None:
-    """9.2: endless alias chain is inconclusive."""
+    """Endless alias chain is inconclusive."""
     lookup = CaaLookup("shop.example.com", CaaIssuer((), "", "http-01"))
     verdict = None
     for _ in range(20):
@@ -64,7 +64,7 @@ def test_endless_alias_chain_is_inconclusive() -> None:
 
 @pytest.mark.parametrize("retry_after", [0, 60, 10**9])
 def test_ca_rate_limit_lasts_at_most_a_week(retry_after: int) -> None:
-    """9.6: `rateLimited` may specify an arbitrary retry time."""
+    """`rateLimited` may specify an arbitrary retry time."""
     found = decide_retry("order", 429, "rateLimited", retry_after)
     assert found.action is NextAction.RETRY_LATER
     assert found.wait == min(retry_after, MAX_RETRY_DELAY)

@@ -1,4 +1,4 @@
-"""Tests certificate validation and selection (contract 9.7, 9.8)."""
+"""Tests certificate validation and selection."""
 
 import base64
 import json
@@ -34,18 +34,18 @@ def validation_result(case: dict[str, Any], **options: bool) -> str:
 
 @pytest.mark.parametrize("case", cases("checks.jsonl"), ids=lambda case: case["why"])
 def test_certificate_is_validated_before_use(case: dict[str, Any]) -> None:
-    """9.7: an invalid certificate is rejected with a specific reason."""
+    """An invalid certificate is rejected with a specific reason."""
     assert validation_result(case) == case.get("want_unless_uploaded", case["want"])
 
 
 def test_expired_certificate_is_a_last_resort() -> None:
-    """9.8: a browser warning is better than plain HTTP."""
+    """A browser warning is better than plain HTTP."""
     (case,) = (case for case in cases("checks.jsonl") if case["want"] == RejectionReason.EXPIRED)
     assert validation_result(case, ignore_validity=True) == "good"
 
 
 def test_a_chain_is_put_in_order_and_sent_without_its_root() -> None:
-    """9.7: certificates in a chain file may appear in any order."""
+    """Certificates in a chain file may appear in any order."""
     case = next(case for case in cases("checks.jsonl") if case["why"] == "with its root")
     end = "-----END CERTIFICATE-----\n"
     parts = [part + end for part in case["chain"].split(end) if part.strip()]
@@ -57,7 +57,7 @@ def test_a_chain_is_put_in_order_and_sent_without_its_root() -> None:
 
 @pytest.mark.parametrize("case", cases("sni.jsonl"), ids=lambda case: case["why"])
 def test_certificate_selection(case: dict[str, Any]) -> None:
-    """9.8: prefer valid, then operator-provided, exact match and latest expiry."""
+    """Prefer valid, then operator-provided, exact match and latest expiry."""
     store = json.loads((CASES / "store.json").read_text())
     ids: dict[Certificate, str] = {}
     for entry in store["certificates"]:
@@ -74,7 +74,7 @@ def test_certificate_selection(case: dict[str, Any]) -> None:
 
 
 def test_adding_and_removing_a_certificate() -> None:
-    """9.8: shared names fall back to the remaining certificates."""
+    """Shared names fall back to the remaining certificates."""
     older, newer = (Certificate(frozenset(("a.test", "b.test")), 0, end) for end in (10, 20))
     index = CertificateIndex([older])
     index.add(newer)
@@ -91,7 +91,7 @@ def test_adding_and_removing_a_certificate() -> None:
     ids=["a version that there is not", "an extension twice"],
 )
 def test_corrupt_certificate_is_rejected(part: bytes, other: bytes) -> None:
-    """9.7: files and shared state may contain arbitrary data."""
+    """Files and shared state may contain arbitrary data."""
     chain, key = TEST_CA.sign(["a.example.com"], NOW)
     der = ssl.PEM_cert_to_DER_cert(chain.decode())
     assert part in der
@@ -102,7 +102,7 @@ def test_corrupt_certificate_is_rejected(part: bytes, other: bytes) -> None:
 
 @pytest.mark.parametrize("number", ["d", "dmp1", "dmq1", "iqmp"])
 def test_a_damaged_rsa_key_is_refused(number: str) -> None:
-    """9.7: the check skips primality tests, which would block the gateway for a second."""
+    """The check skips primality tests, which would block the gateway for a second."""
     private_numbers = rsa.generate_private_key(65_537, 1_024).private_numbers()
     numbers = {
         name: getattr(private_numbers, name) for name in ("p", "q", "d", "dmp1", "dmq1", "iqmp")
@@ -117,7 +117,7 @@ def test_a_damaged_rsa_key_is_refused(number: str) -> None:
 
 
 def test_ca_root_must_match_its_key() -> None:
-    """9.1, 9.4: write access to the state is not enough to replace the root."""
+    """Write access to the state is not enough to replace the root."""
     other = new_local_ca("Other", "com", NOW)
     assert load_local_ca(TEST_CA.root + other.root, TEST_CA.key) == TEST_CA
     der = ssl.PEM_cert_to_DER_cert(TEST_CA.root.decode()).replace(b"example.com", b"example.net")

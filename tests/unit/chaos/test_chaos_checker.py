@@ -57,7 +57,7 @@ def test_rejecting_every_request_does_not_pass() -> None:
 )
 @pytest.mark.parametrize("applied", [0, 1, 2])
 def test_writes(status: int, sent: str, allowed: set[int], applied: int) -> None:
-    """20.1: a write is applied as often as its response says."""
+    """A write is applied as often as its response says."""
     found = violated(
         requests=[request("write", status=status, sent=sent)],
         deliveries=[Delivery(1, "sdk-1", 100)] * applied,
@@ -66,7 +66,7 @@ def test_writes(status: int, sent: str, allowed: set[int], applied: int) -> None
 
 
 def test_wrong_and_truncated_responses() -> None:
-    """20.2: a stream may break, but only with an error."""
+    """A stream may break, but only with an error."""
     assert violated(requests=[request("read", body="2")]) == ["responses"]
     truncated = request("stream", body="data: 1 0\n\n")
     assert violated(requests=[truncated]) == ["responses"]
@@ -74,7 +74,7 @@ def test_wrong_and_truncated_responses() -> None:
 
 
 def test_unverified_and_revoked_hosts() -> None:
-    """20.2: only enrolled hosts receive requests."""
+    """Only enrolled hosts receive requests."""
     reads = [request("read")]
     assert violated(requests=reads, deliveries=[Delivery(1, "impostor", 100)]) == ["hosts"]
     for revoked_at, expected in ((90, ["hosts"]), (99, [])):
@@ -84,7 +84,7 @@ def test_unverified_and_revoked_hosts() -> None:
 
 
 def test_only_a_restore_may_lose_a_change() -> None:
-    """20.1: acknowledged changes last."""
+    """Acknowledged changes last."""
     lost = [request("create-key", app="api", key="lost")]
     assert violated(requests=lost, events=[fault("wipe-nats", "gw-1")]) == ["changes"]
     assert violated(requests=lost, events=[fault("restore", "gw-1")]) == []
@@ -98,7 +98,7 @@ def test_only_a_restore_may_lose_a_change() -> None:
     [(101, "gw-2", True), (105, "gw-2", False), (105, "gw-1", True), (140, "gw-1", False)],
 )
 def test_revocations(used_at: int, frozen: str, allowed: bool) -> None:
-    """20.3: a revocation may be late only while the gateway is cut off."""
+    """A revocation may be late only while the gateway is cut off."""
     requests = [request("revoke-key", app="api", key="k"), request("use-key", used_at, key="k")]
     found = violated(requests=requests, events=[fault("freeze-nats", frozen)])
     assert found == ([] if allowed else ["revocations"])
@@ -109,7 +109,7 @@ def test_revocations(used_at: int, frozen: str, allowed: bool) -> None:
     [("limited", "limited", 2), ("limited", "busy", 255), ("model", "chat", 10)],
 )
 def test_limits_and_budgets(kind: str, app: str, limit: int) -> None:
-    """20.3: a Valkey failure loosens a limit, but does not lift it."""
+    """A Valkey failure loosens a limit, but does not lift it."""
     events = [fault("kill-valkey", "gw-1")]
     assert not violated(requests=[request(kind, app=app)] * limit)
     assert violated(requests=[request(kind, app=app)] * (limit + 1))
@@ -132,13 +132,13 @@ def test_limits_and_budgets(kind: str, app: str, limit: int) -> None:
     ],
 )
 def test_availability(app: str, event: Event, excused: bool) -> None:
-    """20.4: a read may fail only without a healthy path, or before the fault is detected."""
+    """A read may fail only without a healthy path, or before the fault is detected."""
     found = violated(requests=[request("read", app=app, status=503)], events=[event])
     assert found == ([] if excused else ["availability"])
 
 
 def test_status_names_the_right_machine_and_then_clears() -> None:
-    """20.5: lasting faults are reported, and healed ones are not."""
+    """Lasting faults are reported, and healed ones are not."""
     events = [fault("power-loss", "gw-2", duration=30)]
     for text, expected in (("gw-2 is down", []), ("gw-3 is down", ["status"])):
         statuses = [Status(100, "gw-1", [Problem("machine_down", text, ["east/gw-2"])])]
@@ -161,7 +161,7 @@ def test_a_partition_may_be_reported_by_cluster(cluster: str, expected: list[str
 
 
 def test_steady_growth_is_a_leak_but_peaks_are_not() -> None:
-    """20.5: descriptors do not keep growing."""
+    """Descriptors do not keep growing."""
     assert violated(usage={"a": [Usage(t, 80, t // 4) for t in range(600)]}) == ["resources"]
     assert violated(usage={"a": [Usage(t, 80, t * (t % 2)) for t in range(600)]}) == []
 

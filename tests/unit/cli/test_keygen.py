@@ -1,4 +1,4 @@
-"""12.4: `smartgw debug keypairs create` makes a host's key and the entry that enrolls it."""
+"""`smartgw debug keypairs create` makes a host's key and the entry that enrolls it."""
 
 import json
 import stat
@@ -14,7 +14,7 @@ from tests.support.hosts.enrollment import printed_enrollment
 
 
 def test_makes_a_private_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: the seed file is readable only by its owner, and the seed is never printed."""
+    """The seed file is readable only by its owner, and the seed is never printed."""
     path = tmp_path / "host.seed"
     assert main.main(["debug", "keypairs", "create", str(path)]) == 0
     out = capsys.readouterr().out
@@ -28,7 +28,7 @@ def test_makes_a_private_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]
 def test_encryption_key_prints_a_config_snippet(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """9.4, 12.4: encryption key prints a config snippet."""
+    """Encryption key prints a config snippet."""
     path = tmp_path / "vault.seed"
     assert main.main(["debug", "keypairs", "create", "--encryption", str(path)]) == 0
     lines = capsys.readouterr().out.partition("[encryption]")[2]
@@ -36,7 +36,7 @@ def test_encryption_key_prints_a_config_snippet(
 
 
 def test_makes_the_folder(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: a missing directory is created as private, and an existing one is unchanged."""
+    """A missing directory is created as private, and an existing one is unchanged."""
     path = tmp_path / "host" / "keys" / "a.seed"
     assert main.main(["debug", "keypairs", "create", str(path)]) == 0
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
@@ -49,7 +49,7 @@ def test_makes_the_folder(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 def test_a_folder_that_cannot_be_made(
     tmp_path: Path, subpath: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: a file in place of the directory produces a one-line error and exit code 1."""
+    """A file in place of the directory produces a one-line error and exit code 1."""
     (tmp_path / "file").touch()
     assert main.main(["debug", "keypairs", "create", f"{tmp_path}/file/{subpath}host.seed"]) == 1
     stderr = capsys.readouterr().err
@@ -58,7 +58,7 @@ def test_a_folder_that_cannot_be_made(
 
 
 def test_never_overwrites(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: an existing file is refused with one line, exit code 1, and left as it is."""
+    """An existing file is refused with one line, exit code 1, and left as it is."""
     path = tmp_path / "host.seed"
     path.write_text("precious")
     assert main.main(["debug", "keypairs", "create", str(path)]) == 1
@@ -69,7 +69,7 @@ def test_never_overwrites(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 def test_enrollment_command_is_ready_to_paste(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """1.4: the printed command is valid for any app ID."""
+    """The printed command is valid for any app ID."""
     path = tmp_path / "host.seed"
     entry = ["--host", "shop-1", "--cluster", "eu-1", "--app", 'sh"op\\', "--app", "bü-*😀"]
     assert main.main(["debug", "keypairs", "create", str(path), *entry]) == 0
@@ -83,7 +83,7 @@ def test_enrollment_command_is_ready_to_paste(
 def test_cluster_key_prints_config_snippets(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: the output is valid gateway and cluster list configuration."""
+    """The output is valid gateway and cluster list configuration."""
     path = tmp_path / "cluster.seed"
     assert main.main(["debug", "keypairs", "create", str(path), "--cluster", "eu-1"]) == 0
     printed = capsys.readouterr().out
@@ -107,14 +107,14 @@ def test_cluster_key_prints_config_snippets(
 def test_hint_matches_the_key_type(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], expected: list[str]
 ) -> None:
-    """12.4: the hint names missing options, or lists the choices if none are given."""
+    """The hint names missing options, or lists the choices if none are given."""
     assert main.main(["debug", "keypairs", "create", str(tmp_path / "a.seed"), *arguments]) == 0
     printed = capsys.readouterr().out
     assert [text in printed for text in expected] == [True] * len(expected)
 
 
 def test_json_and_show(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: --json everywhere; `show` prints an existing file's public key again."""
+    """--json everywhere; `show` prints an existing file's public key again."""
     path = tmp_path / "host.seed"
     assert main.main(["debug", "keypairs", "create", "--json", str(path)]) == 0
     created = json.loads(capsys.readouterr().out)
@@ -127,7 +127,7 @@ def test_json_and_show(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> No
 def test_invalid_ids_create_no_key(
     tmp_path: Path, option: tuple[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: a usage error exits with 2 and leaves no file behind."""
+    """A usage error exits with 2 and leaves no file behind."""
     with pytest.raises(SystemExit) as exc_info:
         main.main(["debug", "keypairs", "create", str(tmp_path / "host.seed"), *option])
     assert exc_info.value.code == 2

@@ -1,4 +1,4 @@
-"""17.37: how `smartgw status` counts the gateways of a cluster."""
+"""How `smartgw status` counts the gateways of a cluster."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""12.4: how commands discover the local gateway, and which sources they distrust."""
+"""How commands discover the local gateway, and which sources they distrust."""
 
 import os
 import tempfile

@@ -1,4 +1,4 @@
-"""12.4: suggested commands can be pasted, because they are never split across lines."""
+"""Suggested commands can be pasted, because they are never split across lines."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""12.4: help text layout and suggestions for typos."""
+"""Help text layout and suggestions for typos."""
 
 import contextlib
 import io
@@ -34,7 +34,7 @@ def test_common_options_work_in_any_position(words: str) -> None:
 def test_help_fits_and_lists_specific_options_first(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.4: help fits 80 columns, and common options come last."""
+    """Help fits 80 columns, and common options come last."""
     monkeypatch.setenv("COLUMNS", "200")
     for parser in main.make_parser().subcommands[name].walk():
         prog = parser.prog
@@ -48,7 +48,7 @@ def test_help_fits_and_lists_specific_options_first(
 
 
 def test_examples_can_be_copied() -> None:
-    """12.4: long examples wrap with a backslash, keeping each option with its value."""
+    """Long examples wrap with a backslash, keeping each option with its value."""
     parser = Parser("smartgw x")
     parser.epilog = (
         "Prose that was\nbroken elsewhere is filled anew.\n\nexamples:\n"
@@ -104,7 +104,7 @@ def test_examples_can_be_copied() -> None:
     ],
 )
 def test_typos_get_a_suggestion(words: str, expected: str) -> None:
-    """12.4: the closest match is suggested, and usage errors exit with 2."""
+    """The closest match is suggested, and usage errors exit with 2."""
     error = io.StringIO()
     with pytest.raises(SystemExit) as exc_info, contextlib.redirect_stderr(error):
         main.main(words.split())

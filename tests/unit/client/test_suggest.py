@@ -16,16 +16,16 @@ APPS = ("shop", "blog", "Accounts", "eu-1.billing", "größe")
     ],
 )
 def test_the_nearest_name(typed: str, expected: str | None) -> None:
-    """12.4: a typo suggests the closest name, and an unrelated word suggests nothing."""
+    """A typo suggests the closest name, and an unrelated word suggests nothing."""
     assert nearest(typed, APPS) == expected
     assert did_you_mean(typed, APPS) == ("" if expected is None else f"; did you mean {expected}?")
 
 
 def test_swapped_letters_come_first() -> None:
-    """12.4: among equally similar names, the one with the same letters wins."""
+    """Among equally similar names, the one with the same letters wins."""
     assert nearest("esat-1", ("west-1", "east-1")) == "east-1"
 
 
 def test_no_candidates_means_no_suggestion() -> None:
-    """12.4: no candidates means no suggestion."""
+    """No candidates means no suggestion."""
     assert did_you_mean("shop", ()) == ""

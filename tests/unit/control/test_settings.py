@@ -56,7 +56,7 @@ def settings(**changes: Any) -> Settings:
     ],
 )
 def test_reloadable_settings(changes: dict[str, Any], needs_restart: tuple[str, ...]) -> None:
-    """11.1: SIGHUP applies settings that need no new sockets and lists the rest."""
+    """SIGHUP applies settings that need no new sockets and lists the rest."""
     current, wanted = settings(), settings(**changes)
     merged, found = merge(current, wanted)
     assert found == needs_restart

@@ -12,7 +12,7 @@ ZONES = {name: zone("", name) for name in ("z.", "a.z.", "b.a.z.", "*.z.", "out.
 
 
 def test_the_longest_zone_answers() -> None:
-    """8.3: The longest matching zone answers, regardless of insertion order."""
+    """The longest matching zone answers, regardless of insertion order."""
     catalog = ZoneCatalog.of(ZONES.values())
     for name, origin in [("x.b.A.z.", "b.a.z."), ("x.a.z.", "a.z."), ("q.z.", "z."), ("y.", "")]:
         found = catalog.find(wire(name).lower(), 1)
@@ -20,7 +20,7 @@ def test_the_longest_zone_answers() -> None:
 
 
 def test_adding_and_removing_zones() -> None:
-    """8: A catalog is immutable, so a change returns a new one."""
+    """A catalog is immutable, so a change returns a new one."""
     original = ZoneCatalog.of([ZONES["z."], ZONES["a.z."]])
     updated = original.changed(removed=[wire("a.z.")])
     assert lookup_text("x.a.z. A", *original) == "NXDOMAIN | AA | ^a.z. SOA 60"
@@ -32,7 +32,7 @@ def test_adding_and_removing_zones() -> None:
 
 
 def test_root_zone_matches_every_name() -> None:
-    """8.3: root zone matches every name."""
+    """Root zone matches every name."""
     root = zone("", ".")
     assert lookup_text("x.y. A", root) == "NXDOMAIN | AA | ^. SOA 60"
     assert lookup_text(". DS", root) == "NOERROR | AA | ^. SOA 60"
@@ -40,7 +40,7 @@ def test_root_zone_matches_every_name() -> None:
 
 @given(st.lists(st.sampled_from(sorted(ZONES)), unique=True), NAMES, st.sampled_from([1, 43]))
 def test_find_is_the_longest_match(origins: list[str], name: bytes, rdtype: int) -> None:
-    """8.3: The result matches a linear search; DS queries use the parent zone."""
+    """The result matches a linear search; DS queries use the parent zone."""
     key = name.lower()
     zones: list[Zone] = [ZONES[origin] for origin in origins]
     inside = sorted((z for z in zones if within(key, z.origin)), key=lambda z: len(z.origin))

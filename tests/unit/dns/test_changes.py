@@ -28,7 +28,7 @@ def set_record(name: str, rdtype: str, rdata: str) -> Change:
 
 
 def test_child_name_shadows_the_wildcard_for_its_parent() -> None:
-    """8.6: names that a new child name hides from a wildcard are reported (D04)."""
+    """Names that a new child name hides from a wildcard are reported (D04)."""
     before = zone("* A 192.0.2.1\n")
     tlsa = set_record("_443._tcp.www.z.", "TLSA", "3 1 1 " + "ab" * 32)
     assert effects(before, tlsa) == [
@@ -102,12 +102,12 @@ def test_child_name_shadows_the_wildcard_for_its_parent() -> None:
 def test_write_reports_the_other_names_it_affects(
     text: str, written: Change, expected: list[str]
 ) -> None:
-    """8.6: write reports the other names it affects."""
+    """Write reports the other names it affects."""
     assert effects(zone(text), written) == expected
 
 
 def test_names_in_a_nested_zone_are_unaffected() -> None:
-    """8.6: records occluded by a nested zone change nothing; aliases resolve there."""
+    """Records occluded by a nested zone change nothing; aliases resolve there."""
     before, inner = zone(""), zone("a A 192.0.2.9\n", "in.z.")
     written = [
         set_record("a.in.z.", "A", "192.0.2.1"),
@@ -124,7 +124,7 @@ def test_names_in_a_nested_zone_are_unaffected() -> None:
 
 
 def test_large_write_report_is_truncated() -> None:
-    """8.6: The list of changes is bounded and flagged as incomplete."""
+    """The list of changes is bounded and flagged as incomplete."""
     before = zone("")
     written = [
         set_record(f"a{n}.b{n}.z.", "A", "192.0.2.1") for n in range(MAX_LISTED_DIFFERENCES + 1)
@@ -138,7 +138,7 @@ def test_large_write_report_is_truncated() -> None:
 
 
 def test_alias_chains_are_reported_up_to_the_lookup_limit() -> None:
-    """8.6: alias chains are reported up to the lookup limit."""
+    """Alias chains are reported up to the lookup limit."""
     text = "".join(f"d{n} DNAME d{n + 1}\nc{n} CNAME c{n + 1}\n" for n in range(500))
     before = zone(text + "d500 A 192.0.2.1\n")
     for name in ("a.d", "c"):
@@ -158,7 +158,7 @@ def visible_answer(zone: Zone, name: bytes, rdtype: int) -> tuple[object, ...]:
 
 @given(zones(), changes())
 def test_every_changed_answer_is_reported(before: Zone, written: Change) -> None:
-    """8.6: Each changed name is reported directly or through a covering name."""
+    """Each changed name is reported directly or through a covering name."""
     after = try_change(before, written)
     found = compare(before, after, [written] if after is not before else [])
     entries = [*before.entries.items(), *after.entries.items()]
@@ -177,7 +177,7 @@ def test_every_changed_answer_is_reported(before: Zone, written: Change) -> None
 
 @given(zones(), st.lists(changes(), min_size=1, max_size=5))
 def test_only_real_changes_are_reported(before: Zone, written: list[Change]) -> None:
-    """8.6: Direct changes are listed separately from side effects."""
+    """Direct changes are listed separately from side effects."""
     after, applied = before, []
     for change in written:
         if try_change(after, change) is not after:

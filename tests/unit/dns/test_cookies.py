@@ -19,7 +19,7 @@ def make_cookie(now: int = NOW) -> bytes:
 
 @given(st.binary(min_size=8, max_size=8), st.binary(max_size=39), st.integers(0, (1 << 32) - 1))
 def test_cookie_is_bound_to_the_client_address(client: bytes, address: bytes, now: int) -> None:
-    """8.4: a server cookie has 16 octets, and its version and time first (RFC 9018 4.2, 4.3)."""
+    """A server cookie has 16 octets, and its version and time first (RFC 9018 4.2, 4.3)."""
     cookie = server_cookie(SECRET, client, address, now)
     assert len(cookie) == SERVER_BYTES
     assert cookie[:8] == b"\1\0\0\0" + now.to_bytes(4, "big")
@@ -29,7 +29,7 @@ def test_cookie_is_bound_to_the_client_address(client: bytes, address: bytes, no
 
 
 def test_cookie_validity_window() -> None:
-    """8.4: a cookie is valid for an hour, with five minutes of skew (RFC 9018 4.3)."""
+    """A cookie is valid for an hour, with five minutes of skew (RFC 9018 4.3)."""
     accepted = [
         age
         for age in range(-400, 3_700)
@@ -39,7 +39,7 @@ def test_cookie_validity_window() -> None:
 
 
 def test_cookie_timestamp_wraps_around() -> None:
-    """8.4: the timestamp uses 32-bit serial arithmetic (RFC 9018 4.3, RFC 1982)."""
+    """The timestamp uses 32-bit serial arithmetic (RFC 9018 4.3, RFC 1982)."""
     last = (1 << 32) - 10
     assert is_valid_cookie(SECRET, make_cookie(last), CLIENT_ADDRESS, last + 100)
     assert not is_valid_cookie(SECRET, make_cookie(last), CLIENT_ADDRESS, last + 3_601)
@@ -48,7 +48,7 @@ def test_cookie_timestamp_wraps_around() -> None:
 
 @given(st.integers(0, 23), st.integers(1, 255))
 def test_altered_cookie_is_rejected(index: int, change: int) -> None:
-    """8.4: changing any octet invalidates the cookie."""
+    """Changing any octet invalidates the cookie."""
     cookie = bytearray(make_cookie())
     cookie[index] ^= change
     assert not is_valid_cookie(SECRET, bytes(cookie), CLIENT_ADDRESS, NOW)
@@ -56,5 +56,5 @@ def test_altered_cookie_is_rejected(index: int, change: int) -> None:
 
 @given(st.binary(max_size=40).filter(lambda cookie: len(cookie) != CLIENT_BYTES + SERVER_BYTES))
 def test_cookie_of_the_wrong_length_is_rejected(cookie: bytes) -> None:
-    """8.4: cookie of the wrong length is rejected."""
+    """Cookie of the wrong length is rejected."""
     assert not is_valid_cookie(SECRET, cookie, CLIENT_ADDRESS, NOW)

@@ -1,4 +1,4 @@
-"""GATEWAYS records in zone files and edits (8.12)."""
+"""GATEWAYS records in zone files and edits."""
 
 import dns.zone
 import pytest

@@ -37,7 +37,7 @@ DNAME = RRset(39, 300, (wire("y."),))
 
 
 def test_a_change_makes_a_new_version() -> None:
-    """8: Zones are immutable, and a new version shares unchanged data."""
+    """Zones are immutable, and a new version shares unchanged data."""
     before = zone("a A 192.0.2.1\nb.c A 192.0.2.2\n")
     after = edit(before, [Change(wire("new.z."), A, ADDRESS)])
     assert before.entries.get(wire("new.z.")) is None
@@ -64,7 +64,7 @@ def test_a_change_makes_a_new_version() -> None:
     ],
 )
 def test_a_change_that_breaks_a_rule_is_refused(name: str, rrset: RRset, reason: ZoneRule) -> None:
-    """8.6: CNAME conflicts, out-of-zone names and oversized record sets are rejected."""
+    """CNAME conflicts, out-of-zone names and oversized record sets are rejected."""
     before = zone("a A 192.0.2.1\nc CNAME y.\nd DNAME y.\ns NS y.\n")
     with pytest.raises(EditRefused) as refused:
         edit(before, [Change(wire(name), rrset.rdtype, rrset)])
@@ -76,14 +76,14 @@ def test_a_change_that_breaks_a_rule_is_refused(name: str, rrset: RRset, reason:
     ("rdtype", "reason"), [(6, ZoneRule.SOA_MISSING), (2, ZoneRule.NS_MISSING)]
 )
 def test_apex_keeps_its_soa_and_ns_records(rdtype: int, reason: ZoneRule) -> None:
-    """8.6: apex keeps its SOA and NS records."""
+    """Apex keeps its SOA and NS records."""
     with pytest.raises(EditRefused) as refused:
         edit(zone(""), [Change(wire("z."), rdtype, None)])
     assert refused.value.rule is reason
 
 
 def test_the_names_of_a_zone_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.6: empty non-terminals count toward the limit because they also use memory."""
+    """Empty non-terminals count toward the limit because they also use memory."""
     monkeypatch.setattr(edits, "MAX_ZONE_NAMES", 20)
     before = zone("a.b.c.d.e.f.g.h A 192.0.2.1\n")
     assert before.entries.size == 9
@@ -97,7 +97,7 @@ def test_the_names_of_a_zone_are_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_changes_are_validated_together() -> None:
-    """8.6: A single write can replace an address with a CNAME."""
+    """A single write can replace an address with a CNAME."""
     before = zone("a A 192.0.2.1\n")
     after = edit(before, [Change(wire("a.z."), CNAME, ALIAS), Change(wire("a.z."), A, None)])
     assert after.serial == 2
@@ -105,13 +105,13 @@ def test_changes_are_validated_together() -> None:
 
 
 def test_dnssec_records_can_coexist_with_a_cname() -> None:
-    """8.6: RRSIG and NSEC are exempt (RFC 4034 2.5)."""
+    """RRSIG and NSEC are exempt (RFC 4034 2.5)."""
     after = zone("c CNAME y.\nc NSEC d.z. CNAME\n")
     assert after.records == 4
 
 
 def test_no_op_edit_keeps_the_version() -> None:
-    """8.6: The serial increases only when something changes."""
+    """The serial increases only when something changes."""
     before = zone("a A 192.0.2.1\n")
     assert edit(before, [Change(wire("a.z."), A, ADDRESS)]) is before
     assert edit(before, [Change(wire("b.z."), A, None)]) is before
@@ -123,7 +123,7 @@ def test_no_op_edit_keeps_the_version() -> None:
     [(1, 2), (5, 5), (2**31, 2**31), (2**31 + 1, 2), (0, 2)],
 )
 def test_supplied_serial_is_used_if_higher(given_serial: int, serial: int) -> None:
-    """8.6: The serial increases (RFC 1982) even when the write includes an SOA."""
+    """The serial increases (RFC 1982) even when the write includes an SOA."""
     before = zone("")
     soa = edit_serial(before, given_serial).apex.get(6)
     address = Change(wire("a.z."), A, ADDRESS)
@@ -131,7 +131,7 @@ def test_supplied_serial_is_used_if_higher(given_serial: int, serial: int) -> No
 
 
 def test_a_serial_wraps() -> None:
-    """8.6: Serial arithmetic (RFC 1982)."""
+    """Serial arithmetic (RFC 1982)."""
     last = edit_serial(zone(""), 2**32 - 1)
     assert edit(last, [Change(wire("a.z."), A, ADDRESS)]).serial == 1
     assert is_higher(1, 2**32 - 1)
@@ -141,13 +141,13 @@ def test_a_serial_wraps() -> None:
 
 @given(st.integers(0, 2**32 - 1), st.integers(0, 2**31 - 1))
 def test_serials_are_ordered_as_rfc_1982_says(serial: int, added: int) -> None:
-    """8.6: Serial arithmetic (RFC 1982): higher after any addition of less than half the space."""
+    """Serial arithmetic (RFC 1982): higher after any addition of less than half the space."""
     assert is_higher(next_serial(serial), serial)
     assert is_higher((serial + added) % 2**32, serial) == (added > 0)
 
 
 def test_name_keeps_its_original_case() -> None:
-    """8.3: name keeps its original case."""
+    """Name keeps its original case."""
     before = zone("MiXed A 192.0.2.1\n")
     after = edit(before, [Change(wire("mixed.z."), TXT, RRset(TXT, 1, (b"\x01a",)))])
     entry = after.entries.get(wire("mixed.z."))
@@ -157,7 +157,7 @@ def test_name_keeps_its_original_case() -> None:
 
 @given(zones(), st.lists(changes(), max_size=8))
 def test_incremental_edits_match_a_full_build(before: Zone, edits: list[Change]) -> None:
-    """8: incremental edits match a full build."""
+    """Incremental edits match a full build."""
     after = before
     for change in edits:
         after = try_change(after, change)
@@ -180,14 +180,14 @@ def test_incremental_edits_match_a_full_build(before: Zone, edits: list[Change])
 
 @given(zones(), zones())
 def test_diff_transforms_one_zone_into_another(old: Zone, new: Zone) -> None:
-    """8.6: A full zone import applies only the differences."""
+    """A full zone import applies only the differences."""
     edited = edit(old, difference(old, new))
     assert [c for c in difference(edited, new) if c.rdtype != 6] == []
 
 
 @given(zones(), NAMES)
 def test_delete_undoes_a_write(before: Zone, name: bytes) -> None:
-    """8.6: Deleting a record also removes the names that it created."""
+    """Deleting a record also removes the names that it created."""
     entry = before.entries.get(name.lower())
     if entry and (entry.get(A) or entry.get(CNAME)):
         return

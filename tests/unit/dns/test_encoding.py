@@ -19,7 +19,7 @@ from tests.support.dns.zones import zone as zone_of
 
 
 def test_all_record_types_are_encoded_portably() -> None:
-    """8.4: only RFC 1035 types use name compression in rdata (RFC 3597 4)."""
+    """Only RFC 1035 types use name compression in rdata (RFC 3597 4)."""
     zone = master.read(
         f"$ORIGIN z.\n$TTL 300\n{SOA}{NS}"
         "a MX 10 mail.a\n@ MX 20 mail.a\na PTR x.a\na SRV 1 2 3 mail.a\na NAPTR 1 2 u s . mail.a\n"
@@ -36,7 +36,7 @@ def test_all_record_types_are_encoded_portably() -> None:
 
 @pytest.mark.parametrize(("kind", "rdata"), [("A", "192.0.2.{}"), ("MX", "{} mail.many.z.")])
 def test_long_answers_are_complete(kind: str, rdata: str) -> None:
-    """8.4: large RRsets and long names, which dnspython encodes slowly, are encoded correctly."""
+    """Large RRsets and long names, which dnspython encodes slowly, are encoded correctly."""
     expected = {rdata.format(number) for number in range(200)}
     many = "".join(f"many {kind} {value}\n" for value in expected)
     text = f"$ORIGIN z.\n$TTL 300\n{SOA}{NS}{many}alias CNAME many\nd DNAME few\nx.few TXT x\n"
@@ -60,7 +60,7 @@ def test_long_answers_are_complete(kind: str, rdata: str) -> None:
 
 
 def test_signatures_of_several_types_share_an_answer() -> None:
-    """8.3: RRSIG and SIG records form one RRset each (RFC 4034 3)."""
+    """RRSIG and SIG records form one RRset each (RFC 4034 3)."""
     signed = "8 2 300 20300101000000 20200101000000 1 z. AAAA"
     text = "".join(f"a RRSIG {kind} {signed}\n" for kind in ("A", "MX", "TXT"))
     zone = master.read(f"$ORIGIN z.\n$TTL 300\n{SOA}{NS}a A 192.0.2.1\n{text}", b"\x01z\0")
@@ -89,7 +89,7 @@ def test_signatures_of_several_types_share_an_answer() -> None:
 def test_rate_limit_groups_answers_by_source(
     name: str, rdtypes: tuple[str, ...], accounts: int
 ) -> None:
-    """8.4: all query types for one alias share a rate limit."""
+    """All query types for one alias share a rate limit."""
     zone = zone_of("a A 192.0.2.1\na MX 1 a\nalias CNAME a\n*.w CNAME a\nd DNAME a\nc NS n.\n")
     catalog, key = ZoneCatalog.of([zone]), wire(name)
     found = {
@@ -102,7 +102,7 @@ def test_rate_limit_groups_answers_by_source(
 
 
 def test_oversized_answer_is_truncated() -> None:
-    """8.4: additional records are dropped first without TC, then all with TC."""
+    """Additional records are dropped first without TC, then all with TC."""
     answer, qname = mx_answer(2_400, "host{number} A 192.0.2.1\n")
     found = write(answer, qname, "account")
     assert (found.flags & 0x0200, found.counts) == (0, (2_400, 1, 0))

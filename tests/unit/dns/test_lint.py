@@ -26,7 +26,7 @@ from tests.support.dns.zones import zone, zones
     ],
 )
 def test_likely_mistakes_are_reported(text: str, wanted: list[str]) -> None:
-    """8.6: An import warns about loops, occluded names and missing glue."""
+    """An import warns about loops, occluded names and missing glue."""
     found = list(lint(zone(text)))
     assert [f"{text_of(f.name)} {f.advice.value}" for f in found] == wanted
     assert all(f.message.startswith(text_of(f.name)) for f in found)
@@ -34,5 +34,5 @@ def test_likely_mistakes_are_reported(text: str, wanted: list[str]) -> None:
 
 @given(zones())
 def test_lint_accepts_any_zone(zone: Zone) -> None:
-    """8.6: lint accepts any zone."""
+    """Lint accepts any zone."""
     assert all(zone.entries.get(found.name.lower()) for found in lint(zone))

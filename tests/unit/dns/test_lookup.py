@@ -28,12 +28,12 @@ CASES = [
 
 @pytest.mark.parametrize(("text", "question", "answer"), CASES)
 def test_answers_match_reference_servers(text: str, question: str, answer: str) -> None:
-    """8.3: Answers match those of established authoritative servers."""
+    """Answers match those of established authoritative servers."""
     assert lookup_text(question, zone(text)) == answer
 
 
 def test_chain_crosses_hosted_zones() -> None:
-    """8.3: CNAME and DNAME chains cross hosted zones; the last name sets the rcode (RFC 6604)."""
+    """CNAME and DNAME chains cross hosted zones; the last name sets the rcode (RFC 6604)."""
     z = zone("a CNAME a.y.\nn CNAME n.y.\nc CNAME x.s.y.\nd DNAME y.\n")
     y = zone("a A 192.0.2.1\ns NS ns.s\nns.s A 192.0.2.2\n", "y.")
     assert lookup_text("a.z. A", z, y) == "NOERROR | AA | a.z. CNAME a.y. | a.y. A 192.0.2.1"
@@ -48,7 +48,7 @@ def test_chain_crosses_hosted_zones() -> None:
 
 
 def test_parent_and_child_zones_are_both_hosted() -> None:
-    """8.3: The child answers, except for DS queries at its apex."""
+    """The child answers, except for DS queries at its apex."""
     parent_, child = zone("c NS ns.elsewhere.\nc A 192.0.2.9\n"), zone("@ A 192.0.2.1\n", "c.z.")
     assert lookup_text("c.z. A", parent_, child) == "NOERROR | AA | c.z. A 192.0.2.1"
     assert lookup_text("c.z. DS", parent_, child) == f"NOERROR | AA | {SOA}"
@@ -57,7 +57,7 @@ def test_parent_and_child_zones_are_both_hosted() -> None:
 
 
 def test_unreadable_zone_gives_no_answer() -> None:
-    """11.2: an unreadable zone never produces NXDOMAIN or another zone's data."""
+    """An unreadable zone never produces NXDOMAIN or another zone's data."""
     found = zone("* A 192.0.2.1\na CNAME x.u\n"), Zone.unknown(wire("u.z."))
     for question in ("u.z. SOA", "x.u.z. A", "u.z. ANY"):
         assert lookup_text(question, *found) == "SERVFAIL"
@@ -68,14 +68,14 @@ def test_unreadable_zone_gives_no_answer() -> None:
 
 
 def test_chain_length_is_bounded() -> None:
-    """8.3: A resolver continues from the end of a truncated chain."""
+    """A resolver continues from the end of a truncated chain."""
     long = zone("".join(f"c{n} CNAME c{n + 1}\n" for n in range(99)))
     answer = lookup_answer("c0.z. A", long)
     assert (answer.rcode, len(answer.answer), answer.authority) == (0, MAX_ALIAS_STEPS + 1, ())
 
 
 def test_a_name_that_grows_too_long() -> None:
-    """8.3: A DNAME that makes a name longer than 255 octets: YXDOMAIN (RFC 6672 2.2)."""
+    """A DNAME that makes a name longer than 255 octets: YXDOMAIN (RFC 6672 2.2)."""
     label = "a" * 60
     text = f"d DNAME {label}.{label}.{label}.z.\n"
     short, long = f"{'b' * 60}.d.z. A", f"{'b' * 63}.{'b' * 10}.d.z. A"
@@ -84,7 +84,7 @@ def test_a_name_that_grows_too_long() -> None:
 
 
 def test_the_ttl_of_a_negative_answer() -> None:
-    """8.3: The TTL is the lower of the SOA's TTL and its MINIMUM (RFC 2308)."""
+    """The TTL is the lower of the SOA's TTL and its MINIMUM (RFC 2308)."""
     assert lookup_text("x.z. A", zone("")) == "NXDOMAIN | AA | ^z. SOA 60"
     low = zone("").apex.get(6)
     assert low is not None
@@ -93,7 +93,7 @@ def test_the_ttl_of_a_negative_answer() -> None:
 
 
 def test_in_domain_glue_comes_first() -> None:
-    """8.3: In-domain glue must fit in a referral, or TC must be set."""
+    """In-domain glue must fit in a referral, or TC must be set."""
     text = "s NS t.z.\ns NS a.s\nt A 192.0.2.1\na.s A 192.0.2.2\na.s AAAA 2001:db8::2\n"
     answer = lookup_answer("x.s.z. A", zone(text))
     assert answer.glue == 2
@@ -101,7 +101,7 @@ def test_in_domain_glue_comes_first() -> None:
 
 
 def test_answer_records_its_lookup_steps() -> None:
-    """8: Lookup, signing and caching are separable: each step names the zone and the entry."""
+    """Lookup, signing and caching are separable: each step names the zone and the entry."""
     found = zone("* CNAME a\na A 192.0.2.1\n")
     steps = lookup_answer("X.z. A", found).steps
     assert [(s.name, s.place.fit, s.place.key) for s in steps] == [
@@ -112,7 +112,7 @@ def test_answer_records_its_lookup_steps() -> None:
 
 
 def test_positive_answer_includes_name_servers() -> None:
-    """8.3: Answers include the apex NS records, like all four reference servers."""
+    """Answers include the apex NS records, like all four reference servers."""
     answer = lookup_answer("a.z. A", zone("a A 192.0.2.1\n@ NS a\n"))
     assert [owned.owner for owned in answer.authority] == [wire("z.")]
     assert answer.additional == ()  # its address is the answer
@@ -145,7 +145,7 @@ def reference_match(zone: Zone, key: bytes) -> tuple[MatchKind, bytes]:
 
 @given(zones(), NAMES)
 def test_matching_agrees_with_the_rfc_definitions(zone: Zone, name: bytes) -> None:
-    """8.3: Wildcards and empty non-terminals (RFC 4592), and never the occluded data."""
+    """Wildcards and empty non-terminals (RFC 4592), and never the occluded data."""
     match = zone.match(name.lower())
     assert (match.fit, match.key) == reference_match(zone, name.lower())
     assert zone.entries.get(match.key) is match.entry
@@ -153,7 +153,7 @@ def test_matching_agrees_with_the_rfc_definitions(zone: Zone, name: bytes) -> No
 
 @given(zones(), NAMES, TYPES | st.just(255))
 def test_answer_is_complete_and_bounded(zone: Zone, name: bytes, rdtype: int) -> None:
-    """8.3: Lookups terminate, repeat no RRset and add an SOA if negative."""
+    """Lookups terminate, repeat no RRset and add an SOA if negative."""
     answer = ZoneCatalog.of([zone]).lookup_wire(name, rdtype)
     assert len(answer.steps) <= MAX_ALIAS_STEPS + 1
     kinds = {owned.rrset.rdtype for owned in answer.authority}

@@ -37,7 +37,7 @@ def exported_lines(text: str) -> list[str]:
 
 
 def test_omitted_fields_are_inherited() -> None:
-    """8.6: Owners, origins and TTLs carry over between lines (RFC 1035)."""
+    """Owners, origins and TTLs carry over between lines (RFC 1035)."""
     assert exported_lines(
         "$TTL 1h\n"
         "a A 192.0.2.1\n"
@@ -59,13 +59,13 @@ def test_omitted_fields_are_inherited() -> None:
 
 
 def test_ttl_defaults_to_the_previous_record() -> None:
-    """8.6: A missing TTL comes from $TTL (RFC 2308 4) or the previous record (RFC 1035 5.1)."""
+    """A missing TTL comes from $TTL (RFC 2308 4) or the previous record (RFC 1035 5.1)."""
     text = "@ SOA ns root 1 2 3 4 5\n@ NS ns\na 7 A 192.0.2.1\nb A 192.0.2.2\n"
     assert [line.split()[1] for line in master.write(read(text))][1:] == ["5", "5", "7", "7"]
 
 
 def test_origin_defaults_to_the_soa_owner() -> None:
-    """8.6: An import into an existing zone is checked against its origin."""
+    """An import into an existing zone is checked against its origin."""
     assert master.read("$ORIGIN y.\n" + HEAD).origin == wire("y.")
     with pytest.raises(MasterRefused, match=r"line 1: the first record is not the SOA"):
         master.read("a.y. 1 A 192.0.2.1\n")
@@ -74,7 +74,7 @@ def test_origin_defaults_to_the_soa_owner() -> None:
 
 
 def test_dig_axfr_output_can_be_imported() -> None:
-    """8.6: The repeated SOA at the end of a transfer is not a duplicate."""
+    """The repeated SOA at the end of a transfer is not a duplicate."""
     text = "z. 60 IN SOA ns.z. root.z. 1 2 3 4 5\nz. 60 IN NS ns.z.\n"
     assert master.read(text + text.splitlines()[0] + "\n").records == 2
 
@@ -144,14 +144,14 @@ def test_dig_axfr_output_can_be_imported() -> None:
     ],
 )
 def test_errors_report_the_line_number(text: str, line: int, pattern: str) -> None:
-    """8.6: errors report the line number."""
+    """Errors report the line number."""
     with pytest.raises(MasterRefused, match=f"line {line}: .*({pattern})") as refused:
         read(HEAD + text)
     assert refused.value.line == line
 
 
 def test_generate_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.6: $GENERATE is subject to the same record limit as a regular file."""
+    """$GENERATE is subject to the same record limit as a regular file."""
     monkeypatch.setattr(master, "MAX_GENERATED_RECORDS", 100)
     with pytest.raises(MasterRefused, match=r"line 4: .*makes more than 100 records"):
         read(HEAD + "$GENERATE 0-60 a$ TXT x\n$GENERATE 0-60 b$ TXT x\n")
@@ -161,7 +161,7 @@ def test_generate_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_types_of_a_name_are_bounded() -> None:
-    """8.6: the number of types per name is limited, because each query scans them."""
+    """The number of types per name is limited, because each query scans them."""
     text = "".join(f"a TYPE{number} \\# 0\n" for number in range(1_000, 1_000 + MAX_TYPES_PER_NAME))
     assert read(HEAD + "$TTL 5\n" + text).records == MAX_TYPES_PER_NAME + 2
     with pytest.raises(MasterRefused, match=r"line 104: a\.z\. has records of") as refused:
@@ -178,14 +178,14 @@ def test_the_types_of_a_name_are_bounded() -> None:
     ],
 )
 def test_incomplete_file_is_rejected(text: str, reason: ZoneRule) -> None:
-    """8.6: A missing SOA or NS record is reported without a line number."""
+    """A missing SOA or NS record is reported without a line number."""
     with pytest.raises(MasterRefused) as refused:
         read(text)
     assert (refused.value.line, refused.value.rule) == (0, reason)
 
 
 def test_generate_counts() -> None:
-    """8.6: $GENERATE, with step, offset, width and base, `$$` and escapes, as BIND has it."""
+    """$GENERATE, with step, offset, width and base, `$$` and escapes, as BIND has it."""
     assert exported_lines(
         "$GENERATE 1-3/2 h${10,4,x} 60 A 192.0.2.$\n"
         '$GENERATE 7-7 t 60 MX "$ m${-1}"\n'
@@ -199,7 +199,7 @@ def test_generate_counts() -> None:
 
 
 def test_import_is_bounded_and_reports_progress(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8: import is bounded and reports progress."""
+    """Import is bounded and reports progress."""
     monkeypatch.setattr(master, "_PROGRESS_INTERVAL", 100)
     text = HEAD + "".join(f"a{n} 60 A 192.0.2.1\n" for n in range(200))
     progress: list[int] = []
@@ -210,7 +210,7 @@ def test_import_is_bounded_and_reports_progress(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_records_of_one_type_have_one_ttl() -> None:
-    """8.6: All records in an RRset use the lowest TTL (RFC 2181 5.2)."""
+    """All records in an RRset use the lowest TTL (RFC 2181 5.2)."""
     assert exported_lines("a 300 A 192.0.2.1\na 60 A 192.0.2.2\na 60 A 192.0.2.1\n") == [
         "a 60 IN A 192.0.2.1",
         "a 60 IN A 192.0.2.2",
@@ -218,7 +218,7 @@ def test_records_of_one_type_have_one_ttl() -> None:
 
 
 def test_a_record_that_differs_in_case_only_is_the_same() -> None:
-    """8.3: Case is preserved but ignored in comparisons, including in rdata."""
+    """Case is preserved but ignored in comparisons, including in rdata."""
     assert exported_lines("a 60 MX 1 Mail\na 60 MX 1 mail\n") == ["a 60 IN MX 1 Mail.z."]
 
 
@@ -274,7 +274,7 @@ X25 "311061700956"
 
 @pytest.mark.parametrize("sample", [*SAMPLES, f"ZONEMD 1 1 1 {'AB' * 48}"])
 def test_a_record_of_each_type_survives(sample: str) -> None:
-    """8.6: Every dnspython record type round-trips through presentation format."""
+    """Every dnspython record type round-trips through presentation format."""
     before = read(f"{HEAD}a 60 {sample}\n")
     text = "".join(master.write(before))
     assert difference(before, read(text)) == ()
@@ -326,7 +326,7 @@ WELL_FORMED = {
 
 @given(st.lists(any_records(), max_size=6))
 def test_an_export_is_imported_as_the_same_zone(changes: list[Change]) -> None:
-    """8.6: Export re-imports to the same zone, in all types, labels and strings escaped."""
+    """Export re-imports to the same zone, in all types, labels and strings escaped."""
     try:
         before = build(ORIGIN, [*apex(), *changes])
     except EditRefused:
@@ -338,7 +338,7 @@ def test_an_export_is_imported_as_the_same_zone(changes: list[Change]) -> None:
 
 @given(zones())
 def test_zones_of_all_shapes_survive_an_export(before: Zone) -> None:
-    """8.6: An exported zone imports as the same zone with any parser."""
+    """An exported zone imports as the same zone with any parser."""
     text = "".join(master.write(before))
     assert difference(before, read(text)) == ()
     assert difference(before, master.read(text)) == ()
@@ -346,12 +346,12 @@ def test_zones_of_all_shapes_survive_an_export(before: Zone) -> None:
 
 @given(st.text(st.sampled_from('a.@*\\"();$ \n\t19:#\u00fc') | st.characters(), max_size=60))
 def test_arbitrary_text_is_imported_or_rejected(text: str) -> None:
-    """8.6: arbitrary text is imported or rejected."""
+    """Arbitrary text is imported or rejected."""
     with contextlib.suppress(MasterRefused):
         assert read(HEAD + text).records >= 2
 
 
 def test_unrepresentable_rdata_uses_the_generic_format() -> None:
-    """8.6: RFC 3597 syntax is used when text would not round-trip."""
+    """RFC 3597 syntax is used when text would not round-trip."""
     assert rdata_text(65_280, b"\1\2") == r"\# 2 0102"
     assert rdata_text(1, b"\xc0\0\2\1") == "192.0.2.1"

@@ -13,7 +13,7 @@ NAMES = LABELS.map(lambda labels: dns.name.Name([*labels, b""]))
 
 @given(NAMES, NAMES)
 def test_wire_format_matches_dnspython(first: dns.name.Name, second: dns.name.Name) -> None:
-    """8.3: Names may contain any octets; case is preserved but ignored."""
+    """Names may contain any octets; case is preserved but ignored."""
     wire = wire_of(first)
     assert wire == first.to_wire()
     assert name_of(wire).labels == first.labels
@@ -28,7 +28,7 @@ def test_wire_format_matches_dnspython(first: dns.name.Name, second: dns.name.Na
 
 @given(NAMES, NAMES)
 def test_within_respects_label_boundaries(first: dns.name.Name, second: dns.name.Name) -> None:
-    """8.3: A matching byte suffix does not make a name a subdomain."""
+    """A matching byte suffix does not make a name a subdomain."""
     octets = wire_of(second)[:-1]
     if 0 < len(octets) < 60:
         inside = wire_of(dns.name.Name([b"x" + octets, b""]))
@@ -36,6 +36,6 @@ def test_within_respects_label_boundaries(first: dns.name.Name, second: dns.name
 
 
 def test_a_relative_name_has_no_wire_form() -> None:
-    """8: A name in a zone is absolute."""
+    """A name in a zone is absolute."""
     with pytest.raises(ValueError, match="not absolute"):
         wire_of(dns.name.from_text("a", None))

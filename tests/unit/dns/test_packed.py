@@ -54,7 +54,7 @@ def merged(packed: Packed, changed: Packed) -> Packed:
 
 @given(st.lists(changes(), max_size=12))
 def test_pack_round_trip(writes: Sequence[Change]) -> None:
-    """8.6: a stored zone gives the same answers and preserves case."""
+    """A stored zone gives the same answers and preserves case."""
     original = zone("")
     for write in writes:
         try:
@@ -68,7 +68,7 @@ def test_pack_round_trip(writes: Sequence[Change]) -> None:
 
 @given(st.lists(changes(), min_size=1, max_size=6), st.integers(0, 1))
 def test_changed_chunks_reproduce_the_new_zone(writes: Sequence[Change], spread: int) -> None:
-    """8.6: another gateway rebuilds the same zone from the changed chunks."""
+    """Another gateway rebuilds the same zone from the changed chunks."""
     before = large_zone(2_500 if spread else 3)
     packed = pack(before)
     assert bool(packed.count) == bool(spread)
@@ -95,7 +95,7 @@ def test_changed_chunks_reproduce_the_new_zone(writes: Sequence[Change], spread:
 
 
 def test_large_zone_is_split_into_small_chunks() -> None:
-    """8.6: adding a record rewrites one chunk and the SOA."""
+    """Adding a record rewrites one chunk and the SOA."""
     before = large_zone(20_000)
     packed = pack(before)
     assert packed.count == 32
@@ -107,7 +107,7 @@ def test_large_zone_is_split_into_small_chunks() -> None:
 
 
 def test_zone_is_rechunked_when_its_size_changes() -> None:
-    """8.6: chunks stay small enough to write quickly."""
+    """Chunks stay small enough to write quickly."""
     small = large_zone(1_200)
     packed = pack(small)
     assert packed.count == 0
@@ -122,7 +122,7 @@ def test_zone_is_rechunked_when_its_size_changes() -> None:
 
 
 def test_largest_rrset_can_be_stored() -> None:
-    """8.6: any RRset that fits in a response can be stored."""
+    """Any RRset that fits in a response can be stored."""
     text = " ".join('"' + "x" * 250 + '"' for _ in range(250))
     made = zone(f"big TXT {text}\n")
     packed = pack(made)
@@ -150,14 +150,14 @@ def test_largest_rrset_can_be_stored() -> None:
     ],
 )
 def test_invalid_packed_data_is_rejected(content: bytes) -> None:
-    """8.6: invalid packed data is rejected."""
+    """Invalid packed data is rejected."""
     with pytest.raises(ValueError, match=r"\w"):
         list(difference(b"", content))
 
 
 @given(st.binary(max_size=60))
 def test_any_bytes_are_read_or_refused(data: bytes) -> None:
-    """8.6: arbitrary bytes never cause an unexpected exception."""
+    """Arbitrary bytes never cause an unexpected exception."""
     try:
         changes = [zone_storage.unpack(chunk) for chunk in parts(data).values()]
     except ValueError:

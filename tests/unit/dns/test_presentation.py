@@ -38,7 +38,7 @@ def query_json(question: str) -> dict[str, Any]:
 
 
 def test_answer_has_the_standard_json_fields() -> None:
-    """8.1: JSON as in Google's and Cloudflare's DNS over HTTPS."""
+    """JSON as in Google's and Cloudflare's DNS over HTTPS."""
     shown = query_json("Alias.z. A")
     servers = shown.pop("Authority")
     assert shown == HEAD | {
@@ -56,7 +56,7 @@ def test_answer_has_the_standard_json_fields() -> None:
 
 
 def test_large_answer_is_truncated() -> None:
-    """8.1: rendering thousands of records is too slow, so `TC` is set."""
+    """Rendering thousands of records is too slow, so `TC` is set."""
     many = zone("".join(f'many TXT "{number}"\n' for number in range(150)))
     answer = ZoneCatalog.of([many]).lookup_wire(wire("many.z."), 16)
     shown = answer_json(wire("many.z."), 16, answer, recursion=False)
@@ -64,7 +64,7 @@ def test_large_answer_is_truncated() -> None:
 
 
 def test_referral_lists_the_name_servers() -> None:
-    """8.3: AA is clear, with NS records in the authority section and glue."""
+    """AA is clear, with NS records in the authority section and glue."""
     shown = query_json("deep.sub.z. A")
     assert (shown["AA"], "Answer" in shown) == (False, False)
     assert shown["Authority"] == [{"name": "sub.z.", "type": 2, "TTL": 300, "data": "ns.sub.z."}]
@@ -89,7 +89,7 @@ def test_referral_lists_the_name_servers() -> None:
     ],
 )
 def test_cache_lifetime_is_the_lowest_ttl(question: str, status: int, seconds: int | None) -> None:
-    """8.1, 8.3: negative answers follow RFC 2308, and refusals are not cached."""
+    """Negative answers follow RFC 2308, and refusals are not cached."""
     shown = query_json(question)
     assert (shown["Status"], cache_seconds(shown)) == (status, seconds)
     responder = Responder(bytes(32), 0, lambda: 0.0)
@@ -101,7 +101,7 @@ def test_cache_lifetime_is_the_lowest_ttl(question: str, status: int, seconds: i
 
 
 def test_change_report_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.6: the response size is limited however many records change."""
+    """The response size is limited however many records change."""
     before = zone("".join(f"* A 10.0.{n >> 8}.{n & 255}\n" for n in range(1_000)))
     written = [read_rrset(f"h{n}.z.", "TXT", 300, ["x"]) for n in range(20)]
     shadowed = compare(before, edit(before, written), written).others
@@ -113,7 +113,7 @@ def test_change_report_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_long_records_count_by_their_length() -> None:
-    """8.6: the size limit of a change report accounts for record length."""
+    """The size limit of a change report accounts for record length."""
     before = zone("")
     text = " ".join(["x" * 255] * 240)
     written = [read_rrset(f"h{n}.z.", "TXT", 300, [text]) for n in range(20)]

@@ -58,7 +58,7 @@ def import_error(text: str) -> MasterRefused:
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("*.txt")))
 def test_the_files_of_large_providers(name: str) -> None:
-    """8.6: each file imports correctly or is rejected with a fix that works."""
+    """Each file imports correctly or is rejected with a fix that works."""
     lines = (FOLDER / f"{name}.txt").read_text().split("\n")
     for line, message, written in CORRECTIONS.get(name, ()):
         error = import_error("\n".join(lines))
@@ -75,7 +75,7 @@ def test_the_files_of_large_providers(name: str) -> None:
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("*.txt")))
 def test_origin_is_detected_from_the_file(name: str) -> None:
-    """12.4: the SOA determines the origin, wherever it appears."""
+    """The SOA determines the origin, wherever it appears."""
     apex = provider_files.apex_of((FOLDER / f"{name}.txt").read_text())
     has_no_origin = name in ("cloudflare-records", "microsoft-dns", "ovh")
     assert (apex or "").lower() == ("" if has_no_origin else "example.org.")
@@ -94,7 +94,7 @@ def test_origin_is_detected_from_the_file(name: str) -> None:
     ],
 )
 def test_the_owner_of_an_soa(text: str, apex: str | None) -> None:
-    """12.4: only a root zone file is detected as the root."""
+    """Only a root zone file is detected as the root."""
     assert provider_files.apex_of(text) == apex
 
 
@@ -125,7 +125,7 @@ def test_the_owner_of_an_soa(text: str, apex: str | None) -> None:
     ],
 )
 def test_record_is_parsed_as_intended(record: str, written: str) -> None:
-    """8.6: trailing dots and TXT quotes are optional."""
+    """Trailing dots and TXT quotes are optional."""
     assert written in "".join(master.write(read(f"{HEAD}$TTL 60\n{record}\n"))).splitlines()
 
 
@@ -145,7 +145,7 @@ def test_record_is_parsed_as_intended(record: str, written: str) -> None:
     ],
 )
 def test_ambiguous_record_is_rejected(records: str, line: int, message: str) -> None:
-    """8.6: the error gives the line number and the correction."""
+    """The error gives the line number and the correction."""
     error = import_error(f"{HEAD}$TTL 60\n{records}\n")
     assert error.line == line
     assert message in str(error)
@@ -153,7 +153,7 @@ def test_ambiguous_record_is_rejected(records: str, line: int, message: str) -> 
 
 
 def test_a_file_without_soa_or_servers_keeps_those_of_the_zone() -> None:
-    """8.6: a records-only export can be imported into an existing zone."""
+    """A records-only export can be imported into an existing zone."""
     message = str(import_error("a 60 A 192.0.2.1\n"))
     assert (
         "smartgw zones create example.org --nameserver NAME, then import the file again" in message
@@ -167,7 +167,7 @@ def test_a_file_without_soa_or_servers_keeps_those_of_the_zone() -> None:
 
 
 def test_provider_name_servers_produce_a_warning() -> None:
-    """8.6: provider name servers produce a warning."""
+    """Provider name servers produce a warning."""
     zone = read((FOLDER / "cloudflare.txt").read_text())
     found = next(lint(zone))
     assert found.advice is Advice.PROVIDER
@@ -177,13 +177,13 @@ def test_provider_name_servers_produce_a_warning() -> None:
 
 @given(zones())
 def test_own_export_imports_unchanged(zone: Zone) -> None:
-    """8.6: provider heuristics do not affect plain RFC 1035 files."""
+    """Provider heuristics do not affect plain RFC 1035 files."""
     text = "".join(master.write(zone))
     assert difference(zone, provider_files.read(text, zone.origin)) == ()
 
 
 def test_name_repeating_the_origin_survives_an_export() -> None:
-    """8.6: A name that repeats the origin survives an export and import."""
+    """A name that repeats the origin survives an export and import."""
     zone = read(
         f"{HEAD}$TTL 1\na.example.org.example.org. A 192.0.2.1\nexample.org.example.org. AAAA ::\n"
     )
@@ -192,6 +192,6 @@ def test_name_repeating_the_origin_survives_an_export() -> None:
 
 @given(st.text(st.sampled_from('a.@*\\"();$ \n\t19:#=v') | st.characters(), max_size=60))
 def test_arbitrary_text_is_imported_or_rejected(text: str) -> None:
-    """8.6: arbitrary text is imported or rejected."""
+    """Arbitrary text is imported or rejected."""
     with contextlib.suppress(MasterRefused):
         assert read(HEAD + text).records >= 2

@@ -63,7 +63,7 @@ def opt(options: bytes) -> bytes:
 
 @given(packets())
 def test_fast_path_matches_dnspython(packet: bytes) -> None:
-    """8.3: fast path matches dnspython."""
+    """Fast path matches dnspython."""
     got = parse_simple(packet)
     if got is None:
         return
@@ -84,7 +84,7 @@ def test_fast_path_matches_dnspython(packet: bytes) -> None:
 
 @given(packets())
 def test_other_packets_are_parsed_like_dnspython(packet: bytes) -> None:
-    """8.4: the parser agrees with dnspython, except that it skips unknown options."""
+    """The parser agrees with dnspython, except that it skips unknown options."""
     got = parse_general(packet)
     if packet[2] & 0x80:
         assert got is None
@@ -113,7 +113,7 @@ def test_other_packets_are_parsed_like_dnspython(packet: bytes) -> None:
 
 @given(packets() | st.binary(max_size=80), st.integers(0, 90), st.binary(max_size=2))
 def test_parser_never_crashes(packet: bytes, cut: int, suffix: bytes) -> None:
-    """8.4: any input yields a query, an error or None."""
+    """Any input yields a query, an error or None."""
     query = read(packet[:cut] + suffix)
     if query is None:
         return
@@ -132,7 +132,7 @@ def test_parser_never_crashes(packet: bytes, cut: int, suffix: bytes) -> None:
     ],
 )
 def test_oversized_query_is_not_parsed(packet: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: a packet that is expensive to parse cannot block other queries."""
+    """A packet that is expensive to parse cannot block other queries."""
     monkeypatch.setattr(dns.message, "from_wire", None)
     for flags, error in ((b"\1\0", 1), (b"\x28\0", 4)):
         got = read(packet[:2] + flags + packet[4:])
@@ -141,7 +141,7 @@ def test_oversized_query_is_not_parsed(packet: bytes, monkeypatch: pytest.Monkey
 
 
 def test_signed_query_gets_badkey() -> None:
-    """8.4: an unknown TSIG key is rejected (RFC 8945 5.2.1)."""
+    """An unknown TSIG key is rejected (RFC 8945 5.2.1)."""
     query = dns.message.make_query("z.", "AXFR")
     query.use_tsig({dns.name.from_text("key."): b"secret"}, "key.")
     wire = query.to_wire()
@@ -157,7 +157,7 @@ def test_signed_query_gets_badkey() -> None:
 
 
 def test_compression_pointers_are_not_followed() -> None:
-    """8.4: a bad pointer is an error in the question but not in a record."""
+    """A bad pointer is an error in the question but not in a record."""
     query = bytes(4) + b"\0\1\0\0\0\0\0\1" + b"\1a\0\0\1\0\1"
     record = b"\xc0\x0c" + b"\0\1\0\1" + bytes(4) + b"\0\4" + bytes(4)
     got = read(query + record)

@@ -29,7 +29,7 @@ ANSWER, TRUNCATED, NOTHING = RateVerdict.ANSWER, RateVerdict.TRUNCATED, RateVerd
     ],
 )
 def test_a_network(address: str, octets: str) -> None:
-    """8.4: rates are tracked per IPv4 /24 and IPv6 /56."""
+    """Rates are tracked per IPv4 /24 and IPv6 /56."""
     assert network(address).hex() == octets
 
 
@@ -37,7 +37,7 @@ def test_a_network(address: str, octets: str) -> None:
 def test_ipv6_networks_are_grouped_by_56_bits(
     first: ipaddress.IPv6Address, other: ipaddress.IPv6Address
 ) -> None:
-    """8.4: addresses share a network only if their first 56 bits match."""
+    """Addresses share a network only if their first 56 bits match."""
     near = ipaddress.IPv6Address(int(first) >> 72 << 72 | int(other) & ((1 << 72) - 1))
     for second in (near, other):
         if first.ipv4_mapped or second.ipv4_mapped:
@@ -50,14 +50,14 @@ def test_ipv6_networks_are_grouped_by_56_bits(
 def test_ipv4_networks_are_grouped_by_24_bits(
     first: ipaddress.IPv4Address, other: ipaddress.IPv4Address
 ) -> None:
-    """8.4: an IPv4-mapped address counts as the IPv4 address."""
+    """An IPv4-mapped address counts as the IPv4 address."""
     near = ipaddress.IPv4Address(int(first) >> 8 << 8 | int(other) & 255)
     assert network(str(first)) == network(str(near)) == network(f"::ffff:{near}")
     assert (network(str(first)) == network(str(other))) is (int(first) >> 8 == int(other) >> 8)
 
 
 def test_excess_responses_alternate_between_truncation_and_drop() -> None:
-    """8.4: slip lets the victim of spoofing retry over TCP."""
+    """Slip lets the victim of spoofing retry over TCP."""
     limiter = ResponseRateLimiter(3)
     verdicts = [limiter.check("192.0.2.1", "a", 10.9) for _ in range(9)]
     assert verdicts[:3] == [ANSWER] * 3
@@ -67,7 +67,7 @@ def test_excess_responses_alternate_between_truncation_and_drop() -> None:
 
 
 def test_networks_and_answers_are_counted_separately() -> None:
-    """8.4: networks and answers are counted separately."""
+    """Networks and answers are counted separately."""
     limiter = ResponseRateLimiter(1)
     assert [limiter.check("192.0.2.1", "a", 1.0), limiter.check("192.0.2.9", "a", 1.0)] != [
         ANSWER
@@ -77,13 +77,13 @@ def test_networks_and_answers_are_counted_separately() -> None:
 
 
 def test_without_a_rate_nothing_is_counted() -> None:
-    """8.4: the limit can be switched off."""
+    """The limit can be switched off."""
     limiter = ResponseRateLimiter(0)
     assert {limiter.check("192.0.2.1", "a", 1.0) for _ in range(100)} == {ANSWER}
 
 
 def test_rate_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: a flood from spoofed addresses does not increase memory use."""
+    """A flood from spoofed addresses does not increase memory use."""
     monkeypatch.setattr(rates, "_MAX_COUNTERS", 10)
     limiter = ResponseRateLimiter(1)
     for number in range(100):

@@ -37,7 +37,7 @@ from tests.support.dns.zones import wire, zone
 def test_error_names_the_invalid_field(
     name: object, rdtype: object, ttl: object, rdata: object, field: str
 ) -> None:
-    """8.6: An invalid record is rejected, naming the offending field."""
+    """An invalid record is rejected, naming the offending field."""
     with pytest.raises(RecordRefused) as refused:
         read_rrset(name, rdtype, ttl, [rdata])
     assert refused.value.field == field
@@ -64,14 +64,14 @@ def test_error_names_the_invalid_field(
 )
 @pytest.mark.parametrize("rdtype", ["TXT", "SPF"])
 def test_txt_value_is_stored_verbatim(rdtype: str, text: str, strings: list[bytes]) -> None:
-    """8.6: unquoted text keeps its spaces, and long text is split into strings (RFC 7208 3.3)."""
+    """Unquoted text keeps its spaces, and long text is split into strings (RFC 7208 3.3)."""
     change = read_rrset("a.z.", rdtype, 1, [text])
     assert change.rrset is not None
     assert change.rrset.rdatas == (b"".join(bytes((len(string),)) + string for string in strings),)
 
 
 def test_a_name_may_have_any_octet_as_an_escape() -> None:
-    """8.6: Escaped labels are also accepted in input."""
+    """Escaped labels are also accepted in input."""
     assert read_name(r"a\.b\032\000\@.z.") == b"\x06a.b \0@\x01z\0"
 
 
@@ -80,31 +80,31 @@ def test_a_name_may_have_any_octet_as_an_escape() -> None:
     [("a.z", "a.z."), ("a.z.", "a.z."), (".", "."), (r"a\.", r"a\.."), (r"a\\.", r"a\\.")],
 )
 def test_trailing_dot_is_optional(text: str, name: str) -> None:
-    """8.1: a name is absolute with or without an unescaped trailing dot."""
+    """A name is absolute with or without an unescaped trailing dot."""
     assert absolute(text) == name
     assert read_name(absolute(text)) == wire(name)
 
 
 def test_non_ascii_names_must_be_a_labels() -> None:
-    """8.6: the error suggests the correct form."""
+    """The error suggests the correct form."""
     with pytest.raises(RecordRefused, match="xn--"):
         read_name("b\u00fccher.z.")
 
 
 def test_empty_rrset_is_rejected() -> None:
-    """8.6: deleting an RRset requires a separate API call."""
+    """Deleting an RRset requires a separate API call."""
     with pytest.raises(RecordRefused, match="delete it instead"):
         read_rrset("a.z.", "A", 1, [])
 
 
 def test_duplicate_record_is_ignored() -> None:
-    """8.6: resending a record changes nothing, even if it is spelled differently."""
+    """Resending a record changes nothing, even if it is spelled differently."""
     change = read_rrset("a.z.", "AAAA", 300, ["2001:db8::1", "2001:DB8:0::1"])
     before = zone("a AAAA 2001:db8::1\n")
     assert edit(before, [change]) is before
 
 
 def test_distinct_keeps_the_first_duplicate() -> None:
-    """8.3: Records that differ only in the case of a name are duplicates."""
+    """Records that differ only in the case of a name are duplicates."""
     names = [wire("A.z."), wire("a.Z."), wire("b.z.")]
     assert distinct(2, names) == (wire("A.z."), wire("b.z."))

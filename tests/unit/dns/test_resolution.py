@@ -170,14 +170,14 @@ def lines(rrset: dns.rrset.RRset) -> list[str]:
 def test_resolvers_are_not_trusted_for_local_names(
     question: str, answer: dns.message.Message, expected: str
 ) -> None:
-    """8.2: records in local zones always come from those zones."""
+    """Records in local zones always come from those zones."""
     shown, queried = resolve(question, answer)
     assert shown == expected
     assert [name.lower() for name in queried] == [question.split()[0].lower()]
 
 
 def test_a_chain_that_leaves_our_zones_again() -> None:
-    """8.2: the rest of the chain is resolved upstream, up to a limit."""
+    """The rest of the chain is resolved upstream, up to a limit."""
     shown, queried = resolve(
         "x.test. A",
         resolver_answer(
@@ -218,7 +218,7 @@ RECORDS = st.one_of(
 def test_forged_records_for_local_names_are_dropped(
     rdtype: str, answers: list[list[str]], rcode: str
 ) -> None:
-    """8.2: forged records for local names are dropped."""
+    """Forged records for local names are dropped."""
     shown, _ = resolve(
         f"x.test. {rdtype}", *(resolver_answer(*lines, rcode=rcode) for lines in answers)
     )

@@ -77,7 +77,7 @@ def content(wire: bytes) -> tuple[object, ...]:
 def test_cached_answer_matches_a_fresh_one(
     zone: Zone, child_zones: list[Zone], questions: list[tuple[bytes, int]]
 ) -> None:
-    """8.3: a cached response is reused only for names with the same answer."""
+    """A cached response is reused only for names with the same answer."""
     cached = responder(zone, *child_zones)
     packets = [
         dns.message.make_query(
@@ -113,7 +113,7 @@ def test_cached_answer_matches_a_fresh_one(
 def test_cached_datagram_matches_a_fresh_one(
     zone: Zone, child_zones: list[Zone], questions: list[tuple[bytes, int]], edns: bool
 ) -> None:
-    """8.3: repeated queries get identical answers in their own letter case."""
+    """Repeated queries get identical answers in their own letter case."""
     cached, fresh = responder(zone, *child_zones), {}
     for qname, qtype in questions:
         for name in [qname, qname.upper()] if b"\x01A" not in qname else [qname]:
@@ -144,7 +144,7 @@ def test_cached_datagram_matches_a_fresh_one(
 def test_earlier_queries_do_not_affect_the_answer(
     text: str, earlier_question: str, question: str, transport: str
 ) -> None:
-    """8.3: earlier queries do not affect the answer."""
+    """Earlier queries do not affect the answer."""
     found = zone_of(text), zone_of("", "in.z.")
     cached, packet = responder(*found), make_query(*question.split(), use_edns=0)
     getattr(cached, transport)(make_query(*earlier_question.split(), use_edns=0), CLIENT)
@@ -159,7 +159,7 @@ def test_earlier_queries_do_not_affect_the_answer(
 
 
 def test_a_zone_below_a_wildcard_has_its_own_answers() -> None:
-    """8.3: a cached wildcard response is not reused for the apex of a child zone."""
+    """A cached wildcard response is not reused for the apex of a child zone."""
     inner = master.read(
         "$ORIGIN in.smart-app.test.\n@ 60 SOA ns root 1 2 3 4 5\n@ 60 NS ns\n@ 60 A 192.0.2.200\n"
     )
@@ -172,7 +172,7 @@ def test_a_zone_below_a_wildcard_has_its_own_answers() -> None:
 
 
 def test_a_zone_that_cannot_be_read_is_servfail() -> None:
-    """11.2: SERVFAIL makes the resolver try another name server."""
+    """SERVFAIL makes the resolver try another name server."""
     server = responder(zone_of("* A 192.0.2.1\n"), Zone.unknown(wire("u.z.")))
     for _ in range(3):
         for name, rcode in (("x.u.z", dns.rcode.SERVFAIL), ("x.z", dns.rcode.NOERROR)):
@@ -184,7 +184,7 @@ def test_a_zone_that_cannot_be_read_is_servfail() -> None:
 
 
 def test_names_below_a_cut_share_a_referral_and_the_cut_does_not() -> None:
-    """8.3: names below a zone cut share a referral; the cut and its siblings do not."""
+    """Names below a zone cut share a referral; the cut and its siblings do not."""
     server = responder(EDGE_CASE_ZONE)
     for name in ("sub", "abc", "a.sub", "b.sub", "ns.sub", "sub"):
         packet = make_query(f"{name}.smart-app.test", "A")
@@ -193,7 +193,7 @@ def test_names_below_a_cut_share_a_referral_and_the_cut_does_not() -> None:
 
 @pytest.mark.parametrize("case", PACKETS, ids=lambda case: str(case["file"]))
 def test_packets_of_all_kinds(case: dict[str, str]) -> None:
-    """8.4: malformed packets get FORMERR or no reply; unusual ones match reference servers."""
+    """Malformed packets get FORMERR or no reply; unusual ones match reference servers."""
     packet, want = (DATA / "packets" / case["file"]).read_bytes(), case["want"]
     answer = responder(EDGE_CASE_ZONE).udp(packet, CLIENT)
     if want.startswith("ignored:") or want == "ignored":
@@ -220,7 +220,7 @@ def test_packets_of_all_kinds(case: dict[str, str]) -> None:
 
 @given(st.integers(0, 5000), st.sampled_from(["big", "dn", "missing.deep", "explicit"]))
 def test_datagram_fits_the_clients_payload_size(payload: int, label: str) -> None:
-    """8.4: the limit is 512 octets, or 1,232 with EDNS; TC marks truncation."""
+    """The limit is 512 octets, or 1,232 with EDNS; TC marks truncation."""
     server = responder(EDGE_CASE_ZONE)
     packet = make_query(f"{label}.smart-app.test", "TXT", payload=payload)
     answer = server.udp(packet, CLIENT)
@@ -236,7 +236,7 @@ def test_datagram_fits_the_clients_payload_size(payload: int, label: str) -> Non
 
 
 def test_any_queries_cannot_be_amplified() -> None:
-    """8.4: only a client with a valid cookie gets a large answer to ANY."""
+    """Only a client with a valid cookie gets a large answer to ANY."""
     server = responder(EDGE_CASE_ZONE)
     packet = make_query("smart-app.test", "ANY", use_edns=0)
     answer = server.udp(packet, CLIENT)
@@ -266,7 +266,7 @@ def test_any_queries_cannot_be_amplified() -> None:
 
 
 def test_cookie_is_valid_for_an_hour() -> None:
-    """8.4: a server cookie proves an address for an hour (RFC 9018 4.3)."""
+    """A server cookie proves an address for an hour (RFC 9018 4.3)."""
     options = [dns.edns.CookieOption(b"12345678", b"")]
     first = responder(EDGE_CASE_ZONE, now=1e9).udp(
         make_query("smart-app.test", "SOA", options=options), CLIENT
@@ -293,7 +293,7 @@ def test_cookie_is_valid_for_an_hour() -> None:
     ],
 )
 def test_malformed_option_error_includes_opt(options: bytes, rcode: dns.rcode.Rcode) -> None:
-    """8.4: unknown options are skipped; omitting OPT would signal no EDNS support (RFC 6891 6.1.1,
+    """Unknown options are skipped; omitting OPT would signal no EDNS support (RFC 6891 6.1.1,
     7).
     """
     packet = make_query("mail.smart-app.test", "A", use_edns=0)
@@ -309,7 +309,7 @@ def test_malformed_option_error_includes_opt(options: bytes, rcode: dns.rcode.Rc
 
 @pytest.mark.parametrize("opcode", [dns.opcode.NOTIFY, dns.opcode.STATUS, dns.opcode.Opcode(9)])
 def test_other_opcodes_get_notimp(opcode: dns.opcode.Opcode) -> None:
-    """8.4: the NOTIMP response echoes the question and OPT record."""
+    """The NOTIMP response echoes the question and OPT record."""
     query = dns.message.make_query("smart-app.test", "SOA", use_edns=0)
     query.set_opcode(opcode)
     got = dns.message.from_wire(responder(EDGE_CASE_ZONE).udp(query.to_wire(), CLIENT) or b"")
@@ -318,7 +318,7 @@ def test_other_opcodes_get_notimp(opcode: dns.opcode.Opcode) -> None:
 
 
 def test_out_of_zone_query_is_refused() -> None:
-    """8.4: the response is REFUSED, with an extended error (RFC 8914 4.21)."""
+    """The response is REFUSED, with an extended error (RFC 8914 4.21)."""
     for name, expected_codes in (("example.org", [20]), ("smart-app.test", [])):
         for options in ([], [dns.edns.CookieOption(b"12345678", b"")]):
             packet = make_query(
@@ -332,7 +332,7 @@ def test_out_of_zone_query_is_refused() -> None:
 
 
 def test_transfer_requires_a_known_key() -> None:
-    """8.4: AXFR and IXFR need TSIG; unknown keys get BADKEY (RFC 8945 5.2.1)."""
+    """AXFR and IXFR need TSIG; unknown keys get BADKEY (RFC 8945 5.2.1)."""
     for rdtype in ("AXFR", "IXFR"):
         query = dns.message.make_query("smart-app.test", rdtype)
         if rdtype == "IXFR":
@@ -354,7 +354,7 @@ def test_transfer_requires_a_known_key() -> None:
 
 
 def test_response_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: unique queries are answered without increasing memory use."""
+    """Unique queries are answered without increasing memory use."""
     for name in ("_MAX_CACHE_ENTRIES", "_MAX_FAMILIES"):
         monkeypatch.setattr(respond, name, 10)
     monkeypatch.setattr(respond, "_MAX_CACHE_BYTES", 4_000)
@@ -370,7 +370,7 @@ def test_response_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_cookie_only_query_is_answered() -> None:
-    """8.4: a query without a question but with a cookie gets one (RFC 7873 5.4)."""
+    """A query without a question but with a cookie gets one (RFC 7873 5.4)."""
     query = dns.message.QueryMessage()
     query.use_edns(0, options=[dns.edns.CookieOption(b"12345678", b"")])
     answer = responder(EDGE_CASE_ZONE).udp(query.to_wire(), CLIENT)
@@ -380,7 +380,7 @@ def test_cookie_only_query_is_answered() -> None:
 
 
 def test_excess_responses_are_truncated_or_dropped() -> None:
-    """8.4: rate limiting still lets real clients retry over TCP."""
+    """Rate limiting still lets real clients retry over TCP."""
     server = responder(EDGE_CASE_ZONE, rate=5)
     results = []
     for number in range(20):
@@ -405,7 +405,7 @@ def test_excess_responses_are_truncated_or_dropped() -> None:
 
 @pytest.mark.parametrize("name", ["alias.z", "x.w.z", "out.z", "lost.z", "cut.z", "round.z"])
 def test_alias_nodata_response_is_encoded_once(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: querying an alias for many types does not invoke dnspython again."""
+    """Querying an alias for many types does not invoke dnspython again."""
     written: list[int] = []
 
     def recording_write(*args: Any) -> tuple[EncodedAnswer, bool]:
@@ -427,7 +427,7 @@ def test_alias_nodata_response_is_encoded_once(name: str, monkeypatch: pytest.Mo
 
 
 def test_rate_limited_responses_are_not_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: a flood of unique queries costs little more than a repeated one."""
+    """A flood of unique queries costs little more than a repeated one."""
     written: list[bytes] = []
 
     def recording_write(*args: Any) -> tuple[EncodedAnswer, bool]:
@@ -446,7 +446,7 @@ def test_rate_limited_responses_are_not_encoded(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_repeated_packet_is_limited_like_any_other() -> None:
-    """8.4: cached responses also count toward the rate limit."""
+    """Cached responses also count toward the rate limit."""
     server = responder(EDGE_CASE_ZONE, rate=3)
     answers = [server.udp(make_query("mail.smart-app.test", "A", id=7), CLIENT) for _ in range(8)]
     full_response = [a for a in answers if a is not None and dns.message.from_wire(a).answer]
@@ -454,7 +454,7 @@ def test_a_repeated_packet_is_limited_like_any_other() -> None:
 
 
 def test_slow_packets_get_at_most_half_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.4: a flood of slow-path packets does not starve other clients."""
+    """A flood of slow-path packets does not starve other clients."""
     clock = [1e9]
     server = Responder(bytes(32), 0, lambda: clock[0])
     server.catalog = ZoneCatalog.of([EDGE_CASE_ZONE])
@@ -477,7 +477,7 @@ def test_slow_packets_get_at_most_half_the_time(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_change_of_zones_is_seen_at_once() -> None:
-    """8.6: cached responses are invalidated when the zones change."""
+    """Cached responses are invalidated when the zones change."""
     server = responder(EDGE_CASE_ZONE)
     packet = make_query("mail.smart-app.test", "A")
     before = server.udp(packet, CLIENT)
@@ -491,7 +491,7 @@ def test_a_change_of_zones_is_seen_at_once() -> None:
 
 @given(st.binary(max_size=60), st.sampled_from([CLIENT, "2001:db8::1"]))
 def test_any_input_gets_a_valid_bounded_response(packet: bytes, client: str) -> None:
-    """8.4: any input gets a valid bounded response."""
+    """Any input gets a valid bounded response."""
     query = make_query("Mail.smart-app.test", "A", use_edns=0)
     for sent in (packet, query[: len(packet)] + packet, packet[:12] + query[12:]):
         answer = responder(EDGE_CASE_ZONE).udp(sent, client)

@@ -1,4 +1,4 @@
-"""The DNS responder's caches do not outlive the zones they were built from (contract 8.6)."""
+"""The DNS responder's caches do not outlive the zones they were built from."""
 
 import dns.message
 import dns.rcode

@@ -93,13 +93,13 @@ NIC = "SRI-NIC.ARPA. A 26.0.0.73", "SRI-NIC.ARPA. A 10.0.0.51"
     ],
 )
 def test_the_examples_of_rfc_1034(question: str, answer: list[str]) -> None:
-    """8.3: The standard queries of RFC 1034 6.2, sent to C.ISI.EDU."""
+    """The standard queries of RFC 1034 6.2, sent to C.ISI.EDU."""
     parts = [part for part in lookup_text(question, ROOT, EDU, ISI).split(" | ") if part[0] != "+"]
     assert parts == answer
 
 
 def test_the_additional_data_of_rfc_1034() -> None:
-    """8.3: Referrals to MIL (RFC 1034 6.2.6) and UCI include glue."""
+    """Referrals to MIL (RFC 1034 6.2.6) and UCI include glue."""
     referral = lookup_text("BRL.MIL. A", ROOT, EDU, ISI)
     assert set(referral.split(" | ")) >= {"+A.ISI.EDU. A 26.3.0.103", *(f"+{line}" for line in NIC)}
     assert lookup_text("x.UCI.EDU. A", ROOT, EDU, ISI) == (
@@ -148,7 +148,7 @@ GLUE = "+host1.example. A 192.0.2.1"
     ],
 )
 def test_the_answers_of_rfc_4592(question: str, answer: str) -> None:
-    """8.3: Wildcards and empty non-terminals: RFC 4592 2.2.1."""
+    """Wildcards and empty non-terminals: RFC 4592 2.2.1."""
     assert lookup_text(question, WILD) == answer
 
 
@@ -164,13 +164,13 @@ def test_the_answers_of_rfc_4592(question: str, answer: str) -> None:
     ],
 )
 def test_the_closest_enclosers_of_rfc_4592(name: str, fit: MatchKind, key: str) -> None:
-    """8.3: The closest encloser and the source of synthesis: RFC 4592 3.3.2."""
+    """The closest encloser and the source of synthesis: RFC 4592 3.3.2."""
     match = WILD.match(wire(name))
     assert (match.fit, match.key) == (fit, wire(key))
 
 
 def test_a_zone_at_a_wildcard() -> None:
-    """8.3: An asterisk at the zone apex has no special meaning (RFC 4592 4.1)."""
+    """An asterisk at the zone apex has no special meaning (RFC 4592 4.1)."""
     apex_zone = zone('www TXT "the www txt record"\n', "*.example.")
     assert lookup_text("www.*.example. TXT", apex_zone) == (
         'NOERROR | AA | www.*.example. TXT "the www txt record"'
@@ -186,20 +186,20 @@ def test_a_zone_at_a_wildcard() -> None:
         ("* NS ns.y.\n", "a.z. NS", "NOERROR | AA | a.z. NS ns.y."),
         ("* NS ns.y.\n", "a.z. A", "NOERROR | AA | ^z. SOA 60"),
         ("* NS ns.y.\n", "a.*.z. A", "NOERROR | ^*.z. NS ns.y."),
-        # 4.3: a CNAME is followed for other types, and stops if it points to itself.
+        # A CNAME is followed for other types, and stops if it points to itself.
         (
             "* CNAME t\nt A 192.0.2.1\n",
             "a.z. A",
             "NOERROR | AA | a.z. CNAME t.z. | t.z. A 192.0.2.1",
         ),
         ("* CNAME t\nt A 192.0.2.1\n", "a.z. CNAME", "NOERROR | AA | a.z. CNAME t.z."),
-        # 4.4: a wildcard DNAME does not redirect matching names.
+        # A wildcard DNAME does not redirect matching names.
         ("* DNAME y.\n", "a.z. DNAME", "NOERROR | AA | a.z. DNAME y."),
         ("* DNAME y.\n", "b.a.z. A", "NOERROR | AA | ^z. SOA 60"),
-        # 4.5 and 4.6: SRV and DS are ordinary data.
+        # SRV and DS are ordinary data.
         ("* SRV 0 0 1 t\n", "_a._b.z. SRV", "NOERROR | AA | _a._b.z. SRV 0 0 1 t.z."),
         ("* A 192.0.2.1\n", "a.z. DS", "NOERROR | AA | ^z. SOA 60"),
-        # 4.7 and 4.8: an empty non-terminal wildcard, as in 3.3.2.
+        # An empty non-terminal wildcard, as in 3.3.2.
         ("a.* A 192.0.2.1\n", "b.z. A", "NOERROR | AA | ^z. SOA 60"),
         ("a.* A 192.0.2.1\n", "a.b.z. A", "NOERROR | AA | ^z. SOA 60"),
         # 2.1.3: an asterisk in the middle of a name is literal.
@@ -210,7 +210,7 @@ def test_a_zone_at_a_wildcard() -> None:
     ],
 )
 def test_types_at_a_wildcard(text: str, question: str, answer: str) -> None:
-    """8.3: Each record type at a wildcard behaves as in RFC 4592 4."""
+    """Each record type at a wildcard behaves as in RFC 4592 4."""
     assert lookup_text(question, zone(text)) == answer
 
 
@@ -237,7 +237,7 @@ def test_types_at_a_wildcard(text: str, question: str, answer: str) -> None:
 def test_the_substitutions_of_rfc_6672(
     qname: str, owner: str, target: str, result: str | None
 ) -> None:
-    """8.3: DNAME chains: the table of RFC 6672 2.2."""
+    """DNAME chains: the table of RFC 6672 2.2."""
     apex_zone = zone(f"{owner} DNAME {target}\n", "x." if owner == "x." else "com.")
     records = lookup_text(f"{qname} CNAME", apex_zone).split(" | ")[2:]
     expected = [f"{owner} DNAME {target}", f"{qname} CNAME {result}"]
@@ -245,7 +245,7 @@ def test_the_substitutions_of_rfc_6672(
 
 
 def test_a_dname_at_the_apex_beside_other_data() -> None:
-    """8.3: RFC 6672 6.1: a renamed organization, whose old zone has its own SOA, NS and MX."""
+    """RFC 6672 6.1: a renamed organization, whose old zone has its own SOA, NS and MX."""
     old = zone(
         "@ DNAME frobozz-division.acme.example.\n@ MX 10 mailhub.acme.example.\n", "frobozz."
     )
@@ -267,7 +267,7 @@ def test_a_dname_at_the_apex_beside_other_data() -> None:
 
 
 def test_a_dname_into_a_delegation() -> None:
-    """8.3: RFC 6672 6.2: classless delegation; the chain ends with the referral of the cut."""
+    """RFC 6672 6.2: classless delegation; the chain ends with the referral of the cut."""
     apex_zone = zone(
         "8/22 NS ns.slash-22-holder.example.\n"
         + "".join(f"{n} DNAME {n}.8/22\n" for n in (8, 9, 10, 11)),
@@ -281,6 +281,6 @@ def test_a_dname_into_a_delegation() -> None:
 
 
 def test_ttl_of_a_synthesized_cname() -> None:
-    """8.3: A synthesized CNAME has the TTL of the DNAME (RFC 6672 3.1)."""
+    """A synthesized CNAME has the TTL of the DNAME (RFC 6672 3.1)."""
     answer = lookup_answer("a.d.z. A", zone("d 77 DNAME y.\n")).answer
     assert [owned.rrset.ttl for owned in answer] == [77, 77]

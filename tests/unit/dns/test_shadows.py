@@ -20,6 +20,6 @@ from tests.support.dns.zones import wire, zone
 def test_names_that_shadow_a_wildcard(
     records: str, hidden: list[tuple[str, tuple[str, ...]]]
 ) -> None:
-    """17.6: a TXT record at an app's hostname stops the wildcard from matching."""
+    """A TXT record at an app's hostname stops the wildcard from matching."""
     found = shadows(zone(records), wire("z."))
     assert [shadow for shadow in found if shadow is not None] == hidden

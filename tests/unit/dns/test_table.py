@@ -11,7 +11,7 @@ CHANGES = st.dictionaries(KEYS, st.one_of(st.none(), st.integers()), max_size=30
 
 @given(st.lists(CHANGES, max_size=6))
 def test_table_matches_a_dict_and_is_immutable(rounds: list[dict[bytes, int]]) -> None:
-    """8: Editing a zone creates a new version."""
+    """Editing a zone creates a new version."""
     table: BytesMap[int] = BytesMap()
     model: dict[bytes, int] = {}
     versions = [(table, dict(model))]
@@ -28,7 +28,7 @@ def test_table_matches_a_dict_and_is_immutable(rounds: list[dict[bytes, int]]) -
 
 
 def test_a_change_copies_one_part_in_a_large_table() -> None:
-    """8: A new version shares structure with the previous one."""
+    """A new version shares structure with the previous one."""
     empty: BytesMap[int] = BytesMap()
     before = empty.changed({b"%d" % n: n for n in range(100_000)})
     after = before.changed({b"500": -1})

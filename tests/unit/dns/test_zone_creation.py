@@ -20,7 +20,7 @@ def changed_names(differences: Differences) -> tuple[list[str], list[str]]:
 
 
 def test_new_zone_takes_over_names_from_its_parent() -> None:
-    """8.6: the names that a new zone takes over from its parent are reported."""
+    """The names that a new zone takes over from its parent are reported."""
     found = compare_zone_presence(ZoneCatalog.of([PARENT_ZONE]), None, CHILD_ZONE)
     assert changed_names(found) == (
         ["sub.z. NS", "sub.z. SOA", "new.sub.z. A"],
@@ -38,7 +38,7 @@ def test_new_zone_takes_over_names_from_its_parent() -> None:
 
 
 def test_deleted_zone_returns_names_to_its_parent() -> None:
-    """8.6: without a parent zone, its names are refused."""
+    """Without a parent zone, its names are refused."""
     both = ZoneCatalog.of([PARENT_ZONE, CHILD_ZONE])
     own, others = changed_names(compare_zone_presence(both, CHILD_ZONE, None))
     assert own == ["sub.z. NS", "sub.z. SOA", "new.sub.z. A"]
@@ -49,7 +49,7 @@ def test_deleted_zone_returns_names_to_its_parent() -> None:
 
 
 def test_large_zone_report_is_truncated() -> None:
-    """8.6: the list of changes is bounded and flagged as incomplete."""
+    """The list of changes is bounded and flagged as incomplete."""
     large = zone("".join(f"h{n} A 192.0.2.1\n" for n in range(600)))
     found = compare_zone_presence(ZoneCatalog(), None, large)
     assert (len(found.own), found.complete) == (500, False)

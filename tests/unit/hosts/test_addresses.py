@@ -48,13 +48,13 @@ def _dial(text: str, networks: Sequence[IPv4Network | IPv6Network]) -> tuple[End
 
 
 def test_all_cases_are_loaded() -> None:
-    """2.5: the cases are addresses known from SSRF attacks on similar systems."""
+    """The cases are addresses known from SSRF attacks on similar systems."""
     assert len(_CASES) == 29
 
 
 @pytest.mark.parametrize(("text", "want", "description"), _CASES, ids=[case[0] for case in _CASES])
 def test_upstream_address(text: str, want: str, description: str) -> None:
-    """2.5: only addresses within host_networks are dialed, regardless of notation."""
+    """Only addresses within host_networks are dialed, regardless of notation."""
     if want == "allow only when the cluster's CIDR is configured":
         assert _dial(text, _HOST_NETWORKS) == (Endpoint("10.0.0.5", 3000),)
         with pytest.raises(AddressRefused, match="host_networks"):
@@ -79,7 +79,7 @@ def test_upstream_address(text: str, want: str, description: str) -> None:
     ],
 )
 def test_addresses_are_read(text: str, address: Address, shown: str | None) -> None:
-    """2.5: an address is http or https with a host and port; equivalent spellings are equal."""
+    """An address is http or https with a host and port; equivalent spellings are equal."""
     assert parse_address(text) == address
     assert parse_address(str(address)) == address
     if shown is not None:
@@ -146,7 +146,7 @@ def test_addresses_are_read(text: str, address: Address, shown: str | None) -> N
     ],
 )
 def test_invalid_addresses_are_rejected(text: str, reason: str) -> None:
-    """2.5: anything beyond a host and port is rejected with a reason."""
+    """Anything beyond a host and port is rejected with a reason."""
     with pytest.raises(AddressRefused, match=reason) as caught:
         parse_address(text)
     assert caught.value.reason == str(caught.value)
@@ -154,7 +154,7 @@ def test_invalid_addresses_are_rejected(text: str, reason: str) -> None:
 
 @given(st.text(max_size=60) | st.text("htps:/[]@?#%\\.019afx- ", max_size=60))
 def test_any_text_is_read_or_refused(text: str) -> None:
-    """2.5: any text is either rejected cleanly or round-trips unchanged."""
+    """Any text is either rejected cleanly or round-trips unchanged."""
     try:
         address = parse_address("http://" + text)
     except AddressRefused:
@@ -179,7 +179,7 @@ def test_any_text_is_read_or_refused(text: str) -> None:
     ],
 )
 def test_only_canonical_ips_are_literals(host: str, ip: str | None) -> None:
-    """2.5: short and octal forms are resolved as names and then checked."""
+    """Short and octal forms are resolved as names and then checked."""
     found = parse_address(f"http://{host}").ip
     assert (found and ip_address(found)) == (ip and ip_address(ip))
 
@@ -207,7 +207,7 @@ def test_only_canonical_ips_are_literals(host: str, ip: str | None) -> None:
     ],
 )
 def test_embedded_ipv4_is_also_checked(ip: str, embedded_ipv4: str) -> None:
-    """2.5: embedded IPv4 forms are checked by the address actually dialed."""
+    """Embedded IPv4 forms are checked by the address actually dialed."""
     other_networks = IPv4Network("0.0.0.0/0").address_exclude(IPv4Network(embedded_ipv4))
     refusal = check_host_ip(ip, 80, [*other_networks, IPv6Network("::/0")], _NO_LISTENERS)
     assert refusal is not None
@@ -227,7 +227,7 @@ def test_embedded_ipv4_is_also_checked(ip: str, embedded_ipv4: str) -> None:
     ],
 )
 def test_embedded_ipv4_needs_both_networks(ip: str) -> None:
-    """2.5: both the IPv6 address and its embedded IPv4 address must be in host_networks."""
+    """Both the IPv6 address and its embedded IPv4 address must be in host_networks."""
     assert check_host_ip(ip, 80, [*_HOST_NETWORKS, IPv6Network("::/0")], _NO_LISTENERS) is None
     for networks in ([IPv6Network("::/0")], _HOST_NETWORKS):
         assert "host_networks" in (check_host_ip(ip, 80, networks, _NO_LISTENERS) or "")
@@ -256,7 +256,7 @@ def test_embedded_ipv4_needs_both_networks(ip: str) -> None:
     ],
 )
 def test_never_permitted(ip: str, reason: str) -> None:
-    """2.5: some addresses are forbidden regardless of host_networks."""
+    """Some addresses are forbidden regardless of host_networks."""
     everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
     assert reason in (check_host_ip(ip, 80, everything, _NO_LISTENERS) or "permitted")
 
@@ -281,7 +281,7 @@ def test_never_permitted(ip: str, reason: str) -> None:
 def test_own_listeners_are_never_dialed(
     ip: str, port: int, listener: tuple[str, int], is_own: bool
 ) -> None:
-    """2.5: listeners of this gateway or of any gateway in the directory are never dialed."""
+    """Listeners of this gateway or of any gateway in the directory are never dialed."""
     everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
     refusal = check_host_ip(ip, port, everything, frozenset([listener]))
     assert (refusal is not None) == is_own
@@ -290,14 +290,14 @@ def test_own_listeners_are_never_dialed(
 
 
 def test_own_listener_must_be_an_ip_address() -> None:
-    """2.5: the gateway's own listener must be an IP address, since a name never matches."""
+    """The gateway's own listener must be an IP address, since a name never matches."""
     with pytest.raises(ValueError, match="gateway"):
         check_host_ip("10.0.0.5", 80, _HOST_NETWORKS, frozenset([("gateway", 80)]))
 
 
 @given(st.ip_addresses(v=4))
 def test_ipv4_is_permitted_exactly_inside(ip: IPv4Address) -> None:
-    """2.5: an ordinary IPv4 address is permitted exactly when it is in host_networks."""
+    """An ordinary IPv4 address is permitted exactly when it is in host_networks."""
     assert (check_host_ip(str(ip), 80, _HOST_NETWORKS, _NO_LISTENERS) is None) == (
         ip in _HOST_NETWORKS[0]
     )
@@ -306,14 +306,14 @@ def test_ipv4_is_permitted_exactly_inside(ip: IPv4Address) -> None:
 
 @given(st.ip_addresses(v=6) | st.ip_addresses(v=4).map(lambda ip: IPv6Address(int(ip))))
 def test_ipv6_cannot_bypass_the_ipv4_check(ip: IPv6Address) -> None:
-    """2.5: every embedding that the standard library knows is checked."""
+    """Every embedding that the standard library knows is checked."""
     refusal = check_host_ip(str(ip), 80, [IPv6Network("::/0")], _NO_LISTENERS)
     if ip.ipv4_mapped or ip.sixtofour or ip.teredo:
         assert refusal is not None
 
 
 def test_name_is_dialed_only_at_permitted_addresses() -> None:
-    """2.5: permitted addresses are dialed once each, in order."""
+    """Permitted addresses are dialed once each, in order."""
     address = parse_address("http://host:3000")
     resolved = ["127.0.0.1", "10.0.0.7", "10.0.0.5", "10.0.0.7"]
     assert endpoints(address, resolved, _HOST_NETWORKS, _NO_LISTENERS) == (
@@ -327,7 +327,7 @@ def test_name_is_dialed_only_at_permitted_addresses() -> None:
 
 
 def test_ip_literal_is_dialed_without_resolving() -> None:
-    """2.5: a resolver cannot redirect a connection to an IP literal."""
+    """A resolver cannot redirect a connection to an IP literal."""
     address = parse_address("http://10.0.0.5:3000")
     assert endpoints(address, ["10.6.6.6"], _HOST_NETWORKS, _NO_LISTENERS) == (
         Endpoint("10.0.0.5", 3000),
@@ -335,6 +335,6 @@ def test_ip_literal_is_dialed_without_resolving() -> None:
 
 
 def test_authority_keeps_the_port() -> None:
-    """2.1: the challenge's Host header has the host and port, with IPv6 in brackets."""
+    """The challenge's Host header has the host and port, with IPv6 in brackets."""
     assert parse_address("http://host").authority == "host:80"
     assert parse_address("https://[fd00::5]").authority == "[fd00::5]:443"

@@ -67,7 +67,7 @@ def body_with(**overrides: Any) -> bytes:
 
 
 def test_a_host_proves_its_key() -> None:
-    """2.1: the host signs the challenge, and the gateway accepts the signature."""
+    """The host signs the challenge, and the gateway accepts the signature."""
     status, body = send_challenge(_responder())
     assert status == 200
     assert verify_response(_CHALLENGE, status, body) == Verdict(Proof.OK)
@@ -76,7 +76,7 @@ def test_a_host_proves_its_key() -> None:
 
 
 def test_request_is_well_formed() -> None:
-    """2.1: `POST /.well-known/smartgw/challenge` at the announced address, kept alive."""
+    """`POST /.well-known/smartgw/challenge` at the announced address, kept alive."""
     head, _, body = request(replace(_CHALLENGE, address="https://[FD00::5]")).partition(b"\r\n\r\n")
     lines = head.split(b"\r\n")
     assert lines[0] == b"POST /.well-known/smartgw/challenge HTTP/1.1"
@@ -100,7 +100,7 @@ def test_request_is_well_formed() -> None:
     ],
 )
 def test_every_field_is_bound(changed: dict[str, Any]) -> None:
-    """2.1: the signature covers the nonce, gateway, cluster, host, address, key and time."""
+    """The signature covers the nonce, gateway, cluster, host, address, key and time."""
     altered = replace(_CHALLENGE, **changed)
     assert signed_bytes(altered) != signed_bytes(_CHALLENGE)
     status, body = send_challenge(_responder())
@@ -109,7 +109,7 @@ def test_every_field_is_bound(changed: dict[str, Any]) -> None:
 
 
 def test_signed_bytes_are_unambiguous() -> None:
-    """2.1: bytes cannot be moved from one field into the next."""
+    """Bytes cannot be moved from one field into the next."""
     assert signed_bytes(replace(_CHALLENGE, gateway_id="a", cluster_id="bc")) != signed_bytes(
         replace(_CHALLENGE, gateway_id="ab", cluster_id="c")
     )
@@ -143,7 +143,7 @@ def test_signed_bytes_are_unambiguous() -> None:
     ],
 )
 def test_a_relayed_challenge_is_not_signed(responder: ChallengeResponder, message: str) -> None:
-    """2.1: a host signs only for its own ID, cluster, key and current addresses."""
+    """A host signs only for its own ID, cluster, key and current addresses."""
     status, body = send_challenge(responder)
     assert status == 403
     assert message in json.loads(body)["error"]
@@ -151,7 +151,7 @@ def test_a_relayed_challenge_is_not_signed(responder: ChallengeResponder, messag
 
 
 def test_only_current_addresses_are_signed() -> None:
-    """2.1: an address is valid only while it is announced."""
+    """An address is valid only while it is announced."""
     announced = ["http://10.0.0.6:3000"]
     responder = ChallengeResponder(_ALICE, "h1", "eu", lambda: announced)
     assert send_challenge(responder)[0] == 403
@@ -177,7 +177,7 @@ def test_only_current_addresses_are_signed() -> None:
     ],
 )
 def test_a_request_through_a_proxy_is_not_signed(name: bytes) -> None:
-    """2.1: requests with `Via` or `ForwardingCheck`, in any spelling, are rejected."""
+    """Requests with `Via` or `ForwardingCheck`, in any spelling, are rejected."""
     status, body = send_challenge(_responder(), headers=[(b"Host", b"h"), (name, b"")])
     assert status == 403
     assert "proxy" in json.loads(body)["error"]
@@ -185,7 +185,7 @@ def test_a_request_through_a_proxy_is_not_signed(name: bytes) -> None:
 
 @pytest.mark.parametrize("name", [b"Via-X", b"X-Via", b"Forwarded-For", b"", b"\xff", b"Trivia"])
 def test_other_headers_are_ignored(name: bytes) -> None:
-    """2.1: only Via and Forwarded indicate a proxy (RFC 9110 7.6.3, RFC 7239)."""
+    """Only Via and Forwarded indicate a proxy (RFC 9110 7.6.3, RFC 7239)."""
     assert send_challenge(_responder(), headers=[(name, b"x")])[0] == 200
 
 
@@ -213,13 +213,13 @@ def test_other_headers_are_ignored(name: bytes) -> None:
     ],
 )
 def test_raw_target_must_match_exactly(raw_target: bytes) -> None:
-    """2.1: raw target must match exactly."""
+    """Raw target must match exactly."""
     assert send_challenge(_responder(), raw_target=raw_target)[0] == 400
 
 
 @pytest.mark.parametrize("method", [b"GET", b"PUT", b"post", b"POST ", b"", b"CONNECT"])
 def test_only_post(method: bytes) -> None:
-    """2.1: the challenge is a POST."""
+    """The challenge is a POST."""
     assert send_challenge(_responder(), method=method)[0] == 405
 
 
@@ -261,14 +261,14 @@ def test_only_post(method: bytes) -> None:
     ],
 )
 def test_a_malformed_challenge_is_not_signed(body: bytes) -> None:
-    """2.1: a malformed or ambiguous challenge is rejected."""
+    """A malformed or ambiguous challenge is rejected."""
     status, answer = send_challenge(_responder(), body)
     assert status == 400
     assert json.loads(answer)["error"].isprintable()
 
 
 def test_a_body_of_the_largest_size_is_read() -> None:
-    """2.1: the limit is exactly 4 KiB, and unknown fields from newer gateways are allowed."""
+    """The limit is exactly 4 KiB, and unknown fields from newer gateways are allowed."""
     padded = body_with(more="x")
     padded = padded.replace(b'"x"', b'"' + b"x" * (4096 - len(padded) + 1) + b'"')
     assert len(padded) == 4096
@@ -280,12 +280,12 @@ def test_a_body_of_the_largest_size_is_read() -> None:
     ("offset_ms", "status"), [(-30_001, 403), (-30_000, 200), (30_000, 200), (30_001, 403)]
 )
 def test_issue_time(offset_ms: int, status: int) -> None:
-    """2.1: a challenge that is too old or too far in the future is not signed."""
+    """A challenge that is too old or too far in the future is not signed."""
     assert send_challenge(_responder(), now_ms=_NOW_MS - offset_ms)[0] == status
 
 
 def test_nonce_is_single_use() -> None:
-    """2.1: a nonce is remembered for as long as its issue time is acceptable."""
+    """A nonce is remembered for as long as its issue time is acceptable."""
     responder = _responder()
     early = replace(_CHALLENGE, issued_ms=_NOW_MS + 30_000)
     assert send_challenge(responder, early)[0] == 200
@@ -298,7 +298,7 @@ def test_nonce_is_single_use() -> None:
 
 
 def test_rejected_challenge_does_not_consume_its_nonce() -> None:
-    """2.1: an attacker cannot burn a nonce with a bad challenge."""
+    """An attacker cannot burn a nonce with a bad challenge."""
     responder = _responder()
     for bad in (replace(_CHALLENGE, host_id="h2"), replace(_CHALLENGE, issued_ms=0)):
         assert send_challenge(responder, bad)[0] == 403
@@ -306,7 +306,7 @@ def test_rejected_challenge_does_not_consume_its_nonce() -> None:
 
 
 def test_the_memory_for_nonces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """1.8: memory stays bounded, and a flood does not block legitimate challenges."""
+    """Memory stays bounded, and a flood does not block legitimate challenges."""
     monkeypatch.setattr(challenge_module, "MAX_NONCES", 8)
     responder = _responder()
     for number in range(100):
@@ -339,7 +339,7 @@ def test_the_memory_for_nonces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
     ],
 )
 def test_other_responses_fail_verification(status: int, body: bytes, reason: Proof) -> None:
-    """1.5: a failed verification reports its reason."""
+    """A failed verification reports its reason."""
     verdict = verify_response(_CHALLENGE, status, body)
     assert verdict.reason is reason
     assert not verdict.ok
@@ -347,12 +347,12 @@ def test_other_responses_fail_verification(status: int, body: bytes, reason: Pro
 
 
 def test_missing_sdk_is_explained() -> None:
-    """1.5: the SDK never returns 404, so a 404 means that it is missing."""
+    """The SDK never returns 404, so a 404 means that it is missing."""
     assert "SDK" in verify_response(_CHALLENGE, 404, b"").detail
 
 
 def test_non_canonical_signature_is_rejected() -> None:
-    """2.1: padding, spare bits and oversized bodies are rejected."""
+    """Padding, spare bits and oversized bodies are rejected."""
     signature = _ALICE.sign(CONTEXT, signed_bytes(_CHALLENGE))
     text = encode64(signature)
     lenient = text[:-1] + chr(ord(text[-1]) + 1)
@@ -368,7 +368,7 @@ def test_non_canonical_signature_is_rejected() -> None:
 
 
 def test_signature_from_another_context_is_rejected() -> None:
-    """2.1: challenges use a dedicated signing context."""
+    """Challenges use a dedicated signing context."""
     for context in (b"smartgw/bus/announce/v1", b"smartgw/challenge/v2"):
         signature = _ALICE.sign(context, signed_bytes(_CHALLENGE))
         answer = json.dumps({"host": "h1", "signature": encode64(signature)}).encode()
@@ -376,7 +376,7 @@ def test_signature_from_another_context_is_rejected() -> None:
 
 
 def test_host_error_text_is_sanitized() -> None:
-    """11.3: the text is truncated and escaped before it reaches logs or status."""
+    """The text is truncated and escaped before it reaches logs or status."""
     body = json.dumps({"error": "x\n\x1b[2J\u202e" + "y" * 3000}).encode()
     detail = verify_response(_CHALLENGE, 403, body).detail
     assert detail.isprintable()
@@ -386,7 +386,7 @@ def test_host_error_text_is_sanitized() -> None:
 
 @given(st.integers(100, 599) | st.just(200), st.binary(max_size=200))
 def test_verification_never_raises(status: int, body: bytes) -> None:
-    """1.5: any upstream response produces a verdict."""
+    """Any upstream response produces a verdict."""
     assert not verify_response(_CHALLENGE, status, body).ok
 
 
@@ -405,7 +405,7 @@ _json = st.recursive(
     st.lists(st.tuples(st.binary(max_size=12), st.binary(max_size=12)), max_size=3),
 )
 def test_the_responder_never_raises(body: bytes, headers: list[tuple[bytes, bytes]]) -> None:
-    """2.1: every request is signed or rejected in JSON, and never with 404."""
+    """Every request is signed or rejected in JSON, and never with 404."""
     status, answer = send_challenge(_responder(), body, headers=headers)
     assert status in (200, 400, 403, 405, 409)
     assert ("signature" in json.loads(answer)) == (status == 200)
@@ -414,7 +414,7 @@ def test_the_responder_never_raises(body: bytes, headers: list[tuple[bytes, byte
 
 
 def test_invalid_challenge_cannot_be_constructed() -> None:
-    """2.1: the nonce, IDs, address, key and time are all validated."""
+    """The nonce, IDs, address, key and time are all validated."""
     for changed in ({"nonce": b"n"}, {"gateway_id": ""}, {"host_id": "a.b"}, {"issued_ms": -1}):
         with pytest.raises(ValueError, match="must"):
             replace(_CHALLENGE, **changed)

@@ -70,7 +70,7 @@ VALID_BODIES: list[tuple[bytes, bytes, list[bytes]]] = [
 @pytest.mark.parametrize(("data", "payload", "trailers"), VALID_BODIES)
 @pytest.mark.parametrize("trailing", [b"", NEXT_REQUEST, b"\r\n", b"0\r\n\r\n"])
 def test_good_bodies(data: bytes, payload: bytes, trailers: list[bytes], trailing: bytes) -> None:
-    """3.5, 3.6: the body, trailers and following bytes are intact however the input is split."""
+    """The body, trailers and following bytes are intact however the input is split."""
     expected = (payload, trailers, trailing)
     assert decode([data + trailing]) == expected
     for offsets in split_points(data):
@@ -79,7 +79,7 @@ def test_good_bodies(data: bytes, payload: bytes, trailers: list[bytes], trailin
 
 @pytest.mark.parametrize("data", [data for data, _, _ in VALID_BODIES])
 def test_truncated_body_is_incomplete(data: bytes) -> None:
-    """3.6: an aborted body is never mistaken for a shorter, complete one (R22)."""
+    """An aborted body is never mistaken for a shorter, complete one (R22)."""
     for end in range(len(data)):
         assert decode([data[:end]]) == "waits"
         assert decode(split_at(data[:end], range(1, end))) == "waits"
@@ -162,7 +162,7 @@ def test_every_byte(byte: int) -> None:
 
 
 def test_bounds() -> None:
-    """3.11: header limits apply to trailers; chunk lines and extensions are also limited."""
+    """Header limits apply to trailers; chunk lines and extensions are also limited."""
     fits = b"0\r\nX: " + b"a" * 13 + b"\r\n\r\n"
     bounds = HeadLimits(field_line=16, fields=3)
     for offsets in ([], *split_points(fits)):
@@ -189,7 +189,7 @@ def test_large_chunk_sizes() -> None:
 
 
 def test_start_and_done() -> None:
-    """3.6: decoding starts at the given offset and stops at the end of the body."""
+    """Decoding starts at the given offset and stops at the end of the body."""
     body = ChunkedBody(HeadLimits())
     assert body.feed(b"head3\r\nab", 4) == (b"ab", 9)
     assert body.feed(b"xxc\r", 2) == (b"c", 4)
@@ -226,7 +226,7 @@ def test_after_many_tiny_chunks(after: bytes, result: Result) -> None:
 
 @pytest.mark.parametrize("step", [1, 2, 7, 10_000])
 def test_chunks_are_counted(step: int) -> None:
-    """3.6: work can be bounded by the number of chunk headers that were read."""
+    """Work can be bounded by the number of chunk headers that were read."""
     body = ChunkedBody(HeadLimits())
     assert body.chunks == 0
     data = chunk(b"a") * 100 + chunk(b"b" * 300) + last_chunk([])
@@ -245,7 +245,7 @@ TRAILERS = st.lists(st.tuples(NAMES, st.text("v \t;:,é", max_size=6)), max_size
 def test_round_trip(
     payloads: list[bytes], trailers: list[tuple[str, str]], rest: bytes, offsets: list[int]
 ) -> None:
-    """3.5: bodies and trailers pass unchanged, however they are chunked and split."""
+    """Bodies and trailers pass unchanged, however they are chunked and split."""
     lines = [f"{name}:{value}".encode("latin-1") for name, value in trailers]
     data = b"".join(map(chunk, payloads)) + last_chunk(lines)
     offsets = sorted({offset for offset in offsets if offset < len(data)})
@@ -262,7 +262,7 @@ PARTS = st.sampled_from(
 
 @given(st.lists(PARTS, max_size=12).map(b"".join), st.sets(st.integers(1, 60), max_size=10))
 def test_splitting_does_not_change_the_result(data: bytes, offsets: set[int]) -> None:
-    """3.6: splitting does not change the result."""
+    """Splitting does not change the result."""
     unsplit = decode([data])
     assert (
         decode(split_at(data, sorted(offset for offset in offsets if offset < len(data))))

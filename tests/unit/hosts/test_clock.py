@@ -5,7 +5,7 @@ from smartgw_hosts.registry.clock import IssueClock
 
 
 def test_clock_step_does_not_invalidate_challenges() -> None:
-    """1.7: clock step does not invalidate challenges."""
+    """Clock step does not invalidate challenges."""
     clock = IssueClock()
     assert clock.now_ms(100.0, 5000.0) == 5_000_000
     assert clock.now_ms(110.0, 8610.0) == 5_010_000
@@ -13,7 +13,7 @@ def test_clock_step_does_not_invalidate_challenges() -> None:
 
 
 def test_corrected_clock_is_adopted() -> None:
-    """1.7: If a host rejects the timestamp and the wall clock has moved, it is used."""
+    """If a host rejects the timestamp and the wall clock has moved, it is used."""
     clock = IssueClock()
     issued = clock.offset(100.0, 5000.0)
     assert not clock.try_other_offset(issued, 110.0, 5010.2), "nothing else to try"
@@ -22,7 +22,7 @@ def test_corrected_clock_is_adopted() -> None:
 
 
 def test_pending_challenges_are_retried_after_a_clock_correction() -> None:
-    """1.7: pending challenges are retried after a clock correction."""
+    """Pending challenges are retried after a clock correction."""
     clock = IssueClock()
     issued = clock.offset(100.0, 5000.0)
     for _ in range(64):
@@ -31,7 +31,7 @@ def test_pending_challenges_are_retried_after_a_clock_correction() -> None:
 
 
 def test_a_host_that_lies() -> None:
-    """1.7: A host that rejects a correct timestamp costs other hosts at most one attempt."""
+    """A host that rejects a correct timestamp costs other hosts at most one attempt."""
     clock = IssueClock()
     right = clock.offset(100.0, 5000.0)
     assert clock.try_other_offset(right, 110.0, 8610.0), "the lie, while the wall clock is wrong"
@@ -43,7 +43,7 @@ def test_a_host_that_lies() -> None:
 
 
 def test_only_timestamp_rejections_implicate_the_clock() -> None:
-    """2.1: only timestamp rejections implicate the clock."""
+    """Only timestamp rejections implicate the clock."""
     stale = Verdict(Proof.REFUSED, "status 403: issued more than 30 s from this host's clock")
     assert refused_as_stale(stale)
     assert not refused_as_stale(

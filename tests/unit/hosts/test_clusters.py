@@ -50,7 +50,7 @@ def parse_error(data: bytes, *, by_hand: bool = False) -> ListRefused:
 
 
 def test_all_cluster_fields_are_parsed() -> None:
-    """4.3: a cluster list has IDs, gateway URLs, public keys, states, switches and an epoch."""
+    """A cluster list has IDs, gateway URLs, public keys, states, switches and an epoch."""
     urls = ["http://[2001:DB8::1]:80/", "http://GW.example-1"]
     found = parse(
         text(
@@ -87,7 +87,7 @@ def test_all_cluster_fields_are_parsed() -> None:
 
 
 def test_owners_are_those_of_active_and_draining_clusters() -> None:
-    """4.1: S is the ids listed as active or draining; the epoch is over the same ids."""
+    """S is the ids listed as active or draining; the epoch is over the same ids."""
     found = parse(text(entry("b", 1, state="draining"), entry("c", 2, state="gone"), entry("a", 3)))
     assert found.voters == ("a", "b")
     assert found.epoch == epoch(["a", "b"])
@@ -97,7 +97,7 @@ def test_owners_are_those_of_active_and_draining_clusters() -> None:
 
 
 def test_an_empty_list_is_valid_and_has_no_owners() -> None:
-    """4.4: a valid empty list means that the owner is unknown."""
+    """A valid empty list means that the owner is unknown."""
     gone = {"id": "a", "gateways": [], "keys": [], "state": "gone"}
     for data in (text(), text(gone)):
         found = parse(data)
@@ -112,7 +112,7 @@ LISTS = st.lists(st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_-]{0,8}", fullmatch=True)
 def test_serialized_list_round_trips(
     ids: list[str], affinity: bool, failover: bool, random: Any
 ) -> None:
-    """4.3: validators and hosts share one format, and order does not matter."""
+    """Validators and hosts share one format, and order does not matter."""
     states = list(ClusterState)
     entries = [
         entry(cluster_id, number, gateways=[f"http://gw:{number}"], state=random.choice(states))
@@ -166,7 +166,7 @@ def test_serialized_list_round_trips(
     ),
 )
 def test_a_list_is_refused_as_a_whole(data: bytes, reason: ClusterListReason) -> None:
-    """4.3: malformed, duplicate, oversized or non-ASCII lists are refused as a whole."""
+    """Malformed, duplicate, oversized or non-ASCII lists are refused as a whole."""
     assert parse_error(data).reason is reason
 
 
@@ -214,14 +214,14 @@ def test_a_list_is_refused_as_a_whole(data: bytes, reason: ClusterListReason) ->
     ids=str,
 )
 def test_a_malformed_cluster_refuses_the_list(overrides: dict[str, Any]) -> None:
-    """4.3: the error gives the location, and no part of the list is applied."""
+    """The error gives the location, and no part of the list is applied."""
     error = parse_error(text(entry("good", 1), entry("bad", 2) | overrides))
     assert error.reason is ClusterListReason.MALFORMED
     assert str(error).startswith("clusters[1]")
 
 
 def test_missing_field_rejects_the_list() -> None:
-    """4.3: missing field rejects the list."""
+    """Missing field rejects the list."""
     for name in ("id", "gateways", "keys", "state"):
         incomplete = entry("a", 1)
         del incomplete[name]
@@ -229,7 +229,7 @@ def test_missing_field_rejects_the_list() -> None:
 
 
 def test_unknown_fields_are_rejected_only_in_files() -> None:
-    """4.3: typos in a file are caught, but newer validators may add fields."""
+    """Typos in a file are caught, but newer validators may add fields."""
     error = parse_error(text(entry("a", 1), afinity=False), by_hand=True)
     assert "'afinity': unknown" in str(error)
     error = parse_error(text(entry("a", 1, weigth=1)), by_hand=True)
@@ -239,13 +239,13 @@ def test_unknown_fields_are_rejected_only_in_files() -> None:
 
 @given(st.binary(max_size=300))
 def test_any_bytes_are_a_list_or_refused(data: bytes) -> None:
-    """4.3: arbitrary bytes are parsed or rejected cleanly."""
+    """Arbitrary bytes are parsed or rejected cleanly."""
     with contextlib.suppress(ListRefused):
         assert isinstance(parse(data), ClusterList)
 
 
 def test_the_cache_of_owners_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """4.1: owners are cached for every route, and the cache cannot grow for ever."""
+    """Owners are cached for every route, and the cache cannot grow for ever."""
     monkeypatch.setattr("smartgw_hosts.ownership.clusters._MAX_CACHED_OWNERS", 8)
     found = parse(text(entry("a", 1), entry("b", 2)))
     for number in range(100):

@@ -1,4 +1,4 @@
-"""13.32: the labels that Docker containers and Kubernetes Services share."""
+"""The labels that Docker containers and Kubernetes Services share."""
 
 import pytest
 

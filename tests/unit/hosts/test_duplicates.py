@@ -1,4 +1,4 @@
-"""Tests detecting two processes with the same host ID (contract 17.7)."""
+"""Tests detecting two processes with the same host ID."""
 
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.registry.anomalies import (
@@ -11,7 +11,7 @@ from tests.support.hosts.bus_messages import SimulatedHost
 
 
 def test_two_processes_with_one_id() -> None:
-    """17.7: two live processes of one host are reported as duplicates, but a restart is not."""
+    """Two live processes of one host are reported as duplicates, but a restart is not."""
     duplicates, speaker = Duplicates(), SimulatedHost()
     duplicates.record(speaker.message(), 0.0)
     assert list(duplicates.confirmed(1.0)) == []

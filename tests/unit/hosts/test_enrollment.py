@@ -44,33 +44,33 @@ _KEY = Identity.from_seed(b"k" * 32).public_key
     ],
 )
 def test_patterns(pattern: str, app: str, expected: bool) -> None:
-    """1.4: an announced app is rejected if the host is not enrolled for it."""
+    """An announced app is rejected if the host is not enrolled for it."""
     assert Enrollment("h", _KEY, "eu", (pattern,)).allows(app) is expected
 
 
 @given(st.text("ab*", max_size=8), st.text("ab", max_size=12))
 def test_patterns_match_like_regular_expressions(pattern: str, app: str) -> None:
-    """1.4: `*` matches zero or more characters."""
+    """`*` matches zero or more characters."""
     expression = ".*".join(map(re.escape, pattern.split("*")))
     expected = re.fullmatch(expression, app) is not None
     assert Enrollment("h", _KEY, "eu", (pattern,)).allows(app) is expected
 
 
 def test_pattern_with_many_wildcards_is_fast() -> None:
-    """1.8: no announced app can make matching slow."""
+    """No announced app can make matching slow."""
     enrollment = Enrollment("h", _KEY, "eu", ("*a" * 120 + "*b",))
     assert not enrollment.allows("a" * 256)
 
 
 def test_exact_apps() -> None:
-    """1.4: apps enrolled by their id are known before any host announces them."""
+    """Apps enrolled by their id are known before any host announces them."""
     enrollment = Enrollment("h", _KEY, "eu", ("shop", "blog-*", "*", "a?"))
     assert enrollment.exact_apps == ("shop", "a?")
     assert not Enrollment("h", _KEY, "eu", ()).allows("shop")
 
 
 def test_bulk_matching_agrees_with_individual_matching() -> None:
-    """1.4: bulk matching agrees with individual matching."""
+    """Bulk matching agrees with individual matching."""
     patterns = ("shop", "blog-*", "*-test", "a*b", "a*c", "*x*y*", "*")
     apps = (
         "shop",
@@ -107,7 +107,7 @@ def matches(pattern: str, app: str) -> bool:
 
 
 def test_multi_wildcard_patterns_are_limited() -> None:
-    """1.4: multi-wildcard patterns are limited, since each is tried against every app."""
+    """Multi-wildcard patterns are limited, since each is tried against every app."""
     assert check_patterns(("*a*",) * MAX_MULTI_WILDCARD_PATTERNS + ("a*",) * 500)
     with pytest.raises(ValueError, match="more than one"):
         check_patterns(("*a*",) * (MAX_MULTI_WILDCARD_PATTERNS + 1))

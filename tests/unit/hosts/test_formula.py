@@ -19,7 +19,7 @@ IDS = st.lists(st.text(st.characters(exclude_categories=["Cs"]), max_size=8), mi
 @pytest.mark.parametrize("count", ["1", "2", "4", "7"])
 @pytest.mark.parametrize("vector", CASES["vectors"], ids=lambda v: v["app_id"][:20] or "empty")
 def test_vectors(vector: dict[str, Any], count: str) -> None:
-    """4.1: owner(app_id) = S[u32be(sha256(utf8(app_id))[0:4]) mod N]: vectors for N = 1, 2, 4, 7
+    """owner(app_id) = S[u32be(sha256(utf8(app_id))[0:4]) mod N]: vectors for N = 1, 2, 4, 7
     (some of its strings are not valid ids; the function takes any).
     """
     ids = CASES["clusters"][count]
@@ -31,12 +31,12 @@ def test_vectors(vector: dict[str, Any], count: str) -> None:
 
 @pytest.mark.parametrize("case", CASES["sorting"])
 def test_ids_are_sorted_by_their_bytes(case: dict[str, list[str]]) -> None:
-    """4.1: S is the ids sorted by their bytes, ascending."""
+    """S is the ids sorted by their bytes, ascending."""
     assert list(sorted_ids(case["given"])) == case["sorted"]
 
 
 def test_owners_are_spread_evenly() -> None:
-    """4.1: 100,000 ids at N = 7 spread within 3 % of even."""
+    """100,000 ids at N = 7 spread within 3 % of even."""
     ids = [f"c{number}" for number in range(7)]
     owners = Counter(owner(f"app-{number}", ids) for number in range(100_000))
     assert set(owners) == set(ids)
@@ -45,7 +45,7 @@ def test_owners_are_spread_evenly() -> None:
 
 @given(st.text(st.characters(exclude_categories=["Cs"])), IDS, st.randoms())
 def test_the_order_of_the_list_changes_nothing(app_id: str, ids: list[str], random: Any) -> None:
-    """4.1: order and duplicates affect neither the owners nor the epoch."""
+    """Order and duplicates affect neither the owners nor the epoch."""
     shuffled = [*ids, ids[0]]
     random.shuffle(shuffled)
     assert owner(app_id, shuffled) == owner(app_id, ids)
@@ -55,20 +55,20 @@ def test_the_order_of_the_list_changes_nothing(app_id: str, ids: list[str], rand
 
 @given(IDS)
 def test_ids_sort_as_their_bytes_do(ids: list[str]) -> None:
-    """4.1: IDs sort by their bytes, not by locale, length or UTF-16 order."""
+    """IDs sort by their bytes, not by locale, length or UTF-16 order."""
     encoded = [text.encode() for text in sorted_ids(ids)]
     assert encoded == sorted({text.encode() for text in ids})
 
 
 def test_epoch_is_a_hash_of_the_ids() -> None:
-    """4.3: the epoch is the first 16 hex digits of sha256 over the sorted ids joined by `\\n`."""
+    """The epoch is the first 16 hex digits of sha256 over the sorted ids joined by `\\n`."""
     assert epoch(["b", "a"]) == hashlib.sha256(b"a\nb").hexdigest()[:16]
     assert epoch([]) == "e3b0c44298fc1c14"
     assert epoch(["a", "b"]) != epoch(["a", "b", "c"])
 
 
 def test_undefined_owner_is_an_error() -> None:
-    """4.1: there is no owner without clusters or for invalid UTF-8."""
+    """There is no owner without clusters or for invalid UTF-8."""
     with pytest.raises(ValueError, match="without any clusters"):
         owner("shop", [])
     with pytest.raises(ValueError, match="surrogates"):

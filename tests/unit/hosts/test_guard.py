@@ -51,14 +51,14 @@ def make_guard(clusters: ClusterList | None = None, age: float = 0.0) -> Guard:
 
 
 def test_owner_accepts_the_write() -> None:
-    """4.8: owner accepts the write."""
+    """Owner accepts the write."""
     guard = make_guard(cluster_list(*IDS))
     assert guard.check(LOCAL_APP, 100.0) is Accept.SURE
     assert guard.owner_of(LOCAL_APP, 100.0) == "c1"
 
 
 def test_a_write_for_another_cluster() -> None:
-    """4.8: a non-owner returns 421 with the owner and epoch, marked as an SDK response."""
+    """A non-owner returns 421 with the owner and epoch, marked as an SDK response."""
     clusters = cluster_list(*IDS)
     guard = make_guard(clusters)
     refused = guard.check(REMOTE_APP, 100.0)
@@ -76,7 +76,7 @@ def test_a_write_for_another_cluster() -> None:
 
 @given(st.text(min_size=1, max_size=30), st.integers(1, 7), st.integers(0, 6))
 def test_any_app(app: str, count: int, index: int) -> None:
-    """4.1, 4.8: a host rejects exactly the apps that the formula assigns to another cluster."""
+    """A host rejects exactly the apps that the formula assigns to another cluster."""
     ids = [f"c{n}" for n in range(count)]
     own_cluster = ids[index % count]
     guard = Guard(own_cluster)
@@ -86,7 +86,7 @@ def test_any_app(app: str, count: int, index: int) -> None:
 
 
 def test_without_a_list() -> None:
-    """4.8: a host without a list accepts the write and flags it."""
+    """A host without a list accepts the write and flags it."""
     guard = make_guard()
     assert guard.check(REMOTE_APP, 100.0) is Accept.UNSURE
     assert guard.owner_of(REMOTE_APP, 100.0) is None
@@ -94,12 +94,12 @@ def test_without_a_list() -> None:
 
 
 def test_without_affinity() -> None:
-    """4.2, 4.8: where the directory switches affinity off, every cluster may write."""
+    """Where the directory switches affinity off, every cluster may write."""
     assert make_guard(cluster_list(*IDS, affinity=False)).check(REMOTE_APP, 100.0) is Accept.SURE
 
 
 def test_an_empty_list() -> None:
-    """4.4: with no active clusters in the list, the owner is immediately unknown."""
+    """With no active clusters in the list, the owner is immediately unknown."""
     for clusters in (ClusterList(()), cluster_list("c2", gone=("c2",))):
         guard = make_guard(cluster_list(*IDS))
         guard.update(clusters, 101.0)
@@ -107,7 +107,7 @@ def test_an_empty_list() -> None:
 
 
 def test_a_cluster_that_is_gone_or_not_listed() -> None:
-    """4.1, 4.8: hosts in a cluster that is gone or unlisted own no apps."""
+    """Hosts in a cluster that is gone or unlisted own no apps."""
     for clusters in (cluster_list("c1", "c2", gone=("c1",)), cluster_list("c2")):
         decision = make_guard(clusters).check(LOCAL_APP, 100.0)
         assert isinstance(decision, NotOwner)
@@ -115,7 +115,7 @@ def test_a_cluster_that_is_gone_or_not_listed() -> None:
 
 
 def test_grace() -> None:
-    """4.4: if no gateway is reachable, the last list is used for 30 s; then writes are flagged."""
+    """If no gateway is reachable, the last list is used for 30 s; then writes are flagged."""
     guard = make_guard(cluster_list(*IDS))
     assert isinstance(guard.check(REMOTE_APP, 1e6), NotOwner)
     guard.start_grace_period()
@@ -127,7 +127,7 @@ def test_grace() -> None:
 
 
 def test_grace_counts_from_the_origin() -> None:
-    """4.4: the grace period is shared with the gateway rather than restarted."""
+    """The grace period is shared with the gateway rather than restarted."""
     guard = make_guard(cluster_list(*IDS), age=20.0)
     guard.start_grace_period()
     assert isinstance(guard.check(REMOTE_APP, 109.9), NotOwner)
@@ -135,14 +135,14 @@ def test_grace_counts_from_the_origin() -> None:
 
 
 def test_host_follows_the_gateways_fallback() -> None:
-    """4.4, 4.8: hosts accept writes once the gateway serves locally."""
+    """Hosts accept writes once the gateway serves locally."""
     guard = make_guard(cluster_list(*IDS))
     guard.clear()
     assert guard.check(REMOTE_APP, 100.0) is Accept.UNSURE
 
 
 def test_the_only_cluster() -> None:
-    """4.3: without a directory there are no other clusters, and nothing is flagged."""
+    """Without a directory there are no other clusters, and nothing is flagged."""
     guard = make_guard(cluster_list(*IDS))
     guard.set_standalone()
     assert guard.check(REMOTE_APP, 100.0) is Accept.SURE
@@ -155,7 +155,7 @@ def test_the_only_cluster() -> None:
 
 
 def test_invalid_app_id_has_no_owner() -> None:
-    """4.8: invalid app ID has no owner."""
+    """Invalid app ID has no owner."""
     with pytest.raises(ValueError, match="app id"):
         make_guard(cluster_list(*IDS)).owner_of("", 100.0)
     assert make_guard(cluster_list(*IDS)).check(None, 100.0) is Accept.UNSURE
@@ -163,7 +163,7 @@ def test_invalid_app_id_has_no_owner() -> None:
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "MKCOL", "get", "TRACE"])
 def test_writes(method: str) -> None:
-    """5, 4.8: every method but GET, HEAD and OPTIONS is a write."""
+    """Every method but GET, HEAD and OPTIONS is a write."""
     assert is_write(method)
     assert not any(map(is_write, ("GET", "HEAD", "OPTIONS")))
 
@@ -194,13 +194,13 @@ HOST = (b"host", b"Shop.smart-app.example:8080")
 def test_app_of_a_request(
     headers: list[tuple[bytes, bytes]], apps: list[str], app: str | None
 ) -> None:
-    """4.8: the app comes from the gateway's header, the only local app or the hostname."""
+    """The app comes from the gateway's header, the only local app or the hostname."""
     assert app_for_request(headers, apps) == app
 
 
 @given(st.text(st.characters(exclude_categories=("Cc", "Cs")), min_size=1, max_size=60))
 def test_any_app_id_can_be_named(app: str) -> None:
-    """3.5, 4.8: any app ID can be sent to the host in a single header."""
+    """Any app ID can be sent to the host in a single header."""
     name, _, value = app_line(app).partition(b": ")
     assert value.decode().isprintable()
     assert b" " not in value
@@ -226,14 +226,14 @@ def test_any_app_id_can_be_named(app: str) -> None:
 def test_placements_override_the_formula(
     known: Placement | None, routed_by: Placement | None, accepted: bool
 ) -> None:
-    """4.9: the newer placement applies, and a write with an older epoch is rejected."""
+    """The newer placement applies, and a write with an older epoch is rejected."""
     guard = make_guard(cluster_list(*IDS))
     guard.learn(Notice(1, {} if known is None else {REMOTE_APP: known}), 100.0)
     assert (guard.check(REMOTE_APP, 100.0, routed_by) is Accept.SURE) == accepted
 
 
 def test_an_older_notice_does_not_lift_the_fence() -> None:
-    """4.9: a gateway that was cut off cannot undo a move, but a deletion does."""
+    """A gateway that was cut off cannot undo a move, but a deletion does."""
     guard = make_guard(cluster_list(*IDS))
     guard.learn(Notice(9, {LOCAL_APP: Placement("c2", 2)}), 100.0)
     guard.learn(Notice(7, {}), 100.0)
@@ -249,7 +249,7 @@ def test_an_older_notice_does_not_lift_the_fence() -> None:
 def test_only_a_later_confirmation_overrides_a_generation(
     confirmed_age: int | None, replaced: bool
 ) -> None:
-    """4.9: a forged generation is corrected, but never by a gateway that has been cut off since."""
+    """A forged generation is corrected, but never by a gateway that has been cut off since."""
     guard = make_guard(cluster_list(*IDS))
     guard.learn(Notice(1 << 60, {LOCAL_APP: Placement("c2", 2)}), 100.0)
     notice = parse_notice(Notice(7, {}, confirmed_age).text(100))
@@ -266,7 +266,7 @@ def test_only_a_later_confirmation_overrides_a_generation(
     st.integers(20, 200),
 )
 def test_a_notice_round_trips(placements: dict[str, Placement], max_bytes: int) -> None:
-    """4.9: no app ID can forge an entry, and a truncated notice keeps its first entries."""
+    """No app ID can forge an entry, and a truncated notice keeps its first entries."""
     notice = Notice(3, placements)
     assert parse_notice(notice.text(1 << 20)) == notice
     text = notice.text(max_bytes)

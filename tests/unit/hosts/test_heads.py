@@ -56,7 +56,7 @@ from tests.support.hosts.heads import (
 )
 @pytest.mark.parametrize("method", [b"GET", b"get", b"BREW", b"M-SEARCH", b"A_B", b"X" * 64])
 def test_method_and_target_pass(method: bytes, target: bytes) -> None:
-    """3.5: method and target pass byte for byte (`%2F`, `%27`, `//x`, an empty query)."""
+    """Method and target pass byte for byte (`%2F`, `%27`, `//x`, an empty query)."""
     request = parse(method + b" " + target + b" HTTP/1.1", HOST)
     assert (request.method, request.target, request.version) == (method, target, HTTP_11)
     assert request.authority == b"a.example"
@@ -123,7 +123,7 @@ def test_broken_request_lines(line: bytes) -> None:
     [(b"HTTP/2.0", 505), (b"HTTP/0.9", 505), (b"HTTP/1.2", 505), (b"HTTP/3.1", 505)],
 )
 def test_other_versions(version: bytes, status: int) -> None:
-    """3.5 (RFC 9110 15.6.6): a well-formed but unsupported version gets a 505."""
+    """RFC 9110 15.6.6: a well-formed but unsupported version gets a 505."""
     assert rejection_status(b"GET / " + version, HOST) == status
     assert rejection_status(b"PRI * HTTP/2.0") == 505
 
@@ -151,7 +151,7 @@ def test_other_versions(version: bytes, status: int) -> None:
     ],
 )
 def test_absolute_form(method: bytes, target: bytes, forwarded: bytes, authority: bytes) -> None:
-    """3.2: an absolute-form target overrides and replaces the Host header."""
+    """An absolute-form target overrides and replaces the Host header."""
     request = parse(method + b" " + target + b" HTTP/1.1", b"X-A: 1", HOST, b"X-B: 2")
     assert (request.target, request.authority) == (forwarded, authority)
     assert request.lines == [b"X-A: 1", b"Host: " + authority, b"X-B: 2"]
@@ -166,12 +166,12 @@ def test_absolute_form(method: bytes, target: bytes, forwarded: bytes, authority
     ],
 )
 def test_no_absolute_form(target: bytes) -> None:
-    """3.2: a target that is neither a path nor an http URL with a host is refused."""
+    """A target that is neither a path nor an http URL with a host is refused."""
     assert rejection_status(b"GET " + target + b" HTTP/1.1", HOST) == 400
 
 
 def test_asterisk_form() -> None:
-    """3.5 (RFC 9112 3.2.4): OPTIONS * is routed by the Host header."""
+    """RFC 9112 3.2.4: OPTIONS * is routed by the Host header."""
     request = parse(b"OPTIONS * HTTP/1.1", HOST)
     assert (request.target, request.authority) == (b"*", b"a.example")
 
@@ -210,7 +210,7 @@ def test_asterisk_form() -> None:
 )
 @pytest.mark.parametrize("line", [REQUEST_LINE, b"GET http://a.example/ HTTP/1.1"])
 def test_not_exactly_one_host(line: bytes, lines: tuple[bytes, ...]) -> None:
-    """3.2: HTTP/1.1 needs exactly one Host, with an absolute-form target too: else 400."""
+    """HTTP/1.1 needs exactly one Host, with an absolute-form target too: else 400."""
     assert rejection_status(line, *lines) == 400
 
 
@@ -222,18 +222,18 @@ def test_not_exactly_one_host(line: bytes, lines: tuple[bytes, ...]) -> None:
     ],
 )
 def test_invalid_host_beside_absolute_form(host: bytes) -> None:
-    """3.2: an invalid Host is a 400 (RFC 9112 3.2), though the target's authority would win."""
+    """An invalid Host is a 400 (RFC 9112 3.2), though the target's authority would win."""
     assert rejection_status(b"GET http://a.example/ HTTP/1.1", b"Host: " + host) == 400
 
 
 @pytest.mark.parametrize("host", [b"a", b"A.Example.:8080", b"[::1]:80", b"127.0.0.1", b"a_b:"])
 def test_valid_host_beside_absolute_form(host: bytes) -> None:
-    """3.2: a valid Host may differ from the absolute-form target; the target wins."""
+    """A valid Host may differ from the absolute-form target; the target wins."""
     assert parse(b"GET http://b.example/ HTTP/1.1", b"Host: " + host).authority == b"b.example"
 
 
 def test_http10_host() -> None:
-    """3.2: HTTP/1.0 needs a host as well, from Host or from an absolute-form target."""
+    """HTTP/1.0 needs a host as well, from Host or from an absolute-form target."""
     assert rejection_status(b"GET / HTTP/1.0") == 400
     assert rejection_status(b"GET / HTTP/1.0", HOST, HOST) == 400
     assert parse(b"GET / HTTP/1.0", HOST).authority == b"a.example"
@@ -270,13 +270,13 @@ def test_malformed_header_lines(line: bytes, index: int) -> None:
 
 
 def test_values_pass_unchanged() -> None:
-    """3.5: header order, duplicates, spelling and whitespace are preserved."""
+    """Header order, duplicates, spelling and whitespace are preserved."""
     lines = [b"x-a:1", b"X-A:  2 ", HOST, b"X-a:", b"X:: :", b"X-B: \xe4\xff", b"X-A:\t3"]
     assert parse(REQUEST_LINE, *lines).lines == lines
 
 
 def test_kinds() -> None:
-    """3.5: headers are noted, marked or dropped by name; `_` is treated as `-` and dropped."""
+    """Headers are noted, marked or dropped by name; `_` is treated as `-` and dropped."""
     request = parse(
         REQUEST_LINE,
         b"X-Read: 1",
@@ -297,7 +297,7 @@ def test_kinds() -> None:
 
 
 def test_name_cache_is_bounded() -> None:
-    """3.11: made-up names use bounded memory, and long names are not cached."""
+    """Made-up names use bounded memory, and long names are not cached."""
     names = HeaderClassifier(header_kind, max_entries=10)
     for number in range(1000):
         assert names[b"X-%d" % number] == PASS
@@ -310,7 +310,7 @@ def test_name_cache_is_bounded() -> None:
 
 
 def test_line_cache_is_bounded_and_holds_only_valid_lines() -> None:
-    """3.11: malformed lines are rejected every time."""
+    """Malformed lines are rejected every time."""
     names = HeaderClassifier(header_kind, max_entries=10)
     for number in range(1000):
         assert names.classify_line(b"X-Mark: %d" % number) == MARK
@@ -332,7 +332,7 @@ def test_tokens(text: bytes) -> None:
 
 
 def test_bounds() -> None:
-    """3.11: the limits are a 32 KiB head, 100 headers, a 16 KiB line and an 8 KiB target."""
+    """The limits are a 32 KiB head, 100 headers, a 16 KiB line and an 8 KiB target."""
     target = b"/" + b"a" * 8191
     assert parse(b"GET " + target + b" HTTP/1.1", HOST).target == target
     assert rejection_status(b"GET " + target + b"a HTTP/1.1", HOST) == 414
@@ -371,7 +371,7 @@ INVALID_PREFIXES = [
 
 @pytest.mark.parametrize(("data", "status"), INVALID_PREFIXES)
 def test_refused_at_once(data: bytes, status: int) -> None:
-    """3.11: a prefix that can never become valid is rejected without waiting for the timeout."""
+    """A prefix that can never become valid is rejected without waiting for the timeout."""
     with pytest.raises(MessageRefused) as refusal:
         check_partial(data, HeadLimits())
     assert refusal.value.status == status
@@ -379,7 +379,7 @@ def test_refused_at_once(data: bytes, status: int) -> None:
 
 
 def test_every_prefix_of_a_valid_head_is_accepted() -> None:
-    """3.5: every prefix of a valid head is accepted."""
+    """Every prefix of a valid head is accepted."""
     target = b"/" + b"a" * 19
     head = b"POST " + target + b" HTTP/1.1\r\nHost: a\r\nX-A: 1\r\nContent-Length: 3"
     bounds = HeadLimits(head=len(head), fields=3, field_line=17, target=len(target))
@@ -399,7 +399,7 @@ HEADS = st.lists(TRICKY_BYTES | st.binary(max_size=6), max_size=12).map(b"".join
 
 @given(HEADS, st.integers(0, 200))
 def test_parser_never_crashes(head: bytes, cut: int) -> None:
-    """3.5: any input is parsed or rejected with a valid status."""
+    """Any input is parsed or rejected with a valid status."""
     for call in (
         lambda: parse_request(head, HeaderClassifier(header_kind), HeadLimits()),
         lambda: check_partial(head[:cut], HeadLimits()),
@@ -414,7 +414,7 @@ def test_parser_never_crashes(head: bytes, cut: int) -> None:
 
 @given(HEADS)
 def test_partial_parsing_is_no_stricter_than_full_parsing(head: bytes) -> None:
-    """3.5: a head whose prefix is rejected is also rejected when complete."""
+    """A head whose prefix is rejected is also rejected when complete."""
     try:
         parse_request(head, HeaderClassifier(header_kind), HeadLimits())
     except MessageRefused:
@@ -451,7 +451,7 @@ LINES = st.sampled_from(
 def test_header_cache_does_not_affect_parsing(
     heads: list[tuple[bytes, bytes, list[bytes]]],
 ) -> None:
-    """3.5: header cache does not affect parsing."""
+    """Header cache does not affect parsing."""
     names = HeaderClassifier(header_kind)
     for line, first, fields in heads + heads[:1] * 2:
         head = b"\r\n".join([line, first, *fields])
@@ -476,7 +476,7 @@ VOLATILE = (b"X-Mark", b"X_Mark", b"X-A", b"Host")
 def test_volatile_headers_are_validated_like_any_other(
     name: bytes, colon: bytes, value: bytes
 ) -> None:
-    """3.5: bypassing the line cache changes neither the kind of a line nor its rejection."""
+    """Bypassing the line cache changes neither the kind of a line nor its rejection."""
 
     def classify(names: HeaderClassifier) -> object:
         try:
@@ -489,7 +489,7 @@ def test_volatile_headers_are_validated_like_any_other(
 
 
 def test_volatile_headers_are_not_cached() -> None:
-    """3.11: values that never repeat do not evict the lines that do."""
+    """Values that never repeat do not evict the lines that do."""
     names = HeaderClassifier(header_kind, volatile=VOLATILE)
     for line in (b"X-Mark: 1", b"x-mark: 2", b"X-A: 3", b"X-Able: 4"):
         names.classify_line(line)
@@ -513,7 +513,7 @@ def test_captured_values_lose_only_surrounding_whitespace(text: str) -> None:
     ],
 )
 def test_cached_headers_need_exactly_one_host(valid: bytes, other: bytes) -> None:
-    """3.5, RFC 9112 3.2: a cache hit must not skip the Host count check."""
+    """RFC 9112 3.2: a cache hit must not skip the Host count check."""
     names = HeaderClassifier(header_kind)
     parse_request(b"GET / HTTP/1.1\r\n" + valid, names, HeadLimits())
     with pytest.raises(MessageRefused, match="Host header"):

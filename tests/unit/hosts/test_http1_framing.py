@@ -34,7 +34,7 @@ from tests.support.hosts.heads import HOST, REQUEST_LINE, parse, rejection_statu
     ],
 )
 def test_length(line: bytes, length: int) -> None:
-    """3.6, R34: a body is framed only by a single Content-Length or by chunked coding."""
+    """A body is framed only by a single Content-Length or by chunked coding."""
     assert parse(b"POST / HTTP/1.1", HOST, line).length == length
 
 
@@ -114,7 +114,7 @@ def test_coding_in_http10() -> None:
 
 
 def test_transfer_coding_is_not_forwarded() -> None:
-    """3.5: Transfer-Encoding is hop-by-hop; Content-Length is kept in place."""
+    """Transfer-Encoding is hop-by-hop; Content-Length is kept in place."""
     chunked_request = parse(b"POST / HTTP/1.1", HOST, b"Transfer-Encoding: chunked", b"X-A: 1")
     assert chunked_request.lines == [HOST, b"X-A: 1"]
     sized_request = parse(b"POST / HTTP/1.1", HOST, b"content-length:  5 ", b"X-A: 1")
@@ -146,7 +146,7 @@ def test_transfer_coding_is_not_forwarded() -> None:
     ],
 )
 def test_keep_alive(line: bytes, lines: list[bytes], keep_alive: bool) -> None:
-    """3.11 (RFC 9112 9.3): connections persist unless closed; HTTP/1.0 must request keep-alive."""
+    """RFC 9112 9.3: connections persist unless closed; HTTP/1.0 must request keep-alive."""
     assert parse(line, HOST, *lines).keep_alive is keep_alive
 
 
@@ -170,7 +170,7 @@ def test_keep_alive(line: bytes, lines: list[bytes], keep_alive: bool) -> None:
     ],
 )
 def test_nominated_headers(options: bytes, removed: list[bytes]) -> None:
-    """3.5: headers listed in Connection are removed, except framing, Host and Via (R27)."""
+    """Headers listed in Connection are removed, except framing, Host and Via (R27)."""
     lines = [HOST, b"X-Own: s", b"Content-Length: 1", b"Cookie: c", b"X-Mark: m", b"X_A-b: u"]
     lines += [b"Via: 1.1 v", b"X-Mark: 2"] if b"X-Mark" not in options else [b"Via: 1.1 v"]
     request = parse(b"POST / HTTP/1.1", *lines, b"X-Read: r", b"Connection: " + options)
@@ -182,7 +182,7 @@ def test_nominated_headers(options: bytes, removed: list[bytes]) -> None:
 
 
 def test_nominated_in_two_lines() -> None:
-    """3.5: multiple Connection headers form one list (RFC 9110 5.3); empty ones are ignored."""
+    """Multiple Connection headers form one list (RFC 9110 5.3); empty ones are ignored."""
     connection = (b"Connection:", b"X-A: 1", b"Connection: X-A", b"X-B: 2", b"connection: x-b")
     assert parse(REQUEST_LINE, HOST, *connection, b"X-C: 3").lines == [HOST, b"X-C: 3"]
 
@@ -192,7 +192,7 @@ NAMES = st.sampled_from([b"X-A", b"x-a", b"X-B", b"Cookie", b"X-Mark", b"X_A", b
 
 @given(st.lists(NAMES, max_size=8), st.lists(NAMES, max_size=4))
 def test_nomination_is_a_filter(sent: list[bytes], options: list[bytes]) -> None:
-    """3.5: the other lines remain in order, and header indexes stay correct."""
+    """The other lines remain in order, and header indexes stay correct."""
     lines = [name + b": %d" % index for index, name in enumerate(sent)]
     request = parse(REQUEST_LINE, *lines, HOST, b"Connection: " + b", ".join(options))
     named = {name.lower().replace(b"_", b"-") for name in options} - {b"via"}
@@ -223,7 +223,7 @@ def test_nomination_is_a_filter(sent: list[bytes], options: list[bytes]) -> None
     ],
 )
 def test_upgrade(line: bytes, lines: list[bytes], upgrade: tuple[bytes, ...]) -> None:
-    """3.6, R30: an upgrade requires both Upgrade and Connection, case-insensitively."""
+    """An upgrade requires both Upgrade and Connection, case-insensitively."""
     request = parse(line, HOST, *lines)
     assert request.upgrade == upgrade
     assert request.lines == [HOST]
@@ -240,7 +240,7 @@ def test_upgrade(line: bytes, lines: list[bytes], upgrade: tuple[bytes, ...]) ->
     ],
 )
 def test_expect(line: bytes, lines: list[bytes], expect: bool) -> None:
-    """3.5, R24: 100 Continue is sent only to HTTP/1.1 clients that sent Expect."""
+    """100 Continue is sent only to HTTP/1.1 clients that sent Expect."""
     assert parse(line, HOST, *lines).expect is expect
 
 

@@ -15,7 +15,7 @@ INPUTS = 4_000
 
 
 def test_fixed_seed_finds_no_discrepancies() -> None:
-    """3.5, 3.6: the parser never crashes, is never the most lenient and frames alike."""
+    """The parser never crashes, is never the most lenient and frames alike."""
     run = Run(seed=20_261)
     while run.count < INPUTS:
         run.run_once()
@@ -35,7 +35,7 @@ def test_a_long_fuzzing_run_finds_no_discrepancies() -> None:
 
 
 def test_same_seed_same_inputs() -> None:
-    """12.8: a seed reproduces a run and its findings."""
+    """A seed reproduces a run and its findings."""
     first, second = Run(seed=7), Run(seed=7)
     for run in (first, second):
         for _ in range(300):
@@ -44,7 +44,7 @@ def test_same_seed_same_inputs() -> None:
 
 
 def test_every_allowance_has_its_reason() -> None:
-    """3.6: every intentional difference is documented with a reason."""
+    """Every intentional difference is documented with a reason."""
     for allowed in ALLOWED:
         assert allowed.description
         assert allowed.reader in ("", "h11", "llhttp")
@@ -81,7 +81,7 @@ def stripping_partial(data: bytes, bounds: heads.HeadLimits) -> None:
 def test_injected_bugs_are_found(
     monkeypatch: pytest.MonkeyPatch, module: object, name: str, replacement: object, category: str
 ) -> None:
-    """3.6: a slightly lenient or split-sensitive parser is detected."""
+    """A slightly lenient or split-sensitive parser is detected."""
     monkeypatch.setattr(module, name, replacement)
     run = Run(seed=1)
     while not any(discrepancy.description == category for discrepancy in run.found):

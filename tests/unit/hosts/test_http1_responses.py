@@ -36,7 +36,7 @@ OK = b"HTTP/1.1 200 OK"
     ],
 )
 def test_status_line(line: bytes, status: int, phrase: bytes) -> None:
-    """3.5: the status and phrase are preserved, always with a space after the code (RFC 9112 4)."""
+    """The status and phrase are preserved, always with a space after the code (RFC 9112 4)."""
     head = parse_response_lines(line)
     assert (head.status, head.phrase) == (status, phrase)
 
@@ -55,7 +55,7 @@ def test_status_line(line: bytes, status: int, phrase: bytes) -> None:
     ],
 )
 def test_broken_status_lines(line: bytes) -> None:
-    """3.6: a malformed status line results in a 502."""
+    """A malformed status line results in a 502."""
     assert is_response_rejected(line, b"Content-Length: 0")
 
 
@@ -87,14 +87,14 @@ def test_broken_status_lines(line: bytes) -> None:
     ],
 )
 def test_framing(line: bytes, lines: list[bytes], length: int, keep_alive: bool) -> None:
-    """3.6: framing follows RFC 9112 6.3, and a connection with doubtful framing is not reused."""
+    """Framing follows RFC 9112 6.3, and a connection with doubtful framing is not reused."""
     head = parse_response_lines(line, *lines)
     assert (head.length, head.keep_alive) == (length, keep_alive)
 
 
 @pytest.mark.parametrize("line", [b"Content-Length: 5", b"Transfer-Encoding: chunked", b"X: 1"])
 def test_head_has_no_body(line: bytes) -> None:
-    """3.5: a HEAD response has no body but keeps the Content-Length of the GET response."""
+    """A HEAD response has no body but keeps the Content-Length of the GET response."""
     head = parse_response_lines(OK, line, method=b"HEAD")
     assert (head.length, head.keep_alive) == (0, True)
     assert head.lines == ([] if line[:1] == b"T" else [line])
@@ -146,7 +146,7 @@ def test_malformed_responses(line: bytes, method: bytes, lines: tuple[bytes, ...
     ],
 )
 def test_repairable_headers_are_normalized(lines: tuple[bytes, ...], passed: list[bytes]) -> None:
-    """3.6: spaces before colons are removed and folds joined (RFC 9112 5.1, 5.2)."""
+    """Spaces before colons are removed and folds joined (RFC 9112 5.1, 5.2)."""
     assert parse_response_lines(OK, *lines).lines == passed
 
 
@@ -164,7 +164,7 @@ def test_repairable_headers_are_normalized(lines: tuple[bytes, ...], passed: lis
     ],
 )
 def test_error_names_the_invalid_header(line: bytes, reason: str) -> None:
-    """3.6: error names the invalid header."""
+    """Error names the invalid header."""
     with pytest.raises(MessageRefused) as refused:
         parse_response_lines(OK, b"X-A: 1", line)
     assert refused.value.reason == reason
@@ -174,18 +174,18 @@ def test_error_names_the_invalid_header(line: bytes, reason: str) -> None:
 @pytest.mark.parametrize("status", [b"100", b"102", b"103", b"105", b"199", b"101"])
 @pytest.mark.parametrize("line", [b"Content-Length: 6", b"Transfer-Encoding: chunked"])
 def test_interim_response_with_a_body(status: bytes, line: bytes) -> None:
-    """3.6: an interim response that declares a body has ambiguous framing."""
+    """An interim response that declares a body has ambiguous framing."""
     assert is_response_rejected(b"HTTP/1.1 " + status + b" x", line)
     assert not is_response_rejected(b"HTTP/1.1 " + status + b" x", b"Content-Length: 0")
 
 
 def test_coding_in_http10() -> None:
-    """3.6: HTTP/1.0 has no transfer codings, so the framing is ambiguous."""
+    """HTTP/1.0 has no transfer codings, so the framing is ambiguous."""
     assert is_response_rejected(b"HTTP/1.0 200 OK", b"Transfer-Encoding: chunked")
 
 
 def test_lines() -> None:
-    """3.5: order and duplicates are kept; hop-by-hop and nominated headers are removed."""
+    """Order and duplicates are kept; hop-by-hop and nominated headers are removed."""
     head = parse_response_lines(
         OK,
         b"X-Mark: 1",
@@ -218,7 +218,7 @@ MIX = st.lists(st.sampled_from([b"X-Mark: 1", b"X-A: 1", b"X-B: 2", b"X-Read: 1"
 def test_bodiless_responses_have_no_content_length(
     before: list[bytes], after: list[bytes], options: bytes
 ) -> None:
-    """3.5 (RFC 9110 8.6): Content-Length is removed from 1xx and 204, and header indexes stay
+    """RFC 9110 8.6: Content-Length is removed from 1xx and 204, and header indexes stay
     correct.
     """
     length = b"Content-Length: 0"
@@ -243,13 +243,13 @@ def test_bodiless_responses_have_no_content_length(
     ],
 )
 def test_upgrade(line: bytes, lines: list[bytes], upgrade: tuple[bytes, ...]) -> None:
-    """3.6: bytes are relayed only after a correct 101, which HTTP/1.0 does not have."""
+    """Bytes are relayed only after a correct 101, which HTTP/1.0 does not have."""
     assert parse_response_lines(line, *lines).upgrade == upgrade
 
 
 @pytest.mark.parametrize("byte", range(256))
 def test_every_byte(byte: int) -> None:
-    """3.6: all 256 byte values are tried; names are tokens and control characters never pass."""
+    """All 256 byte values are tried; names are tokens and control characters never pass."""
     probe = bytes([byte])
     assert is_response_rejected(OK, b"X" + probe + b"A: 1") != (probe in TCHAR or probe == b":")
     assert is_response_rejected(OK, b"X: " + probe) != (byte == 9 or 32 <= byte != 127)
@@ -257,7 +257,7 @@ def test_every_byte(byte: int) -> None:
 
 
 def test_bounds() -> None:
-    """3.11: responses are limited to a 32 KiB head, 100 headers and a 16 KiB line."""
+    """Responses are limited to a 32 KiB head, 100 headers and a 16 KiB line."""
     assert len(parse_response_lines(OK, *[b"X: 1"] * 100).lines) == 100
     assert is_response_rejected(OK, *[b"X: 1"] * 101)
     assert not is_response_rejected(OK, b"X: " + b"a" * 16_381)
@@ -272,7 +272,7 @@ TRICKY_BYTES = st.sampled_from(
 
 @given(st.lists(TRICKY_BYTES | st.binary(max_size=6), max_size=12).map(b"".join))
 def test_parser_never_crashes(head: bytes) -> None:
-    """3.6: any response is parsed with a valid status or rejected."""
+    """Any response is parsed with a valid status or rejected."""
     status = 100
     with contextlib.suppress(MessageRefused):
         status = parse(head, HeaderClassifier(header_kind), HeadLimits(), b"GET").status
@@ -299,7 +299,7 @@ HEADS = [
     )
 )
 def test_header_cache_does_not_affect_parsing(responses: list[tuple[bytes, bytes]]) -> None:
-    """3.5: cached results are identical and unaffected by mutation."""
+    """Cached results are identical and unaffected by mutation."""
     names = HeaderClassifier(header_kind)
     for head, method in responses:
         results = []
@@ -317,7 +317,7 @@ def test_header_cache_does_not_affect_parsing(responses: list[tuple[bytes, bytes
 
 @pytest.mark.parametrize("line", [b" x", b"Connection:"])
 def test_oversized_response_is_not_repaired(line: bytes) -> None:
-    """3.11: repairing an oversized head could be slow, so it is rejected."""
+    """Repairing an oversized head could be slow, so it is rejected."""
     with pytest.raises(MessageRefused) as refused:
         parse_response_lines(OK, b"X : 1", *[line + b"%d" % number for number in range(200)])
     assert refused.value.status == 431

@@ -1,4 +1,4 @@
-"""Both ends of a tunnel share the link and their memory fairly among streams (contract 13.10)."""
+"""Both ends of a tunnel share the link and their memory fairly among streams."""
 
 from __future__ import annotations
 

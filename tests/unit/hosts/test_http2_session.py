@@ -84,7 +84,7 @@ class SimpleStream:
 
 
 async def test_active_stream_is_not_paused_by_stuck_streams() -> None:
-    """13.10: a client that stops reading blocks only its own stream."""
+    """A client that stops reading blocks only its own stream."""
     loop = asyncio.get_running_loop()
     session = Host(FlushQueue(loop), loop, HeadLimits(), 10, (65_536, 65_536))
     sent: list[bytes] = []
@@ -109,14 +109,14 @@ async def test_active_stream_is_not_paused_by_stuck_streams() -> None:
 
 
 async def test_a_new_upload_beside_many_stuck_ones() -> None:
-    """13.10: a new upload waits for its turn even before its window is known."""
+    """A new upload waits for its turn even before its window is known."""
     loop = asyncio.get_running_loop()
     session = Requester(FlushQueue(loop), loop, HeadLimits(), 20, 65_536)
     assert [session.send() for _ in range(12)] == 10 * [False] + 2 * [True]
 
 
 async def test_data_frames_of_one_read_are_joined_by_stream() -> None:
-    """13.10: interleaved bodies are forwarded in large parts, in order, before their trailers."""
+    """Interleaved bodies are forwarded in large parts, in order, before their trailers."""
     loop = asyncio.get_running_loop()
     session = Host(FlushQueue(loop), loop, HeadLimits(), 10, (1_000_000, 1_000_000))
     session.pause_writing()

@@ -27,14 +27,14 @@ _CONTEXT = b"smartgw/test/v1"
 
 
 def test_all_cases_are_loaded() -> None:
-    """2.4: the cases include invalid input that other libraries accept."""
+    """The cases include invalid input that other libraries accept."""
     assert len(_CASES) == 29
     assert [case["want"] for case in _CASES].count("accept") == 1
 
 
 @pytest.mark.parametrize("case", _CASES, ids=lambda case: case["name"])
 def test_ed25519_case(case: dict[str, Any]) -> None:
-    """2.4: small-order and non-canonical keys are refused; verification is PyNaCl's."""
+    """Small-order and non-canonical keys are refused; verification is PyNaCl's."""
     key, challenge, signature = (
         bytes.fromhex(case[name]) for name in ("publicKey", "challenge", "signature")
     )
@@ -49,7 +49,7 @@ def test_ed25519_case(case: dict[str, Any]) -> None:
 
 
 def test_a_key_of_mixed_order_is_refused() -> None:
-    """2.4: libraries disagree on keys with a small-order component."""
+    """Libraries disagree on keys with a small-order component."""
     from nacl.bindings import crypto_core_ed25519_add
 
     order_two = bytes.fromhex("ec" + "ff" * 30 + "7f")
@@ -59,7 +59,7 @@ def test_a_key_of_mixed_order_is_refused() -> None:
 
 
 def test_text_forms() -> None:
-    """2.4: two text formats are accepted for the same key, and one is written."""
+    """Two text formats are accepted for the same key, and one is written."""
     key = _ALICE.public_key
     assert key.text.startswith("ed25519:")
     assert len(key.text) == len("ed25519:") + 43
@@ -102,13 +102,13 @@ def _noncanonical(text: str) -> str:
     ],
 )
 def test_other_texts_are_refused(text: str) -> None:
-    """2.4: a key has exactly one base64url encoding."""
+    """A key has exactly one base64url encoding."""
     with pytest.raises(KeyRefused):
         PublicKey.parse(text)
 
 
 def test_a_refused_key_cannot_be_constructed() -> None:
-    """2.4: validation happens in the constructor, so an invalid key cannot exist."""
+    """Validation happens in the constructor, so an invalid key cannot exist."""
     for value in (b"", b"\0" * 32, b"\1" + b"\0" * 31, bytearray(_ALICE.public_key.value)):
         with pytest.raises(KeyRefused):
             PublicKey(value)  # type: ignore[arg-type]
@@ -116,13 +116,13 @@ def test_a_refused_key_cannot_be_constructed() -> None:
 
 @given(st.binary(max_size=80))
 def test_base64_has_one_spelling(data: bytes) -> None:
-    """1.2: decoded bytes re-encode to the same text."""
+    """Decoded bytes re-encode to the same text."""
     assert decode64(encode64(data)) == data
 
 
 @given(st.text(max_size=50) | st.text("AQgw-_+/=\n", max_size=50))
 def test_only_canonical_base64_is_read(text: str) -> None:
-    """1.2: a text that does not re-encode to itself is refused."""
+    """A text that does not re-encode to itself is refused."""
     try:
         data = decode64(text)
     except ValueError:
@@ -132,7 +132,7 @@ def test_only_canonical_base64_is_read(text: str) -> None:
 
 @given(st.binary(max_size=300))
 def test_signature_verifies(message: bytes) -> None:
-    """1.2: a signature covers the exact bytes and a context string."""
+    """A signature covers the exact bytes and a context string."""
     signature = _ALICE.sign(_CONTEXT, message)
     assert len(signature) == 64
     assert _ALICE.public_key.verify(_CONTEXT, message, signature)
@@ -143,19 +143,19 @@ def test_signature_verifies(message: bytes) -> None:
 
 @given(st.binary(), st.binary(), st.binary() | st.binary(min_size=64, max_size=64))
 def test_verify_never_raises(context: bytes, message: bytes, signature: bytes) -> None:
-    """1.2: a malformed signature fails verification without raising."""
+    """A malformed signature fails verification without raising."""
     assert not _ALICE.public_key.verify(context, message, signature)
 
 
 @given(st.integers(0, 511))
 def test_one_flipped_bit_is_enough(bit: int) -> None:
-    """1.2: signatures are not malleable."""
+    """Signatures are not malleable."""
     signature = int.from_bytes(_ALICE.sign(_CONTEXT, b"m"), "big") ^ (1 << bit)
     assert not _ALICE.public_key.verify(_CONTEXT, b"m", signature.to_bytes(64, "big"))
 
 
 def test_a_context_cannot_be_moved_into_the_message() -> None:
-    """1.2: each message kind has its own context, so signatures cannot be reused."""
+    """Each message kind has its own context, so signatures cannot be reused."""
     signature = _ALICE.sign(b"a", b"b\0c")
     assert not _ALICE.public_key.verify(b"a\0b", b"c", signature)
     for context in (b"", b"a\0b"):
@@ -164,7 +164,7 @@ def test_a_context_cannot_be_moved_into_the_message() -> None:
 
 
 def test_the_seed_is_never_shown() -> None:
-    """2.1: the seed never appears in string representations."""
+    """The seed never appears in string representations."""
     for shown in (repr(_ALICE), str(_ALICE), f"{_ALICE}", repr([_ALICE])):
         assert _SEED.hex() not in shown
         assert encode64(_SEED) not in shown
@@ -174,13 +174,13 @@ def test_the_seed_is_never_shown() -> None:
 
 @pytest.mark.parametrize("seed", [b"", b"x" * 31, b"x" * 33, b"x" * 64])
 def test_a_seed_has_32_bytes(seed: bytes) -> None:
-    """2.1: RFC 8032 5.1.5."""
+    """RFC 8032 5.1.5."""
     with pytest.raises(ValueError, match="32 bytes"):
         Identity.from_seed(seed)
 
 
 def test_private_key_is_exported_in_the_standard_format() -> None:
-    """9.5: TLS libraries read the identity key as RFC 8410."""
+    """TLS libraries read the identity key as RFC 8410."""
     key = load_der_private_key(_ALICE.pkcs8(), None)
     assert isinstance(key, Ed25519PrivateKey)
     assert key.public_key().public_bytes_raw() == _ALICE.public_key.value

@@ -1,4 +1,4 @@
-"""Tests join tokens and the default identity of a joining host (contract 13.5)."""
+"""Tests join tokens and the default identity of a joining host."""
 
 import json
 import socket
@@ -91,7 +91,7 @@ def test_an_id_keeps_its_key(chosen: str | None) -> None:
 async def test_credentials_are_renewed_at_half_life_and_after_a_disconnect(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """13.29: a host that stays disconnected also tries another gateway."""
+    """A host that stays disconnected also tries another gateway."""
     clock = Mock(monotonic=Mock(return_value=0.0))
     monkeypatch.setattr(renewal, "time", clock)
     monkeypatch.setattr(renewal, "ssl", Mock())

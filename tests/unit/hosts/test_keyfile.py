@@ -16,7 +16,7 @@ def _write(path: Path, content: bytes, mode: int = 0o600) -> Path:
 
 
 def test_generated_key_can_be_loaded(tmp_path: Path) -> None:
-    """12.4: the key file is private regardless of the umask."""
+    """The key file is private regardless of the umask."""
     path = tmp_path / "host.key"
     before = os.umask(0)
     try:
@@ -31,7 +31,7 @@ def test_generated_key_can_be_loaded(tmp_path: Path) -> None:
 
 
 def test_a_key_is_never_overwritten(tmp_path: Path) -> None:
-    """12.4: `keypairs create` rejects an existing path, including a symbolic link."""
+    """`keypairs create` rejects an existing path, including a symbolic link."""
     path = tmp_path / "host.key"
     generated = generate(path)
     link = tmp_path / "link"
@@ -44,7 +44,7 @@ def test_a_key_is_never_overwritten(tmp_path: Path) -> None:
 
 
 def test_missing_directory(tmp_path: Path) -> None:
-    """11.5: the error explains the problem and the fix."""
+    """The error explains the problem and the fix."""
     with pytest.raises(KeyFileError, match="cannot be created"):
         generate(tmp_path / "no" / "host.key")
     with pytest.raises(KeyFileError, match=r"cannot be read.*smartgw debug keypairs create"):
@@ -53,7 +53,7 @@ def test_missing_directory(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o660, 0o644, 0o620, 0o610])
 def test_a_key_that_others_can_reach_is_refused(tmp_path: Path, mode: int) -> None:
-    """2.1: the error names the file, its mode and the fix."""
+    """The error names the file, its mode and the fix."""
     path = tmp_path / "host.key"
     generate(path)
     path.chmod(mode)
@@ -62,7 +62,7 @@ def test_a_key_that_others_can_reach_is_refused(tmp_path: Path, mode: int) -> No
 
 
 def test_a_read_only_key_behind_a_link_is_fine(tmp_path: Path) -> None:
-    """2.1: orchestrators mount secrets as symbolic links to read-only files."""
+    """Orchestrators mount secrets as symbolic links to read-only files."""
     path = tmp_path / "host.key"
     generated = generate(path)
     path.chmod(0o400)
@@ -87,7 +87,7 @@ def test_a_read_only_key_behind_a_link_is_fine(tmp_path: Path) -> None:
     ],
 )
 def test_other_contents_are_refused_and_not_shown(tmp_path: Path, content: bytes) -> None:
-    """2.1: neither the error nor its chained exceptions reveal part of the seed."""
+    """Neither the error nor its chained exceptions reveal part of the seed."""
     path = _write(tmp_path / "host.key", content)
     with pytest.raises(KeyFileError, match="not a key file") as caught:
         load(path)
@@ -97,14 +97,14 @@ def test_other_contents_are_refused_and_not_shown(tmp_path: Path, content: bytes
 
 
 def test_trailing_newline_is_optional(tmp_path: Path) -> None:
-    """2.1: trailing newline is optional."""
+    """Trailing newline is optional."""
     generated = generate(tmp_path / "host.key")
     text = (tmp_path / "host.key").read_bytes().rstrip(b"\n")
     assert load(_write(tmp_path / "copy.key", text)).public_key == generated.public_key
 
 
 def test_non_regular_file_is_rejected(tmp_path: Path) -> None:
-    """11.5: a directory or FIFO fails immediately instead of blocking."""
+    """A directory or FIFO fails immediately instead of blocking."""
     os.mkfifo(tmp_path / "fifo", 0o600)
     with pytest.raises(KeyFileError, match="not a file"):
         load(tmp_path / "fifo")

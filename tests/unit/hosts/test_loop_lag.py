@@ -7,7 +7,7 @@ from smartgw_hosts.registry.loop_lag import RECENT_SECONDS, Lag
 
 
 def test_maximum_and_recent_lag() -> None:
-    """1.7: A stall counts as recent for a few seconds and stays in the maximum."""
+    """A stall counts as recent for a few seconds and stays in the maximum."""
     lag = Lag()
     assert lag.recent(0.0) == lag.maximum == 0.0
     lag.record(12.0, 100.0)
@@ -22,7 +22,7 @@ def test_maximum_and_recent_lag() -> None:
 def test_recent_lag_is_the_maximum_of_the_last_ten_seconds(
     measurements: list[tuple[float, float]],
 ) -> None:
-    """1.7: recent lag is the maximum of the last ten seconds."""
+    """Recent lag is the maximum of the last ten seconds."""
     lag, now, samples = Lag(), 0.0, []
     for elapsed, seconds in measurements:
         now += elapsed

@@ -69,7 +69,7 @@ def refusal(subject: str, payload: bytes) -> RejectionReason:
 
 @given(messages())
 def test_round_trip(message: Message) -> None:
-    """1.3: A heartbeat carries the full description."""
+    """A heartbeat carries the full description."""
     subject, payload = encode(message, CLUSTER, H1)
     assert subject == f"smartgw.{CLUSTER}.host.{message.host_id}.{message.kind}"
     assert decode(subject, payload, cluster=CLUSTER).check(H1.public_key) == message
@@ -77,7 +77,7 @@ def test_round_trip(message: Message) -> None:
 
 @given(messages(), st.data())
 def test_every_changed_byte_is_detected(message: Message, data: st.DataObject) -> None:
-    """1.2: Every message is signed by the host's Ed25519 key over the exact payload bytes."""
+    """Every message is signed by the host's Ed25519 key over the exact payload bytes."""
     subject, payload = encode(message, CLUSTER, H1)
     at = data.draw(st.integers(0, len(payload) - 1))
     changed = bytearray(payload)
@@ -88,7 +88,7 @@ def test_every_changed_byte_is_detected(message: Message, data: st.DataObject) -
 
 @given(st.text(max_size=80), st.binary(max_size=300), st.booleans())
 def test_arbitrary_bytes_are_rejected_cleanly(subject: str, noise: bytes, signed: bool) -> None:
-    """1.2: Unsigned and badly signed messages are counted by reason and ignored."""
+    """Unsigned and badly signed messages are counted by reason and ignored."""
     subject = SUBJECT if signed else subject
     payload = sign_raw(SUBJECT, noise, H1)[1] if signed else noise
     with pytest.raises(HostMessageRefused):
@@ -97,7 +97,7 @@ def test_arbitrary_bytes_are_rejected_cleanly(subject: str, noise: bytes, signed
 
 @pytest.mark.parametrize("other", [MessageKind.HEARTBEAT, MessageKind.LEAVE])
 def test_each_kind_has_its_own_context(other: MessageKind) -> None:
-    """1.2: A signature cannot be reused for another message kind."""
+    """A signature cannot be reused for another message kind."""
     subject, payload = encode(SimulatedHost().message(MessageKind.ANNOUNCE), CLUSTER, H1)
     moved = decode(subject.replace("announce", other), payload, cluster=CLUSTER)
     with pytest.raises(HostMessageRefused, match="bad_signature"):
@@ -105,7 +105,7 @@ def test_each_kind_has_its_own_context(other: MessageKind) -> None:
 
 
 def test_signature_binds_cluster_and_host() -> None:
-    """1.2: The payload's host ID must match the subject, so signatures cannot be reused."""
+    """The payload's host ID must match the subject, so signatures cannot be reused."""
     subject, payload = encode(SimulatedHost().message(), "c2", H1)
     assert refusal(subject, payload) is RejectionReason.WRONG_CLUSTER
     moved = decode(subject.replace(".c2.", ".c1."), payload, cluster=CLUSTER)
@@ -115,7 +115,7 @@ def test_signature_binds_cluster_and_host() -> None:
 
 
 def test_encode_and_decode_reject_the_same_messages() -> None:
-    """1.4: The sender rejects announcements that a gateway would reject."""
+    """The sender rejects announcements that a gateway would reject."""
     good = SimulatedHost().message()
     for bad in (
         with_description(good, weight=0),
@@ -132,7 +132,7 @@ def test_encode_and_decode_reject_the_same_messages() -> None:
 
 
 def test_subscription_is_exact() -> None:
-    """1.1: Subjects carry the cluster id and the host id; nothing deeper is subscribed."""
+    """Subjects carry the cluster id and the host id; nothing deeper is subscribed."""
     assert subscription("c1") == "smartgw.c1.host.*.*"
     with pytest.raises(ValueError, match="cluster id"):
         subscription("*")
@@ -159,7 +159,7 @@ def test_subscription_is_exact() -> None:
     ],
 )
 def test_subjects(subject: str, reason: RejectionReason) -> None:
-    """1.1: Subjects are `smartgw.<cluster>.host.<host_id>.<kind>`, exactly."""
+    """Subjects are `smartgw.<cluster>.host.<host_id>.<kind>`, exactly."""
     assert refusal(subject, encode(SimulatedHost().message(), CLUSTER, H1)[1]) is reason
 
 
@@ -184,12 +184,12 @@ _, SIGNED = sign_raw(SUBJECT, BODY, H1)
     ],
 )
 def test_envelopes(payload: bytes, reason: RejectionReason) -> None:
-    """1.2: Unsigned messages are counted by reason and ignored."""
+    """Unsigned messages are counted by reason and ignored."""
     assert refusal(SUBJECT, payload) is reason
 
 
 def test_good_body_is_accepted() -> None:
-    """1.2: The base message that the other cases corrupt is valid."""
+    """The base message that the other cases corrupt is valid."""
     decode(SUBJECT, SIGNED, cluster=CLUSTER).check(H1.public_key)
 
 
@@ -328,7 +328,7 @@ for field_name in message_fields(SimulatedHost().message()):
 
 @pytest.mark.parametrize(("body", "reason"), BODIES.values(), ids=BODIES.keys())
 def test_bodies(body: bytes, reason: RejectionReason) -> None:
-    """1.2: A malformed body is rejected even if its signature is valid."""
+    """A malformed body is rejected even if its signature is valid."""
     assert refusal(*sign_raw(SUBJECT, body, H1)) is reason
 
 
@@ -347,19 +347,19 @@ def test_bodies(body: bytes, reason: RejectionReason) -> None:
     ],
 )
 def test_valid_bodies(body: bytes) -> None:
-    """1.3: A heartbeat carries the full description, and unknown fields are ignored."""
+    """A heartbeat carries the full description, and unknown fields are ignored."""
     decode(*sign_raw(SUBJECT, body, H1), cluster=CLUSTER).check(H1.public_key)
 
 
 def test_duplicate_apps_are_merged() -> None:
-    """1.3: duplicate apps are merged."""
+    """Duplicate apps are merged."""
     signed = decode(*sign_raw(SUBJECT, body_with(apps=["b", "a", "b"]), H1), cluster=CLUSTER)
     assert signed.claims.description is not None
     assert signed.claims.description.apps == ("b", "a")
 
 
 def test_leave_needs_no_description() -> None:
-    """1.1: A leave message needs no description and may contain unknown fields."""
+    """A leave message needs no description and may contain unknown fields."""
     subject = SUBJECT.replace("announce", "leave")
     fields = message_fields(SimulatedHost().message(MessageKind.LEAVE)) | {
         "reason": "bye",

@@ -326,13 +326,13 @@ CASES: dict[str, Callable[[Gateway], None]] = {
 
 
 def test_every_case_has_a_test() -> None:
-    """1.2: every case has a test."""
+    """Every case has a test."""
     assert list(CASES) == list(ROWS)
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_case(gateway: Gateway, case: str) -> None:
-    """1.2: Each message has the outcome given in its `want` field."""
+    """Each message has the outcome given in its `want` field."""
     CASES[case](gateway)
 
 
@@ -440,12 +440,12 @@ for message_kind in MessageKind:
 
 @pytest.mark.parametrize(("publish", "reason"), VARIANTS.values(), ids=VARIANTS.keys())
 def test_variant(gateway: Gateway, publish: Publish, reason: RejectionReason) -> None:
-    """1.2: Each variant is rejected, counted by reason and ignored."""
+    """Each variant is rejected, counted by reason and ignored."""
     gateway.assert_dropped(publish(gateway), reason)
 
 
 def test_captured_messages_cannot_be_replayed(gateway: Gateway) -> None:
-    """1.2: Replays are rejected in any order, after a leave and after a restart."""
+    """Replays are rejected in any order, after a leave and after a restart."""
     kinds = (MessageKind.HEARTBEAT, MessageKind.ANNOUNCE, MessageKind.HEARTBEAT, MessageKind.LEAVE)
     captured = [gateway.encoded(gateway.h1, kind) for kind in kinds]
     for published in captured:
@@ -463,7 +463,7 @@ def test_captured_messages_cannot_be_replayed(gateway: Gateway) -> None:
 
 
 def test_empty_app_list_is_valid(gateway: Gateway) -> None:
-    """1.3: empty app list is valid."""
+    """Empty app list is valid."""
     actions = gateway.publish(resigned(gateway, apps=[]))
     assert any(isinstance(action, Update) for action in actions)
     assert gateway.host_record("h1").apps == ()

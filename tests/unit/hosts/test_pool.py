@@ -49,14 +49,14 @@ def h1() -> SimulatedHost:
     return SimulatedHost()
 
 
-# 1.2 and 1.3: message validation
+# Message validation
 
 
 @pytest.mark.parametrize("kind", [ANNOUNCE, HEARTBEAT])
 def test_first_message_is_announcement(
     play: PoolDriver, h1: SimulatedHost, kind: MessageKind
 ) -> None:
-    """1.3: A signed heartbeat of an unknown host counts as its announcement."""
+    """A signed heartbeat of an unknown host counts as its announcement."""
     actions = play.publish(h1, kind)
     record = only_updated_record(actions)
     assert (record.state, record.reason, record.apps) == (PROVISIONAL, "unverified", ("shop",))
@@ -69,7 +69,7 @@ def test_first_message_is_announcement(
 
 
 def test_badly_signed(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.2: A forged `leave` cannot remove a host, and a forged heartbeat cannot keep it alive."""
+    """A forged `leave` cannot remove a host, and a forged heartbeat cannot keep it alive."""
     play.add_healthy_host(h1)
     for kind in MessageKind:
         play.assert_rejected(
@@ -78,7 +78,7 @@ def test_badly_signed(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_replay(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.2: Replayed messages (sequence not above the last of that boot) are refused."""
+    """Replayed messages (sequence not above the last of that boot) are refused."""
     first, second = h1.signed(HEARTBEAT), h1.signed(HEARTBEAT)
     play.receive(second)
     play.assert_rejected(first, RejectionReason.REPLAYED)
@@ -90,7 +90,7 @@ def test_replay(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_superseded_boot(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.2: Messages from a superseded boot are rejected, including `leave`."""
+    """Messages from a superseded boot are rejected, including `leave`."""
     old = replace(h1, boot=99, sequence=500)
     play.add_healthy_host(h1)
     for kind in MessageKind:
@@ -98,7 +98,7 @@ def test_superseded_boot(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_new_boot_resets_the_sequence(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.2: The sequence increases within a boot and restarts with a higher boot ID."""
+    """The sequence increases within a boot and restarts with a higher boot ID."""
     h1.sequence = 900
     play.add_healthy_host(h1)
     h1.boot = 101
@@ -110,7 +110,7 @@ def test_new_boot_resets_the_sequence(play: PoolDriver, h1: SimulatedHost) -> No
 
 @pytest.mark.parametrize("late", [-600.0, -30.1, 30.1, 600.0])
 def test_stale(play: PoolDriver, h1: SimulatedHost, late: float) -> None:
-    """1.2: Messages more than 30 s off are counted and ignored, and the skew is reported."""
+    """Messages more than 30 s off are counted and ignored, and the skew is reported."""
     play.assert_rejected(h1.signed(HEARTBEAT, now=late), RejectionReason.STALE)
     (ignored,) = play.receive(h1.signed(HEARTBEAT, now=late))
     assert isinstance(ignored, Ignored)
@@ -119,15 +119,15 @@ def test_stale(play: PoolDriver, h1: SimulatedHost, late: float) -> None:
 
 @pytest.mark.parametrize("late", [-30.0, 0.0, 30.0])
 def test_not_stale(play: PoolDriver, h1: SimulatedHost, late: float) -> None:
-    """1.2: Within ±30 s a message is not stale."""
+    """Within ±30 s a message is not stale."""
     assert only_verify_action(play.receive(h1.signed(HEARTBEAT, now=late)))
 
 
-# 1.4: trust
+# trust
 
 
 def test_not_enrolled_is_never_dialed(h1: SimulatedHost) -> None:
-    """1.4: A key that is not enrolled stays provisional, is never dialed and never routed."""
+    """A key that is not enrolled stays provisional, is never dialed and never routed."""
     play = PoolDriver()
     for second in range(0, 120, 5):
         actions = play.publish(h1, ANNOUNCE, second) + play.tick(second)
@@ -139,7 +139,7 @@ def test_not_enrolled_is_never_dialed(h1: SimulatedHost) -> None:
 
 
 def test_provisional_host_expires_after_30_s(h1: SimulatedHost) -> None:
-    """1.5: A provisional host is never routed to."""
+    """A provisional host is never routed to."""
     play = PoolDriver()
     play.publish(h1, ANNOUNCE)
     assert play.tick(29.9) == []
@@ -148,7 +148,7 @@ def test_provisional_host_expires_after_30_s(h1: SimulatedHost) -> None:
 
 
 def test_wrong_cluster_or_expired_enrollment(h1: SimulatedHost) -> None:
-    """1.4: An enrollment is valid only for its cluster and until it expires."""
+    """An enrollment is valid only for its cluster and until it expires."""
     for entry, reason in (
         (enrollment(cluster="c2"), "wrong_cluster"),
         (enrollment(expires=WALL_CLOCK_START), "expired_enrollment"),
@@ -159,26 +159,26 @@ def test_wrong_cluster_or_expired_enrollment(h1: SimulatedHost) -> None:
 
 
 def test_local_cluster_entry_takes_precedence(h1: SimulatedHost) -> None:
-    """1.4: local cluster entry takes precedence."""
+    """Local cluster entry takes precedence."""
     play = PoolDriver(enrollment(cluster="c2", signer="x"), enrollment(), enrollment(cluster="c3"))
     play.add_healthy_host(h1)
 
 
 def test_unknown_key(play: PoolDriver) -> None:
-    """1.4: The enrollment list gives each host's public key."""
+    """The enrollment list gives each host's public key."""
     play.assert_rejected(
         SimulatedHost(signer="other").signed(ANNOUNCE), RejectionReason.UNKNOWN_KEY
     )
 
 
 def test_leave_from_an_unknown_host(play: PoolDriver) -> None:
-    """1.2: A leave from an unknown host changes nothing."""
+    """A leave from an unknown host changes nothing."""
     assert play.publish(SimulatedHost(), LEAVE) == []
     play.assert_rejected(SimulatedHost("h9").signed(LEAVE), RejectionReason.NOT_ENROLLED)
 
 
 def test_unenrolled_host_leaves(h1: SimulatedHost) -> None:
-    """1.5: A provisional host is removed when it leaves."""
+    """A provisional host is removed when it leaves."""
     play = PoolDriver()
     play.publish(h1, ANNOUNCE)
     play.assert_rejected(
@@ -197,7 +197,7 @@ def test_unenrolled_host_is_bound_to_its_first_key(h1: SimulatedHost) -> None:
 
 
 def test_removed_enrollment(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.4: A removed enrollment ends routing at once; a new one needs a fresh verification."""
+    """A removed enrollment ends routing at once; a new one needs a fresh verification."""
     play.add_healthy_host(h1)
     verification = only_verify_action(play.publish(h1, ANNOUNCE, 5.0))
     record = only_updated_record(play.enroll(now=6.0))
@@ -213,7 +213,7 @@ def test_removed_enrollment(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_enrollment_expires(h1: SimulatedHost) -> None:
-    """1.4: An enrollment has an expiry."""
+    """An enrollment has an expiry."""
     play = PoolDriver(enrollment(expires=WALL_CLOCK_START + 60))
     play.add_healthy_host(h1)
     play.publish(h1, HEARTBEAT, 55.0)
@@ -227,7 +227,7 @@ def test_enrollment_expires(h1: SimulatedHost) -> None:
 
 
 def test_enrolled_key_changes(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.4: Changing the enrolled key immediately invalidates the old key."""
+    """Changing the enrolled key immediately invalidates the old key."""
     play.add_healthy_host(h1)
     record = only_updated_record(play.enroll(enrollment(signer="new"), now=1.0))
     assert (record.state, record.reason) == (UNHEALTHY, "key_changed")
@@ -241,7 +241,7 @@ def test_enrolled_key_changes(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_enrolled_later(h1: SimulatedHost) -> None:
-    """1.4: A provisional host is promoted only if the enrollment list has its key."""
+    """A provisional host is promoted only if the enrollment list has its key."""
     play = PoolDriver()
     play.publish(h1, ANNOUNCE)
     actions = play.enroll(enrollment(), now=1.0)
@@ -255,7 +255,7 @@ def test_enrolled_later(h1: SimulatedHost) -> None:
 
 
 def test_apps_are_granted_one_by_one() -> None:
-    """1.4: Only the announced apps that the host is not enrolled for are rejected."""
+    """Only the announced apps that the host is not enrolled for are rejected."""
     play = PoolDriver(enrollment(apps=("shop", "blog-*")))
     host = SimulatedHost(apps=("shop", "admin", "blog-7", "Shop"))
     record = play.add_healthy_host(host)
@@ -267,14 +267,14 @@ def test_apps_are_granted_one_by_one() -> None:
 
 
 def test_enrolled_apps_change(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.4: Routing stops immediately for apps that are removed from the enrollment."""
+    """Routing stops immediately for apps that are removed from the enrollment."""
     play.add_healthy_host(h1)
     record = only_updated_record(play.enroll(enrollment(apps=("blog",)), now=1.0))
     assert (record.state, record.apps) == (HEALTHY, ())
     assert record.refused_apps == (("shop", "app_refused"),)
 
 
-# 1.5, 1.6 and 1.7: states and leases
+# States and leases
 
 
 def silence(play: PoolDriver, pinged_at: float) -> list[Action]:
@@ -283,7 +283,7 @@ def silence(play: PoolDriver, pinged_at: float) -> list[Action]:
 
 
 def test_three_missed_heartbeats(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.6: Heartbeats every 5 s; three missed make a host unhealthy."""
+    """Heartbeats every 5 s; three missed make a host unhealthy."""
     play.add_healthy_host(h1)
     play.publish(h1, HEARTBEAT, 5.0)
     assert play.tick(19.9) == []
@@ -292,7 +292,7 @@ def test_three_missed_heartbeats(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_only_a_later_ping_counts(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.7: A lease expires only after NATS answers a PING that was sent after it was due."""
+    """A lease expires only after NATS answers a PING that was sent after it was due."""
     play.add_healthy_host(h1)
     assert play.tick(15.0) == [PingNats()]
     assert play.tick(16.0) == []
@@ -305,7 +305,7 @@ def test_only_a_later_ping_counts(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_unanswered_ping_is_retried(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.7: A lease expires only after NATS has answered."""
+    """A lease expires only after NATS has answered."""
     play.add_healthy_host(h1)
     ping_times = [now for now in range(15, 35) if PingNats() in play.tick(float(now))]
     assert ping_times == list(range(15, 35, 2))
@@ -313,7 +313,7 @@ def test_unanswered_ping_is_retried(play: PoolDriver, h1: SimulatedHost) -> None
 
 
 def test_nats_outage(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.7: Nothing expires during an outage, and leases restart in full afterward."""
+    """Nothing expires during an outage, and leases restart in full afterward."""
     play.add_healthy_host(h1)
     play.pool.nats_lost(10.0)
     assert play.tick(1000.0)
@@ -326,7 +326,7 @@ def test_nats_outage(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_no_host_is_forgotten_during_a_nats_outage(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.7: Nothing expires, and verification continues."""
+    """Nothing expires, and verification continues."""
     play.publish(SimulatedHost("x1"), ANNOUNCE)
     verification = only_verify_action(play.publish(h1, ANNOUNCE))
     play.pool.nats_lost(1.0)
@@ -337,7 +337,7 @@ def test_no_host_is_forgotten_during_a_nats_outage(play: PoolDriver, h1: Simulat
 
 
 def test_reverification_is_spread_out_after_an_outage() -> None:
-    """1.7: Reverification is spread out after NATS recovers."""
+    """Reverification is spread out after NATS recovers."""
     hosts = [SimulatedHost(f"h{n}") for n in range(300)]
     play = PoolDriver(*(enrollment(host.host_id) for host in hosts))
     for host in hosts:
@@ -359,7 +359,7 @@ def test_reverification_is_spread_out_after_an_outage() -> None:
 
 
 def test_stall(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.7: A 12 s event loop stall does not make any host unhealthy."""
+    """A 12 s event loop stall does not make any host unhealthy."""
     play.add_healthy_host(h1)
     play.publish(h1, HEARTBEAT, 5.0)
     play.pool.stalled(12.0, 20.0)
@@ -371,7 +371,7 @@ def test_stall(play: PoolDriver, h1: SimulatedHost) -> None:
 
 @pytest.mark.parametrize("step", [3600.0, -3600.0, 1e9])
 def test_clock_jump(step: float) -> None:
-    """1.7: A jump in the gateway's clock does not demote any host."""
+    """A jump in the gateway's clock does not demote any host."""
     hosts = [SimulatedHost(f"h{n}") for n in range(3)]
     play = PoolDriver(*(enrollment(h.host_id, expires=WALL_CLOCK_START + 1800) for h in hosts))
     for host in hosts:
@@ -390,7 +390,7 @@ def test_clock_jump(step: float) -> None:
 
 
 def test_corrected_clock(h1: SimulatedHost) -> None:
-    """1.2: Messages are accepted again once the wall clock is corrected."""
+    """Messages are accepted again once the wall clock is corrected."""
     play = PoolDriver(enrollment(), wall=WALL_CLOCK_START + 3600)
     play.assert_rejected(h1.signed(HEARTBEAT, 1.0), RejectionReason.STALE, 1.0)
     play.wall = WALL_CLOCK_START
@@ -402,7 +402,7 @@ def test_corrected_clock(h1: SimulatedHost) -> None:
 
 
 def test_leave(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.5: A host that left is unhealthy, kept 5 minutes for status, then removed."""
+    """A host that left is unhealthy, kept 5 minutes for status, then removed."""
     play.add_healthy_host(h1)
     record = only_updated_record(play.publish(h1, LEAVE, 1.0))
     assert (record.state, record.reason, record.since) == (UNHEALTHY, "left", 1.0)
@@ -412,7 +412,7 @@ def test_leave(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_back_from_unhealthy(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.5: An unhealthy host must be verified again to become healthy."""
+    """An unhealthy host must be verified again to become healthy."""
     play.add_healthy_host(h1)
     old = only_verify_action(play.publish(h1, ANNOUNCE, 5.0))
     play.publish(h1, LEAVE, 6.0)
@@ -424,7 +424,7 @@ def test_back_from_unhealthy(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_good_verdict_for_a_silent_host(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.5: A host is healthy only if it is verified and its lease is current."""
+    """A host is healthy only if it is verified and its lease is current."""
     verification = only_verify_action(play.publish(h1, ANNOUNCE))
     assert play.pool.verdict(verification.ticket, OK, 15.0) == []
     assert play.record_for(h1).state is PROVISIONAL
@@ -433,18 +433,18 @@ def test_good_verdict_for_a_silent_host(play: PoolDriver, h1: SimulatedHost) -> 
 
 
 def test_transitions_are_total() -> None:
-    """1.5: provisional -> healthy -> unhealthy -> removed; healthy only by verification."""
+    """Provisional -> healthy -> unhealthy -> removed; healthy only by verification."""
     for (state, event), after in TRANSITIONS.items():
         assert (after is HEALTHY) == (event is Event.VERIFIED)
         assert (after is None) == (event is Event.FORGOTTEN)
         assert state is not HEALTHY or after is not None
 
 
-# 1.5 and 1.8: caps
+# caps
 
 
 def test_flood_by_number(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.5: The number of provisional hosts is capped, and they evict no other host."""
+    """The number of provisional hosts is capped, and they evict no other host."""
     play.add_healthy_host(h1)
     for n in range(1000):
         play.publish(SimulatedHost(f"x{n}"), ANNOUNCE)
@@ -458,7 +458,7 @@ def test_flood_by_number(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_flood_by_bytes(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.5: The size of provisional hosts is capped, including their later messages."""
+    """The size of provisional hosts is capped, including their later messages."""
     play.add_healthy_host(h1)
     big = tuple("a" * 250 + str(n) for n in range(200))
     hosts = [SimulatedHost(f"x{n}", apps=big) for n in range(100)]
@@ -476,7 +476,7 @@ def test_flood_by_bytes(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_cap_of_hosts() -> None:
-    """1.8: Memory stays bounded."""
+    """Memory stays bounded."""
     play = PoolDriver(*(enrollment(f"h{n}") for n in range(4)), settings=PoolSettings(max_hosts=2))
     play.publish(SimulatedHost("h0"), ANNOUNCE)
     play.publish(SimulatedHost("h1"), ANNOUNCE)
@@ -485,11 +485,11 @@ def test_cap_of_hosts() -> None:
     assert play.publish(SimulatedHost("h2"), ANNOUNCE, 31.0)
 
 
-# 2.2: verification
+# verification
 
 
 def test_verified_again(play: PoolDriver, h1: SimulatedHost) -> None:
-    """2.2: Hosts are reverified every 60 s, with jitter."""
+    """Hosts are reverified every 60 s, with jitter."""
     play.add_healthy_host(h1)
     challenge_times = []
     for second in range(1, 601):
@@ -507,7 +507,7 @@ def test_verified_again(play: PoolDriver, h1: SimulatedHost) -> None:
 
 @pytest.mark.parametrize("trigger", ["announce", "boot", "suspect"])
 def test_events_trigger_verification(play: PoolDriver, h1: SimulatedHost, trigger: str) -> None:
-    """2.2: Announcing again triggers verification, as does being suspected (3.7)."""
+    """Announcing again triggers verification, as does being suspected."""
     play.add_healthy_host(h1)
     if trigger == "boot":
         h1.boot += 1
@@ -522,7 +522,7 @@ def test_events_trigger_verification(play: PoolDriver, h1: SimulatedHost, trigge
 
 
 def test_challenges_are_spaced(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.8: Frequent announcements do not cause frequent challenges."""
+    """Frequent announcements do not cause frequent challenges."""
     play.add_healthy_host(h1)
     verification = 0
     for tenth in range(1, 101):
@@ -535,7 +535,7 @@ def test_challenges_are_spaced(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_failed_verification(play: PoolDriver, h1: SimulatedHost) -> None:
-    """2.2: An invalid signature removes the host from routing until it is verified again."""
+    """An invalid signature removes the host from routing until it is verified again."""
     play.add_healthy_host(h1)
     verification = only_verify_action(play.publish(h1, ANNOUNCE, 5.0))
     record = only_updated_record(play.pool.verdict(verification.ticket, BAD, 5.0))
@@ -555,7 +555,7 @@ def test_failed_verification(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_silent_failed_host_is_not_retried_forever(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.5: A silent unhealthy host is kept for 5 minutes without challenges."""
+    """A silent unhealthy host is kept for 5 minutes without challenges."""
     play.pool.verdict(only_verify_action(play.publish(h1, ANNOUNCE)).ticket, BAD, 0.0)
     verification = 0
     for second in range(1, 300):
@@ -568,7 +568,7 @@ def test_silent_failed_host_is_not_retried_forever(play: PoolDriver, h1: Simulat
 
 
 def test_failed_host_is_kept_while_it_sends_heartbeats(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.5: Status keeps showing why the host is not routed to."""
+    """Status keeps showing why the host is not routed to."""
     for second in range(0, 1000, 5):
         for action in play.publish(h1, HEARTBEAT, second) + play.tick(second):
             assert not isinstance(action, Remove)
@@ -578,7 +578,7 @@ def test_failed_host_is_kept_while_it_sends_heartbeats(play: PoolDriver, h1: Sim
 
 
 def test_stale_verdict(play: PoolDriver, h1: SimulatedHost) -> None:
-    """2.2: A verdict applies once, and only to the boot and address it was requested for."""
+    """A verdict applies once, and only to the boot and address it was requested for."""
     first = only_verify_action(play.publish(h1, ANNOUNCE))
     h1.boot += 1
     actions = play.publish(h1, ANNOUNCE, 1.0)
@@ -598,13 +598,13 @@ def test_stale_verdict(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_unchanged_heartbeat_causes_no_actions(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.8: unchanged heartbeat causes no actions."""
+    """Unchanged heartbeat causes no actions."""
     play.add_healthy_host(h1)
     assert play.publish(h1, HEARTBEAT, 5.0) == []
 
 
 def test_description_changes(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.3: Changes to the description in a heartbeat apply immediately."""
+    """Changes to the description in a heartbeat apply immediately."""
     play.add_healthy_host(h1)
     message = with_description(
         h1.message(HEARTBEAT, 5.0), weight=7, region="us", version="2", apps=()
@@ -614,11 +614,11 @@ def test_description_changes(play: PoolDriver, h1: SimulatedHost) -> None:
     assert record.state is HEALTHY
 
 
-# 3.7: hosts whose app is not accepting connections
+# Hosts whose app is not accepting connections
 
 
 def test_host_is_not_routed_while_its_app_is_down(play: PoolDriver, h1: SimulatedHost) -> None:
-    """3.7: A sidecar whose app is down gets no traffic, and status shows the reason."""
+    """A sidecar whose app is down gets no traffic, and status shows the reason."""
     play.add_healthy_host(h1)
     h1.ready = False
     record = only_updated_record(play.publish(h1, HEARTBEAT, 1.0))
@@ -633,7 +633,7 @@ def test_host_is_not_routed_while_its_app_is_down(play: PoolDriver, h1: Simulate
 
 
 def test_a_host_that_begins_without_its_app(play: PoolDriver, h1: SimulatedHost) -> None:
-    """3.7: The host is listed with its reason at once, and serves when its app is ready."""
+    """The host is listed with its reason at once, and serves when its app is ready."""
     h1.ready = False
     assert only_updated_record(play.publish(h1, ANNOUNCE)).reason == "app_unreachable"
     h1.ready = True
@@ -642,7 +642,7 @@ def test_a_host_that_begins_without_its_app(play: PoolDriver, h1: SimulatedHost)
 
 
 def test_app_stops_during_verification(play: PoolDriver, h1: SimulatedHost) -> None:
-    """3.7, 2.2: A pending verdict does not make a host healthy after its app stops."""
+    """A pending verdict does not make a host healthy after its app stops."""
     verification = only_verify_action(play.publish(h1, ANNOUNCE))
     h1.ready = False
     play.publish(h1, HEARTBEAT, 0.1)
@@ -651,7 +651,7 @@ def test_app_stops_during_verification(play: PoolDriver, h1: SimulatedHost) -> N
 
 
 def test_host_moves_while_its_app_is_down(play: PoolDriver, h1: SimulatedHost) -> None:
-    """2.2, 3.7: A host that is not serving does not keep its old address."""
+    """A host that is not serving does not keep its old address."""
     play.add_healthy_host(h1)
     h1.ready = False
     h1.address = "http://10.0.0.2:8001"
@@ -662,7 +662,7 @@ def test_host_moves_while_its_app_is_down(play: PoolDriver, h1: SimulatedHost) -
 
 
 def test_unenrolled_host_stays_unenrolled_without_its_app(play: PoolDriver) -> None:
-    """1.5: Status reveals nothing more about an unenrolled host."""
+    """Status reveals nothing more about an unenrolled host."""
     unenrolled = SimulatedHost("x1", ready=False)
     assert only_updated_record(play.publish(unenrolled, ANNOUNCE)).reason == "not_enrolled"
     play.publish(unenrolled, HEARTBEAT, 1.0)

@@ -1,4 +1,4 @@
-"""While NATS is degraded, challenges replace missing heartbeats (contract 1.7)."""
+"""While NATS is degraded, challenges replace missing heartbeats."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Tests how the pool handles a host that changes its address (contract 2.2, N04)."""
+"""Tests how the pool handles a host that changes its address."""
 
 from collections import Counter
 
@@ -59,7 +59,7 @@ def test_new_address(play: PoolDriver, h1: SimulatedHost) -> None:
 def test_old_address_is_not_challenged_during_a_move(
     play: PoolDriver, h1: SimulatedHost, kind: MessageKind
 ) -> None:
-    """2.2 and N04: The old address serves until the new one is verified. Challenging it would fail,
+    """The old address serves until the new one is verified. Challenging it would fail,
     because the host no longer signs for it.
     """
     play.add_healthy_host(h1)
@@ -82,7 +82,7 @@ def test_old_address_is_not_challenged_during_a_move(
 def test_host_moves_while_its_old_address_is_challenged(
     play: PoolDriver, h1: SimulatedHost, proof: Proof, late: bool
 ) -> None:
-    """2.2 and N04: The verdict on the old address is ignored once a move is announced."""
+    """The verdict on the old address is ignored once a move is announced."""
     play.add_healthy_host(h1)
     old = only_verify_action(play.publish(h1, ANNOUNCE, 5.0))
     before, verification = moved(play, h1, 5.1)
@@ -98,7 +98,7 @@ def test_host_moves_while_its_old_address_is_challenged(
 
 
 def test_new_boot_at_a_new_address(play: PoolDriver, h1: SimulatedHost) -> None:
-    """2.2 and N04: The old address keeps serving when the host restarts elsewhere."""
+    """The old address keeps serving when the host restarts elsewhere."""
     play.add_healthy_host(h1)
     h1.boot = 101
     h1.sequence = 0
@@ -111,7 +111,7 @@ def test_new_boot_at_a_new_address(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_old_address_is_rechecked_when_the_move_fails(play: PoolDriver, h1: SimulatedHost) -> None:
-    """2.2: The old address serves as long as it passes its 60 s checks."""
+    """The old address serves as long as it passes its 60 s checks."""
     play.add_healthy_host(h1)
     before, verification = moved(play, h1)
     play.pool.verdict(verification.ticket, BAD, 5.0)
@@ -157,7 +157,7 @@ def test_old_address_fails_while_the_new_one_is_challenged(
 
 
 def test_challenge_spacing_is_per_address(play: PoolDriver, h1: SimulatedHost) -> None:
-    """1.8 and 2.2: A new address is challenged at once, unless the host keeps moving."""
+    """A new address is challenged at once, unless the host keeps moving."""
     play.add_healthy_host(h1, 4.9)
     verification = Counter[str]()
     for tenth in range(50, 150):
@@ -185,7 +185,7 @@ def test_move_is_reverted(play: PoolDriver, h1: SimulatedHost) -> None:
 
 
 def test_new_address_of_unhealthy_host(play: PoolDriver, h1: SimulatedHost) -> None:
-    """2.2: A host is verified after an address change and after being unhealthy."""
+    """A host is verified after an address change and after being unhealthy."""
     play.add_healthy_host(h1)
     play.publish(h1, LEAVE, 1.0)
     _, verification = moved(play, h1)

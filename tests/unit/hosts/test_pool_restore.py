@@ -22,7 +22,7 @@ def restored(play: PoolDriver, host: SimulatedHost, now: float = 0.0) -> int:
 
 
 def test_a_restored_host_serves_after_a_challenge() -> None:
-    """11.2: A previously healthy host serves only after passing a new challenge."""
+    """A previously healthy host serves only after passing a new challenge."""
     play, host = PoolDriver(enrollment()), SimulatedHost()
     ticket = restored(play, host)
     record = play.record_for(host)
@@ -42,14 +42,14 @@ def test_a_restored_host_serves_after_a_challenge() -> None:
     ids=["none", "another key", "another cluster", "expired"],
 )
 def test_restore_uses_current_enrollments(entries: tuple[object, ...]) -> None:
-    """1.4, 11.2: A host is not restored if its enrollment is removed, expired or rekeyed."""
+    """A host is not restored if its enrollment is removed, expired or rekeyed."""
     play = PoolDriver(*entries)  # type: ignore[arg-type]
     assert play.pool.restore([known(SimulatedHost())], 0.0, WALL_CLOCK_START) == []
     assert play.pool.records() == []
 
 
 def test_restore_uses_current_app_grants() -> None:
-    """1.4: A restored host serves only the apps it is currently allowed to."""
+    """A restored host serves only the apps it is currently allowed to."""
     play = PoolDriver(enrollment(apps=("blog",)))
     host = SimulatedHost(apps=("shop", "blog"))
     restored(play, host)
@@ -58,7 +58,7 @@ def test_restore_uses_current_app_grants() -> None:
 
 
 def test_lease_starts_when_nats_returns() -> None:
-    """11.2: A restored host gets a full lease once NATS is available."""
+    """A restored host gets a full lease once NATS is available."""
     play, host = PoolDriver(enrollment()), SimulatedHost()
     play.pool.verdict(restored(play, host), OK, 0.1)
     for now in range(1, 520):
@@ -70,7 +70,7 @@ def test_lease_starts_when_nats_returns() -> None:
 
 
 def test_a_restored_host_that_does_not_answer_is_tried_again() -> None:
-    """11.2: During a NATS outage, a restored host that is down is challenged repeatedly."""
+    """During a NATS outage, a restored host that is down is challenged repeatedly."""
     play, host = PoolDriver(enrollment()), SimulatedHost()
     play.pool.verdict(restored(play, host), BAD, 0.1)
     assert play.record_for(host).state is UNHEALTHY
@@ -80,7 +80,7 @@ def test_a_restored_host_that_does_not_answer_is_tried_again() -> None:
 
 
 def test_silent_restored_host_is_forgotten() -> None:
-    """1.5: An unverified restored host is removed if it sends no messages."""
+    """An unverified restored host is removed if it sends no messages."""
     play, host = PoolDriver(enrollment()), SimulatedHost()
     restored(play, host)
     play.tick(100.0)
@@ -92,7 +92,7 @@ def test_silent_restored_host_is_forgotten() -> None:
 
 
 def test_live_messages_override_stored_hosts() -> None:
-    """1.3: live messages override stored hosts."""
+    """Live messages override stored hosts."""
     play, host = PoolDriver(enrollment()), SimulatedHost()
     play.add_healthy_host(host)
     assert (
@@ -120,7 +120,7 @@ def test_live_messages_override_stored_hosts() -> None:
 
 
 def test_the_same_boot_needs_no_second_challenge() -> None:
-    """1.7: Restored hosts that are already verified are not rechallenged when NATS returns."""
+    """Restored hosts that are already verified are not rechallenged when NATS returns."""
     play, host = PoolDriver(enrollment()), SimulatedHost()
     play.pool.verdict(restored(play, host), OK, 0.1)
     play.pool.nats_answered(1.0, 1.1)

@@ -21,18 +21,18 @@ PUBLIC = ["93.184.216.34", "8.8.8.8", "172.32.0.1", "100.128.0.1", "2606:2800:22
 
 @pytest.mark.parametrize("address", NON_PUBLIC)
 def test_an_address_that_is_not_public_is_refused(address: str) -> None:
-    """7.2: special-purpose addresses are never dialed, in any notation."""
+    """Special-purpose addresses are never dialed, in any notation."""
     assert check_public_ip(address) is not None
 
 
 @pytest.mark.parametrize("address", PUBLIC)
 def test_a_public_address_is_dialed(address: str) -> None:
-    """7.2: all public addresses may be dialed."""
+    """All public addresses may be dialed."""
     assert check_public_ip(address) is None
 
 
 def test_networks_may_be_allowed() -> None:
-    """11.5: `domains.private_networks` allows exactly the listed networks."""
+    """`domains.private_networks` allows exactly the listed networks."""
     networks = [ip_network("10.53.0.0/16"), ip_network("fd00::/8")]
     assert check_public_ip("10.53.1.1", networks) is None
     assert check_public_ip("fd00::1", networks) is None
@@ -58,7 +58,7 @@ HOSTS, OWN_LISTENERS = [ip_network("10.1.0.0/16")], frozenset({("8.8.8.8", 443),
     ],
 )
 def test_addresses_in_rules(address: str, allowed: list[str], error: str | None) -> None:
-    """15.9: TLS may reach host networks and allowed public addresses, but never the gateway."""
+    """TLS may reach host networks and allowed public addresses, but never the gateway."""
     found = check_external_ip(
         address, 443, HOSTS, OWN_LISTENERS, [ip_network(network) for network in allowed]
     )

@@ -1,4 +1,4 @@
-"""17.7: the version that a host reports is untrusted, and is compared numerically."""
+"""The version that a host reports is untrusted, and is compared numerically."""
 
 from pathlib import Path
 

@@ -8,7 +8,7 @@ IDLE = "idle".__eq__
 
 
 def test_challenge_flood_does_not_lock_out_a_gateway() -> None:
-    """3.11: anyone can send a challenge, so the busiest address loses an idle connection."""
+    """Anyone can send a challenge, so the busiest address loses an idle connection."""
     slots: ConnectionSlots[str] = ConnectionSlots(4, lambda connection: connection != "a0")
     for connection in ("g0", "a0", "a1", "a2"):
         assert slots.enter(connection, connection[0]) == (True, None)
@@ -19,7 +19,7 @@ def test_challenge_flood_does_not_lock_out_a_gateway() -> None:
 
 
 def test_silent_connections_are_evicted() -> None:
-    """3.11: unidentified connections are evicted oldest first."""
+    """Unidentified connections are evicted oldest first."""
     slots: ConnectionSlots[str] = ConnectionSlots(8, IDLE)
     for number in range(8):
         assert slots.enter(f"c{number}", f"a{number}") == (True, None)
@@ -32,7 +32,7 @@ def test_silent_connections_are_evicted() -> None:
 
 
 def test_half_of_the_slots_are_reserved_for_challenges() -> None:
-    """3.11: half of the slots are reserved for challenges."""
+    """Half of the slots are reserved for challenges."""
     slots: ConnectionSlots[str] = ConnectionSlots(8, IDLE)
     for number in range(5):
         slots.enter(f"c{number}", f"a{number}")
@@ -48,7 +48,7 @@ def test_half_of_the_slots_are_reserved_for_challenges() -> None:
 
 
 def test_an_address_holds_a_quarter() -> None:
-    """3.11: one address can hold at most a quarter of the unidentified connections."""
+    """One address can hold at most a quarter of the unidentified connections."""
     slots: ConnectionSlots[str] = ConnectionSlots(8, IDLE)
     assert slots.enter("c0", "a") == (True, None)
     assert slots.enter("c1", "a") == (True, None)
@@ -65,7 +65,7 @@ def test_an_address_holds_a_quarter() -> None:
 
 @pytest.mark.parametrize("proven", [True, False])
 def test_only_the_first_request_counts(proven: bool) -> None:
-    """3.11: a connection's first request classifies it permanently."""
+    """A connection's first request classifies it permanently."""
     slots: ConnectionSlots[str] = ConnectionSlots(2, IDLE)
     slots.enter("c", "a")
     assert slots.opened("c", proven=proven)

@@ -40,13 +40,13 @@ from smartgw_hosts.protocol.strict_json import parse_object
     ],
 )
 def test_ambiguous_json_is_rejected(text: bytes, message: str) -> None:
-    """1.2: signed bytes must have exactly one interpretation."""
+    """Signed bytes must have exactly one interpretation."""
     with pytest.raises(ValueError, match=message):
         parse_object(text)
 
 
 def test_an_object_is_read() -> None:
-    """1.2: a well-formed description is read as it was written, surrogate pairs included."""
+    """A well-formed description is read as it was written, surrogate pairs included."""
     assert parse_object(b' {"a": "\\ud83d\\ude00", "b": [1, 1.5, true, null]} ') == {
         "a": "😀",
         "b": [1, 1.5, True, None],
@@ -55,6 +55,6 @@ def test_an_object_is_read() -> None:
 
 @given(st.binary(max_size=200) | st.text(max_size=80).map(str.encode))
 def test_any_bytes_give_an_object_or_a_value_error(data: bytes) -> None:
-    """1.2: no NATS payload can raise any other exception."""
+    """No NATS payload can raise any other exception."""
     with contextlib.suppress(ValueError):
         assert parse_object(data) == json.loads(data)

@@ -9,7 +9,7 @@ from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 @pytest.mark.parametrize("iterations", range(4))
 async def test_task_is_canceled_even_when_woken_simultaneously(iterations: int) -> None:
-    """13.11: a host stops even if its gateway has just closed a tunnel."""
+    """A host stops even if its gateway has just closed a tunnel."""
     event = asyncio.Event()
 
     async def run_forever() -> None:

@@ -8,7 +8,7 @@ from smartgw_hosts.token_bucket import TokenBucket
 
 
 def test_burst_then_steady_rate() -> None:
-    """1.8: a burst is allowed immediately, followed by a fixed rate per second."""
+    """A burst is allowed immediately, followed by a fixed rate per second."""
     bucket = TokenBucket(100.0, 4.0)
     assert [bucket.take(10.0) for _ in range(4)] == [0.0] * 4
     assert bucket.take(10.0) == pytest.approx(0.01)
@@ -21,7 +21,7 @@ def test_burst_then_steady_rate() -> None:
 
 
 def test_idle_time_does_not_exceed_the_burst() -> None:
-    """1.8: idle time does not exceed the burst."""
+    """Idle time does not exceed the burst."""
     bucket = TokenBucket(100.0, 2.0)
     assert bucket.take(0.0) == 0.0
     assert [bucket.take(1e6) == 0.0 for _ in range(3)] == [True, True, False]

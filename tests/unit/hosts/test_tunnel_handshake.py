@@ -1,6 +1,4 @@
-"""Tests tunnel handshakes, enrollment tokens and join strings (contract 13.2 to 13.5,
-13.9, 13.12).
-"""
+"""Tests tunnel handshakes, enrollment tokens and join strings."""
 
 import pytest
 
@@ -41,7 +39,7 @@ def handshake() -> bytes:
 
 
 def test_handshake_round_trip() -> None:
-    """13.2: a handshake has the announcement fields, the nonce and the host's limits."""
+    """A handshake has the announcement fields, the nonce and the host's limits."""
     assert read_greeting(GREETING.encode()) == GREETING
     assert len(GREETING.nonce) * 3 // 4 == NONCE_BYTES
     data = handshake()
@@ -52,7 +50,7 @@ def test_handshake_round_trip() -> None:
 
 
 def test_handshake_is_not_a_valid_nats_message() -> None:
-    """13.2: a handshake replayed over NATS fails as `bad_subject` or as a bad signature."""
+    """A handshake replayed over NATS fails as `bad_subject` or as a bad signature."""
     with pytest.raises(HostMessageRefused) as refused:
         decode("smartgw.eu-1.host.gpu-7.tunnel", handshake(), cluster="eu-1")
     assert refused.value.reason is RejectionReason.BAD_SUBJECT
@@ -62,7 +60,7 @@ def test_handshake_is_not_a_valid_nats_message() -> None:
 
 
 def test_unauthenticated_handshakes_are_rate_limited() -> None:
-    """13.12: unauthenticated handshakes are limited to 60 per 60 s, and 0 disables the limit."""
+    """Unauthenticated handshakes are limited to 60 per 60 s, and 0 disables the limit."""
     limit, unlimited = HandshakeLimiter(), HandshakeLimiter(0, 0)
     for number in range(60):
         assert not limit.wait("a", number / 10, known=False)
@@ -76,7 +74,7 @@ def test_unauthenticated_handshakes_are_rate_limited() -> None:
 
 
 def test_a_window_grows_while_its_reader_keeps_up() -> None:
-    """13.10: windows grow from 64 KiB to 4 MiB, within a 64 MiB budget per process."""
+    """Windows grow from 64 KiB to 4 MiB, within a 64 MiB budget per process."""
     windows = WindowBudget()
     window = GrowingWindow(windows)
     assert not window.record_received(INITIAL_WINDOW_BYTES, paused=True)

@@ -1,4 +1,4 @@
-"""13.2: a host converts each stream to exactly one unambiguous HTTP/1.1 request."""
+"""A host converts each stream to exactly one unambiguous HTTP/1.1 request."""
 
 import tracemalloc
 

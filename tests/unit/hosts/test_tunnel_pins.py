@@ -1,4 +1,4 @@
-"""13.4: the cluster keys that a tunnel host stores."""
+"""The cluster keys that a tunnel host stores."""
 
 from pathlib import Path
 

@@ -16,7 +16,7 @@ URL = "https://gw-2.example:8443"
 
 
 def test_each_replica_gets_its_tunnels() -> None:
-    """13.6: replicas are dialed by their own URL, or else through the shared address."""
+    """Replicas are dialed by their own URL, or else through the shared address."""
     plan = TunnelPlan(2)
     assert plan.start(0.0) == [None]
     assert plan.start(0.0) == []
@@ -39,7 +39,7 @@ def test_each_replica_gets_its_tunnels() -> None:
 
 
 def test_a_dial_has_a_connection_for_each_replica_at_its_url() -> None:
-    """13.6: replicas that have their tunnels count too, because they also accept connections."""
+    """Replicas that have their tunnels count too, because they also accept connections."""
     plan = TunnelPlan(1)
     assert plan.connections(None) == 1
     plan.opened("a")
@@ -53,7 +53,7 @@ def test_a_dial_has_a_connection_for_each_replica_at_its_url() -> None:
 
 
 def test_dials_back_off() -> None:
-    """13.7: the jittered delay grows from 1 s to 2, 4 and at most 10 s."""
+    """The jittered delay grows from 1 s to 2, 4 and at most 10 s."""
     plan = TunnelPlan(1)
     plan.start(0.0)
     plan.opened("a")
@@ -72,7 +72,7 @@ def test_dials_back_off() -> None:
 
 
 def test_unreachable_replica_is_reported() -> None:
-    """13.6: a replica is reported after 20 consecutive dials miss it."""
+    """A replica is reported after 20 consecutive dials miss it."""
     plan = TunnelPlan(1)
     plan.opened("a")
     plan.record_replicas("a", {"a": None, "b": None})
@@ -86,7 +86,7 @@ def test_unreachable_replica_is_reported() -> None:
 
 @pytest.mark.parametrize("url", [None, URL])
 def test_restarted_gateway_is_dialed_at_once(url: str | None) -> None:
-    """13.6: a restarted gateway waits for hosts that had been backing off."""
+    """A restarted gateway waits for hosts that had been backing off."""
     plan, now = TunnelPlan(1), 0.0
     plan.opened("a")
     plan.record_replicas("a", {"a": "https://gw-1.example", "b": url})
@@ -104,7 +104,7 @@ def test_restarted_gateway_is_dialed_at_once(url: str | None) -> None:
 
 
 def test_gateway_that_stops_during_a_renewal_is_dropped() -> None:
-    """13.6: after its last tunnel closes, the host redials the shared address."""
+    """After its last tunnel closes, the host redials the shared address."""
     plan = TunnelPlan(1)
     plan.opened("a")
     plan.record_replicas("a", {"a": URL})
@@ -118,7 +118,7 @@ def test_gateway_that_stops_during_a_renewal_is_dropped() -> None:
     "body", [b"[]", b"{}", b'{"replicas": [1]}', b'{"replicas": [{"id": "a", "url": "x"}]}']
 )
 def test_replica_list_is_parsed_strictly(body: bytes) -> None:
-    """13.6: a malformed list changes nothing."""
+    """A malformed list changes nothing."""
     with pytest.raises(ValueError, match=r"."):
         read_replicas(body)
     assert read_replicas(
@@ -130,7 +130,7 @@ def test_replica_list_is_parsed_strictly(body: bytes) -> None:
 
 
 def test_the_only_gateway_is_replaced() -> None:
-    """13.11: a draining gateway lists no replicas, and its successor is connected first."""
+    """A draining gateway lists no replicas, and its successor is connected first."""
     plan = TunnelPlan(1)
     plan.start(0.0)
     plan.opened("a")
@@ -166,7 +166,7 @@ def longest_pause(plan: TunnelPlan) -> float:
 
 
 def test_a_search_continues_until_the_list_is_complete() -> None:
-    """13.13: the search is slow unless a replica is known to be missing."""
+    """The search is slow unless a replica is known to be missing."""
     plan = connected({"a": None, "b": None}, search=[])
     assert longest_pause(plan) == 10
     assert not plan.search_failing
@@ -183,7 +183,7 @@ def test_a_search_continues_until_the_list_is_complete() -> None:
 
 
 def test_a_search_includes_a_gateway_that_left_within_a_day() -> None:
-    """13.13: a search includes recently departed gateways, which may restart without NATS."""
+    """A search includes recently departed gateways, which may restart without NATS."""
     own_url = "https://gw-1.example:8443"
     plan = connected({"a": own_url}, search=[URL])
     plan.record_replicas("a", {"a": own_url})
@@ -196,7 +196,7 @@ def test_a_search_includes_a_gateway_that_left_within_a_day() -> None:
 
 
 def test_stored_urls_belong_to_one_configuration(tmp_path: Path) -> None:
-    """13.13: a host that joins another installation does not dial the old one."""
+    """A host that joins another installation does not dial the old one."""
     path = tmp_path / "gateways"
     KnownGateways(path, ["https://one.example"]).save([URL])
     assert KnownGateways(path, ["https://one.example"]).urls == [URL]

@@ -21,7 +21,7 @@ def handshake(boot: int = 5, sequence: int = 1, *, ready: bool = True) -> Tunnel
 
 
 def test_host_outlives_its_last_tunnel_briefly() -> None:
-    """13.7: a host without tunnels stays healthy for 2 s, becomes `tunnels_lost`, then
+    """A host without tunnels stays healthy for 2 s, becomes `tunnels_lost`, then
     is removed.
     """
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
@@ -41,7 +41,7 @@ def test_host_outlives_its_last_tunnel_briefly() -> None:
 
 
 def test_newest_handshake_wins() -> None:
-    """13.2: handshakes are ordered by boot and sequence, not by arrival."""
+    """Handshakes are ordered by boot and sequence, not by arrival."""
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
     hosts.add_tunnel(("a", 1), handshake(5, 9, ready=False), GRANT, 1.0)
     hosts.add_tunnel(("a", 2), handshake(5, 8), GRANT, 1.0)
@@ -52,7 +52,7 @@ def test_newest_handshake_wins() -> None:
 
 
 def test_enrollment_changes_apply_to_tunnel_hosts() -> None:
-    """1.4: a revoked or rekeyed enrollment stops traffic at the next check."""
+    """A revoked or rekeyed enrollment stops traffic at the next check."""
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
     hosts.add_tunnel(("a", 1), handshake(), GRANT, 1.0)
     other = replace(GRANT, key=Identity.from_seed(b"8" * 32).public_key)
@@ -70,7 +70,7 @@ def test_enrollment_changes_apply_to_tunnel_hosts() -> None:
 
 
 def test_host_id_uses_one_transport_at_a_time() -> None:
-    """13.1: a process announced on NATS replaces an older tunneled process."""
+    """A process announced on NATS replaces an older tunneled process."""
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
     hosts.add_tunnel(("a", 1), handshake(), GRANT, 1.0)
     (record,) = hosts.records()
@@ -82,7 +82,7 @@ def test_host_id_uses_one_transport_at_a_time() -> None:
 
 
 def test_a_boot_counts_only_while_it_has_tunnels() -> None:
-    """13.3: a host can return with a reset clock, or after an impostor with a higher boot ID."""
+    """A host can return with a reset clock, or after an impostor with a higher boot ID."""
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
     hosts.add_tunnel(("a", 1), handshake(9, ready=False), GRANT, 1.0)
     hosts.remove_tunnel(("a", 1), "lost", 2.0)

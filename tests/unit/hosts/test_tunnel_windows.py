@@ -1,4 +1,4 @@
-"""Tenants share the memory by which the flow control windows of tunnels grow (contract 13.10)."""
+"""Tenants share the memory by which the flow control windows of tunnels grow."""
 
 from smartgw_hosts.tunnel.windows import (
     GROWTH_BUDGET_BYTES,

@@ -75,7 +75,7 @@ def make_writers(count: int) -> tuple[Any, list[Any], list[Any]]:
 
 
 def test_posts_are_flushed_at_the_end_of_the_iteration() -> None:
-    """3.6: one flush per loop iteration covers all connections."""
+    """One flush per loop iteration covers all connections."""
     loop, transports, (first, second) = make_writers(2)
     first.post(b"a")
     second.post(b"b")
@@ -93,7 +93,7 @@ def test_posts_are_flushed_at_the_end_of_the_iteration() -> None:
 
 @pytest.mark.parametrize(("size", "writes"), [(JOIN_LIMIT, 1), (JOIN_LIMIT + 1, 2)])
 def test_small_write_includes_posted_data(size: int, writes: int) -> None:
-    """3.6: a head and a small body share a packet; large parts are not copied."""
+    """A head and a small body share a packet; large parts are not copied."""
     transport: Any = FakeTransport()
     loop: Any = FakeLoop()
     writer = BufferedWriter(transport, FlushQueue(loop))
@@ -112,7 +112,7 @@ def test_a_closed_connection_is_not_half_closed() -> None:
 
 
 def test_flush_can_run_before_other_callbacks() -> None:
-    """1.8: flush can run before other callbacks."""
+    """Flush can run before other callbacks."""
     loop, transports, (first, second) = make_writers(2)
     first.post(b"a")
     second.post(b"b")
@@ -125,7 +125,7 @@ def test_flush_can_run_before_other_callbacks() -> None:
 
 
 def test_deferred_frames_are_written_together() -> None:
-    """3.12: frames for all connections are built first, then written."""
+    """Frames for all connections are built first, then written."""
     loop, transports, (first, second) = make_writers(2)
     snapshots: list[list[list[str]]] = []
 
@@ -142,7 +142,7 @@ def test_deferred_frames_are_written_together() -> None:
 
 
 def test_write_error_affects_only_its_connection() -> None:
-    """3.6: write error affects only its connection."""
+    """Write error affects only its connection."""
     loop, (bad, good), (first, second) = make_writers(2)
 
     def broken(_data: bytes) -> None:
@@ -157,7 +157,7 @@ def test_write_error_affects_only_its_connection() -> None:
 
 
 def test_posted_data_is_dropped_for_a_closed_connection() -> None:
-    """3.6: a client that disconnects does not affect the others."""
+    """A client that disconnects does not affect the others."""
     loop, (closed_transport, open_transport), (first, second) = make_writers(2)
     first.post(b"a")
     second.post(b"b")
@@ -184,7 +184,7 @@ ENDS = {
     st.sampled_from([*ENDS, ""]),
 )
 def test_writes_keep_their_order(calls: list[str], end: str) -> None:
-    """3.6: posted data precedes every later operation, including close."""
+    """Posted data precedes every later operation, including close."""
     loop, (transport,), (buffered,) = make_writers(1)
     events = []
     for number, call in enumerate(calls):

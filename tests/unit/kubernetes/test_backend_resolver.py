@@ -1,4 +1,4 @@
-"""19.11: which backends the controller lists for the agents, and which it refuses."""
+"""Which backends the controller lists for the agents, and which it refuses."""
 
 from dataclasses import replace
 from ipaddress import ip_network

@@ -1,4 +1,4 @@
-"""19.12: the import check carries over or names everything that the old installation does."""
+"""The import check carries over or names everything that the old installation does."""
 
 import json
 from pathlib import Path

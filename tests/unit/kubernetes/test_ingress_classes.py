@@ -1,4 +1,4 @@
-"""19.14: the addresses and defaults of Ingress classes."""
+"""The addresses and defaults of Ingress classes."""
 
 import json
 from dataclasses import replace

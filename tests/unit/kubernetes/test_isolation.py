@@ -1,4 +1,4 @@
-"""19.18: objects in one namespace never change an isolated namespace's rules or status."""
+"""Objects in one namespace never change an isolated namespace's rules or status."""
 
 from dataclasses import replace
 from functools import cache

@@ -1,4 +1,4 @@
-"""19.6: the Service of a Gateway."""
+"""The Service of a Gateway."""
 
 import re
 from typing import Any

@@ -1,4 +1,4 @@
-"""19.19: policies on Ingresses and routes."""
+"""Policies on Ingresses and routes."""
 
 import pytest
 

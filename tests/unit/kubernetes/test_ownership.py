@@ -1,4 +1,4 @@
-"""19.7, 19.8: how controllers share an app."""
+"""How controllers share an app."""
 
 from dataclasses import replace
 

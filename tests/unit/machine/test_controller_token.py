@@ -1,4 +1,4 @@
-"""The renewal of the Kubernetes controller's API token (contract 18.48)."""
+"""The renewal of the Kubernetes controller's API token."""
 
 import pytest
 

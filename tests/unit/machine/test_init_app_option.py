@@ -1,4 +1,4 @@
-"""`smartgw init --app` rejects invalid values before it creates anything (contract 17.32)."""
+"""`smartgw init --app` rejects invalid values before it creates anything."""
 
 from pathlib import Path
 

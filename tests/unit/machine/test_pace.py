@@ -1,4 +1,4 @@
-"""An idle supervisor runs few rounds, and misses no change (contract 18.2)."""
+"""An idle supervisor runs few rounds, and misses no change."""
 
 import os
 from collections.abc import Callable

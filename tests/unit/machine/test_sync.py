@@ -1,4 +1,4 @@
-"""When a supervisor adopts a membership, stores its own, or stops (contract 18.4 to 18.6)."""
+"""When a supervisor adopts a membership, stores its own, or stops."""
 
 import asyncio
 from dataclasses import fields, replace

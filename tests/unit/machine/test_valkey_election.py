@@ -1,4 +1,4 @@
-"""The choice of a cluster's primary Valkey (contract 18.50)."""
+"""The choice of a cluster's primary Valkey."""
 
 from types import SimpleNamespace
 from typing import cast

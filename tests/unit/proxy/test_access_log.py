@@ -53,7 +53,7 @@ async def until(condition: Callable[[], bool], seconds: float = WAIT_TIMEOUT) ->
 
 
 def test_line_describes_the_request_and_its_outcome() -> None:
-    """11.3: each request produces one JSON line."""
+    """Each request produces one JSON line."""
     assert one_line(entry(), offset=1_700_000_000.0 - 100.0 + 0.0421) == {
         "time": "2023-11-14T22:13:20.042Z",
         "duration_ms": 1.234,
@@ -81,13 +81,13 @@ def test_line_describes_the_request_and_its_outcome() -> None:
 
 
 def test_no_query_is_logged() -> None:
-    """11.3: queries may contain secrets, so only the path and `?` are logged."""
+    """Queries may contain secrets, so only the path and `?` are logged."""
     assert one_line(entry(target=b"/reset?token=secret?x"))["uri"] == "/reset?"
 
 
 @given(st.binary(max_size=300), st.binary(max_size=300), st.text(max_size=80))
 def test_a_line_is_valid_json_for_any_bytes(target: bytes, agent: bytes, app_id: str) -> None:
-    """11.3: no client input can break a line or inject a field."""
+    """No client input can break a line or inject a field."""
     record = one_line(entry(target=target, user_agent=agent, app_id=app_id))
     path, separator, _ = target.partition(b"?")
     assert record["uri"].encode("latin-1") == path + separator
@@ -96,7 +96,7 @@ def test_a_line_is_valid_json_for_any_bytes(target: bytes, agent: bytes, app_id:
 
 
 def test_formatter_cache_is_bounded() -> None:
-    """11.3: untrusted hostnames and user agents cannot exhaust memory."""
+    """Untrusted hostnames and user agents cannot exhaust memory."""
     formatter = Formatter()
     formatter.lines(
         [
@@ -110,14 +110,14 @@ def test_formatter_cache_is_bounded() -> None:
 
 
 def test_malformed_entry_does_not_affect_other_lines() -> None:
-    """11.3: malformed entry does not affect other lines."""
+    """Malformed entry does not affect other lines."""
     broken: Any = ("not", "an", "entry")
     data, failed = Formatter().lines([entry(), broken, entry()], 0.0)
     assert (data.count(b"\n"), failed) == (2, 1)
 
 
 async def test_lines_are_written_within_moments_and_on_stop(tmp_path: Path) -> None:
-    """11.3: lines are flushed every 0.1 s and at shutdown."""
+    """Lines are flushed every 0.1 s and at shutdown."""
     path = tmp_path / "access.log"
     log = AccessLog(str(path))
     log.start()
@@ -135,7 +135,7 @@ async def test_lines_are_written_within_moments_and_on_stop(tmp_path: Path) -> N
 
 
 async def test_off_keeps_nothing() -> None:
-    """11.3, 17.8: a disabled log stores no lines but still counts requests."""
+    """A disabled log stores no lines but still counts requests."""
     log = AccessLog("off")
     log.start()
     for _ in range(1000):
@@ -147,7 +147,7 @@ async def test_off_keeps_nothing() -> None:
 
 
 def test_failed_requests_are_retained() -> None:
-    """17.10: recent errors, rejections and slow responses are kept without queries."""
+    """Recent errors, rejections and slow responses are kept without queries."""
     log = AccessLog("off")
     good = entry(target=b"/?token=secret")
     for status, seconds, reason in (
@@ -170,7 +170,7 @@ def test_failed_requests_are_retained() -> None:
 
 
 def test_a_flood_evicts_only_failures_of_its_own_tenant_and_reason() -> None:
-    """17.10: this holds in the worker's buffer and in the gateway's log."""
+    """This holds in the worker's buffer and in the gateway's log."""
     log = AccessLog("off")
     recent = FailedRequestLog()
     good = entry()
@@ -195,7 +195,7 @@ def test_a_flood_evicts_only_failures_of_its_own_tenant_and_reason() -> None:
 
 
 async def test_log_file_is_recreated_after_deletion_or_rotation(tmp_path: Path) -> None:
-    """11.3: log file is recreated after deletion or rotation."""
+    """Log file is recreated after deletion or rotation."""
     path = tmp_path / "access.log"
     log = AccessLog(str(path))
     log.start()
@@ -214,7 +214,7 @@ async def test_log_file_is_recreated_after_deletion_or_rotation(tmp_path: Path) 
 
 
 async def test_a_blocked_pipe_drops_and_counts_and_never_blocks_the_loop(tmp_path: Path) -> None:
-    """11.3: if the reader stalls, lines are dropped and counted without blocking the loop."""
+    """If the reader stalls, lines are dropped and counted without blocking the loop."""
     fifo = tmp_path / "pipe"
     os.mkfifo(fifo)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
@@ -234,7 +234,7 @@ async def test_a_blocked_pipe_drops_and_counts_and_never_blocks_the_loop(tmp_pat
 
 
 async def test_logging_resumes_after_a_broken_pipe(tmp_path: Path) -> None:
-    """11.3: lines are dropped and counted until a new reader appears."""
+    """Lines are dropped and counted until a new reader appears."""
     fifo = tmp_path / "pipe"
     os.mkfifo(fifo)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
@@ -255,7 +255,7 @@ async def test_logging_resumes_after_a_broken_pipe(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this system has no /dev/full")
 async def test_a_full_disk_drops_and_counts() -> None:
-    """11.3: a full disk only causes lines to be dropped and counted."""
+    """A full disk only causes lines to be dropped and counted."""
     log = AccessLog("/dev/full")
     log.start()
     for _ in range(10):
@@ -265,13 +265,13 @@ async def test_a_full_disk_drops_and_counts() -> None:
 
 
 async def test_a_file_that_cannot_be_opened_is_refused_at_start(tmp_path: Path) -> None:
-    """11.5: bad configuration is refused at start."""
+    """Bad configuration is refused at start."""
     with pytest.raises(FileNotFoundError):
         AccessLog(str(tmp_path / "no" / "such" / "folder")).start()
 
 
 async def test_the_queue_is_bounded() -> None:
-    """11.3: entries beyond the bound are dropped, oldest first, and counted."""
+    """Entries beyond the bound are dropped, oldest first, and counted."""
     log = AccessLog("/dev/null", max_entries=100)
     log.start()
     for _ in range(1000):
@@ -281,7 +281,7 @@ async def test_the_queue_is_bounded() -> None:
 
 
 def test_workers_share_a_pipe(tmp_path: Path) -> None:
-    """11.1, 11.3: lines from several processes are never interleaved in a shared pipe."""
+    """Lines from several processes are never interleaved in a shared pipe."""
     fifo = tmp_path / "log"
     os.mkfifo(fifo)
     got = bytearray()
@@ -317,7 +317,7 @@ def test_workers_share_a_pipe(tmp_path: Path) -> None:
 
 
 def test_full_pipe_with_a_high_descriptor_number() -> None:
-    """11.3: the writer thread can wait on descriptors above 1023."""
+    """The writer thread can wait on descriptors above 1023."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < 2048:
         resource.setrlimit(resource.RLIMIT_NOFILE, (2048, hard))
@@ -355,7 +355,7 @@ async def test_flushing_pauses_until_the_next_entry(tmp_path: Path) -> None:
 
 
 def test_failed_requests_are_bounded_however_many_tenants_fail() -> None:
-    """17.10: the tenants with the most requests make room."""
+    """The tenants with the most requests make room."""
     request = summarize_failure("slow", entry())
     recent = FailedRequestLog()
     recent.add([request._replace(tenant="quiet")] * 3)

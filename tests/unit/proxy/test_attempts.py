@@ -106,7 +106,7 @@ UPSTREAM_FAILURES = [
 
 @pytest.mark.parametrize("reason", UPSTREAM_FAILURES)
 async def test_failure_reported_by_a_peer_closes_its_breaker(reason: Reason) -> None:
-    """5.2: a peer that reports any error is reachable."""
+    """A peer that reports any error is reachable."""
     gateway = EntryGateway()
     gateway.open_circuit()
     exchange = gateway.write()
@@ -128,7 +128,7 @@ async def test_failure_reported_by_a_peer_closes_its_breaker(reason: Reason) -> 
 async def test_a_peer_may_be_the_first_to_know_of_the_deadline(
     remaining: float, reason: Reason
 ) -> None:
-    """5: an expired deadline is a 504 on either clock; otherwise the first failure is reported."""
+    """An expired deadline is a 504 on either clock; otherwise the first failure is reported."""
     gateway = EntryGateway()
     exchange = gateway.write(30.0 - remaining)
     exchange.sent = Sent.FULL
@@ -140,7 +140,7 @@ async def test_a_peer_may_be_the_first_to_know_of_the_deadline(
 
 
 async def test_earlier_failure_is_not_blamed_for_a_stalled_response() -> None:
-    """5: the first failure is reported only if there was no response."""
+    """The first failure is reported only if there was no response."""
     gateway = EntryGateway()
     exchange = gateway.write()
     exchange.track_attempts().failure = Reason.UPSTREAM_RESET
@@ -152,7 +152,7 @@ async def test_earlier_failure_is_not_blamed_for_a_stalled_response() -> None:
 
 @pytest.mark.parametrize("reason", [Reason.OVERLOADED, Reason.NO_UPSTREAM])
 async def test_local_errors_do_not_count_against_a_peer(reason: Reason) -> None:
-    """5.2: local connection limits and list changes do not open the circuit."""
+    """Local connection limits and list changes do not open the circuit."""
     gateway = EntryGateway()
     for _ in range(10):
         gateway.path.attempt_failed(gateway.write(), reason)
@@ -161,7 +161,7 @@ async def test_local_errors_do_not_count_against_a_peer(reason: Reason) -> None:
 
 @pytest.mark.parametrize("sent", Sent)
 async def test_timeouts_do_not_count_against_a_peer(sent: Sent) -> None:
-    """5.2: a slow app or a busy connection pool is not a peer failure."""
+    """A slow app or a busy connection pool is not a peer failure."""
     gateway = EntryGateway()
     for _ in range(10):
         exchange = gateway.write(30.0)
@@ -172,7 +172,7 @@ async def test_timeouts_do_not_count_against_a_peer(sent: Sent) -> None:
 
 
 async def test_request_stays_stopped_while_a_plugin_handles_its_error() -> None:
-    """5.5: neither a Redis reply nor a retry for a moving host resumes the request."""
+    """Neither a Redis reply nor a retry for a moving host resumes the request."""
     gateway = EntryGateway()
     exchange = gateway.write()
     exchange.routed = Routed(None, ())
@@ -189,7 +189,7 @@ async def test_request_stays_stopped_while_a_plugin_handles_its_error() -> None:
 
 @pytest.mark.parametrize("sent", [b"none", b"partial", b"full"])
 async def test_write_for_any_cluster_moves_on_only_if_unsent(sent: bytes) -> None:
-    """4.9: a peer reports its first failure, even if its second host then received the write."""
+    """A peer reports its first failure, even if its second host then received the write."""
     gateway = EntryGateway()
     targets = gateway.path.targets
     clusters = (entry(f"c{n}", f"http://127.0.0.1:{n}") for n in (1, 2, 3))

@@ -1,4 +1,4 @@
-"""Features extend the filter table, and `explain` follows the same table (contract 10.4)."""
+"""Features extend the filter table, and `explain` follows the same table."""
 
 import asyncio
 from typing import Any

@@ -72,7 +72,7 @@ def shares_under_load(
     ],
 )
 def test_shares_follow_weights(weights: tuple[int, ...], concurrency: int) -> None:
-    """3.7: requests are distributed by weight at any concurrency."""
+    """Requests are distributed by weight at any concurrency."""
     found = shares_under_load(make_hosts(*weights), concurrency)
     for weight, share in zip(weights, found, strict=True):
         expected = weight / sum(weights)
@@ -80,7 +80,7 @@ def test_shares_follow_weights(weights: tuple[int, ...], concurrency: int) -> No
 
 
 def test_light_host_gets_its_share() -> None:
-    """3.7: a host of weight 1 next to one of weight 1000 gets about 0.1%."""
+    """A host of weight 1 next to one of weight 1000 gets about 0.1%."""
     for concurrency in (1, 10, 200):
         light, _ = shares_under_load(make_hosts(1, 1000), concurrency, 60_000)
         assert 0.0003 < light < 0.004
@@ -112,19 +112,19 @@ def picked(hosts: Sequence[FakeHost], times: int = 200) -> set[int]:
     ],
 )
 def test_choice_between_two_hosts(first: FakeHost, second: FakeHost, expected: set[int]) -> None:
-    """3.7: the lower load per weight wins, and suspect hosts come last."""
+    """The lower load per weight wins, and suspect hosts come last."""
     assert picked([first, second]) == expected
 
 
 def test_zero_or_one_host() -> None:
-    """3.7: an empty list yields no host, and a single host is chosen even if suspect."""
+    """An empty list yields no host, and a single host is chosen even if suspect."""
     assert pick([], lambda host: host, Random(1).random, APP) is None
     assert picked([FakeHost(7)]) == {7}
     assert picked([FakeHost(7, suspect=True)]) == {7}
 
 
 def test_suspects_get_nothing_while_others_live() -> None:
-    """3.7: a host that refuses connections is chosen only as a last resort."""
+    """A host that refuses connections is chosen only as a last resort."""
     hosts = [FakeHost(name, suspect=name != 13) for name in range(50)]
     assert picked(hosts) == {13}
     hosts = [FakeHost(name, suspect=name % 2 == 0, outstanding=name % 2) for name in range(10)]
@@ -147,7 +147,7 @@ def draw_traffic(idle: FakeHost, rounds: int = 4_000, concurrency: int = 20) -> 
 
 
 def test_fast_failing_host_does_not_attract_traffic() -> None:
-    """3.7: a host that always fails looks idle but is not preferred."""
+    """A host that always fails looks idle but is not preferred."""
     assert draw_traffic(failing_host(0, times=4)) > 0.9
     assert 0.03 < draw_traffic(failing_host(0)) < 0.07
     hosts = [FakeHost(0), FakeHost(1), failing_host(2)]
@@ -155,12 +155,12 @@ def test_fast_failing_host_does_not_attract_traffic() -> None:
 
 
 def test_failures_are_tracked_per_app() -> None:
-    """3.7: failures are tracked per app."""
+    """Failures are tracked per app."""
     assert draw_traffic(failing_host(0, "blog", 99)) > 0.9
 
 
 def test_hosts_are_equal_when_all_fail() -> None:
-    """3.7: an app that fails on every host is balanced normally."""
+    """An app that fails on every host is balanced normally."""
     first, other = failing_host(0, times=9), failing_host(1)
     assert picked([first, other]) == {0, 1}
     first.outstanding = 3
@@ -168,7 +168,7 @@ def test_hosts_are_equal_when_all_fail() -> None:
 
 
 def test_only_two_hosts_are_inspected() -> None:
-    """1.8: a choice among 10,000 hosts inspects only two."""
+    """A choice among 10,000 hosts inspects only two."""
     hosts = make_hosts(*[100] * 10_000)
     inspected: list[int] = []
 
@@ -189,7 +189,7 @@ DRAWS = st.floats(0, 1, exclude_max=True) | st.sampled_from([0.0, 1 - 2**-53])
 
 @given(st.lists(FAKE_HOSTS, min_size=1, max_size=8), st.lists(DRAWS, min_size=8, max_size=8))
 def test_suspect_is_chosen_only_as_a_last_resort(hosts: list[FakeHost], draws: list[float]) -> None:
-    """3.7: suspect is chosen only as a last resort."""
+    """Suspect is chosen only as a last resort."""
     selected = pick(hosts, lambda host: host, iter(draws).__next__, APP)
     assert selected is not None
     assert any(selected is host for host in hosts)
@@ -200,7 +200,7 @@ def test_suspect_is_chosen_only_as_a_last_resort(hosts: list[FakeHost], draws: l
 def test_two_different_hosts_are_compared(
     weights: list[int], first: float, second: float, by_weight: bool
 ) -> None:
-    """3.7: a busy host is never compared with itself."""
+    """A busy host is never compared with itself."""
     hosts = make_hosts(*weights)
     inspected: list[int] = []
 

@@ -1,4 +1,4 @@
-"""3.7: sticky sessions, including caller identification and the affinity cookie."""
+"""Sticky sessions, including caller identification and the affinity cookie."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def route(sticky: object, hosts: tuple[HostEntry, ...] = HOSTS, *drained: HostEn
 def test_only_callers_of_a_removed_host_move(
     weights: list[int], caller: bytes, data: st.DataObject
 ) -> None:
-    """3.7: callers stay on a healthy host when other hosts change."""
+    """Callers stay on a healthy host when other hosts change."""
     hosts = [entry(f"h{number}", weight) for number, weight in enumerate(weights)]
     assigned = pick_by_hash(hosts, caller)
     assert assigned is not None
@@ -59,7 +59,7 @@ def test_only_callers_of_a_removed_host_move(
 
 
 def test_new_host_takes_only_its_share() -> None:
-    """3.7: the only callers that move are those assigned to the new host."""
+    """The only callers that move are those assigned to the new host."""
     before = [pick_by_hash(HOSTS, caller) for caller in CALLERS]
     new = entry("new")
     after = [pick_by_hash([*HOSTS, new], caller) for caller in CALLERS]
@@ -69,7 +69,7 @@ def test_new_host_takes_only_its_share() -> None:
 
 
 def test_callers_are_shared_out_by_weight() -> None:
-    """3.7: a host with twice the weight gets twice as many callers."""
+    """A host with twice the weight gets twice as many callers."""
     hosts = [entry("a", 100), entry("b", 200), entry("c", 700)]
     found = Counter(pick_by_hash(hosts, caller).host_id for caller in CALLERS)  # type: ignore[union-attr]
     for host in hosts:
@@ -77,7 +77,7 @@ def test_callers_are_shared_out_by_weight() -> None:
 
 
 def test_no_hosts_means_no_selection() -> None:
-    """3.7: no hosts means no selection."""
+    """No hosts means no selection."""
     assert pick_by_hash([], b"caller") is None
     assert StickySessions().host(route("address", ()), request(), "192.0.2.1") is None
 
@@ -111,7 +111,7 @@ OTHER = host_token("another", HOSTS[2].host_id, HOSTS[2].key).decode()
     ],
 )
 def test_the_host_of_a_caller(sticky: object, lines: list[str], host: int | None) -> None:
-    """3.7: the affinity cookie selects the host, provided that any tracked app cookie
+    """The affinity cookie selects the host, provided that any tracked app cookie
     is present.
     """
     found = StickySessions().host(route(sticky), request(*lines), "192.0.2.1")
@@ -119,7 +119,7 @@ def test_the_host_of_a_caller(sticky: object, lines: list[str], host: int | None
 
 
 def test_header_or_address_maps_to_one_host() -> None:
-    """3.7: the mapping is the same at every gateway, whatever else is sent."""
+    """The mapping is the same at every gateway, whatever else is sent."""
     by_header, by_address = route({"header": "x-tenant"}), route("address")
     found = set()
     for number in range(50):
@@ -136,7 +136,7 @@ def test_header_or_address_maps_to_one_host() -> None:
 
 
 def test_a_drained_host_keeps_its_callers_and_gets_no_new_ones() -> None:
-    """3.7, 11.1: only callers with a cookie stay, because an address cannot identify
+    """Only callers with a cookie stay, because an address cannot identify
     old callers.
     """
     draining = entry("shop-2", drained=True)
@@ -153,7 +153,7 @@ def test_a_drained_host_keeps_its_callers_and_gets_no_new_ones() -> None:
 
 
 def test_cached_assignments_follow_host_changes() -> None:
-    """3.7: a removed host immediately loses its callers."""
+    """A removed host immediately loses its callers."""
     callers = StickySessions()
     for sticky, line in (("cookie", AFFINITY_COOKIES[1]), ("address", "X: y")):
         original = route(sticky)
@@ -184,7 +184,7 @@ def test_cached_assignments_follow_host_changes() -> None:
     ],
 )
 def test_app_cookies_are_forwarded_unchanged(sent: str, forwarded: str | None) -> None:
-    """3.7, 3.5: the affinity cookie is removed, and everything else is unchanged."""
+    """The affinity cookie is removed, and everything else is unchanged."""
     original = request("X-Before: 1", sent, "X-After: 2")
     found = strip_gateway_cookies(original)
     expected = ["X-Before: 1", *([] if forwarded is None else [forwarded]), "X-After: 2"]
@@ -197,7 +197,7 @@ _PAIR = st.from_regex(r"[a-z]{1,4}=[!#-+\--:<-\[\]-~]{0,6}", fullmatch=True)
 
 @given(st.lists(_PAIR, max_size=5), st.integers(0, 5))
 def test_affinity_cookie_leaves_no_trace(pairs: list[str], index: int) -> None:
-    """3.7: the app gets the same header as without the affinity cookie."""
+    """The app gets the same header as without the affinity cookie."""
     with_cookie = [*pairs[:index], "smartgw_host=AbC-_123", *pairs[index:]]
     found = strip_gateway_cookies(request(f"Cookie: {'; '.join(with_cookie)}"))
     assert found.lines[1:] == ([f"Cookie: {'; '.join(pairs)}".encode()] if pairs else [])
@@ -270,12 +270,12 @@ NEW = "Set-Cookie: smartgw_host=THIRD; Path=/; HttpOnly; SameSite=Lax"
     ],
 )
 def test_cookie_set_on_the_response(found: list[str], expected: list[str]) -> None:
-    """3.7: the cookie is set on its own, or whenever the app sets its tracked cookie."""
+    """The cookie is set on its own, or whenever the app sets its tracked cookie."""
     assert found == expected
 
 
 def test_cookie_reveals_no_internal_names() -> None:
-    """3.7: the value hides the app and host, and differs between apps."""
+    """The value hides the app and host, and differs between apps."""
     names = {host_token(app, "shop-1", HOSTS[1].key) for app in ("shop", "another")}
     assert len(names) == 2
     assert all(len(name) == 16 and b"shop" not in name for name in names)
@@ -289,7 +289,7 @@ def test_cookie_reveals_no_internal_names() -> None:
     "value", [None, "cookie", "address", {"cookie": "JSESSIONID"}, {"header": "x-tenant"}]
 )
 def test_each_format_round_trips(value: object) -> None:
-    """3.7: every format of `sticky` is written as it was read."""
+    """Every format of `sticky` is written as it was read."""
     assert write_sticky(read_sticky(value)) == value
 
 
@@ -311,6 +311,6 @@ def test_each_format_round_trips(value: object) -> None:
     ],
 )
 def test_invalid_setting_is_rejected(value: object, message: str) -> None:
-    """3.7: the error lists the valid formats."""
+    """The error lists the valid formats."""
     with pytest.raises(ValueError, match=message):
         read_sticky(value)

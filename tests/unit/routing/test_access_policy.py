@@ -1,4 +1,4 @@
-"""Tests the caller and budget settings in an app record (14.1)."""
+"""Tests the caller and budget settings in an app record."""
 
 from typing import Any
 
@@ -21,7 +21,7 @@ from smartgw.state.kinds import UnreadableRecord, decode, encode, key_of
     ],
 )
 def test_policy_round_trips(fields: dict[str, Any]) -> None:
-    """14.1: a record stores every field, so all gateways read the same policy."""
+    """A record stores every field, so all gateways read the same policy."""
     access = read_access_policy(fields)
     assert read_access_policy(write_access_policy(access)) == access
     app = register(app_id="chat", access=access)
@@ -29,13 +29,13 @@ def test_policy_round_trips(fields: dict[str, Any]) -> None:
 
 
 def test_default_app_has_no_policy() -> None:
-    """14.1: access policies are optional and cost nothing when unused."""
+    """Access policies are optional and cost nothing when unused."""
     assert read_access_policy({"callers": ["anyone"], "protocol": "http"}) is None
     assert register(app_id="shop").routing_policy is DEFAULT_POLICY
 
 
 def test_llm_apps_have_budgets_and_longer_timeouts() -> None:
-    """14.1: LLM apps have budgets and longer timeouts by default."""
+    """LLM apps have budgets and longer timeouts by default."""
     access = read_access_policy({"protocol": "llm"})
     assert access is not None
     assert (access.budget, access.max_body) == (LLM_BUDGETS, 32 << 20)
@@ -59,7 +59,7 @@ def test_llm_apps_have_budgets_and_longer_timeouts() -> None:
     ],
 )
 def test_policy_is_parsed_strictly(field_name: str, value: object) -> None:
-    """14.3: unknown values are rejected and never treated as open access."""
+    """Unknown values are rejected and never treated as open access."""
     with pytest.raises(ValueError, match=f"^{field_name}: "):
         read_access_policy({field_name: value})
     with pytest.raises(UnreadableRecord):
@@ -67,7 +67,7 @@ def test_policy_is_parsed_strictly(field_name: str, value: object) -> None:
 
 
 def test_one_matching_rule_is_enough() -> None:
-    """14.1: an app is restricted unless it allows anyone."""
+    """An app is restricted unless it allows anyone."""
     rule = IssuerRule("https://id.example", role="admin")
     assert AccessPolicy(issuers=(rule,)).checks_credentials
     assert not AccessPolicy(issuers=(rule,)).closed

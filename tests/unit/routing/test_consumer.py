@@ -1,4 +1,4 @@
-"""Tests which apps a valid token can call, and how peers evaluate the caller (14.1, 14.2)."""
+"""Tests which apps a valid token can call, and how peers evaluate the caller."""
 
 import re
 from types import SimpleNamespace
@@ -35,7 +35,7 @@ SESSION = Caller(Role.SESSION, ISSUER, "alice", "s-1", frozenset(("invoker",)))
     ],
 )
 def test_one_matching_rule_is_enough(callers: list[Any], token: bool, session: bool) -> None:
-    """14.1, 14.2: the serving gateway reaches the same result from the forwarded identity."""
+    """The serving gateway reaches the same result from the forwarded identity."""
     access = read_access_policy({"callers": callers}) or OPEN_ACCESS
     for caller, allowed in ((TOKEN, token), (SESSION, session)):
         found = authorize_consumer(caller, access, optional=access.anyone)
@@ -48,7 +48,7 @@ def test_one_matching_rule_is_enough(callers: list[Any], token: bool, session: b
 
 
 def test_a_session_is_known_by_its_id() -> None:
-    """8.5, 14.20: the host receives the same session ID that rate limits use."""
+    """The host receives the same session ID that rate limits use."""
     found = authorize_consumer(SESSION, OPEN_ACCESS, optional=True)
     assert isinstance(found, Consumer)
     assert (found.kind, found.name) == (ConsumerKind.SESSION, "s-1")
@@ -56,7 +56,7 @@ def test_a_session_is_known_by_its_id() -> None:
 
 
 def test_redis_keys_reveal_no_identity() -> None:
-    """8.5, 14.20: budget and `rate_limit` keys use an opaque value for each caller."""
+    """Budget and `rate_limit` keys use an opaque value for each caller."""
     client = SimpleNamespace(client_address=SimpleNamespace(peer="192.0.2.1"))
     exchange = Exchange(cast("Downstream", client), placeholder_request(), 0.0, 30.0)
     assert exchange.caller_key == "192.0.2.1"
@@ -65,7 +65,7 @@ def test_redis_keys_reveal_no_identity() -> None:
 
 
 def test_no_certificate_names_an_internal_app() -> None:
-    """14.3: no certificate is ordered or renewed for an internal app."""
+    """No certificate is ordered or renewed for an internal app."""
     sites, state = TenantSites(), ConfigState()
     for revision, exposure in enumerate(("public", "internal"), 1):
         access = read_access_policy({"exposure": exposure})

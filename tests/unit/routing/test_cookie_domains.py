@@ -1,4 +1,4 @@
-"""Which cookie domains cover another tenant's hostnames (contract 3.5)."""
+"""Which cookie domains cover another tenant's hostnames."""
 
 from hypothesis import given
 from hypothesis import strategies as st

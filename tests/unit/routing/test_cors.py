@@ -52,23 +52,23 @@ def apply_cors(policy: AppPolicy, origin: bytes | None, *lines: bytes) -> list[b
 
 @pytest.mark.parametrize("origin", sorted(LISTED.origins))
 def test_listed_origins(origin: bytes) -> None:
-    """3.9: an origin on the app's list is allowed."""
+    """An origin on the app's list is allowed."""
     assert cors.allows(LISTED, origin)
 
 
 @pytest.mark.parametrize("origin", REFUSED)
 def test_other_origins(origin: bytes) -> None:
-    """3.9: origins must match exactly, including scheme, case and port."""
+    """Origins must match exactly, including scheme, case and port."""
     assert not cors.allows(LISTED, origin)
 
 
 def test_null_origin_is_never_allowed() -> None:
-    """3.9: every sandboxed frame sends `null`, so listing it has no effect."""
+    """Every sandboxed frame sends `null`, so listing it has no effect."""
     assert not cors.allows(AppPolicy(origins=frozenset((b"null",))), b"null")
 
 
 def test_no_origin_is_allowed_by_default() -> None:
-    """3.9: no origin is allowed by default."""
+    """No origin is allowed by default."""
     assert not cors.allows(UNLISTED, SHOP)
     assert not cors.allows(LISTED, None)
 
@@ -77,7 +77,7 @@ def test_no_origin_is_allowed_by_default() -> None:
 
 
 def test_preflight() -> None:
-    """3.9: a listed origin may use the requested method and headers for 600 s."""
+    """A listed origin may use the requested method and headers for 600 s."""
     lines = cors.preflight(LISTED, SHOP, b"PATCH", b"authorization,x-request-id")
     assert parse_headers(lines) == {
         b"vary": b"Origin",
@@ -91,14 +91,14 @@ def test_preflight() -> None:
 
 @pytest.mark.parametrize("origin", REFUSED)
 def test_refused_preflight(origin: bytes) -> None:
-    """3.9: an origin that is not listed gets no allow headers."""
+    """An origin that is not listed gets no allow headers."""
     lines = cors.preflight(LISTED, origin, b"GET", b"x-a")
     assert parse_headers(lines) == {b"vary": b"Origin", b"access-control-max-age": b"600"}
 
 
 @pytest.mark.parametrize("method", [b"", b"GET, POST", b"G T", b"GET\t"])
 def test_preflight_with_an_invalid_method(method: bytes) -> None:
-    """3.9: an invalid method is not allowed."""
+    """An invalid method is not allowed."""
     assert b"access-control-allow-methods" not in parse_headers(
         cors.preflight(LISTED, SHOP, method, b"")
     )
@@ -106,7 +106,7 @@ def test_preflight_with_an_invalid_method(method: bytes) -> None:
 
 @pytest.mark.parametrize("requested", [b"", b"a b", b"a,,b", b",", b"a;b", b"x-\xe9", b"a\x0bb"])
 def test_preflight_with_invalid_header_names(requested: bytes) -> None:
-    """3.9: an invalid header list is not echoed."""
+    """An invalid header list is not echoed."""
     result = parse_headers(cors.preflight(LISTED, SHOP, b"PUT", requested))
     assert result[b"access-control-allow-methods"] == b"PUT"
     assert b"access-control-allow-headers" not in result
@@ -116,7 +116,7 @@ def test_preflight_with_invalid_header_names(requested: bytes) -> None:
 
 
 def test_response_to_a_listed_origin() -> None:
-    """3.9, R45: the gateway's Access-Control-Allow-Origin replaces the app's CORS headers."""
+    """The gateway's Access-Control-Allow-Origin replaces the app's CORS headers."""
     lines = apply_cors(
         LISTED,
         SHOP,
@@ -140,7 +140,7 @@ def test_response_to_a_listed_origin() -> None:
 @pytest.mark.parametrize("origin", [None, *REFUSED])
 @pytest.mark.parametrize("policy", [LISTED, UNLISTED])
 def test_response_to_other_origins(policy: AppPolicy, origin: bytes | None) -> None:
-    """3.9: CORS headers are removed, and Vary includes Origin."""
+    """CORS headers are removed, and Vary includes Origin."""
     app_header = b"Access-Control-Allow-Origin: " + (origin or b"*")
     assert apply_cors(policy, origin, app_header, b"X-A: 1") == [b"X-A: 1", b"Vary: Origin"]
 
@@ -162,7 +162,7 @@ def test_response_to_other_origins(policy: AppPolicy, origin: bytes | None) -> N
     ],
 )
 def test_vary(app_lines: list[bytes], sent: list[bytes]) -> None:
-    """3.9: `Origin` is added to the app's Vary header exactly once."""
+    """`Origin` is added to the app's Vary header exactly once."""
     app_header = [b"Access-Control-Max-Age: 5", b"X-A: 1"]
     expected = [*sent, b"X-A: 1"] if app_lines else [b"X-A: 1", *sent]
     if app_lines == [b"Vary: *"]:
@@ -171,21 +171,21 @@ def test_vary(app_lines: list[bytes], sent: list[bytes]) -> None:
 
 
 def test_app_without_a_list_handles_cors_itself() -> None:
-    """3.9: app without a list handles CORS itself."""
+    """App without a list handles CORS itself."""
     lines = [b"Access-Control-Allow-Origin: *", b"X-A: 1"]
     assert apply_cors(DEFAULT_POLICY, SHOP, *lines) == lines
     assert cors.gateway_error_headers(DEFAULT_POLICY, SHOP) == [b"Vary: Origin"]
 
 
 def test_cors_passthrough() -> None:
-    """3.9: the app's CORS headers pass through, and the gateway adds none."""
+    """The app's CORS headers pass through, and the gateway adds none."""
     lines = [b"Access-Control-Allow-Origin: *", b"Vary: Accept", b"Access-Control-Max-Age: 5"]
     assert apply_cors(OPTED_OUT, SHOP, *lines) == lines
     assert apply_cors(OPTED_OUT, None, b"X-A: 1") == [b"X-A: 1"]
 
 
 def test_interim_responses() -> None:
-    """3.9: the app's CORS headers are removed, and none are added."""
+    """The app's CORS headers are removed, and none are added."""
     lines = [b"Link: </a>", b"Access-Control-Allow-Origin: *", b"Vary: Accept"]
     original = list(lines)
     cors.remove(UNLISTED, original, [1, 2])
@@ -196,7 +196,7 @@ def test_interim_responses() -> None:
 
 
 def test_gateway_errors() -> None:
-    """3.9: gateway errors have CORS headers, even if the app handles CORS itself."""
+    """Gateway errors have CORS headers, even if the app handles CORS itself."""
     for policy in (LISTED, OPTED_OUT):
         result = parse_headers(cors.gateway_error_headers(policy, SHOP))
         assert result[b"access-control-allow-origin"] == SHOP
@@ -217,7 +217,7 @@ VALUES = ("*", "Origin", "accept", "Origin, accept", "", "https://shop.example")
 def test_any_response(
     given_lines: list[tuple[str, str]], origin: bytes | None, policy: AppPolicy
 ) -> None:
-    """3.9, R45: listed origins get one allow-origin header, Vary gains at most one `Origin`, and
+    """Listed origins get one allow-origin header, Vary gains at most one `Origin`, and
     other headers are unchanged.
     """
     lines = [f"{name}: {value}".encode() for name, value in given_lines]

@@ -1,4 +1,4 @@
-"""Credentials are removed from a request before it reaches a host (contract 14.6, 14.20)."""
+"""Credentials are removed from a request before it reaches a host."""
 
 import pytest
 

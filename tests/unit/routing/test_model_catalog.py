@@ -26,7 +26,7 @@ MODELS: dict[str, Any] = {
 
 
 def test_a_record_has_the_catalog() -> None:
-    """13.14, 14.1: a catalog is an app with models that uses the `llm` protocol."""
+    """A catalog is an app with models that uses the `llm` protocol."""
     access = read_access_policy({"catalog": {"models": MODELS, "default": "llama-3"}})
     assert access is not None
     assert access.protocol is AppProtocol.LLM
@@ -53,13 +53,13 @@ def test_a_record_has_the_catalog() -> None:
     ],
 )
 def test_a_catalog_is_read_strictly(value: object, message: str) -> None:
-    """13.14: an invalid catalog is rejected with the location of the error."""
+    """An invalid catalog is rejected with the location of the error."""
     with pytest.raises(ValueError, match=message):
         read_access_policy({"catalog": value})
 
 
 def test_priority_comes_before_locality_and_weight() -> None:
-    """13.17: a peer's hosts come before a lower priority, and unavailable local hosts come last."""
+    """A peer's hosts come before a lower priority, and unavailable local hosts come last."""
     deployments = (
         Deployment("spare", "provider", weight=1_000, priority=1),
         Deployment("down", "gone"),
@@ -128,7 +128,7 @@ FORM = b'--X\r\nContent-Disposition: form-data; name="model"\r\n\r\na\r\n--X--\r
     ],
 )
 def test_ambiguous_form_is_rejected(before: bytes, after: bytes) -> None:
-    """13.15: a host must never read a different model than the gateway did."""
+    """A host must never read a different model than the gateway did."""
     kind = b"Multipart/Form-Data; boundary=X"
     for form in (FORM, FORM.replace(before, after, 1)):
         body = HeldBody(is_json=False)
@@ -141,7 +141,7 @@ def test_ambiguous_form_is_rejected(before: bytes, after: bytes) -> None:
 
 
 def test_each_request_is_counted_once() -> None:
-    """13.21: every request maps to an outcome, with or without an error reason."""
+    """Every request maps to an outcome, with or without an error reason."""
     assert OUTCOME_BY_REASON.keys() == set(Reason)
     counters = Counters()
     counters.requests[:] = [1, 1, 20, 0, 5, 4]

@@ -1,4 +1,4 @@
-"""5.7: which apps count as restarting."""
+"""Which apps count as restarting."""
 
 from dataclasses import replace
 from typing import Any

@@ -65,7 +65,7 @@ def finish_steps(routing: RoutingTable) -> Snapshot:
 
 
 def test_exactly_one_label() -> None:
-    """3.3: `<label>.<base domain>` with exactly one label, under each base domain; R07."""
+    """`<label>.<base domain>` with exactly one label, under each base domain; R07."""
     snapshot = table_with("shop").apply([update("h1", "shop")], [])
     for base in BASES:
         assert hosts(snapshot.lookup(f"shop.{base}".encode())) == ["h1"]
@@ -85,7 +85,7 @@ def test_no_label(app: str) -> None:
 
 
 def test_reserved_labels() -> None:
-    """3.3: the gateway's own hostnames and `verify` cannot be claimed by apps."""
+    """The gateway's own hostnames and `verify` cannot be claimed by apps."""
     routing = make_table("api.apps.test", "gw.example", "a.b.apps.test", "gw")
     apps = ("api", "verify", "gw", "b", "verify2")
     for snapshot in (registered(routing, *map(app, apps)), routing.set_complete(True)):
@@ -101,7 +101,7 @@ def test_reserved_labels() -> None:
 
 
 def test_known_app_without_hosts() -> None:
-    """3.4: a known app without hosts still has a route."""
+    """A known app without hosts still has a route."""
     routing = table_with("shop")
     name = b"shop.apps.test"
     assert hosts(routing.apply([update("h1", "shop", routed=False)], []).lookup(name)) == []
@@ -111,7 +111,7 @@ def test_known_app_without_hosts() -> None:
 
 
 def test_host_removed_and_readded_in_one_batch() -> None:
-    """1.5: the host stays routed, and no stale entry remains."""
+    """The host stays routed, and no stale entry remains."""
     routing = table_with("shop", "mail")
     routing.apply([update("h1", "shop")], [])
     snapshot = routing.apply([update("h1", "mail")], ["h1", "unknown"])
@@ -120,7 +120,7 @@ def test_host_removed_and_readded_in_one_batch() -> None:
 
 
 def test_entries_are_the_same_until_they_change() -> None:
-    """3.8: an unchanged heartbeat keeps the same entry, so no connection is closed."""
+    """An unchanged heartbeat keeps the same entry, so no connection is closed."""
     routing = table_with("shop")
     routing.apply([update("h1", "shop")], [])
     first = routing.entry("h1")
@@ -151,7 +151,7 @@ def test_entries_are_the_same_until_they_change() -> None:
 
 
 def test_shares() -> None:
-    """3.7: a route has cumulative weights, in host order, only if the weights differ."""
+    """A route has cumulative weights, in host order, only if the weights differ."""
     weights = {"h3": 5, "h1": 100, "h2": 1}
     snapshot = table_with("shop").apply(
         [update(h, "shop", weight=w) for h, w in weights.items()], []
@@ -185,7 +185,7 @@ def registered(routing: RoutingTable, *apps: AppUpdate, gone: tuple[str, ...] = 
 
 
 def test_a_registered_app_has_its_names() -> None:
-    """3.3: an app has its label under each base domain and its exact hostnames, even when down."""
+    """An app has its label under each base domain and its exact hostnames, even when down."""
     routing = make_table()
     snapshot = registered(routing, app("A", "shop", "www.shop.example", "other.example"))
     names = {b"shop.apps.test", b"shop.smart-app.example", b"www.shop.example", b"other.example"}
@@ -203,7 +203,7 @@ def test_a_registered_app_has_its_names() -> None:
 
 
 def test_a_policy_is_on_every_route_of_its_app() -> None:
-    """3.4: suspended and retired apps are known by all their names, with or without hosts."""
+    """Suspended and retired apps are known by all their names, with or without hosts."""
     routing = table_with("shop")
     routing.apply([update("h1", "shop")], [])
     route = routing.snapshot.lookup(b"shop.apps.test")
@@ -220,7 +220,7 @@ def test_a_policy_is_on_every_route_of_its_app() -> None:
 
 
 def test_an_internal_app_has_names_for_the_platform_only() -> None:
-    """14.3: internal hostnames come only from the record and are unknown from outside."""
+    """Internal hostnames come only from the record and are unknown from outside."""
     table, names = make_table(), (b"shop.smart-app.example", b"in.example")
 
     def register(access: AccessPolicy) -> Snapshot:
@@ -249,7 +249,7 @@ def test_an_internal_app_has_names_for_the_platform_only() -> None:
     ],
 )
 def test_a_wildcard_covers_only_its_tenant(app_id: str, tenant: str, expected: list[str]) -> None:
-    """1.4: the hosts change in the same snapshot as the app's tenant."""
+    """The hosts change in the same snapshot as the app's tenant."""
     grants = {"platform": ("*",), "acme": ("s*@acme", "x*"), "any": ("*@*",), "exact": (app_id,)}
     routing = table_with(app_id)
     routing.apply([replace(update(name, app_id), granted=grants[name]) for name in grants], [])
@@ -259,7 +259,7 @@ def test_a_wildcard_covers_only_its_tenant(app_id: str, tenant: str, expected: l
 
 
 def test_names_move_between_apps_in_any_order() -> None:
-    """7.5: a name that moves between apps always resolves to one of them."""
+    """A name that moves between apps always resolves to one of them."""
     for order in ((0, 1), (1, 0)):
         routing = make_table()
         registered(routing, app("a", "shop", "x.example"), app("b", None))
@@ -279,7 +279,7 @@ def test_names_move_between_apps_in_any_order() -> None:
 
 
 def test_unregistered_apps() -> None:
-    """3.3: an app without a record is not served, not even in a rollout's variant."""
+    """An app without a record is not served, not even in a rollout's variant."""
     routing = make_table()
     snapshot = routing.apply([update("h1", "shop", "mail")], [])
     assert routes(snapshot) == {}
@@ -293,7 +293,7 @@ def test_unregistered_apps() -> None:
 
 
 def test_gateway_hostnames_override_registered_names() -> None:
-    """3.3: the gateway's own hostnames take precedence over any stored name."""
+    """The gateway's own hostnames take precedence over any stored name."""
     routing = make_table("api.apps.test")
     snapshot = registered(
         routing, app("x", "api"), app("y", "verify"), app("z", "z", "z.apps.test")
@@ -393,7 +393,7 @@ def test_same_as_a_dict(
     size: int,
     data: st.DataObject,
 ) -> None:
-    """1.9, 3.8: the table matches the model however changes are batched. Earlier snapshots are
+    """The table matches the model however changes are batched. Earlier snapshots are
     immutable, and no snapshot has a stale host entry.
     """
     with pytest.MonkeyPatch.context() as patch:
@@ -448,7 +448,7 @@ def compare(
 
 
 def test_hosts_are_selected_by_version_and_region() -> None:
-    """15.9: an upstream's hosts are recomputed only when hosts change."""
+    """An upstream's hosts are recomputed only when hosts change."""
     routing = table_with("shop")
     new = HostSubset(version=(b"2.", b""))
     new_in_eu = HostSubset(version=(b"2.", b""), region=(b"eu",))
@@ -479,7 +479,7 @@ def test_hosts_are_selected_by_version_and_region() -> None:
 
 
 def test_ten_thousand_hosts() -> None:
-    """1.8: with 10,000 hosts, the cost of an update is proportional to its size."""
+    """With 10,000 hosts, the cost of an update is proportional to its size."""
     routing = table_with(
         "all", *(f"app-{n}" for n in range(10_000)), *(f"new-{n}" for n in range(400))
     )
@@ -508,7 +508,7 @@ def host_with_many_apps(host_id: str) -> HostUpdate:
 
 
 def test_many_apps_are_built_incrementally() -> None:
-    """1.8, 11.2: each step builds only a few apps, and the last step completes the table."""
+    """Each step builds only a few apps, and the last step completes the table."""
     updates = [host_with_many_apps("h1"), host_with_many_apps("h2")]
     routing = table_with(*updates[0].apps, *updates[1].apps)
     taken = [routing.apply(updates, []), routing.set_complete(True)]
@@ -521,7 +521,7 @@ def test_many_apps_are_built_incrementally() -> None:
 
 
 def test_a_small_change_overtakes_large_ones() -> None:
-    """1.8, 3.7: replacing one app's host does not wait for hosts with many apps."""
+    """Replacing one app's host does not wait for hosts with many apps."""
     routing = table_with("shop", "h19-0")
     routing.apply([update("old", "shop")], [])
     routing.apply([host_with_many_apps(f"h{number}") for number in range(20)], [])
@@ -542,7 +542,7 @@ def test_a_small_change_overtakes_large_ones() -> None:
 
 
 def test_a_host_that_keeps_changing_its_apps_lets_the_table_complete() -> None:
-    """11.2: the table completes even if a host keeps changing its apps."""
+    """The table completes even if a host keeps changing its apps."""
     routing = make_table()
     routing.apply([host_with_many_apps("h1"), host_with_many_apps("h2")], [])
     routing.set_complete(True)
@@ -554,7 +554,7 @@ def test_a_host_that_keeps_changing_its_apps_lets_the_table_complete() -> None:
 
 
 def test_a_host_loses_all_its_apps_at_once() -> None:
-    """1.4: a host that loses its enrollment is removed at once, even with work queued."""
+    """A host that loses its enrollment is removed at once, even with work queued."""
     routing, lost = table_with(*host_with_many_apps("h1").apps), host_with_many_apps("h1")
     routing.apply([lost], [])
     before = finish_steps(routing)
@@ -570,7 +570,7 @@ def test_a_host_loses_all_its_apps_at_once() -> None:
 
 
 def test_a_host_publishes_no_part_of_a_change() -> None:
-    """16.2: an app stays unchanged until the batch that contains its change is complete."""
+    """An app stays unchanged until the batch that contains its change is complete."""
     table, limited = table_with("shop"), replace(DEFAULT_POLICY, limit=5)
     table.register([AppUpdate("shop", b"shop", (), limited)], [])
     during_change = table.apply([update("h1", "shop")], []).apps.get("shop")
@@ -592,7 +592,7 @@ def hosts_by_deployment(snapshot: Snapshot) -> dict[str, list[str] | None]:
 
 
 def test_dedicated_hosts_get_only_their_deployments_calls() -> None:
-    """13.18: hosts without a deployment get all other requests."""
+    """Hosts without a deployment get all other requests."""
     routing = table_with("qwen")
     routing.apply([dedicated("a1", "a"), dedicated("a2", "a")], [])
     assert hosts_by_deployment(finish_steps(routing)) == {"a": ["a1", "a2"], "b": [], "": []}
@@ -606,7 +606,7 @@ def test_dedicated_hosts_get_only_their_deployments_calls() -> None:
 
 
 def test_a_dedicated_host_leaves_its_deployment_before_the_table_is_rebuilt() -> None:
-    """1.4, 13.18: a backlog of other changes delays neither a removal nor a new label."""
+    """A backlog of other changes delays neither a removal nor a new label."""
     routing = table_with("qwen")
     routing.apply([dedicated("a1", "a"), dedicated("a2", "a"), dedicated("a3", "a")], [])
     finish_steps(routing)

@@ -92,19 +92,19 @@ APP_TARGETS = [
 
 @pytest.mark.parametrize("target", RESERVED_TARGETS)
 def test_reserved(target: str) -> None:
-    """3.1: reserved paths are matched under every normalization that a host might apply."""
+    """Reserved paths are matched under every normalization that a host might apply."""
     assert is_reserved(target.encode())
     assert is_reserved(target.encode() + b"?x=1")
 
 
 @pytest.mark.parametrize("target", APP_TARGETS)
 def test_other_paths_belong_to_the_app(target: str) -> None:
-    """3.1: other paths belong to the app."""
+    """Other paths belong to the app."""
     assert not is_reserved(target.encode())
 
 
 def test_enough_spellings() -> None:
-    """3.1: 60 spellings of the reserved paths, and 30 that must pass."""
+    """60 spellings of the reserved paths, and 30 that must pass."""
     assert len(set(RESERVED_TARGETS)) >= 60
     assert len(set(APP_TARGETS)) >= 30
 
@@ -139,7 +139,7 @@ PATHS = st.lists(PIECES, max_size=12).map(lambda pieces: "/" + "".join(pieces))
 
 @given(PATHS, st.integers(0, 3), st.sets(st.sampled_from("./-swx;\\?# "), max_size=4))
 def test_rfc_normalization_is_covered(path: str, times: int, safe: set[str]) -> None:
-    """3.1: any target that RFC 3986 normalizes to a reserved path is reserved."""
+    """Any target that RFC 3986 normalizes to a reserved path is reserved."""
     target = path.replace("?", "%3f").replace("#", "%23") if not times else path
     for _ in range(times):
         target = quote(target, safe="".join({*safe, "/"} - {"?", "#", "%"}))
@@ -153,7 +153,7 @@ def test_rfc_normalization_is_covered(path: str, times: int, safe: set[str]) -> 
 
 @given(st.lists(st.sampled_from(["a", "b.c", "well-known", "smartgw", "x-y"]), max_size=6))
 def test_plain_paths_pass(segments: list[str]) -> None:
-    """3.1: an already normalized path belongs to the app unless it has a reserved prefix."""
+    """An already normalized path belongs to the app unless it has a reserved prefix."""
     path = "/" + "/".join(segments)
     assert not is_reserved(path.encode())
     assert not is_reserved(("/z/.well-known" + path).encode())
@@ -163,7 +163,7 @@ def test_plain_paths_pass(segments: list[str]) -> None:
 
 @given(st.binary(max_size=40))
 def test_any_bytes(target: bytes) -> None:
-    """3.1: any target can be classified without an error."""
+    """Any target can be classified without an error."""
     assert is_reserved(b"/" + target) in (True, False)
 
 
@@ -171,13 +171,13 @@ def test_any_bytes(target: bytes) -> None:
     st.lists(st.sampled_from([b"%", b"%4", b"1", b"%41", b"=", b"==", b"\n", b"\r", b"%0a", b"x"]))
 )
 def test_escapes_are_decoded_as_everywhere(parts: list[bytes]) -> None:
-    """3.1: invalid escapes are left unchanged."""
+    """Invalid escapes are left unchanged."""
     path = b"".join(parts)
     assert wellknown._decoded(path) == unquote_to_bytes(path)
 
 
 def test_all_unicode_lookalikes_are_known() -> None:
-    """3.1: the list of lookalike characters is complete for this Python's Unicode version."""
+    """The list of lookalike characters is complete for this Python's Unicode version."""
     names = ".well-known", "smartgw-challenge"
     for code in range(128, sys.maxunicode + 1):
         char = chr(code)
@@ -206,13 +206,13 @@ def test_all_unicode_lookalikes_are_known() -> None:
     ],
 )
 def test_expensive_targets_are_rejected(suspicious: bytes) -> None:
-    """3.11: constructs that are slow to normalize are limited."""
+    """Constructs that are slow to normalize are limited."""
     assert is_reserved(b"/" + suspicious)
     assert not is_reserved(b"/" + suspicious[: len(suspicious) // 10])
 
 
 def test_hostile_targets_cost_little() -> None:
-    """3.11: a worst-case 8 KiB target costs no more than a few hundred requests."""
+    """A worst-case 8 KiB target costs no more than a few hundred requests."""
     hostile = [
         b"/.well-known/x/smartgw" + b"/..;a" * 1_600,
         b"/" + b"%25" * 2_600 + b".well-known/smartgw",

@@ -1,4 +1,4 @@
-"""Wildcard hostnames, default apps and named listeners, from records to lookups (contract 3.3)."""
+"""Wildcard hostnames, default apps and named listeners, from records to lookups."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""11.5: configuration errors report the file, the key, the problem and the fix."""
+"""Configuration errors report the file, the key, the problem and the fix."""
 
 import json
 import math
@@ -61,7 +61,7 @@ def load_problems(
 
 
 def test_omitted_settings_use_their_defaults(tmp_path: Path) -> None:
-    """11.5: omitted settings use their defaults."""
+    """Omitted settings use their defaults."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(VALID_SETTINGS))
     others = {"SMARTGW_ENDPOINT": "h:1", "SMARTGW_HOST_TO": "http://127.0.0.1:3000"}
@@ -76,7 +76,7 @@ def test_omitted_settings_use_their_defaults(tmp_path: Path) -> None:
 
 
 def test_environment_overrides_the_file(tmp_path: Path) -> None:
-    """11.5: SMARTGW_SECTION__KEY takes precedence; lists are JSON or comma-separated."""
+    """SMARTGW_SECTION__KEY takes precedence; lists are JSON or comma-separated."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(VALID_SETTINGS))
     found = load_config(
@@ -97,7 +97,7 @@ def test_environment_overrides_the_file(tmp_path: Path) -> None:
 
 
 def test_variables_set_every_kind_of_number(tmp_path: Path) -> None:
-    """11.5: environment variables can set optional and enumerated numbers, as Helm requires."""
+    """Environment variables can set optional and enumerated numbers, as Helm requires."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(VALID_SETTINGS))
     found = load_config(file, {"SMARTGW_LIMITS__MEMORY_MIB": "900", "SMARTGW_STATE__REPLICAS": "3"})
@@ -105,7 +105,7 @@ def test_variables_set_every_kind_of_number(tmp_path: Path) -> None:
 
 
 def test_settings_are_frozen(tmp_path: Path) -> None:
-    """11.5: settings are immutable after validation."""
+    """Settings are immutable after validation."""
     found = settings_model().model_validate(VALID_SETTINGS)
     with pytest.raises(ValidationError):
         found.cluster = "other"
@@ -114,7 +114,7 @@ def test_settings_are_frozen(tmp_path: Path) -> None:
 
 
 def test_paths_are_relative_to_the_config_file(tmp_path: Path) -> None:
-    """11.5: paths are relative to the config file."""
+    """Paths are relative to the config file."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(VALID_SETTINGS | {"state": {"dir": "state"}}))
     assert load_config(file, {}).state.dir == tmp_path / "state"
@@ -233,7 +233,7 @@ INVALID_CASES: list[tuple[str, dict[str, Any], str, str, str]] = [
 def test_each_error_is_reported(
     tmp_path: Path, change: dict[str, Any], key: str, message: str, fix: str
 ) -> None:
-    """11.5: the error names the file, the key, the problem and the fix."""
+    """The error names the file, the key, the problem and the fix."""
     file = tmp_path / "smartgw.toml"
     is_shared = setting_scopes(settings_model()).get(key)
     if is_shared:
@@ -252,7 +252,7 @@ def test_each_error_is_reported(
 
 @pytest.mark.parametrize("key", ["cluster", "host_networks"])
 def test_required_settings(tmp_path: Path, key: str) -> None:
-    """11.5: a missing key is reported with an example value."""
+    """A missing key is reported with an example value."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml({k: v for k, v in VALID_SETTINGS.items() if k != key}))
     [problem] = load_problems(file)
@@ -261,7 +261,7 @@ def test_required_settings(tmp_path: Path, key: str) -> None:
 
 
 def test_all_errors_are_reported_with_line_numbers(tmp_path: Path) -> None:
-    """11.5: errors are reported together, in file order."""
+    """Errors are reported together, in file order."""
     file = tmp_path / "smartgw.toml"
     file.write_text(
         'cluster = "a b"\ngateway = "a"\nhost_networks = ["::/0"]\n\n'
@@ -295,7 +295,7 @@ def test_all_errors_are_reported_with_line_numbers(tmp_path: Path) -> None:
 def test_invalid_toml(
     tmp_path: Path, content: bytes, line: int | None, message: str, fix: str
 ) -> None:
-    """11.5: a parse error reports its location and cause."""
+    """A parse error reports its location and cause."""
     file = tmp_path / "smartgw.toml"
     file.write_bytes(content)
     [problem] = load_problems(file)
@@ -305,7 +305,7 @@ def test_invalid_toml(
 
 
 def test_missing_file(tmp_path: Path) -> None:
-    """11.5: missing files, directories and invalid names produce different errors."""
+    """Missing files, directories and invalid names produce different errors."""
     [missing] = load_problems(tmp_path / "none.toml")
     assert (missing.source, missing.fault) == (str(tmp_path / "none.toml"), "does not exist")
     assert "--config" in missing.fix
@@ -319,7 +319,7 @@ def test_missing_file(tmp_path: Path) -> None:
 
 
 def test_environment_errors_name_the_variable(tmp_path: Path) -> None:
-    """11.5: environment errors name the variable."""
+    """Environment errors name the variable."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(VALID_SETTINGS | {"processes": {"drain_timeout": 5}}))
     problems = load_problems(
@@ -363,7 +363,7 @@ def test_documented_variables_are_not_mistaken_for_unknown_settings() -> None:
 
 
 def test_empty_configuration_lists_the_required_keys() -> None:
-    """11.5: empty configuration lists the required keys."""
+    """Empty configuration lists the required keys."""
     first, *others = load_problems(None)
     assert "no --config FILE given, and SMARTGW_CONFIG is not set" in str(first)
     assert [p.key for p in others] == [
@@ -376,7 +376,7 @@ SEED = "SU" + "A" * 56
 
 
 def test_seed_file_must_be_private(tmp_path: Path) -> None:
-    """11.5: a seed file that other users can read is rejected, with the command to fix it."""
+    """A seed file that other users can read is rejected, with the command to fix it."""
     seed = tmp_path / "bus seed"
     seed.write_text(f"{SEED}\n")
     seed.chmod(0o640)
@@ -412,7 +412,7 @@ SECRET = "SUAM" + "QWERTYUIOPASDFGHJKLZXCVBNM234567QWERTYUIOPASDFGHJKLZXC"
 )
 @pytest.mark.parametrize("through", ["file", "environment"])
 def test_secrets_are_never_shown(tmp_path: Path, bus: dict[str, Any], through: str) -> None:
-    """11.5: possible passwords and seeds never appear in messages or reprs."""
+    """Possible passwords and seeds never appear in messages or reprs."""
     file = tmp_path / "smartgw.toml"
     env: dict[str, str] = {}
     if through == "file":
@@ -449,7 +449,7 @@ def test_load_raises_nothing_but_config_errors(
     file_values: dict[tuple[str, str | None], Any],
     variables: dict[tuple[str, str | None], str],
 ) -> None:
-    """11.5: for any values, loading returns settings or raises a configuration error."""
+    """For any values, loading returns settings or raises a configuration error."""
     values: dict[str, Any] = {}
     for (name, sub), value in file_values.items():
         if sub is None:
@@ -472,7 +472,7 @@ def test_load_raises_nothing_but_config_errors(
 
 @given(st.binary(max_size=200))
 def test_load_survives_any_bytes(tmp_path_factory: pytest.TempPathFactory, content: bytes) -> None:
-    """11.5: arbitrary file content produces a configuration error."""
+    """Arbitrary file content produces a configuration error."""
     file = tmp_path_factory.getbasetemp() / "random.toml"
     file.write_bytes(content)
     load_problems(file)
@@ -480,7 +480,7 @@ def test_load_survives_any_bytes(tmp_path_factory: pytest.TempPathFactory, conte
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root reads every file")
 def test_an_unreadable_file(tmp_path: Path) -> None:
-    """11.5: an unreadable file is reported as such."""
+    """An unreadable file is reported as such."""
     file = tmp_path / "smartgw.toml"
     file.write_text(toml(VALID_SETTINGS))
     file.chmod(0)

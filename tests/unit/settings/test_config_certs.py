@@ -1,4 +1,4 @@
-"""Tests validation of the certificate settings (contract 11.5, 9.7)."""
+"""Tests validation of the certificate settings."""
 
 from pathlib import Path
 
@@ -26,7 +26,7 @@ def load_errors(folder: Path, text: str) -> str:
 
 
 def test_a_certificate_and_its_key(tmp_path: Path) -> None:
-    """9.4: a certificate needs two files, and the key file must be private."""
+    """A certificate needs two files, and the key file must be private."""
     files = write_certificate(tmp_path)
     text = "[listen]\nhttps = ['0.0.0.0:443']\n[[certs.files]]\ncertificate = {!r}\nkey = {!r}\n"
     assert load_errors(tmp_path, text.format(*files.values())) == ""
@@ -52,7 +52,7 @@ def test_a_certificate_and_its_key(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_settings_are_rejected_at_startup(tmp_path: Path, text: str, message: str) -> None:
-    """11.5: invalid settings are rejected at startup."""
+    """Invalid settings are rejected at startup."""
     assert message in load_errors(tmp_path, text)
 
 

@@ -34,18 +34,18 @@ host_networks = ["10.0.0.0/8"]
     ids=str,
 )
 def test_wrong_settings_are_refused(values: dict[str, Any], message: str) -> None:
-    """11.5: invalid settings are rejected with an explanation."""
+    """Invalid settings are rejected with an explanation."""
     with pytest.raises(ValidationError, match=message):
         DnsConfig.model_validate(values)
 
 
 def test_dns_is_disabled_by_default() -> None:
-    """8.2: recursion is off by default."""
+    """Recursion is off by default."""
     assert (DnsConfig().listen, DnsConfig().resolvers) == ((), ())
 
 
 def test_a_dns_listener_needs_no_other_settings(tmp_path: Path) -> None:
-    """11.5: zones are stored in the default bucket."""
+    """Zones are stored in the default bucket."""
     path = tmp_path / "smartgw.toml"
     served = '[dns]\nlisten = ["127.0.0.1:53"]\n'
     path.write_text(BASE + served)

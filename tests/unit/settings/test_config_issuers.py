@@ -1,4 +1,4 @@
-"""10.2, 11.5: parsing and validation of the token issuer tables."""
+"""Parsing and validation of the token issuer tables."""
 
 from typing import Any
 

@@ -46,7 +46,7 @@ SERVER_URL = "valkey://10.0.0.5:6379"
     ids=str,
 )
 def test_invalid_redis_settings_are_rejected(values: dict[str, Any], message: str) -> None:
-    """11.5: the error explains the problem without revealing passwords."""
+    """The error explains the problem without revealing passwords."""
     with pytest.raises(ValidationError, match=message) as raised:
         RedisConfig.model_validate(values)
     assert "secret" not in str(raised.value.errors(include_input=False))
@@ -64,13 +64,13 @@ def test_invalid_redis_settings_are_rejected(values: dict[str, Any], message: st
     ids=str,
 )
 def test_wrong_rates_are_refused(values: dict[str, Any]) -> None:
-    """11.5: a limit must be positive, and a window must be between a second and an hour."""
+    """A limit must be positive, and a window must be between a second and an hour."""
     with pytest.raises(ValidationError):
         RateLimitsConfig.model_validate(values)
 
 
 def test_defaults_match_the_contract() -> None:
-    """6.1, 6.2, 6.4: 600 per 60 s for apps and gateway hostnames, 100 for unknown names."""
+    """600 per 60 s for apps and gateway hostnames, 100 for unknown names."""
     rates = RateLimitsConfig()
     assert (rates.requests, rates.api_requests, rates.unknown_hostname_requests, rates.window) == (
         600,
@@ -83,7 +83,7 @@ def test_defaults_match_the_contract() -> None:
 
 
 def test_password_file_must_be_private(tmp_path: Path) -> None:
-    """11.5: the password is read from a file, which must be private."""
+    """The password is read from a file, which must be private."""
     secret = tmp_path / "store.password"
     secret.write_text("correct horse\nsecond line\n")
     secret.chmod(0o644)
@@ -121,7 +121,7 @@ def test_password_file_must_be_private(tmp_path: Path) -> None:
     ],
 )
 def test_server_url_parsing(tmp_path: Path, server: str, address: RedisAddress, tls: bool) -> None:
-    """6.6: every address format is supported, with and without TLS."""
+    """Every address format is supported, with and without TLS."""
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[redis]\nservers = ["{server}"]\n')
     addresses = redis_target(load_config(path, {}))
@@ -131,14 +131,14 @@ def test_server_url_parsing(tmp_path: Path, server: str, address: RedisAddress, 
 
 
 def test_redis_is_disabled_without_servers(tmp_path: Path) -> None:
-    """6.6: a single process counts in memory."""
+    """A single process counts in memory."""
     path = tmp_path / "smartgw.toml"
     path.write_text(BASE)
     assert redis_target(load_config(path, {})) is None
 
 
 def test_a_wrong_url_is_not_shown(tmp_path: Path) -> None:
-    """11.5: an invalid URL is not echoed, because it may contain a password."""
+    """An invalid URL is not echoed, because it may contain a password."""
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[redis]\nservers = ["valkey://me:hunter2@10.0.0.5:6379"]\n')
     with pytest.raises(ConfigError) as caught:

@@ -30,7 +30,7 @@ host_networks = ["10.0.0.0/8"]
     ],
 )
 def test_validators_are_urls(url: str) -> None:
-    """4.3: validators are polled over HTTPS, or over HTTP at private addresses."""
+    """Validators are polled over HTTPS, or over HTTP at private addresses."""
     assert PeersConfig.model_validate({"validators": [url]}).validators == (url,)
 
 
@@ -53,14 +53,14 @@ def test_validators_are_urls(url: str) -> None:
     ids=str,
 )
 def test_wrong_settings_are_refused(values: dict[str, Any], message: str) -> None:
-    """11.5: invalid settings are rejected with an explanation."""
+    """Invalid settings are rejected with an explanation."""
     # The default grace period is also validated against an explicit interval.
     with pytest.raises(ValidationError, match=message):
         PeersConfig.model_validate(values)
 
 
 def test_a_directory_needs_an_identity(tmp_path: Path) -> None:
-    """4.3, 11.5: peers need a cluster key to verify forwards; the error explains how to
+    """Peers need a cluster key to verify forwards; the error explains how to
     create one.
     """
     path = tmp_path / "smartgw.toml"
@@ -78,7 +78,7 @@ def test_a_directory_needs_an_identity(tmp_path: Path) -> None:
 
 
 def test_a_gateway_starts_without_its_directory(tmp_path: Path) -> None:
-    """11.2: a missing directory file is allowed, but a folder at that path is an error."""
+    """A missing directory file is allowed, but a folder at that path is an error."""
     keyfile.generate(tmp_path / "cluster.seed")
     path = tmp_path / "smartgw.toml"
     identity = '[identity]\nseed_file = "cluster.seed"\n'

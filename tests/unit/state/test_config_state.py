@@ -98,7 +98,7 @@ def latest_entries(history: Sequence[KeyValueEntry]) -> list[KeyValueEntry]:
 
 @given(writes())
 def test_state_is_independent_of_history(history: list[KeyValueEntry]) -> None:
-    """1.9, 7.5: the same records give the same state and digest at every gateway."""
+    """The same records give the same state and digest at every gateway."""
     at_once, _ = apply_entries(ConfigState(), history)
     from_latest, _ = apply_entries(ConfigState(), latest_entries(history))
     one_by_one = ConfigState()
@@ -126,7 +126,7 @@ def test_state_is_independent_of_history(history: list[KeyValueEntry]) -> None:
 
 @given(writes())
 def test_first_claim_to_a_name_wins(history: list[KeyValueEntry]) -> None:
-    """3.3, 5: every gateway assigns a contested name to the same app."""
+    """Every gateway assigns a contested name to the same app."""
     state, _ = apply_entries(ConfigState(), history)
     claims: dict[str, list[tuple[int, str]]] = {}
     for app in state.all_of(App):
@@ -206,7 +206,6 @@ def test_reading_the_same_again_changes_nothing() -> None:
 
 
 def test_an_older_message_does_not_undo_a_newer_one() -> None:
-    """1.2's sister: ."""
     new = entry(register(app_id="a", limit=5), 7)
     state, _ = apply_entries(ConfigState(), [new])
     for kv_entry in (entry(register(app_id="a"), 3), KeyValueEntry(new.key, None, 3, 3.0), new):
@@ -216,7 +215,7 @@ def test_an_older_message_does_not_undo_a_newer_one() -> None:
 
 
 def test_released_name_goes_to_the_next_claimant() -> None:
-    """3.3: a name has one owner even while conflicts are being resolved."""
+    """A name has one owner even while conflicts are being resolved."""
     first = register(app_id="a", hostnames=["one.example"])
     second = register(app_id="b", hostnames=["one.example", "two.example"])
     state, difference = apply_entries(ConfigState(), [entry(first, 1), entry(second, 2)])
@@ -228,7 +227,7 @@ def test_released_name_goes_to_the_next_claimant() -> None:
 
 
 def test_stored_records_can_be_looked_up() -> None:
-    """2.4: apps are found by ID, and enrollments by key."""
+    """Apps are found by ID, and enrollments by key."""
     enrollment = Enrollment("h", KEY, "eu-1", ())
     state, _ = apply_entries(ConfigState(), [entry(register(app_id="aa"), 1), entry(enrollment, 2)])
     found = state.stored(enrollment_key("eu-1", "h"))

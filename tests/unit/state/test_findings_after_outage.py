@@ -1,4 +1,4 @@
-"""17.4: which problems of the buckets are reported right after a NATS outage."""
+"""Which problems of the buckets are reported right after a NATS outage."""
 
 import time
 from unittest.mock import MagicMock

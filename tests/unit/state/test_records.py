@@ -34,7 +34,7 @@ ENROLLMENT_KEY = enrollment_key("eu-1", "shop-1")
 
 
 def test_app_is_normalized_on_registration() -> None:
-    """3.2, 3.9: equivalent inputs produce the same record."""
+    """Equivalent inputs produce the same record."""
     assert (
         App(
             "shop",
@@ -58,7 +58,7 @@ def test_app_is_normalized_on_registration() -> None:
     ("app_id", "label"), [("shop", "shop"), ("Shop", None), ("a_b", None), ("x" * 64, None)]
 )
 def test_label_defaults_to_the_app_id(app_id: str, label: str | None) -> None:
-    """An app's label defaults to its ID if that is a valid DNS label (contract 3.3)."""
+    """An app's label defaults to its ID if that is a valid DNS label."""
     assert default_label(app_id) == label
     assert register(app_id=app_id).served_label == label
     assert register(app_id=app_id, label="other").served_label == "other"
@@ -66,7 +66,7 @@ def test_label_defaults_to_the_app_id(app_id: str, label: str | None) -> None:
 
 @pytest.mark.parametrize("record", [SHOP, register(app_id="ä b"), ENROLLMENT])
 def test_record_round_trips(record: App | Enrollment) -> None:
-    """7.5: a record written at one gateway reads the same at all others."""
+    """A record written at one gateway reads the same at all others."""
     assert decode(key_of(record), encode(record)) == record
 
 
@@ -132,7 +132,7 @@ def encode_with(record: App | Enrollment, **overrides: object) -> bytes:
     ],
 )
 def test_unreadable_record_is_not_partially_read(key: str, value: bytes, newer: bool) -> None:
-    """11.2: a newer or corrupt record is skipped and left unchanged."""
+    """A newer or corrupt record is skipped and left unchanged."""
     with pytest.raises(UnreadableRecord) as refused:
         decode(key, value)
     assert refused.value.newer is newer
@@ -140,7 +140,7 @@ def test_unreadable_record_is_not_partially_read(key: str, value: bytes, newer: 
 
 
 def test_timeouts_are_stored_only_when_set() -> None:
-    """5.1: a record without custom timeouts keeps its original format."""
+    """A record without custom timeouts keeps its original format."""
     assert decode(app_key("slow"), encode(SLOW)) == SLOW
     assert (SLOW.routing_policy.response_timeout, SLOW.routing_policy.idle_timeout) == (300, None)
     assert json.loads(encode(SLOW))["timeouts"] == {"response_headers": 300, "idle": None}
@@ -149,7 +149,7 @@ def test_timeouts_are_stored_only_when_set() -> None:
 
 @pytest.mark.parametrize("sticky", ["cookie", {"cookie": "sid"}, {"header": "x-a"}, "address"])
 def test_sticky_is_stored_only_when_set(sticky: object) -> None:
-    """3.7: a record without sticky sessions keeps its original format."""
+    """A record without sticky sessions keeps its original format."""
     app = register(app_id="chat", sticky=sticky)
     assert decode(app_key("chat"), encode(app)) == app
     assert app.routing_policy.sticky == app.sticky is not None
@@ -161,6 +161,6 @@ def test_sticky_is_stored_only_when_set(sticky: object) -> None:
 
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_are_skipped(value: bytes) -> None:
-    """11.2: an unreadable record never causes a crash."""
+    """An unreadable record never causes a crash."""
     with pytest.raises(UnreadableRecord):
         decode(app_key("shop"), value)

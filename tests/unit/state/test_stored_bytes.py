@@ -1,4 +1,4 @@
-"""The stored bytes of every kind of record stay the same across versions (contract 7.5)."""
+"""The stored bytes of every kind of record stay the same across versions."""
 
 import json
 
@@ -28,7 +28,7 @@ def test_every_kind_has_a_golden_record() -> None:
 
 @pytest.mark.parametrize(("key", "value"), SHARED, ids=kind_id)
 def test_records_are_written_as_they_were_stored(key: str, value: bytes) -> None:
-    """7.5: gateways of different versions produce the same bytes for a record."""
+    """Gateways of different versions produce the same bytes for a record."""
     assert encode(decode(key, value)) == value
 
 
@@ -39,7 +39,7 @@ def test_certificates_are_written_as_they_were_stored(key: str, value: bytes) ->
 
 @pytest.mark.parametrize(("key", "value"), SHARED, ids=kind_id)
 def test_unknown_fields_and_wrong_types_are_unreadable(key: str, value: bytes) -> None:
-    """11.2: no field is ignored or coerced, and the error is safe to log."""
+    """No field is ignored or coerced, and the error is safe to log."""
     stored = json.loads(value)
     deeply_nested = json.loads("[" * 300 + "]" * 300)
     changes = [{"unknown\n" * 50: None}, {"unknown": deeply_nested}]

@@ -11,7 +11,7 @@ from tests.support.fast_clock import FastClock
 
 
 def test_awaited_write_is_applied_immediately() -> None:
-    """7.5: changes are batched briefly unless their writer is waiting."""
+    """Changes are batched briefly unless their writer is waiting."""
     clock = FastClock()
     app = register(app_id="shop")
     entry = KeyValueEntry(key_of(app), encode(app), 1, 0.0)

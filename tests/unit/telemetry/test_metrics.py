@@ -9,7 +9,7 @@ from smartgw.telemetry.metrics import Family, by_label, counter, gauge, render
 
 
 def test_families_have_help_type_and_samples() -> None:
-    """11.3: Prometheus metrics."""
+    """Prometheus metrics."""
     text = render(
         [
             counter("smartgw_requests_total", "Requests, whatever came of them.", 7),
@@ -32,7 +32,7 @@ def test_families_have_help_type_and_samples() -> None:
 
 
 def test_a_histogram_is_cumulative_and_its_bounds_are_inclusive() -> None:
-    """11.3: each bucket counts values up to its bound, and the last bucket counts all values."""
+    """Each bucket counts values up to its bound, and the last bucket counts all values."""
     histogram = Histogram((0.5, 1.0))
     for value in (0.25, 0.5, 0.75, 8.0):
         histogram.observe(value)
@@ -47,7 +47,7 @@ def test_a_histogram_is_cumulative_and_its_bounds_are_inclusive() -> None:
 
 
 def test_text_is_escaped() -> None:
-    """11.3: newlines and quotes in label values and help text are escaped."""
+    """Newlines and quotes in label values and help text are escaped."""
     text = render([by_label("m", 'back\\slash "and"\nline', "l", {'a"b\\c\nd': 1})])
     assert text.splitlines() == [
         '# HELP m back\\\\slash "and"\\nline',
@@ -61,7 +61,7 @@ def test_text_is_escaped() -> None:
     [(0, "0"), (1 << 70, str(1 << 70)), (0.1, "0.1"), (-math.inf, "-Inf"), (math.nan, "NaN")],
 )
 def test_numbers(value: float, text: str) -> None:
-    """11.3: numbers use the Prometheus format, and counters lose no precision."""
+    """Numbers use the Prometheus format, and counters lose no precision."""
     assert render([gauge("m", "M.", value)]).splitlines()[-1] == f"m {text}"
 
 
@@ -76,18 +76,18 @@ def test_numbers(value: float, text: str) -> None:
     ],
 )
 def test_invalid_families_are_rejected(families: list[Family]) -> None:
-    """11.3: a scrape never returns partially valid output."""
+    """A scrape never returns partially valid output."""
     with pytest.raises(ValueError, match=r"name|is a"):
         render(families)
 
 
 @pytest.mark.parametrize("bounds", [(), (1.0, 1.0), (2.0, 1.0)])
 def test_bounds_must_rise(bounds: tuple[float, ...]) -> None:
-    """11.3: a histogram's buckets are ordered."""
+    """A histogram's buckets are ordered."""
     with pytest.raises(ValueError, match="must be strictly increasing"):
         Histogram(bounds)
 
 
 def test_no_families_render_as_empty_text() -> None:
-    """11.3: no families render as empty text."""
+    """No families render as empty text."""
     assert render([]) == ""

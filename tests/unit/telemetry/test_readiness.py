@@ -44,7 +44,7 @@ OVERLOADED = render_finding(Finding(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
 def test_missing_and_degraded_dependencies(
     facts: dict[str, Any], missing: list[str], degraded: list[str]
 ) -> None:
-    """11.3: `/readyz` lists missing and degraded components, but fails only for missing ones."""
+    """`/readyz` lists missing and degraded components, but fails only for missing ones."""
     found = evaluate_readiness(**{**HEALTHY_FACTS, **facts})
     assert found.ready == (not missing)
     for lines, prefixes in ((found.missing, missing), (found.degraded, degraded)):
@@ -54,7 +54,7 @@ def test_missing_and_degraded_dependencies(
 
 @pytest.mark.parametrize(("filling", "seconds"), [(False, 1.0), (True, FILL_SECONDS)])
 def test_waits_only_for_the_initial_sync(filling: bool, seconds: float) -> None:
-    """11.2: the wait is bounded, and later changes do not affect readiness."""
+    """The wait is bounded, and later changes do not affect readiness."""
     first = InitialTableWait()
     assert first.missing(True, 0.0) == ("table: still loading the hosts' apps",)
     assert first.missing(filling, seconds) == first.missing(True, seconds + 1) == ()

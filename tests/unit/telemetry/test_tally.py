@@ -18,7 +18,7 @@ def make_counters(requests: int) -> Counters:
 
 
 def test_counters_add_up() -> None:
-    """11.1: totals and per-class, per-reason and per-duration counts are all summed."""
+    """Totals and per-class, per-reason and per-duration counts are all summed."""
     total = Counters()
     for requests in (10, 5):
         add(total, pickle.loads(pickle.dumps(export_counters(make_counters(requests)))))
@@ -30,7 +30,7 @@ def test_counters_add_up() -> None:
 
 
 def test_totals_survive_a_worker_crash() -> None:
-    """11.3: totals never decrease, but a dead worker's connections are dropped."""
+    """Totals never decrease, but a dead worker's connections are dropped."""
     total = Counters()
     add(total, export_counters(make_counters(10)), ended=True)
     assert total.requests[2] == 10
@@ -39,5 +39,5 @@ def test_totals_survive_a_worker_crash() -> None:
 
 
 def test_every_counter_is_aggregated() -> None:
-    """11.3: new data plane counters are summed automatically."""
+    """New data plane counters are summed automatically."""
     assert set(export_counters(Counters())) == set(inspect.get_annotations(Counters))

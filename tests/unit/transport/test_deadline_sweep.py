@@ -91,7 +91,7 @@ def start_sweeps(clock: Clock, shortest: float = 5.0) -> DeadlineChecker:
     st.lists(st.floats(0.5, 20.0), min_size=1, max_size=30), st.floats(0.5, 5.0), st.floats(0, 2)
 )
 def test_each_item_expires_on_time(delays: list[float], shortest: float, before: float) -> None:
-    """3.11: deadlines are as precise as the loop, whenever they were set."""
+    """Deadlines are as precise as the loop, whenever they were set."""
     clock = Clock()
     deadlines = start_sweeps(clock, shortest)
     clock.run(before)
@@ -106,7 +106,7 @@ def test_each_item_expires_on_time(delays: list[float], shortest: float, before:
 
 
 def test_a_moved_deadline() -> None:
-    """3.11: assigning a new deadline cancels the old one."""
+    """Assigning a new deadline cancels the old one."""
     clock = Clock()
     deadlines = start_sweeps(clock, 1.0)
     item = Item(clock, clock.now + 1.0)
@@ -120,7 +120,7 @@ def test_a_moved_deadline() -> None:
 
 
 def test_an_expired_item_may_expire_again() -> None:
-    """3.11: an item that sets a new deadline on expiry expires once per deadline."""
+    """An item that sets a new deadline on expiry expires once per deadline."""
     clock = Clock()
     deadlines = start_sweeps(clock, 2.0)
     item = Item(clock, clock.now + 3.0, next_deadline=2.0)
@@ -131,7 +131,7 @@ def test_an_expired_item_may_expire_again() -> None:
 
 
 def test_discarded() -> None:
-    """3.11: a discarded item never expires, even with a pending timer, and is released."""
+    """A discarded item never expires, even with a pending timer, and is released."""
     clock = Clock()
     deadlines = start_sweeps(clock, 1.0)
     early, late = Item(clock, clock.now + 1.0), Item(clock, clock.now + 1.0)
@@ -147,7 +147,7 @@ def test_discarded() -> None:
 
 
 def test_stopped() -> None:
-    """11.1: nothing expires after stopping, even with a pending timer."""
+    """Nothing expires after stopping, even with a pending timer."""
     clock = Clock()
     deadlines = start_sweeps(clock, 1.0)
     item = Item(clock, clock.now + 1.0)
@@ -160,7 +160,7 @@ def test_stopped() -> None:
 
 
 def test_never() -> None:
-    """3.11: an item without a deadline never expires and needs no timer."""
+    """An item without a deadline never expires and needs no timer."""
     clock = Clock()
     deadlines = start_sweeps(clock)
     items = [Item(clock, NEVER) for _ in range(1000)]
@@ -174,7 +174,7 @@ def test_never() -> None:
 
 
 def test_many_items_need_few_timers() -> None:
-    """3.11: 10,000 connections with moving deadlines need only the sweep timers."""
+    """10,000 connections with moving deadlines need only the sweep timers."""
     clock = Clock()
     deadlines = start_sweeps(clock, 10.0)
     items = [Item(clock, clock.now + 75.0) for _ in range(10_000)]
@@ -191,7 +191,7 @@ def test_many_items_need_few_timers() -> None:
 
 @given(st.lists(st.floats(0, 0.03), min_size=1, max_size=50), st.floats(1.0, 4.0))
 def test_on_a_busy_loop(lateness: list[float], delay: float) -> None:
-    """3.11: a lagging loop delays deadlines by no more than its lag and loses none."""
+    """A lagging loop delays deadlines by no more than its lag and loses none."""
     clock = Clock(itertools.cycle(lateness).__next__)
     deadlines = start_sweeps(clock, 1.0)
     item = Item(clock, clock.now + delay)
@@ -203,7 +203,7 @@ def test_on_a_busy_loop(lateness: list[float], delay: float) -> None:
 
 
 def test_after_a_stall() -> None:
-    """1.7: deadlines that passed during a stall fire at the next sweep."""
+    """Deadlines that passed during a stall fire at the next sweep."""
     clock = Clock()
     deadlines = start_sweeps(clock, 1.0)
     item = Item(clock, clock.now + 6.0)
@@ -215,7 +215,7 @@ def test_after_a_stall() -> None:
 
 
 def test_traffic_in_either_direction_keeps_an_exchange_alive() -> None:
-    """3.11: request data counts as progress during a response, as gRPC streams need."""
+    """Request data counts as progress during a response, as gRPC streams need."""
     clock, unused = Clock(), Mock()
     stubs = dict.fromkeys(TimedDownstream.__abstractmethods__, unused)
     timing = SimpleNamespace(loop=clock, timeouts=Timeouts(TimeoutsConfig(response_body_idle=60.0)))
@@ -250,7 +250,7 @@ def test_sweeps_pause_without_items_and_are_rare_with_few() -> None:
 
 @given(st.floats(0, 2))
 def test_a_burst_after_a_quiet_period_expires_on_time(quiet: float) -> None:
-    """3.11: no deadline is missed when the timeouts shrink and the sweeps change their pace."""
+    """No deadline is missed when the timeouts shrink and the sweeps change their pace."""
     clock = Clock()
     deadlines = start_sweeps(clock)
     deadlines.add(Item(clock, NEVER))

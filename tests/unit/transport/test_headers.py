@@ -49,7 +49,7 @@ def spellings(name: str) -> list[bytes]:
     ],
 )
 def test_filtered_request_headers(name: str) -> None:
-    """3.5: hop-by-hop, gateway, reserved and configured headers are removed; `_` equals `-`."""
+    """Hop-by-hop, gateway, reserved and configured headers are removed; `_` equals `-`."""
     values = {"Transfer-Encoding": b"chunked", "Expect": b"100-continue"}
     for spelling in spellings(name):
         sent = request(b"X-A: 1", spelling + b": " + values.get(name, b"evil"), b"X-B: 2")
@@ -73,13 +73,13 @@ def test_filtered_request_headers(name: str) -> None:
     ],
 )
 def test_forwarded_request_headers(name: str) -> None:
-    """3.5: all other headers pass unchanged, in order and with duplicates."""
+    """All other headers pass unchanged, in order and with duplicates."""
     lines = [name.encode() + b": 1", b"X-B: 2", name.lower().encode() + b":  3 "]
     assert request(*lines).lines == [HOST, *lines]
 
 
 def test_framing_in_disguise() -> None:
-    """3.5: `Content_Length` and `Transfer_Encoding` never reach an app that reads `_` as `-`."""
+    """`Content_Length` and `Transfer_Encoding` never reach an app that reads `_` as `-`."""
     sent = request(b"Content_Length: 5", b"transfer_encoding: chunked", b"X-A: 1")
     assert (sent.lines, sent.length) == ([HOST, b"X-A: 1"], 0)
 
@@ -93,7 +93,7 @@ def test_framing_in_disguise() -> None:
     ],
 )
 def test_filtered_response_headers(name: str) -> None:
-    """3.5: reserved, rate limit and hop-by-hop headers from an app are removed."""
+    """Reserved, rate limit and hop-by-hop headers from an app are removed."""
     for spelling in spellings(name):
         lines = [b"HTTP/1.1 200 OK", b"X-A: 1", spelling + b": 1", b"X-B: 2"]
         response = parse_response(b"\r\n".join(lines), RESPONSE_NAMES, HeadLimits(), b"GET")
@@ -102,7 +102,7 @@ def test_filtered_response_headers(name: str) -> None:
 
 
 def test_forwarded_response_headers() -> None:
-    """3.5, R41: Set-Cookie lines stay separate and in order, and the rest is unchanged."""
+    """Set-Cookie lines stay separate and in order, and the rest is unchanged."""
     lines = [b"Set-Cookie: a=1", b"X-A: 1", b"set-cookie: b=2", b"X-A: 2", b"SET-COOKIE: c=3"]
     lines += [b"Server: x", b"Via: 1.1 app", b"Retry-After: 1", b"X-Rate: 1", b"Trailer: X-T"]
     head = b"\r\n".join([b"HTTP/1.1 200 OK", *lines, b"Set_Cookie: d=4"])
@@ -132,7 +132,7 @@ GATEWAY_HEADERS = [
 
 
 def test_head() -> None:
-    """3.5: the client's forwarding headers are replaced, and Via is appended to."""
+    """The client's forwarding headers are replaced, and Via is appended to."""
     sent = request(b"X-Forwarded-For: 6.6.6.6", b"Via: 1.1 c", b"Forwarded: for=x", b"X-A: 1")
     assert upstream_lines(sent) == [
         *(b"GET /p?q HTTP/1.1", HOST, b"Via: 1.1 c", b"X-A: 1"),
@@ -159,7 +159,7 @@ def test_head() -> None:
 def test_hop_by_hop_headers_are_regenerated(
     line: bytes, lines: list[bytes], added: list[bytes]
 ) -> None:
-    """3.5: framing, TE and Expect are set again for the upstream connection."""
+    """Framing, TE and Expect are set again for the upstream connection."""
     sent = upstream_lines(request(*lines, line=line))
     assert sent == [line[:-1] + b"1", HOST, *GATEWAY_HEADERS, *added, b"X-Request-Id: id-1"]
 
@@ -184,7 +184,7 @@ FRAMING = st.sampled_from([b"X-N: 1", b"Content-Length: 3", b"Transfer-Encoding:
 
 @given(st.lists(FIELDS, max_size=8), FRAMING)
 def test_upstream_head_parses_the_same_way(lines: list[bytes], framing: bytes) -> None:
-    """3.5: the head is well formed, keeps its framing and has no spoofed headers."""
+    """The head is well formed, keeps its framing and has no spoofed headers."""
     sent = request(*lines, framing, line=b"POST /p HTTP/1.1")
     head = b"\r\n".join(upstream_lines(sent))
     reparsed = parse_request(head, NAMES, HeadLimits())
@@ -220,12 +220,12 @@ def test_upstream_head_parses_the_same_way(lines: list[bytes], framing: bytes) -
     ],
 )
 def test_request_id(text: bytes, preserved: bool) -> None:
-    """3.5: `X-Request-Id` is kept if it matches `[A-Za-z0-9._:-]{1,64}`, or else generated."""
+    """`X-Request-Id` is kept if it matches `[A-Za-z0-9._:-]{1,64}`, or else generated."""
     assert headers.is_request_id(text) is preserved
 
 
 def test_first_value() -> None:
-    """3.10: header lookup is case-insensitive and trims whitespace."""
+    """Header lookup is case-insensitive and trims whitespace."""
     lines = [b"X-Accept: no", b"ACCEPT:\t text/html ", b"Accept: x"]
     assert headers.first_value(lines, b"accept") == b"text/html"
     assert headers.first_value(lines, b"origin") is None
@@ -235,7 +235,7 @@ def test_first_value() -> None:
 
 
 def test_trailers() -> None:
-    """3.5: trailers are filtered like headers and never carry framing or routing headers."""
+    """Trailers are filtered like headers and never carry framing or routing headers."""
     passing = [b"X-T: 1", b"x-t:", b"Server-Timing: a", b"Digest: x", b"ETag: y", b"grpc-status: 0"]
     stopped = [
         *(b"Content-Length: 3", b"Transfer-Encoding: chunked", b"Host: evil", b"TE: trailers"),
@@ -304,7 +304,7 @@ ALLOWED = frozenset((b"websocket", b"custom/1"))
     ],
 )
 def test_upgrade_to_try(line: bytes, lines: list[bytes], protocol: bytes | None) -> None:
-    """3.6: only `websocket` is upgraded by default, and never h2c or TLS (R30)."""
+    """Only `websocket` is upgraded by default, and never h2c or TLS (R30)."""
     sent = request(b"Connection: Upgrade", *lines, line=line)
     assert headers.upgrade_to_try(sent, ALLOWED) == protocol
     head = upstream_lines(sent, upgrade=protocol)
@@ -315,7 +315,7 @@ def test_upgrade_to_try(line: bytes, lines: list[bytes], protocol: bytes | None)
 
 
 def test_websocket_accept() -> None:
-    """3.6: a valid 101 has the accept value for the key (the example in RFC 6455 1.3)."""
+    """A valid 101 has the accept value for the key (the example in RFC 6455 1.3)."""
     assert headers.websocket_accept(request(KEY)) == b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
 
 
@@ -328,7 +328,7 @@ LIMIT_LINES = (
 
 
 def test_peer_rate_limit_values_are_not_cached() -> None:
-    """4.5: a peer's remaining requests are not cached, because they change every time."""
+    """A peer's remaining requests are not cached, because they change every time."""
     names = headers.peer_response_names()
     head = b"\r\n".join((b"HTTP/1.1 200 OK", *LIMIT_LINES))
     assert parse_response(head, names, HeadLimits(), b"GET").lines == list(LIMIT_LINES)

@@ -42,7 +42,7 @@ def request(*lines: bytes) -> RequestHead:
     ],
 )
 def test_trusted_proxy_detection(peer: str, trusted: bool) -> None:
-    """3.5: proxies are matched by address, including IPv4-mapped addresses."""
+    """Proxies are matched by address, including IPv4-mapped addresses."""
     assert TRUSTING.trusts(peer) is trusted
     assert not ForwardedHeaders("eu-1", ()).trusts(peer)
 
@@ -93,7 +93,7 @@ def test_trusted_proxy_detection(peer: str, trusted: bool) -> None:
     ],
 )
 def test_client_of_a_trusted_proxy(forwarded_for: list[bytes], client: str) -> None:
-    """3.5: X-Forwarded-For is read from the right up to the first untrusted address."""
+    """X-Forwarded-For is read from the right up to the first untrusted address."""
     sent = request(*[b"X-Forwarded-For: " + value for value in forwarded_for])
     assert TRUSTING.reported_client("10.0.0.1", b"http", b"a", sent.captured)[0] == client
 
@@ -108,7 +108,7 @@ ADDRESSES = st.one_of(st.ip_addresses().map(str), st.sampled_from(["10.0.0.2", "
 
 @given(st.lists(ADDRESSES, max_size=5), st.text(st.characters(max_codepoint=255), max_size=20))
 def test_client_is_an_address(hops: list[str], garbage: str) -> None:
-    """3.5: the result is always an IP address and is unaffected by entries that the client adds."""
+    """The result is always an IP address and is unaffected by entries that the client adds."""
     forwarded_for = ",".join(hops).encode()
     client = client_behind_proxy({headers.FORWARDED_FOR: forwarded_for})
     assert str(ipaddress.ip_address(client)) == client
@@ -126,7 +126,7 @@ def test_client_is_an_address(hops: list[str], garbage: str) -> None:
     ],
 )
 def test_lines_of_a_client(peer: str, authority: bytes, node: bytes, host: bytes) -> None:
-    """3.5: X-Forwarded-* and Forwarded carry the gateway's own values, as in RFC 7239."""
+    """X-Forwarded-* and Forwarded carry the gateway's own values, as in RFC 7239."""
     assert TRUSTING.lines(peer, b"https", authority) == [
         b"X-Forwarded-For: " + peer.encode(),
         b"X-Forwarded-Proto: https",
@@ -193,7 +193,7 @@ BALANCERS = {
 def test_balancers_are_understood(
     lines: Sequence[bytes], scheme: bytes, host: bytes | None
 ) -> None:
-    """3.5, P05: the client, scheme and host are read in each format that load balancers use."""
+    """The client, scheme and host are read in each format that load balancers use."""
     head = b"\r\n".join([b"GET / HTTP/1.1", b"Host: shop.apps.test", *lines])
     sent = parse_request(head, headers.trusted_request_names(), HeadLimits())
     forwarded_for = TRUSTING.reported_client("10.0.0.1", b"http", sent.authority, sent.captured)
@@ -211,7 +211,7 @@ def test_balancers_are_understood(
     ],
 )
 def test_missing_or_malformed_proxy_headers_are_ignored(lines: Sequence[bytes]) -> None:
-    """3.5: the gateway falls back to the connection's own values."""
+    """The gateway falls back to the connection's own values."""
     sent = request(*lines)
     forwarded_for = TRUSTING.reported_client("10.0.0.1", b"http", sent.authority, sent.captured)
     assert forwarded_for == ("10.0.0.1", b"http", b"shop.apps.test")
@@ -231,7 +231,7 @@ def test_missing_or_malformed_proxy_headers_are_ignored(lines: Sequence[bytes]) 
     ],
 )
 def test_a_cdn_is_trusted_for_one_public_address(hops: bytes, client: str) -> None:
-    """3.5: behind a load balancer, only the hop that the CDN appended counts."""
+    """Behind a load balancer, only the hop that the CDN appended counts."""
     forwarded = ForwardedHeaders("eu-1", ())
     forwarded.trust(TRUSTED, expand_cdns(["cloudflare"]))
     noted = request(b"X-Forwarded-For: " + hops).captured

@@ -43,7 +43,7 @@ BASES = (b"smart-app.test", b"apps.example.co.uk")
 )
 @pytest.mark.parametrize("name", ["Domain", "domain", "DOMAIN", " Domain ", "\tdomain\t"])
 def test_wide_cookies(domain: str, name: str) -> None:
-    """3.5: Domain is removed if a browser could read it as a base domain or a parent of one."""
+    """Domain is removed if a browser could read it as a base domain or a parent of one."""
     line = f"Set-Cookie: a=b;{name}={domain}; Path=/; Secure".encode()
     assert headers.without_wide_domain(line, BASES) == b"Set-Cookie: a=b; Path=/; Secure"
 
@@ -73,7 +73,7 @@ def test_wide_cookies(domain: str, name: str) -> None:
     ],
 )
 def test_cookies_that_pass(line: str) -> None:
-    """3.5: every other cookie passes byte for byte."""
+    """Every other cookie passes byte for byte."""
     assert headers.without_wide_domain(line.encode(), BASES) == line.encode()
 
 
@@ -90,14 +90,14 @@ def test_cookies_that_pass(line: str) -> None:
     ],
 )
 def test_cookies_with_several_domains(line: str, expected: str) -> None:
-    """3.5: every Domain attribute is checked, because browsers use the last and ignore quotes."""
+    """Every Domain attribute is checked, because browsers use the last and ignore quotes."""
     cookie = b"Set-Cookie: " + line.encode()
     assert headers.without_wide_domain(cookie, BASES) == b"Set-Cookie: " + expected.encode()
 
 
 @given(st.text('domain=;. \t"tesabr-pT%', max_size=40))
 def test_no_cookie_reaches_a_base(attributes: str) -> None:
-    """3.5: parsed as in RFC 6265 5.2, no remaining cookie covers a base domain."""
+    """Parsed as in RFC 6265 5.2, no remaining cookie covers a base domain."""
     line = headers.without_wide_domain(b"Set-Cookie: a=b;" + attributes.encode(), BASES)
     for attribute in line.decode().split(";")[1:]:
         name, _, value = attribute.partition("=")

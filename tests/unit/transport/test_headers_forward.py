@@ -32,20 +32,20 @@ def received(head: bytes) -> RequestHead:
 
 @pytest.mark.parametrize("line", [b"GET http://a.test/x%2F? HTTP/1.1", b"OPTIONS * HTTP/1.1"])
 def test_signed_request_fields_arrive_unchanged(line: bytes) -> None:
-    """4.5: the tag covers the method, authority and target, so they must not change."""
+    """The tag covers the method, authority and target, so they must not change."""
     sent = request(b"X-A: 1", b"Via: 1.1 cdn", b"X-A: 2", line=line)
     lines = FORWARDING.lines("203.0.113.9", b"https", sent.authority)
     at_peer = received(headers.forward_head(sent, b"bWFyaw==", lines, b"id-1", None))
     assert (at_peer.method, at_peer.target) == (sent.method, sent.target)
     assert at_peer.authority == sent.authority
     assert (at_peer.captured[FORWARD], at_peer.captured[REQUEST_ID]) == (b"bWFyaw==", b"id-1")
-    # 3.5: order, duplicates and Via are preserved; only the forward token identifies the client.
+    # Order, duplicates and Via are preserved; only the forward token identifies the client.
     assert at_peer.lines == [*sent.lines, b"Via: 1.1 eu-1"]
     assert set(at_peer.captured) == {FORWARD, REQUEST_ID, VIA}
 
 
 def test_original_host_is_preserved() -> None:
-    """15.11: if a route rewrites Host, the peer still passes the original host to the app."""
+    """If a route rewrites Host, the peer still passes the original host to the app."""
     sent = request()
     changed = sent.copy(sent.method, sent.target, b"pay.test", [b"Host: pay.test"])
     at_peer = received(headers.forward_head(changed, b"m", LINES, b"i", None))
@@ -54,7 +54,7 @@ def test_original_host_is_preserved() -> None:
 
 
 def test_framing_upgrade_and_trailers_are_forwarded() -> None:
-    """4.5: streams and upgrades work the same through a peer as locally."""
+    """Streams and upgrades work the same through a peer as locally."""
     posted = request(b"Transfer-Encoding: chunked", b"Expect: 100-continue", b"TE: trailers")
     head = headers.forward_head(posted, b"m", LINES, b"i", None)
     at_peer = received(head)
@@ -67,7 +67,7 @@ def test_framing_upgrade_and_trailers_are_forwarded() -> None:
 
 
 def test_per_request_headers_are_excluded_from_the_cache() -> None:
-    """4.5: each request has its own token, which must not evict the cached client headers."""
+    """Each request has its own token, which must not evict the cached client headers."""
     names = headers.trusted_request_names()
     sent = request(b"X-A: 1", line=b"GET / HTTP/1.1")
     for number in range(3):
@@ -82,7 +82,7 @@ _SOME_LINES = (b"x-smartgw-forward: m", b"X-Request-Id: i", b"Host: a", b"X-A: 1
 
 @given(st.lists(st.sampled_from(_SOME_LINES), max_size=5))
 def test_a_head_of_a_peer_is_read_like_any_other(lines: list[bytes]) -> None:
-    """4.5: a peer's request is parsed like any other, with any number of forward tokens."""
+    """A peer's request is parsed like any other, with any number of forward tokens."""
     assume(lines.count(b"X-Request-Id: i") < 2)
 
     def read(parse: Callable[..., RequestHead]) -> object:
@@ -98,7 +98,7 @@ def test_a_head_of_a_peer_is_read_like_any_other(lines: list[bytes]) -> None:
 
 @pytest.mark.parametrize("name", [b"x-smartgw-forward", b"X-SmartGW-Peer-Hello"])
 def test_forward_tokens_never_reach_a_host(name: bytes) -> None:
-    """4.5: forward tokens never reach a host."""
+    """Forward tokens never reach a host."""
     sent = request(b"X-A: 1", name + b": x", name + b": y", b"X-B: 2")
     assert sent.lines == [b"Host: shop.test", b"X-A: 1", b"X-B: 2"]
     assert list(sent.captured) == [FORWARD if b"forward" in name else PEER_HELLO]

@@ -1,4 +1,4 @@
-"""Tests inspecting HTTP/2 frames before the library parses them (contract 3.11, 3.12)."""
+"""Tests inspecting HTTP/2 frames before the library parses them."""
 
 import struct
 from collections.abc import Container
@@ -26,7 +26,7 @@ def frame(kind: int, flags: int, payload: bytes = b"", stream: int = 1) -> bytes
     ],
 )
 def test_partial_header_block_is_detected(sent: bytes, partial_offsets: Container[int]) -> None:
-    """3.11: the header timeout applies until the last byte of the last frame."""
+    """The header timeout applies until the last byte of the last frame."""
     before = PREFACE + frame(4, 0, b"")
     for size in (1, 2, 7, len(sent)):
         frames = ReceivedFrames()
@@ -42,7 +42,7 @@ def test_partial_header_block_is_detected(sent: bytes, partial_offsets: Containe
 
 @pytest.mark.parametrize("size", [1, 5, 1_000, 60_000])
 def test_many_frames_are_processed_in_batches(size: int) -> None:
-    """3.11: tiny frames are spread over loop iterations without loss."""
+    """Tiny frames are spread over loop iterations without loss."""
     sent = PREFACE + frame(6, 0, bytes(8)) * 500
     frames, seen, largest_batch = ReceivedFrames(), b"", 0
     for offset in range(0, len(sent), size):
@@ -57,7 +57,7 @@ def test_many_frames_are_processed_in_batches(size: int) -> None:
 
 
 def test_a_new_client_begins_few_requests_at_once() -> None:
-    """3.11: the remaining requests are deferred, and each reset stays with its request."""
+    """The remaining requests are deferred, and each reset stays with its request."""
     pairs = [frame(1, 5, stream=n) + frame(3, 0, bytes(4), n) for n in range(1, 21, 2)]
     first, rest = b"".join(pairs[:INITIAL_REQUESTS]), b"".join(pairs[INITIAL_REQUESTS:])
     frames = ReceivedFrames()
@@ -87,7 +87,7 @@ GET, POST, END, RESET = frame(1, 5), frame(1, 4), frame(0, 1), frame(3, 0, bytes
     ],
 )
 def test_frames_on_closed_streams(sent: bytes, error: int) -> None:
-    """3.12: reusing a stream or prioritizing stream 0 is an error (RFC 9113 5.1, 5.1.1, 6.3)."""
+    """Reusing a stream or prioritizing stream 0 is an error (RFC 9113 5.1, 5.1.1, 6.3)."""
     frames, chunk = ReceivedFrames(), PREFACE + frame(4, 0) + sent
     while chunk:
         chunk = chunk[frames.feed(chunk) :]

@@ -1,4 +1,4 @@
-"""Tests the conversion between HTTP/2 header blocks and heads (contract 3.5, 3.6)."""
+"""Tests the conversion between HTTP/2 header blocks and heads."""
 
 import pytest
 from ngh2 import NeverIndexedHeader
@@ -43,7 +43,7 @@ def outcome(fields: Fields, names: HeaderClassifier, done: bool) -> object:
     ],
 )
 def test_cached_headers_are_validated_as_strictly(fields: Fields, done: bool) -> None:
-    """3.6: cached headers are validated as strictly as new headers."""
+    """Cached headers are validated as strictly as new headers."""
     first = outcome(fields, headers.request_names(()), done)
     known = headers.request_names(())
     http2_fields.read_request(section(path=b"/"), True, known, HeadLimits())
@@ -51,7 +51,7 @@ def test_cached_headers_are_validated_as_strictly(fields: Fields, done: bool) ->
 
 
 def test_never_indexed_header_stays_never_indexed() -> None:
-    """3.5: a never-indexed header keeps its flag, even if it was also sent without it."""
+    """A never-indexed header keeps its flag, even if it was also sent without it."""
     plain = http2_fields.plain_fields([b"X-Key: abc", b"Connection: close", b"X-Key: abc"])
     assert plain == [(b"x-key", b"abc")] * 2
     assert not any(isinstance(field, NeverIndexedHeader) for field in plain)
@@ -63,7 +63,7 @@ def test_never_indexed_header_stays_never_indexed() -> None:
 @pytest.mark.parametrize("text", [b"a\r\nx: y", b"a\r\n b", b"a\nx: y", b"a\r", b"a\0"])
 @pytest.mark.parametrize("name", [b"accept", b"cookie", b"etag"])
 def test_line_breaks_in_values_are_rejected(name: bytes, text: bytes) -> None:
-    """3.6: a value never becomes two lines, and is never repaired like a folded line."""
+    """A value never becomes two lines, and is never repaired like a folded line."""
     with pytest.raises(MessageRefused) as refused:
         http2_fields.read_request(
             (*section(), (name, text)), True, headers.request_names(()), HeadLimits()
@@ -75,7 +75,7 @@ def test_line_breaks_in_values_are_rejected(name: bytes, text: bytes) -> None:
 
 
 def test_head_limit_applies_to_the_equivalent_http1_head() -> None:
-    """3.6: the size limit is exact."""
+    """The size limit is exact."""
     size = len(
         b"GET /a?b HTTP/1.1\r\nHost: shop.test\r\nuser-agent: test\r\naccept: */*\r\n"
         b"cookie: a=1; b=2"
@@ -89,7 +89,7 @@ def test_head_limit_applies_to_the_equivalent_http1_head() -> None:
 
 @pytest.mark.parametrize("names", [[], [b"cookie"], [b"x-key"], [b"cookie", b"x-key"]])
 def test_only_never_indexed_request_headers_are_marked(names: list[bytes]) -> None:
-    """3.5: one never-indexed cookie marks the joined Cookie header."""
+    """One never-indexed cookie marks the joined Cookie header."""
     fields = (*section(), *(NeverIndexedHeader(name, b"c=3") for name in names))
     request = http2_fields.read_request(fields, True, headers.request_names(()), HeadLimits())
     sent = http2_fields.plain_fields(request.lines)
@@ -99,5 +99,5 @@ def test_only_never_indexed_request_headers_are_marked(names: list[bytes]) -> No
 @pytest.mark.parametrize("name", [b"ETag", b"etag", b"ETAG", b"Set-Cookie", b"RateLimit"])
 @pytest.mark.parametrize("text", [b" a b", b"a b", b"  a b", b" \ta b\t", b" a b "])
 def test_values_are_sent_without_surrounding_whitespace(name: bytes, text: bytes) -> None:
-    """3.5: HTTP/2 forbids whitespace around a value (RFC 9113 8.2.1)."""
+    """HTTP/2 forbids whitespace around a value (RFC 9113 8.2.1)."""
     assert http2_fields.plain_fields([name + b":" + text]) == [(name.lower(), b"a b")]

@@ -15,7 +15,7 @@ def lines_of(fields: LimitHeaders) -> list[bytes]:
 
 @pytest.mark.parametrize(("used", "remaining"), [(1, b"599"), (600, b"0"), (601, b"0")])
 def test_window_headers(used: int, remaining: bytes) -> None:
-    """6.2: the headers stay valid when usage exceeds a lowered limit."""
+    """The headers stay valid when usage exceeds a lowered limit."""
     assert lines_of(LimitHeaders(LimitPolicy("app", 600, 120), used, 61)) == [
         b"X-RateLimit-Limit: 600",
         b"X-RateLimit-Remaining: " + remaining,
@@ -26,7 +26,7 @@ def test_window_headers(used: int, remaining: bytes) -> None:
 
 
 def test_budgets_join_the_window() -> None:
-    """14.19: each budget appears in the list headers, and some also have their own headers."""
+    """Each budget appears in the list headers, and some also have their own headers."""
     fields = LimitHeaders(LimitPolicy("app", 600, 60), 1, 60)
     fields.budgets = [LimitPolicy("own", 50, 60, b"X-Own"), LimitPolicy("all", 900, 60, b"")]
     fields.results = (7, 1_000_001, 0, 0)

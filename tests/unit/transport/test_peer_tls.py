@@ -38,7 +38,7 @@ def handshake(
 
 
 def test_peer_presents_its_identity_key() -> None:
-    """4.5: the certificate has the key that the directory pins for the peer."""
+    """The certificate has the key that the directory pins for the peer."""
     client, server = handshake(peer_server_context(_C1, "c1"), pinned_client_context())
     assert peer_public_key(client) == _C1.public_key
     assert client.version() == "TLSv1.3"
@@ -47,7 +47,7 @@ def test_peer_presents_its_identity_key() -> None:
 
 
 def test_older_versions_are_refused() -> None:
-    """4.5: peer connections require TLS 1.3."""
+    """Peer connections require TLS 1.3."""
     old = pinned_client_context()
     old.minimum_version = ssl.TLSVersion.TLSv1_2
     old.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -56,7 +56,7 @@ def test_older_versions_are_refused() -> None:
 
 
 def test_a_certificate_of_another_kind_of_key_proves_nothing(tmp_path: Path) -> None:
-    """4.5: an arbitrary certificate at a gateway's address does not authenticate the gateway."""
+    """An arbitrary certificate at a gateway's address does not authenticate the gateway."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "c1")])
     day = datetime.datetime(2025, 1, 1, tzinfo=datetime.UTC)

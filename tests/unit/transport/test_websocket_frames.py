@@ -31,7 +31,7 @@ FRAMES = st.lists(
 
 @given(FRAMES, st.data())
 def test_boundaries_are_found(frames: list[bytes], data: st.DataObject) -> None:
-    """11.1: the gateway's close frame is inserted only between frames."""
+    """The gateway's close frame is inserted only between frames."""
     stream = b"".join(frames)
     ends = {0}
     for encoded in frames:
@@ -47,7 +47,7 @@ def test_boundaries_are_found(frames: list[bytes], data: st.DataObject) -> None:
 
 @given(FRAMES, st.integers(0, 70_000), st.data())
 def test_current_frame_is_completed(frames: list[bytes], size: int, data: st.DataObject) -> None:
-    """11.1: the app's data is cut off at the end of the current frame."""
+    """The app's data is cut off at the end of the current frame."""
     last = frame(2, size)
     stream = b"".join([*frames, last])
     start = data.draw(st.integers(len(stream) - len(last) + 1, len(stream)))
@@ -58,7 +58,7 @@ def test_current_frame_is_completed(frames: list[bytes], size: int, data: st.Dat
 
 
 def test_app_close_frame_is_detected() -> None:
-    """11.1: the gateway adds no close frame if the app has already sent one."""
+    """The gateway adds no close frame if the app has already sent one."""
     tracker = FrameTracker()
     tracker.feed(frame(1, 10) + GOING_AWAY[:1])
     assert not tracker.closing
@@ -68,6 +68,6 @@ def test_app_close_frame_is_detected() -> None:
 
 
 def test_gateway_sends_a_going_away_close_frame() -> None:
-    """11.1: the status is 1001, going away (RFC 6455 7.4.1)."""
+    """The status is 1001, going away (RFC 6455 7.4.1)."""
     assert GOING_AWAY[0] & 0x0F == 8
     assert int.from_bytes(GOING_AWAY[2:], "big") == 1001

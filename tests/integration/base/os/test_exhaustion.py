@@ -22,18 +22,18 @@ from tests.support.reported_errors import problem_lines
     ],
 )
 def test_the_exhausted_resource_is_named(error: int, text: str) -> None:
-    """11.3: the log says which resource ran out and how to raise the limit."""
+    """The log says which resource ran out and how to raise the limit."""
     assert text in exhausted(OSError(error, "x"), "127.0.0.1")
 
 
 @pytest.mark.parametrize("error", [errno.ECONNREFUSED, errno.ETIMEDOUT, errno.EHOSTUNREACH, None])
 def test_remote_errors_are_not_treated_as_exhaustion(error: int | None) -> None:
-    """3.7: a host that refuses a connection is suspect."""
+    """A host that refuses a connection is suspect."""
     assert exhausted(OSError(error, "x"), "127.0.0.1") == ""
 
 
 def test_readyz_reports_exhaustion_while_it_lasts() -> None:
-    """11.3: the degraded state is reported only until it clears."""
+    """The degraded state is reported only until it clears."""
     counters = Counters()
     assert list(exhaustion_findings(counters)) == []
     counters.sockets_exhausted = 2

@@ -19,7 +19,7 @@ print(sys.getallocatedblocks() / before)
 
 
 def test_hosts_that_keep_changing_leak_no_memory() -> None:
-    """1.8: garbage that is frozen along with the host table is eventually collected."""
+    """Garbage that is frozen along with the host table is eventually collected."""
     assert float(subprocess.check_output([sys.executable, "-c", PROGRAM])) < 4
 
 
@@ -41,6 +41,6 @@ for now in (100.0, 101.0, 110.0):
 
 
 def test_garbage_is_collected_while_memory_is_short() -> None:
-    """3.11: the first collection is immediate; later ones are rare because they block requests."""
+    """The first collection is immediate; later ones are rare because they block requests."""
     freed = subprocess.check_output([sys.executable, "-c", RECLAIM_PROGRAM]).split()
     assert freed == [b"True", b"False", b"True"]

@@ -16,14 +16,14 @@ from smartgw.features.gateways.records import Ports
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0", "127.0.0.2"])
 def test_a_port_in_use_at_any_address_is_not_chosen(address: str) -> None:
-    """12.1: a free port is chosen if the preferred one is in use, even on a wildcard address."""
+    """A free port is chosen if the preferred one is in use, even on a wildcard address."""
     with socket.create_server((address, 0)) as occupied:
         preferred_port = occupied.getsockname()[1]
         assert PortAllocator().choose(preferred_port) != preferred_port
 
 
 def test_a_port_is_chosen_once() -> None:
-    """12.1: the preferred port is used if it is free, and no port is chosen twice."""
+    """The preferred port is used if it is free, and no port is chosen twice."""
     ports = PortAllocator()
     first = ports.choose()
     assert PortAllocator().choose(first) == first
@@ -34,7 +34,7 @@ def test_a_port_is_chosen_once() -> None:
 def test_the_ports_follow_the_option_and_avoid_a_real_machine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """12.1: the demo competes neither with a demo on another `--port` nor with `init`."""
+    """The demo competes neither with a demo on another `--port` nor with `init`."""
     monkeypatch.setattr("smartgw.cli.demo.ports.is_free", lambda port: True)
     moved = Layout.plan(tmp_path, clusters=2, port=21_080)
     assert [machine.ports["https"] for machine in moved.machines] == [21_480, 21_481]
@@ -43,7 +43,7 @@ def test_the_ports_follow_the_option_and_avoid_a_real_machine(
 
 
 def test_only_an_intact_installation_with_the_same_options_is_reused(tmp_path: Path) -> None:
-    """12.1, 15.13: otherwise the demo starts over, and keeps only the user's plugins."""
+    """Otherwise the demo starts over, and keeps only the user's plugins."""
     with locked_folder(tmp_path) as folder:
         layout = Layout.plan(folder, clusters=1, port=0)
         (machine,) = layout.machines
@@ -64,7 +64,7 @@ def test_only_an_intact_installation_with_the_same_options_is_reused(tmp_path: P
 
 
 def test_a_directory_with_other_files_is_left_alone(tmp_path: Path) -> None:
-    """12.1: `--dir` may name a real machine by mistake."""
+    """`--dir` may name a real machine by mistake."""
     (tmp_path / "smartgw.toml").touch()
     with pytest.raises(CommandError, match="do not belong to a demo"), locked_folder(tmp_path):
         pass
@@ -72,7 +72,7 @@ def test_a_directory_with_other_files_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_a_counter_is_scoped_to_its_cluster_and_app(tmp_path: Path) -> None:
-    """12.3: the hosts of a cluster share one count."""
+    """The hosts of a cluster share one count."""
     counter, other = Counter(tmp_path, "east"), Counter(tmp_path, "east")
     assert counter.read("shop") == 0
     assert [counter.add("shop"), other.add("shop"), counter.add("shop")] == [1, 2, 3]

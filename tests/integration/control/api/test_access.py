@@ -97,7 +97,7 @@ async def call(
 
 @pytest.mark.extended
 async def test_all_non_service_callers_get_the_same_401(listener: ApiListener) -> None:
-    """10.1: the status and body are identical, even for signed-in sessions."""
+    """The status and body are identical, even for signed-in sessions."""
     responses, forged = set(), issuing.forged_credentials()
     async with ClientSession() as session:
         for operation in control_operations(listener):
@@ -118,7 +118,7 @@ async def test_all_non_service_callers_get_the_same_401(listener: ApiListener) -
 
 
 async def test_every_401_is_delayed(listener: ApiListener, monkeypatch: pytest.MonkeyPatch) -> None:
-    """10.1: no check rejects early, so the timing does not reveal which one failed."""
+    """No check rejects early, so the timing does not reveal which one failed."""
     monkeypatch.setattr("smartgw.control.api.operations._REJECTION_DELAY_SECONDS", 0.05)
     operation = next(iter(control_operations(listener)))
     async with ClientSession() as session:
@@ -130,7 +130,7 @@ async def test_every_401_is_delayed(listener: ApiListener, monkeypatch: pytest.M
 
 
 async def test_the_request_id_of_a_401_is_only_in_the_header(listener: ApiListener) -> None:
-    """10.1: the body does not contain the request ID."""
+    """The body does not contain the request ID."""
     async with ClientSession() as session:
         operation = next(control_operations(listener))
         header_values = {"X-Request-Id": "mine"}
@@ -142,7 +142,7 @@ async def test_the_request_id_of_a_401_is_only_in_the_header(listener: ApiListen
 
 
 async def test_services_are_authorized(listener: ApiListener) -> None:
-    """10.1: a service can call every route, which proves that the 401s are due to credentials."""
+    """A service can call every route, which proves that the 401s are due to credentials."""
     async with ClientSession() as session:
         for operation in control_operations(listener):
             field = f"Bearer {issuing.token()}"
@@ -154,7 +154,7 @@ async def test_services_are_authorized(listener: ApiListener) -> None:
 
 
 async def test_authentication_precedes_request_validation(listener: ApiListener) -> None:
-    """10.1: an unauthenticated client gets the same 401 for an invalid body, path or method."""
+    """An unauthenticated client gets the same 401 for an invalid body, path or method."""
     async with ClientSession() as session:
         for path, method, body in (
             ("/api/v3/apps/%FF", "GET", None),
@@ -176,7 +176,7 @@ async def test_authentication_precedes_request_validation(listener: ApiListener)
 
 
 async def test_an_unknown_method_does_not_bypass_authentication(listener: ApiListener) -> None:
-    """10.1: every non-service caller gets the same 401, whatever the method."""
+    """Every non-service caller gets the same 401, whatever the method."""
     host, port = listener.address.removeprefix("http://").split(":")
 
     async def send_request(path: str, method: str, *header_values: str) -> tuple[int, bytes, bytes]:
@@ -213,7 +213,7 @@ async def test_an_unknown_method_does_not_bypass_authentication(listener: ApiLis
 
 
 async def test_public_routes_need_no_credentials(listener: ApiListener) -> None:
-    """10.1: health and discovery are public, whatever credentials are sent."""
+    """Health and discovery are public, whatever credentials are sent."""
     async with ClientSession() as session:
         for path in ("/healthz", "/api/v3/openapi.json"):
             for header_values in issuing.forged_credentials().values():
@@ -223,7 +223,7 @@ async def test_public_routes_need_no_credentials(listener: ApiListener) -> None:
 
 
 async def test_services_are_recognized_on_public_routes() -> None:
-    """6.2: the service rate limit also applies to public routes and unknown paths.
+    """The service rate limit also applies to public routes and unknown paths.
 
     Invalid credentials on those routes are not rejected, counted as rejected or delayed.
     """
@@ -259,7 +259,7 @@ async def test_services_are_recognized_on_public_routes() -> None:
 
 
 async def test_control_can_be_kept_off_the_public_listener() -> None:
-    """10.2: when control is disabled on the public listener, its paths do not exist there."""
+    """When control is disabled on the public listener, its paths do not exist there."""
     api, credentials = make_fake_api(FakeGateway(), issuing.auth())
     credentials.start()
     async with serving(api.public(control=False)) as address, ClientSession() as session:
@@ -274,7 +274,7 @@ async def test_control_can_be_kept_off_the_public_listener() -> None:
 
 
 async def test_the_operator_token_is_valid_only_on_the_internal_listener(tmp_path: Path) -> None:
-    """10.1: the operator token grants no access on the public listener."""
+    """The operator token grants no access on the public listener."""
     api, credentials = make_fake_api(FakeGateway())
     credentials.operator.write([tmp_path], "127.0.0.1:9080")
     header = {"Authorization": f"Bearer {credentials.operator._token}"}
@@ -287,7 +287,7 @@ async def test_the_operator_token_is_valid_only_on_the_internal_listener(tmp_pat
 
 
 async def test_each_service_has_its_own_rate_limit() -> None:
-    """6.2, 10.3: a limited service gets 429 with a retry time, and others are unaffected."""
+    """A limited service gets 429 with a retry time, and others are unaffected."""
     gateway = FakeGateway()
     gateway.rate_limits = gateway.rate_limits.model_copy(update={"service_requests": 3})
     api, credentials = make_fake_api(gateway, issuing.auth())

@@ -92,14 +92,14 @@ async def connect() -> AsyncIterator[Connect]:
     ids=["silent", "half a head", "half a second head", "no body", "half a body"],
 )
 async def test_a_stalled_request_times_out(connect: Connect, address: str, sent: bytes) -> None:
-    """3.11: both the request head and each part of the body have a timeout."""
+    """Both the request head and each part of the body have a timeout."""
     client = await connect(address)
     client.writer.write(sent)
     assert await client.closed()
 
 
 async def test_an_idle_connection_is_closed(connect: Connect, address: str) -> None:
-    """3.11: keep-alive connections have an idle timeout."""
+    """Keep-alive connections have an idle timeout."""
     client = await connect(address)
     client.writer.write(GET)
     assert b" 200 " in await client.answer()
@@ -109,7 +109,7 @@ async def test_an_idle_connection_is_closed(connect: Connect, address: str) -> N
 async def test_a_slow_head_times_out_but_a_slow_body_does_not(
     connect: Connect, address: str
 ) -> None:
-    """3.11: the head timeout covers the entire head, while body progress resets the timer."""
+    """The head timeout covers the entire head, while body progress resets the timer."""
     client, slow = await connect(address), await connect(address)
     slow.writer.write(POST)
     for _ in range(8):
@@ -121,7 +121,7 @@ async def test_a_slow_head_times_out_but_a_slow_body_does_not(
 
 
 async def test_a_client_that_never_reads_times_out() -> None:
-    """3.11: a response that makes no progress is aborted."""
+    """A response that makes no progress is aborted."""
     with socket.create_server(("127.0.0.1", 0)) as sock, socket.socket() as client:
         runner = await serve_on(_application(), sock, SHORT_TIMEOUTS, 100)
         try:
@@ -136,7 +136,7 @@ async def test_a_client_that_never_reads_times_out() -> None:
 
 
 async def test_the_connection_limit_closes_the_longest_idle_connections(connect: Connect) -> None:
-    """3.11: connections are bounded, and an active client is still served."""
+    """Connections are bounded, and an active client is still served."""
     async with serving(_application(), max_connections=8) as address:
         idle_clients = [await connect(address) for _ in range(40)]
         for _ in range(3):
@@ -148,7 +148,7 @@ async def test_the_connection_limit_closes_the_longest_idle_connections(connect:
 
 
 def test_the_longest_idle_connection_is_evicted() -> None:
-    """3.11: connections from the same address are evicted first, and busy ones never are."""
+    """Connections from the same address are evicted first, and busy ones never are."""
     table: ConnectionTable[int] = ConnectionTable(8)
     for connection in range(6):
         assert table.add(connection, "192.0.2.1") == (True, None)

@@ -96,7 +96,7 @@ async def call(tmp_path: Path) -> AsyncIterator[Caller]:
 
 
 async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> None:
-    """10.1: an app's state, CORS settings and limits are returned in canonical form."""
+    """An app's state, CORS settings and limits are returned in canonical form."""
     created = await call("PUT", "/api/v3/apps/shop", FULL_APP)
     assert created.status == 201
     assert created.body.pop("updated_at").startswith("20")
@@ -141,7 +141,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
 
 
 async def test_a_put_that_changes_nothing_writes_nothing(call: Caller) -> None:
-    """10.3: PUT is idempotent. A repeated request gets the same response and stores nothing."""
+    """PUT is idempotent. A repeated request gets the same response and stores nothing."""
     first = await call("PUT", "/api/v3/apps/shop", FULL_APP)
     repeated = await call("PUT", "/api/v3/apps/shop", FULL_APP)
     assert (repeated.status, repeated.body) == (200, first.body)
@@ -191,7 +191,7 @@ async def test_invalid_app_ids_are_rejected(call: Caller, path: str) -> None:
 async def test_malformed_percent_encoding_is_rejected(
     call: Caller, path: str, parameter: str
 ) -> None:
-    """10.3: a stray % or invalid UTF-8 gets 400 instead of aliasing another value."""
+    """A stray % or invalid UTF-8 gets 400 instead of aliasing another value."""
     host, port = call.address.removeprefix("http://").split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(
@@ -240,7 +240,7 @@ async def test_malformed_percent_encoding_is_rejected(
 async def test_a_validation_error_points_to_the_field(
     call: Caller, body: Any, pointer: str, expected_message: str
 ) -> None:
-    """10.3: errors share one format, with a pointer to the invalid field."""
+    """Errors share one format, with a pointer to the invalid field."""
     response = await call("PUT", "/api/v3/apps/shop", body)
     assert (response.status, response.error["reason"]) == (400, "bad_body")
     assert response.error["pointer"] == pointer
@@ -249,7 +249,7 @@ async def test_a_validation_error_points_to_the_field(
 
 
 async def test_all_validation_errors_are_reported_together(call: Caller) -> None:
-    """10.3: the response lists every invalid field."""
+    """The response lists every invalid field."""
     response = await call("PUT", "/api/v3/apps/shop", {"state": 1, "limit": -1, "x": 1})
     pointers = [error["pointer"] for error in response.error["errors"]]
     assert pointers == ["/state", "/limit", "/x"]
@@ -292,13 +292,13 @@ async def test_all_validation_errors_are_reported_together(call: Caller) -> None
     ],
 )
 async def test_only_strict_json_is_accepted(call: Caller, data: bytes) -> None:
-    """10.3: JSON that two parsers could interpret differently is rejected."""
+    """JSON that two parsers could interpret differently is rejected."""
     response = await call("PUT", "/api/v3/apps/shop", data=data)
     assert (response.status, response.error["reason"]) == (400, "bad_body")
 
 
 async def test_body_size_and_content_type_are_enforced(call: Caller) -> None:
-    """10.3: an oversized body gets 413, and a non-JSON body gets 415."""
+    """An oversized body gets 413, and a non-JSON body gets 415."""
     large = b'{"labels": {"a": "%s"}}' % (b"x" * 66_000)
     assert (await call("PUT", "/api/v3/apps/shop", data=large)).status == 413
     for kind in ("text/plain", "application/merge-patch+json", "application/json; charset=latin1"):
@@ -309,7 +309,7 @@ async def test_body_size_and_content_type_are_enforced(call: Caller) -> None:
 
 
 async def test_a_name_belongs_to_one_app(call: Caller) -> None:
-    """3.3, 7.3: claiming another app's label or hostname gets 409, which names that app."""
+    """Claiming another app's label or hostname gets 409, which names that app."""
     await call("PUT", "/api/v3/apps/one", {"label": "shop", "hostnames": ["www.shop.example"]})
     response = await call("PUT", "/api/v3/apps/shop", {})
     assert (response.status, response.error["reason"]) == (409, "name_taken")
@@ -328,7 +328,7 @@ async def test_a_name_belongs_to_one_app(call: Caller) -> None:
 
 
 async def test_if_match_prevents_lost_updates(call: Caller) -> None:
-    """10.3: a write with a stale ETag gets 412 and changes nothing."""
+    """A write with a stale ETag gets 412 and changes nothing."""
     first = (await call("PUT", "/api/v3/apps/shop", {"limit": 1})).headers["ETag"]
     second = (await call("PUT", "/api/v3/apps/shop", {"limit": 2}, If_Match=first)).headers["ETag"]
     assert first != second
@@ -342,13 +342,13 @@ async def test_if_match_prevents_lost_updates(call: Caller) -> None:
 
 
 async def test_if_none_match_creates_but_never_replaces(call: Caller) -> None:
-    """10.3: If-None-Match: * registers and never replaces."""
+    """If-None-Match: * registers and never replaces."""
     assert (await call("PUT", "/api/v3/apps/shop", {}, If_None_Match="*")).status == 201
     assert (await call("PUT", "/api/v3/apps/shop", {}, If_None_Match="*")).status == 412
 
 
 async def test_a_conditional_read_returns_304(call: Caller) -> None:
-    """10.3: If-None-Match on a read: 304 with the ETag, unless a status may have changed."""
+    """If-None-Match on a read: 304 with the ETag, unless a status may have changed."""
     await call("PUT", "/api/v3/apps/shop", {})
     assert (await call("GET", "/api/v3/apps/shop", If_None_Match="*")).status == 200
     path = "/api/v3/apps/shop/rules"
@@ -361,14 +361,14 @@ async def test_a_conditional_read_returns_304(call: Caller) -> None:
 
 @pytest.mark.parametrize("condition", ["5", '"5', "W/5", '"a" "b"', 'w/"5"', '"\\u00e4"x'])
 async def test_a_malformed_precondition_is_rejected(call: Caller, condition: str) -> None:
-    """10.3: a malformed precondition gets 400 instead of being ignored."""
+    """A malformed precondition gets 400 instead of being ignored."""
     await call("PUT", "/api/v3/apps/shop", {})
     response = await call("PUT", "/api/v3/apps/shop", {"limit": 1}, If_Match=condition)
     assert (response.status, response.error["parameter"]) == (400, "If-Match")
 
 
 async def test_concurrent_writes_are_atomic(call: Caller) -> None:
-    """10.3: each of many concurrent changes is applied in full, or refused with 409 or 412."""
+    """Each of many concurrent changes is applied in full, or refused with 409 or 412."""
     tag = (await call("PUT", "/api/v3/apps/shop", {})).headers["ETag"]
     responses = await asyncio.gather(
         *(call("PUT", "/api/v3/apps/shop", {"limit": n}, If_Match=tag) for n in range(1, 40))
@@ -391,7 +391,7 @@ async def test_concurrent_writes_are_atomic(call: Caller) -> None:
 
 
 async def test_reads_work_and_writes_fail_while_nats_is_down(call: Caller) -> None:
-    """10.1, 11.2: writes get 503 with an explanation, and reads report their staleness."""
+    """Writes get 503 with an explanation, and reads report their staleness."""
     await call("PUT", "/api/v3/apps/shop", {})
     call.store.unavailable = True
     call.store.age = 42.7
@@ -415,7 +415,7 @@ async def test_reads_work_and_writes_fail_while_nats_is_down(call: Caller) -> No
 
 
 async def test_a_write_whose_acknowledgment_was_lost(call: Caller) -> None:
-    """10.3: the error says that the change may have been stored and is safe to retry."""
+    """The error says that the change may have been stored and is safe to retry."""
 
     async def write_without_ack(record: Record, expect: int | None = None) -> Any:
         raise StateUnavailable("the answer was lost", sent=True)
@@ -429,7 +429,7 @@ async def test_a_write_whose_acknowledgment_was_lost(call: Caller) -> None:
 
 
 async def test_a_persistent_conflict_is_reported(call: Caller) -> None:
-    """10.3: a write that keeps conflicting fails and stores nothing."""
+    """A write that keeps conflicting fails and stores nothing."""
 
     async def write_with_conflict(record: Record, expect: int | None = None) -> Any:
         raise Conflict(7)
@@ -443,7 +443,7 @@ async def test_a_persistent_conflict_is_reported(call: Caller) -> None:
 
 
 async def test_lists_are_paginated(call: Caller) -> None:
-    """10.3: lists are paginated by ID and can be filtered by state."""
+    """Lists are paginated by ID and can be filtered by state."""
     for number in range(25):
         state = "retired" if number % 5 == 0 else "active"
         await call("PUT", f"/api/v3/apps/app-{number:02d}", {"state": state})
@@ -468,7 +468,7 @@ async def test_lists_are_paginated(call: Caller) -> None:
     ],
 )
 async def test_parameters_are_strict(call: Caller, query: str, parameter: str) -> None:
-    """10.3: an unknown or malformed parameter gets a 400 that names it."""
+    """An unknown or malformed parameter gets a 400 that names it."""
     response = await call("GET", f"/api/v3/apps?{query}")
     assert (response.status, response.error["reason"]) == (400, "bad_parameter")
     assert response.error["parameter"] == parameter
@@ -478,7 +478,7 @@ async def test_parameters_are_strict(call: Caller, query: str, parameter: str) -
 
 
 async def test_an_enrollment_is_created_read_listed_and_deleted(call: Caller) -> None:
-    """1.4, 10.1: the API controls which hosts may serve which apps."""
+    """The API controls which hosts may serve which apps."""
     path = "/api/v3/enrollments/east/shop-1"
     body = {"key": KEY, "apps": ["shop", "shop-*"], "expires": "2027-01-31T13:00:00+01:00"}
     created = await call("PUT", path, body)
@@ -510,7 +510,7 @@ async def test_an_enrollment_is_created_read_listed_and_deleted(call: Caller) ->
     ],
 )
 async def test_invalid_enrollments_are_rejected(call: Caller, body: Any, pointer: str) -> None:
-    """1.4, 2.4: small-order keys and other errors are rejected with a pointer to the field."""
+    """Small-order keys and other errors are rejected with a pointer to the field."""
     response = await call("PUT", "/api/v3/enrollments/east/shop-1", body)
     assert (response.status, response.error["pointer"]) == (400, pointer)
 
@@ -526,7 +526,7 @@ async def test_ids_are_checked_before_use(call: Caller, path: str) -> None:
 
 
 async def test_each_change_writes_one_audit_line(call: Caller) -> None:
-    """10.1: an entry has the caller, the action, and the record before and after."""
+    """An entry has the caller, the action, and the record before and after."""
     await call("PUT", "/api/v3/apps/shop", {"limit": 1}, X_Request_Id="r1")
     await call("PUT", "/api/v3/apps/shop", {"limit": 2})
     await call("PUT", "/api/v3/apps/shop", {"limit": 2})
@@ -544,7 +544,7 @@ async def test_each_change_writes_one_audit_line(call: Caller) -> None:
 
 
 async def test_an_unwritable_audit_log_does_not_block_changes(tmp_path: Path) -> None:
-    """10.1: the lost entry is counted, and the change still applies."""
+    """The lost entry is counted, and the change still applies."""
     audit = Audit(str(tmp_path / "none" / "audit"), "g1", "east")
     await audit.record(
         Mock(service=Operator.caller, request_id="r"), "app.create", {"app_id": "a"}, None, {}
@@ -554,7 +554,7 @@ async def test_an_unwritable_audit_log_does_not_block_changes(tmp_path: Path) ->
 
 
 async def test_a_line_of_the_audit_log_is_bounded(tmp_path: Path) -> None:
-    """10.1: an oversized record is logged without its content."""
+    """An oversized record is logged without its content."""
     audit = Audit(str(tmp_path / "audit"), "g1", "east")
     await audit.record(
         Mock(service=Operator.caller, request_id="r"),
@@ -581,7 +581,7 @@ RULES = {
 
 
 async def test_rules_are_replaced_as_a_whole(call: Caller) -> None:
-    """15.1, 15.8: a document is returned as written, and shadowed routes are reported."""
+    """A document is returned as written, and shadowed routes are reported."""
     path = "/api/v3/apps/shop/rules"
     assert (await call("PUT", path, RULES)).error["reason"] == "unknown_app"
     await call("PUT", "/api/v3/apps/shop", {"tenant": "t1"})
@@ -605,7 +605,7 @@ async def test_rules_are_replaced_as_a_whole(call: Caller) -> None:
 
 
 async def test_likely_mistakes_produce_warnings(call: Caller) -> None:
-    """15.8: likely mistakes in rules, such as another router's syntax, produce warnings."""
+    """Likely mistakes in rules, such as another router's syntax, produce warnings."""
     await call("PUT", "/api/v3/apps/shop", {})
     plugins = [{"python": {"file": "guard.py"}}]
     rules = {"routes": [{"name": "item", "match": [{"path": "/a/:id"}]}], "plugins": plugins}
@@ -617,7 +617,7 @@ async def test_likely_mistakes_produce_warnings(call: Caller) -> None:
 
 
 async def test_all_errors_in_rules_are_reported(call: Caller) -> None:
-    """15.8: every error in the rules is reported with a JSON pointer."""
+    """Every error in the rules is reported with a JSON pointer."""
     routes = [{"name": "A b", "match": [{"path": "/a*"}]}, {"plugins": [{"cors": {}}]}]
     await call("PUT", "/api/v3/apps/shop", {})
     rejected = await call("PUT", "/api/v3/apps/shop/rules", {"routes": routes})
@@ -629,7 +629,7 @@ async def test_all_errors_in_rules_are_reported(call: Caller) -> None:
 
 
 async def test_rules_may_be_toml(call: Caller) -> None:
-    """15.1: TOML and JSON are equivalent, except that TOML has no null."""
+    """TOML and JSON are equivalent, except that TOML has no null."""
     await call("PUT", "/api/v3/apps/shop", {})
     toml = b'[[routes]]\nname = "a"\nmatch = [{ headers = { x = false } }]\n'
     path, kind = "/api/v3/apps/shop/rules", {"Content_Type": "application/toml"}
@@ -645,7 +645,7 @@ async def test_rules_may_be_toml(call: Caller) -> None:
     ids=["nan", "inf", "nested", "large", "dotted"],
 )
 async def test_toml_that_no_gateway_could_read_is_refused(call: Caller, value: str) -> None:
-    """15.1: TOML is rejected if it has non-JSON values, is too large or is slow to parse."""
+    """TOML is rejected if it has non-JSON values, is too large or is slow to parse."""
     await call("PUT", "/api/v3/apps/shop", {})
     text = f"plugins = [{{python = {{file = 'a.py', settings = {{a = {value}}}}}}}]".encode()
     kind = {"Content_Type": "application/toml"}
@@ -654,7 +654,7 @@ async def test_toml_that_no_gateway_could_read_is_refused(call: Caller, value: s
 
 
 async def test_large_rules_are_stored_in_parts(call: Caller) -> None:
-    """15.1: 256 KiB of rules apply atomically, and the previous parts are deleted."""
+    """256 KiB of rules apply atomically, and the previous parts are deleted."""
     await call("PUT", "/api/v3/apps/shop", {})
     memory_store = call.store
     for size in (3_000, 4_000, 1):
@@ -671,7 +671,7 @@ async def test_large_rules_are_stored_in_parts(call: Caller) -> None:
 
 
 async def test_a_refused_deletion_deletes_nothing(call: Caller) -> None:
-    """15.1: an app that is not deleted keeps its rules, which may protect it."""
+    """An app that is not deleted keeps its rules, which may protect it."""
     await call("PUT", "/api/v3/apps/shop", {})
     await call("PUT", "/api/v3/apps/shop/rules", {"literal_paths": True})
     assert (await call("DELETE", "/api/v3/apps/shop", If_Match='"x"')).status == 412
@@ -679,7 +679,7 @@ async def test_a_refused_deletion_deletes_nothing(call: Caller) -> None:
 
 
 async def test_the_platform_has_plugins_for_all_apps(call: Caller) -> None:
-    """15.13: platform plugins are one list, separate from each app's rules."""
+    """Platform plugins are one list, separate from each app's rules."""
     plugins = {"plugins": [{"headers": {"response": {"set": {"X-Frame-Options": "DENY"}}}}]}
     assert (await call("PUT", "/api/v3/plugins", {"routes": []})).status == 400
     assert (await call("PUT", "/api/v3/plugins", plugins)).status == 201

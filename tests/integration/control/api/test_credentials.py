@@ -39,7 +39,7 @@ async def eventually(condition: Callable[[], object]) -> None:
 
 @pytest.mark.parametrize("kind", issuing.forged_credentials())
 async def test_only_service_credentials_are_accepted(kind: str) -> None:
-    """10.1: control takes service credentials only, sessions are refused too."""
+    """Control takes service credentials only, sessions are refused too."""
     async with credentials(issuing.auth()) as verifier:
         assert await verifier.service(issuing.forged_credentials()[kind], internal=True) is None
         assert sum(verifier.refused.values()) == 1
@@ -49,7 +49,7 @@ async def test_only_service_credentials_are_accepted(kind: str) -> None:
 
 
 async def test_a_session_is_known_where_sessions_may_call() -> None:
-    """10.2: sessions and services are tokens of the configured issuers."""
+    """Sessions and services are tokens of the configured issuers."""
     async with credentials(issuing.auth()) as verifier:
         caller = await verifier.caller([f"Bearer {issuing.token('session', sid='s1')}"])
         assert caller is not None
@@ -58,7 +58,7 @@ async def test_a_session_is_known_where_sessions_may_call() -> None:
 
 
 async def test_tokens_are_never_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """10.2: a rejection is counted and logged by reason, without any part of the token."""
+    """A rejection is counted and logged by reason, without any part of the token."""
     caplog.set_level(logging.DEBUG)
     async with credentials(issuing.auth()) as verifier:
         for fields in issuing.forged_credentials().values():
@@ -72,7 +72,7 @@ async def test_tokens_are_never_logged(caplog: pytest.LogCaptureFixture) -> None
 async def test_missing_credentials_are_not_reported_as_malformed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """10.2: missing credentials have their own reason and are not logged as a warning."""
+    """Missing credentials have their own reason and are not logged as a warning."""
     caplog.set_level(logging.INFO, "smartgw.control.api.authentication")
     async with credentials(issuing.auth()) as verifier:
         for internal in (True, False):
@@ -87,7 +87,7 @@ async def test_missing_credentials_are_not_reported_as_malformed(
 
 
 async def test_without_issuers_only_the_operator_is_accepted() -> None:
-    """10.1: the API is closed by default, so every token is rejected without issuers."""
+    """The API is closed by default, so every token is rejected without issuers."""
     async with credentials(AuthConfig()) as verifier:
         assert await verifier.service([f"Bearer {issuing.token()}"], internal=True) is None
         assert verifier.refused[Refusal.UNKNOWN_ISSUER] == 1
@@ -97,7 +97,7 @@ async def test_without_issuers_only_the_operator_is_accepted() -> None:
 
 
 async def test_the_token_file_authenticates_the_operator(tmp_path: Path) -> None:
-    """10.1: the local operator token is valid only on the internal listener."""
+    """The local operator token is valid only on the internal listener."""
     async with credentials(AuthConfig()) as verifier:
         verifier.operator.write([tmp_path / "state"], "127.0.0.1:9080")
         path = verifier.operator.path
@@ -116,7 +116,7 @@ async def test_the_token_file_authenticates_the_operator(tmp_path: Path) -> None
 
 
 def test_the_next_generations_token_file_is_preserved(tmp_path: Path) -> None:
-    """11.1: an exiting generation does not delete the file that its successor wrote."""
+    """An exiting generation does not delete the file that its successor wrote."""
     old, new = Operator(), Operator()
     old.write([tmp_path], "127.0.0.1:9080")
     new.write([tmp_path], "127.0.0.1:9080")
@@ -129,7 +129,7 @@ def test_the_next_generations_token_file_is_preserved(tmp_path: Path) -> None:
 def test_an_unwritable_directory_is_skipped(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """10.1: a full or read-only disk moves the token file elsewhere without failing startup."""
+    """A full or read-only disk moves the token file elsewhere without failing startup."""
     (tmp_path / "file").touch()
     operator = Operator()
     folders = [tmp_path / "file", tmp_path / "none" / "none", tmp_path]
@@ -142,7 +142,7 @@ def test_an_unwritable_directory_is_skipped(
 
 
 async def test_changed_keys_replace_the_previous_ones() -> None:
-    """10.2: keys rotate without a restart."""
+    """Keys rotate without a restart."""
     field = [f"Bearer {issuing.token(kid='k2')}"]
     async with credentials(issuing.auth()) as verifier:
         assert await verifier.service(field, internal=False) is None
@@ -180,7 +180,7 @@ def auth_with_jwks_url(url: str) -> AuthConfig:
 
 
 async def test_an_unknown_key_triggers_a_rate_limited_fetch() -> None:
-    """10.2: a rotated key works on first use, but clients cannot force constant fetches."""
+    """A rotated key works on first use, but clients cannot force constant fetches."""
     endpoint = Endpoint()
     async with endpoint.serving() as url, credentials(auth_with_jwks_url(url)) as verifier:
         await eventually(lambda: endpoint.request_count)
@@ -215,7 +215,7 @@ async def test_an_unknown_key_triggers_a_rate_limited_fetch() -> None:
 async def test_a_bad_jwks_response_keeps_the_previous_keys(
     status: int, body: bytes, expected_error: str
 ) -> None:
-    """10.2: redirects are not followed, and the response size is bounded."""
+    """Redirects are not followed, and the response size is bounded."""
     endpoint = Endpoint()
     async with endpoint.serving() as url:
         source = IssuerKeys(issuing.NAME, None, url)
@@ -243,7 +243,7 @@ async def test_a_bad_jwks_response_keeps_the_previous_keys(
 async def test_the_jwks_url_is_discovered_from_the_issuer(
     changes: dict[str, str], expected_error: str
 ) -> None:
-    """14.7: the discovery document must name the same issuer, and keys require HTTPS."""
+    """The discovery document must name the same issuer, and keys require HTTPS."""
 
     async def describe(request: web.Request) -> web.Response:
         jwks = f"http://{request.host}/jwks"
@@ -266,7 +266,7 @@ async def test_the_jwks_url_is_discovered_from_the_issuer(
 
 
 async def test_an_unreachable_jwks_url_is_reported() -> None:
-    """10.2: an unavailable issuer is reported and blocks nothing."""
+    """An unavailable issuer is reported and blocks nothing."""
     source = IssuerKeys(issuing.NAME, None, "http://127.0.0.1:1/jwks")
     assert await source.renew()
     assert "cannot be fetched" in source.error
@@ -274,7 +274,7 @@ async def test_an_unreachable_jwks_url_is_reported() -> None:
 
 
 async def test_a_reload_applies_new_issuers() -> None:
-    """11.1: issuers can change at run time, and unchanged issuers keep their keys."""
+    """Issuers can change at run time, and unchanged issuers keep their keys."""
     field = [f"Bearer {issuing.token()}"]
     auth = issuing.auth()
     async with credentials(auth) as verifier:

@@ -1,4 +1,4 @@
-"""11.1: tests for keep-alive API connections when the next generation takes over."""
+"""Tests for keep-alive API connections when the next generation takes over."""
 
 import asyncio
 import socket
@@ -17,7 +17,7 @@ REQUEST = b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n"
 async def test_a_keep_alive_connection_closes_gracefully(
     monkeypatch: pytest.MonkeyPatch, sends_request: bool
 ) -> None:
-    """11.1: one final request is served, and a connection that stays idle is closed."""
+    """One final request is served, and a connection that stays idle is closed."""
     monkeypatch.setattr(server, "_DRAIN_SECONDS", WAIT_TIMEOUT if sends_request else 0)
     with socket.create_server(("127.0.0.1", 0)) as sock:
         runner = await server.serve_on(web.Application(), sock, TimeoutsConfig(), 10)

@@ -82,7 +82,7 @@ async def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
 
 
 async def test_healthz_says_alive(api: Api) -> None:
-    """11.3: `/healthz` reports liveness regardless of readiness."""
+    """`/healthz` reports liveness regardless of readiness."""
     api.gateway.current_readiness = FakeReadiness(False, ("bus",))
     status, headers, body = await api.call("/healthz")
     assert (status, body) == (200, {"status": "alive"})
@@ -90,7 +90,7 @@ async def test_healthz_says_alive(api: Api) -> None:
 
 
 async def test_readyz_says_what_is_missing_and_what_is_degraded(api: Api) -> None:
-    """11.3: `/readyz` lists missing and degraded components."""
+    """`/readyz` lists missing and degraded components."""
     api.gateway.current_readiness = FakeReadiness(True, (), ("bus: away for 3 s",))
     assert (await api.call("/readyz"))[::2] == (
         200,
@@ -104,7 +104,7 @@ async def test_readyz_says_what_is_missing_and_what_is_degraded(api: Api) -> Non
 
 
 async def test_metrics_are_prometheus_text(api: Api) -> None:
-    """11.3: the output has the gateway's metrics, its readiness and its hosts by state."""
+    """The output has the gateway's metrics, its readiness and its hosts by state."""
     api.gateway.all_hosts = [FakeHost("h1"), FakeHost("h2", state="unhealthy")]
     status, headers, text = await api.call("/metrics")
     assert status == 200
@@ -117,7 +117,7 @@ async def test_metrics_are_prometheus_text(api: Api) -> None:
 
 
 async def test_a_host_is_shown_in_full(api: Api) -> None:
-    """1.4, 1.5: each state has a reason and a start time, and each rejected app has a reason."""
+    """Each state has a reason and a start time, and each rejected app has a reason."""
     api.gateway.all_hosts = [
         FakeHost(
             "h1",
@@ -180,7 +180,7 @@ async def test_a_local_change_of_a_host_is_listed_at_once(api: Api) -> None:
 
 
 async def test_pagination_returns_every_host(api: Api) -> None:
-    """10.3: lists that can grow are paginated."""
+    """Lists that can grow are paginated."""
     api.gateway.all_hosts = [FakeHost(f"h{n:03d}", verified_at=None) for n in reversed(range(25))]
     host_ids: list[str] = []
     cursor: str | None = ""
@@ -192,7 +192,7 @@ async def test_pagination_returns_every_host(api: Api) -> None:
 
 
 async def test_status_counts_hosts_and_apps(api: Api) -> None:
-    """11.1, 12.4: status shows the gateway, NATS, and hosts and apps by state."""
+    """Status shows the gateway, NATS, and hosts and apps by state."""
     api.gateway.all_hosts = [
         *(FakeHost(f"h{n}") for n in range(600)),
         FakeHost("down", state="unhealthy", apps=("shop", "blog")),
@@ -228,7 +228,7 @@ async def test_status_counts_hosts_and_apps(api: Api) -> None:
 async def test_errors_have_one_shape(
     api: Api, method: str, path: str, status: int, reason: str
 ) -> None:
-    """10.3: all errors share one format and repeat the request ID from the header."""
+    """All errors share one format and repeat the request ID from the header."""
     actual_status, headers, body = await api.call(
         path, method=method, headers={"X-Request-Id": "r:1"}
     )
@@ -243,7 +243,7 @@ async def test_errors_have_one_shape(
 async def test_an_internal_error_reveals_only_the_request_id(
     api: Api, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """3.10, 10.3: an internal error is a standard 500, and the details are only logged."""
+    """An internal error is a standard 500, and the details are only logged."""
     api.gateway.broken = True
     status, headers, body = await api.call("/api/v3/status", headers={"X-Request-Id": "a b"})
     assert (status, body["error"]["reason"]) == (500, "internal_error")
@@ -254,7 +254,7 @@ async def test_an_internal_error_reveals_only_the_request_id(
 
 
 async def test_drain_and_undo(api: Api) -> None:
-    """11.1: a drain takes the gateway out of service and can be undone unless it is final."""
+    """A drain takes the gateway out of service and can be undone unless it is final."""
     assert (await api.drain())[2] == {"phase": "unready"}
     undo = '{"undo": true}'
     assert (await api.drain(undo))[2] == {"phase": "serving"}
@@ -264,7 +264,7 @@ async def test_drain_and_undo(api: Api) -> None:
 
 
 async def test_drain_of_a_host(api: Api) -> None:
-    """11.1: a drain removes one host from load balancing. An unknown host gets 404."""
+    """A drain removes one host from load balancing. An unknown host gets 404."""
     api.gateway.all_hosts = [FakeHost("h1")]
     body = '{"host": "h1"}'
     answer = await api.drain(body)
@@ -281,7 +281,7 @@ async def test_drain_of_a_host(api: Api) -> None:
 
 @pytest.mark.parametrize("body", ["[]", "{", '{"hosts": "h1"}', '{"undo": 1}', '{"host": 1}'])
 async def test_an_invalid_drain_request_is_rejected(api: Api, body: str) -> None:
-    """10.3: an invalid body gets 400 and changes nothing."""
+    """An invalid body gets 400 and changes nothing."""
     status, _, answer = await api.drain(body)
     assert (status, answer["error"]["reason"]) == (400, "bad_body")
     assert api.gateway.drain.phase is Phase.SERVING
@@ -289,7 +289,7 @@ async def test_an_invalid_drain_request_is_rejected(api: Api, body: str) -> None
 
 @pytest.mark.parametrize("path", ["/metrics", "/api/v3/status"])
 async def test_status_and_metrics_are_current(api: Api, path: str) -> None:
-    """11.1: all processes are queried before status or metrics are returned."""
+    """All processes are queried before status or metrics are returned."""
     await api.call(path)
     assert api.gateway.refreshed == 1
 
@@ -304,7 +304,7 @@ async def test_status_and_metrics_are_current(api: Api, path: str) -> None:
     ],
 )
 async def test_an_html_form_cannot_drain_the_gateway(api: Api, content_type: str) -> None:
-    """11.3: a request that browsers send without a preflight changes nothing."""
+    """A request that browsers send without a preflight changes nothing."""
     fields = {"Content-Type": content_type}
     status, _, answer = await api.call("/api/v3/drain", method="POST", headers=fields, body="{}")
     assert (status, answer["error"]["reason"]) == (415, "bad_content_type")
@@ -314,7 +314,7 @@ async def test_an_html_form_cannot_drain_the_gateway(api: Api, content_type: str
 @pytest.mark.parametrize("origin", ["http://evil.example", "null", "http://127.0.0.1:9080"])
 @pytest.mark.parametrize("path", ["/api/v3/drain", "/api/v3/hosts", "/healthz"])
 async def test_browser_requests_are_rejected(api: Api, origin: str, path: str) -> None:
-    """11.3: the internal listener is for programs, and an Origin header implies a browser."""
+    """The internal listener is for programs, and an Origin header implies a browser."""
     fields = {"Content-Type": "application/json", "Origin": origin}
     method = "POST" if path.endswith("drain") else "GET"
     status, _, answer = await api.call(path, method=method, headers=fields)
@@ -332,7 +332,7 @@ async def test_browser_requests_are_rejected(api: Api, origin: str, path: str) -
     ],
 )
 async def test_dns_rebinding_is_blocked(api: Api, hostname: str, status: int) -> None:
-    """11.3: a site that points its hostname at the gateway's address can read nothing."""
+    """A site that points its hostname at the gateway's address can read nothing."""
     actual_status, _, answer = await api.call("/api/v3/status", headers={"Host": hostname})
     assert actual_status == status
     if actual_status != 200:
@@ -340,7 +340,7 @@ async def test_dns_rebinding_is_blocked(api: Api, hostname: str, status: int) ->
 
 
 async def test_a_binary_request_id_is_replaced(api: Api) -> None:
-    """3.5: a malformed request ID is replaced, whatever bytes it contains."""
+    """A malformed request ID is replaced, whatever bytes it contains."""
     reader, writer = await asyncio.open_connection(*api.address.removeprefix("http://").split(":"))
     writer.write(b"GET /healthz HTTP/1.0\r\nX-Request-Id: a\xffb\r\n\r\n")
     answer = await reader.read()
@@ -363,7 +363,7 @@ async def test_a_binary_request_id_is_replaced(api: Api) -> None:
 async def test_a_malformed_request_gets_a_standard_error(
     api: Api, head: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """10.3: an unparsable request gets the usual error format and does not flood the log."""
+    """An unparsable request gets the usual error format and does not flood the log."""
     reader, writer = await asyncio.open_connection(*api.address.removeprefix("http://").split(":"))
     writer.write(head)
     answer = await reader.read()
@@ -379,7 +379,7 @@ async def test_a_malformed_request_gets_a_standard_error(
 async def test_a_corrupt_compressed_body_logs_no_error(
     api: Api, path: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """10.3: bodies are not decompressed, which prevents decompression bombs and log flooding."""
+    """Bodies are not decompressed, which prevents decompression bombs and log flooding."""
     api.token = "none"
     for method in ("GET", "POST"):
         fields = {"Content-Encoding": "gzip", "Content-Type": "application/json"}
@@ -393,7 +393,7 @@ async def test_a_corrupt_compressed_body_logs_no_error(
 async def test_an_incomplete_body_is_not_an_internal_error(
     api: Api, ends: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """10.3: a client that disconnects causes no error, and one that stalls times out."""
+    """A client that disconnects causes no error, and one that stalls times out."""
     monkeypatch.setattr(operations, "BODY_SECONDS", 0.2)
     reader, writer = await asyncio.open_connection(*api.address.removeprefix("http://").split(":"))
     head = (
@@ -416,7 +416,7 @@ async def test_an_incomplete_body_is_not_an_internal_error(
 
 
 async def test_the_token_file_is_written_once_the_disk_allows_it(tmp_path: Path) -> None:
-    """20.4: otherwise the supervisor would kill a gateway that took over on a full disk."""
+    """Otherwise the supervisor would kill a gateway that took over on a full disk."""
     state = tmp_path / "state"
     state.touch()  # A file in place of the directory makes the first attempt fail.
     control_api, credentials = make_fake_api(FakeGateway())

@@ -1,4 +1,4 @@
-"""17.37: queries between two gateways, over an in-memory stand-in for NATS."""
+"""Queries between two gateways, over an in-memory stand-in for NATS."""
 
 import asyncio
 import secrets

@@ -41,7 +41,7 @@ async def fake_predecessor(path: Path, body: bytes, fds: list[int]) -> AsyncIter
 
 
 async def test_the_listening_sockets_are_received(tmp_path: Path) -> None:
-    """11.1: each listening socket arrives under its configured name."""
+    """Each listening socket arrives under its configured name."""
     path = tmp_path / "handover.sock"
     body = json.dumps({"listeners": [["http", "127.0.0.1:80"]], "hosts": ["h1"]}).encode()
     with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -69,7 +69,7 @@ async def test_the_listening_sockets_are_received(tmp_path: Path) -> None:
 async def test_a_failure_halfway_closes_each_descriptor_once(
     tmp_path: Path, handover_message: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """11.1: a descriptor must not be closed twice, because its number may have been reused."""
+    """A descriptor must not be closed twice, because its number may have been reused."""
     path = tmp_path / "handover.sock"
     with (
         socket.create_server(("127.0.0.1", 0)) as first_socket,
@@ -88,7 +88,7 @@ async def test_a_failure_halfway_closes_each_descriptor_once(
 
 
 async def test_a_descriptor_that_is_not_a_socket_is_rejected(tmp_path: Path) -> None:
-    """11.1: the rejected descriptor is closed."""
+    """The rejected descriptor is closed."""
     path = tmp_path / "handover.sock"
     body = json.dumps({"listeners": [["http", "a:1"]], "hosts": []}).encode()
     read_fd, write_fd = os.pipe()

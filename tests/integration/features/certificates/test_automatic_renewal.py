@@ -1,4 +1,4 @@
-"""Automatic ordering and renewal, through the real wiring with NATS and real CAs (contract 9.3).
+"""Automatic ordering and renewal, through the real wiring with NATS and real CAs.
 
 No test calls a scheduler. Each one shortens the intervals it depends on and waits for the result.
 """
@@ -260,7 +260,7 @@ def life_fraction(record: CertificateRecord, moment: float) -> float:
 async def test_a_reload_updates_the_contact_address(
     fleet: Fleet, pebble: Pebble, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """9.5: the existing account gets the address, without waiting for the next order."""
+    """The existing account gets the address, without waiting for the next order."""
     caplog.set_level("INFO", authorities.__name__)
     gateway = await fleet.start(pebble)
     await gateway.certificate()
@@ -275,7 +275,7 @@ async def test_a_reload_updates_the_contact_address(
 
 
 async def test_an_upload_with_an_unrelated_certificate_is_rejected(fleet: Fleet) -> None:
-    """9.7: an unrelated certificate in an upload is rejected, even alongside the real issuer.
+    """An unrelated certificate in an upload is rejected, even alongside the real issuer.
 
     Duplicate certificates and any order are accepted.
     """
@@ -460,7 +460,7 @@ async def test_the_second_ca_is_used_after_three_failures(
 async def test_orders_pause_while_the_ca_is_down_and_then_resume(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.6: an outage does not count as a failure for the hostname."""
+    """An outage does not count as a failure for the hostname."""
     monkeypatch.setattr(orders, "MAX_PAUSE_SECONDS", 0.5)
     monkeypatch.setattr(orders, "RECHECK_SECONDS", 0.1)
     monkeypatch.setattr(scheduler, "RECHECK_SECONDS", 0.1)
@@ -515,7 +515,7 @@ async def test_an_outage_delays_other_names_until_an_operator_renews(
 
 
 async def test_the_second_ca_is_used_while_the_first_is_down(fleet: Fleet, pebble: Pebble) -> None:
-    """9.6: the switch needs no pause and does not count as a failure for the hostname."""
+    """The switch needs no pause and does not count as a failure for the hostname."""
     down = Pebble()
     try:
         gateway = await fleet.start(down, pebble)
@@ -530,7 +530,7 @@ async def test_the_second_ca_is_used_while_the_first_is_down(fleet: Fleet, pebbl
 async def test_certificates_survive_an_emptied_bucket(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, loss: str
 ) -> None:
-    """11.9: the gateway keeps its certificate and its CA, and writes both back."""
+    """The gateway keeps its certificate and its CA, and writes both back."""
     monkeypatch.setattr("smartgw.features.certificates.bucket.FLUSH_SECONDS", 0.05)
     monkeypatch.setattr("smartgw.state.watcher.RESYNC_JITTER_SECONDS", 0.1)
     gateway = await fleet.start(hostnames=[])
@@ -577,7 +577,7 @@ async def test_account_registration_is_retried(
 async def test_private_names_need_no_account_with_a_public_ca(
     fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.5: the first public name creates the account, and other gateways then know it too."""
+    """The first public name creates the account, and other gateways then know it too."""
     monkeypatch.setitem(authorities.PUBLIC_CAS, pebble.directory, pebble.directory)
     gateway = await fleet.start(pebble, hostnames=[PRIVATE_CA_NAME])
     await gateway.certificate(PRIVATE_CA_NAME)
@@ -812,7 +812,7 @@ async def test_an_idle_gateway_keeps_reporting_that_it_is_present(
 async def test_a_tenant_gets_half_of_the_certificates_under_a_base_domain(
     fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.2: the share holds for a burst of apps, and the apps that must wait cause no writes."""
+    """The share holds for a burst of apps, and the apps that must wait cause no writes."""
     base = "apps.example.com"
     monkeypatch.setitem(authorities.PUBLIC_CAS, pebble.directory, pebble.directory)
     monkeypatch.setattr(admission, "LIMITS", RateLimitUsage(300, 10, 5))

@@ -1,4 +1,4 @@
-"""Tests for when certificates are ordered: rate limits and CAA records (contract 9.2)."""
+"""Tests for when certificates are ordered: rate limits and CAA records."""
 
 import subprocess
 import sys
@@ -42,7 +42,7 @@ ACCOUNT = "https://authority.example/acct/17"
 
 @pytest.mark.parametrize("seconds_left", [HOUR, DAY, 30 * DAY])
 def test_a_name_fails_at_most_four_times_per_hour(seconds_left: int) -> None:
-    """9.2: CAs block clients that fail more often, so the limit holds even close to expiry."""
+    """CAs block clients that fail more often, so the limit holds even close to expiry."""
     record = CertificateRecord(("a.test",), "chain", id="x", not_after=NOW + seconds_left)
     now, failed = NOW, []
     while now < NOW + seconds_left:
@@ -64,7 +64,7 @@ def test_a_name_fails_at_most_four_times_per_hour(seconds_left: int) -> None:
 def test_a_certificate_stays_valid_throughout_a_simulated_year(
     lifetime: int, outage_days: int, names: int
 ) -> None:
-    """9.3: the CA has long outages, rate limits, rejections, delays and urgent renewals."""
+    """The CA has long outages, rate limits, rejections, delays and urgent renewals."""
 
     def answer(day: float) -> RetryDecision | None:
         if day % 100 < outage_days:
@@ -105,7 +105,7 @@ def test_a_certificate_stays_valid_throughout_a_simulated_year(
 
 
 def test_limits_are_counted_per_registered_domain() -> None:
-    """9.2: a CA limits certificates both per registered domain and per name."""
+    """A CA limits certificates both per registered domain and per name."""
     recent = RecentOrders()
     for name in ("a.example.co.uk", "*.b.example.co.uk", "other.co.uk"):
         recent.track(CertificateRecord((name,), issued_at=(NOW - 6 * DAY, NOW - HOUR)), NOW)
@@ -114,7 +114,7 @@ def test_limits_are_counted_per_registered_domain() -> None:
 
 
 def test_a_tenant_cannot_use_up_the_orders_of_the_account() -> None:
-    """9.2: the counts come from stored records, so they outlast the domain and a restart."""
+    """The counts come from stored records, so they outlast the domain and a restart."""
     recent = RecentOrders()
 
     def order(name: str, tenant: str) -> bool:
@@ -188,7 +188,7 @@ def resolver() -> Iterator[Resolver]:
 async def test_caa_is_evaluated_as_a_ca_would(
     resolver: Resolver, name: str, account: str, verdict: CaaVerdict
 ) -> None:
-    """9.2: the lookup climbs from the name and continues past a CNAME without CAA records.
+    """The lookup climbs from the name and continues past a CNAME without CAA records.
 
     A record that names a different account would fail the order (denoland/deploy_feedback 670).
     """
@@ -210,7 +210,7 @@ def _resolve_to_loopback(query: dns.message.Message) -> dns.message.Message:
 
 
 async def test_servers_that_share_an_address_are_queried_once() -> None:
-    """7.6: name servers that share an address are queried once, so a zone cannot flood them."""
+    """Name servers that share an address are queried once, so a zone cannot flood them."""
     questions: list[dns.message.Message] = []
 
     def count(query: dns.message.Message) -> dns.message.Message:
@@ -233,7 +233,7 @@ async def test_servers_that_share_an_address_are_queried_once() -> None:
 
 @pytest.mark.extended
 async def test_a_zone_at_another_server_is_updated() -> None:
-    """9.1: the update uses RFC 2136, and the CA is notified once all servers have all values."""
+    """The update uses RFC 2136, and the CA is notified once all servers have all values."""
     zone = "@ 60 SOA ns root 1 60 60 60 60\n@ 60 NS ns\nns 60 A 127.0.0.1\n"
     resolver = Resolver(_resolve_to_loopback)
     async with DynamicKnot({"example.com.": zone}) as primary:
@@ -263,7 +263,7 @@ async def test_a_zone_at_another_server_is_updated() -> None:
 @pytest.mark.extended
 @pytest.mark.parametrize("hosted", [True, False], ids=["hosted", "external"])
 async def test_a_challenge_that_would_hide_cname_targets_is_refused(*, hosted: bool) -> None:
-    """7.2: a record under verify.BASE stops *.BASE from matching there (RFC 4592)."""
+    """A record under verify.BASE stops *.BASE from matching there (RFC 4592)."""
     bases = ["ready.example.com", "ipv4.example.com", "ipv6.example.com"]
     records = "*.ready A 192.0.2.1\n*.verify.ready A 192.0.2.1\n"
     records += "*.ipv4 A 192.0.2.1\n*.ipv6 AAAA 2001:db8::1\n"
@@ -288,7 +288,7 @@ async def test_a_challenge_that_would_hide_cname_targets_is_refused(*, hosted: b
 
 
 async def test_a_customer_can_delegate_challenges_only_to_its_own_target() -> None:
-    """9.1: publishing a challenge replaces the TXT records of its name, and hides a wildcard."""
+    """Publishing a challenge replaces the TXT records of its name, and hides a wildcard."""
     own = "token.acme.verify.example.com"
     records = (
         f"_acme-challenge.own CNAME {own}.\n"
@@ -311,7 +311,7 @@ async def test_a_customer_can_delegate_challenges_only_to_its_own_target() -> No
 async def test_the_ca_is_notified_after_the_last_name_server_has_the_record(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """9.1: the CA is notified only after every name server has the record.
+    """The CA is notified only after every name server has the record.
 
     Otherwise the CA may query a lagging server and fail (acme-dns-certbot 26).
     """
@@ -358,7 +358,7 @@ async def test_the_ca_is_notified_after_the_last_name_server_has_the_record(
 
 
 def test_acme_modules_are_imported_only_when_needed() -> None:
-    """9.9: only gateways that order load the ACME client, and workers parse no certificates."""
+    """Only gateways that order load the ACME client, and workers parse no certificates."""
     code = "import sys, {}; sys.exit(bool({} & {{*sys.modules}}))"
     for module, heavy in (
         ("smartgw.app; smartgw.app.feature_classes()", {"acme", "josepy"}),

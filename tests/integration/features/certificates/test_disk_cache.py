@@ -1,4 +1,4 @@
-"""Tests for the on-disk cache of certificate records under failures (contract 9.9, 11.2)."""
+"""Tests for the on-disk cache of certificate records under failures."""
 
 import asyncio
 import contextlib
@@ -41,7 +41,7 @@ for number in itertools.count(1):
 
 
 def test_a_killed_process_loses_no_record(tmp_path: Path) -> None:
-    """11.2: written records survive SIGKILL, and the file does not outgrow its content."""
+    """Written records survive SIGKILL, and the file does not outgrow its content."""
     path = tmp_path / "records.db"
     writer = subprocess.Popen(
         [sys.executable, "-c", WRITER, str(path)], stdout=subprocess.PIPE, text=True
@@ -60,7 +60,7 @@ def test_a_killed_process_loses_no_record(tmp_path: Path) -> None:
 
 
 def test_a_corrupt_file_is_recreated(tmp_path: Path) -> None:
-    """11.2: the gateway starts and reloads all records from the bucket."""
+    """The gateway starts and reloads all records from the bucket."""
     path = tmp_path / "records.db"
     path.write_bytes(b"no database" * 1_000)
     records = RecordCache(path)
@@ -87,7 +87,7 @@ def test_a_file_with_a_valid_schema_and_corrupt_records_is_recreated(tmp_path: P
 async def test_corruption_is_repaired_at_run_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """11.2, 9.9: startup does not wait for an integrity check of the entire file.
+    """Startup does not wait for an integrity check of the entire file.
 
     When corruption is found, all records are reloaded and become visible to the workers.
     """
@@ -128,7 +128,7 @@ async def test_corruption_is_repaired_at_run_time(
 
 
 async def test_a_sync_to_a_full_disk_does_not_count_as_complete(tmp_path: Path) -> None:
-    """9.9: unwritten records are fetched again. A deleted file is reported, not recreated."""
+    """Unwritten records are fetched again. A deleted file is reported, not recreated."""
     records = RecordCache(tmp_path / "records.db")
     nats_client = NatsClient(("nats://127.0.0.1:1",), name="gw")
     bucket = RecordBucket(nats_client, "_INBOX.gw", BUCKET, 1, 1.0, records, lambda _: None)
@@ -159,7 +159,7 @@ async def test_a_sync_to_a_full_disk_does_not_count_as_complete(tmp_path: Path) 
 
 
 def test_orders_in_progress_are_found_at_once(tmp_path: Path) -> None:
-    """9.3: a starting gateway answers other gateways' challenges, however many names exist."""
+    """A starting gateway answers other gateways' challenges, however many names exist."""
     records = RecordCache(tmp_path / "records.db")
     for name, holder in (("a.test", ""), ("b.test", "gw-2"), ("c.test", "")):
         record = CertificateRecord((name,), holder=holder)
@@ -169,7 +169,7 @@ def test_orders_in_progress_are_found_at_once(tmp_path: Path) -> None:
 
 
 async def test_a_restored_bucket_replaces_the_cache(tmp_path: Path) -> None:
-    """9.9: a restored backup replaces all records atomically, and an unchanged bucket is kept."""
+    """A restored backup replaces all records atomically, and an unchanged bucket is kept."""
     async with Nats(jetstream=True) as server:
         client = await nats.connect(server.url)
         nats_client = NatsClient((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
@@ -207,7 +207,7 @@ async def test_a_restored_bucket_replaces_the_cache(tmp_path: Path) -> None:
 async def test_a_locked_file_loses_no_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.3: a locked cache file loses no record, so no challenge response is missed."""
+    """A locked cache file loses no record, so no challenge response is missed."""
     monkeypatch.setattr(watcher, "RESYNC_JITTER_SECONDS", 3_600.0)
     async with Nats(jetstream=True) as server:
         nats_client = NatsClient((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))

@@ -75,7 +75,7 @@ async def visitor() -> AsyncIterator[DashboardClient]:
 
 
 async def test_a_sign_in_link_is_single_use_and_read_only(visitor: DashboardClient) -> None:
-    """17.18, 17.19: only API users get a code, which works once and grants read access."""
+    """Only API users get a code, which works once and grants read access."""
     assert (await visitor.request("POST", "/dashboard/code"))[0] == 401
     _, issued = await visitor.request("POST", "/dashboard/code", visitor.operator)
     status, signed_in = await visitor.request("POST", "/dashboard/token", issued["code"])
@@ -97,7 +97,7 @@ async def test_a_sign_in_link_is_single_use_and_read_only(visitor: DashboardClie
 
 
 async def test_a_read_only_token_cannot_write(visitor: DashboardClient) -> None:
-    """17.19, 17.21: every write is rejected for a read-only dashboard (Envoy 42347).
+    """Every write is rejected for a read-only dashboard (Envoy 42347).
 
     No write uses GET, which an image on any site could trigger in a browser (Envoy 2769).
     """
@@ -125,7 +125,7 @@ async def test_a_read_only_token_cannot_write(visitor: DashboardClient) -> None:
 async def test_a_dashboard_token_can_inherit_its_creators_permissions(
     visitor: DashboardClient,
 ) -> None:
-    """17.19: write access is opt-in, and the token cannot create further sign-in codes."""
+    """Write access is opt-in, and the token cannot create further sign-in codes."""
     _, issued = await visitor.request("POST", "/dashboard/write", visitor.operator)
     _, signed_in = await visitor.request("POST", "/dashboard/token", issued["code"])
     url = f"http://{visitor.address}/api/v3/drain"
@@ -140,7 +140,7 @@ async def test_a_dashboard_token_can_inherit_its_creators_permissions(
 
 
 def test_codes_and_tokens_expire_and_tokens_survive_a_restart() -> None:
-    """17.18, 17.19: codes last 2 minutes. Tokens last 12 hours on any gateway of the cluster."""
+    """Codes last 2 minutes. Tokens last 12 hours on any gateway of the cluster."""
     first, restarted = DashboardSignIn(identity_of("c1")), DashboardSignIn(identity_of("c1"))
     assert first.token(first.code(0.0), CODE_SECONDS) is None
     token = first.token(first.code(0.0), CODE_SECONDS - 1)
@@ -171,7 +171,7 @@ def test_codes_and_tokens_expire_and_tokens_survive_a_restart() -> None:
 async def test_cross_site_requests_are_rejected(
     visitor: DashboardClient, fields: Mapping[str, str]
 ) -> None:
-    """17.21: another site cannot get the dashboard, a code, a token or API data."""
+    """Another site cannot get the dashboard, a code, a token or API data."""
     _, issued = await visitor.request("POST", "/dashboard/code", visitor.operator)
     for method, path, token in (
         *(("GET", "/", ""), ("POST", "/dashboard/code", visitor.operator)),
@@ -182,7 +182,7 @@ async def test_cross_site_requests_are_rejected(
 
 
 async def test_a_reverse_proxy_can_serve_the_dashboard(visitor: DashboardClient) -> None:
-    """17.20, 17.21: the proxy uses one of `dashboard.origins` and adds a token."""
+    """The proxy uses one of `dashboard.origins` and adds a token."""
     fields = {"Origin": "https://ops.example", "Host": "ops.example"}
     assert (await visitor.request("GET", "/api/v3/hosts", visitor.operator, **fields))[0] == 200
 
@@ -190,7 +190,7 @@ async def test_a_reverse_proxy_can_serve_the_dashboard(visitor: DashboardClient)
 async def test_the_dashboard_forbids_framing_and_external_resources(
     visitor: DashboardClient,
 ) -> None:
-    """17.13, 17.21: only the dashboard's own files are served."""
+    """Only the dashboard's own files are served."""
     status, fields = await visitor.get_headers("/")
     assert (status, fields["X-Frame-Options"]) == (200, "DENY")
     policy = fields["Content-Security-Policy"]
@@ -205,7 +205,7 @@ async def test_the_dashboard_forbids_framing_and_external_resources(
 
 
 async def test_browsers_are_redirected_to_the_dashboard(visitor: DashboardClient) -> None:
-    """17.13: any non-API path redirects, with or without a trailing slash (Traefik 6751).
+    """Any non-API path redirects, with or without a trailing slash (Traefik 6751).
 
     Other clients get 404.
     """
@@ -218,7 +218,7 @@ async def test_browsers_are_redirected_to_the_dashboard(visitor: DashboardClient
 
 
 async def test_the_public_listener_has_no_dashboard() -> None:
-    """17.13, 17.19: dashboard tokens are valid only on the internal listener."""
+    """Dashboard tokens are valid only on the internal listener."""
     api, credentials = make_fake_api(FakeGateway())
     token = credentials.page.token(credentials.page.code(time.time()), time.time())
     assert token is not None
@@ -230,7 +230,7 @@ async def test_the_public_listener_has_no_dashboard() -> None:
 
 
 async def test_tables_list_problems_first(visitor: DashboardClient) -> None:
-    """17.40: the gateway sorts, filters and pages the lists, since it has all rows."""
+    """The gateway sorts, filters and pages the lists, since it has all rows."""
     gateway = visitor.gateway
     gateway.all_hosts = hosts = [
         *(FakeHost("shop-1"), FakeHost("shop-2"), FakeHost("shop-3", state="drained")),
@@ -264,7 +264,7 @@ async def test_tables_list_problems_first(visitor: DashboardClient) -> None:
 
 
 async def test_unhealthy_hosts_and_apps_are_prominent(visitor: DashboardClient) -> None:
-    """17.13, 17.15: a host that fails its checks appears in the overview (Traefik 6166).
+    """A host that fails its checks appears in the overview (Traefik 6166).
 
     Its app is listed first and is not shown as healthy (Traefik 6599). Healthy rows can be hidden
     (HAProxy 1250).
@@ -286,7 +286,7 @@ async def test_unhealthy_hosts_and_apps_are_prominent(visitor: DashboardClient) 
 
 
 async def test_a_change_is_shown_with_the_previous_value(visitor: DashboardClient) -> None:
-    """17.15: a change is identified by its request ID, as in the audit log."""
+    """A change is identified by its request ID, as in the audit log."""
     visitor.gateway.all_hosts = [FakeHost("shop-1")]
     url = f"http://{visitor.address}/api/v3/drain"
     fields = {"Authorization": f"Bearer {visitor.operator}"}
@@ -309,14 +309,14 @@ async def test_a_change_is_shown_with_the_previous_value(visitor: DashboardClien
 
 
 async def test_the_dashboard_is_small(visitor: DashboardClient) -> None:
-    """17.13: a browser that accepts compression downloads at most 300 KiB, for all views."""
+    """A browser that accepts compression downloads at most 300 KiB, for all views."""
     names = [f"/dashboard/{name}" for name in pages.FILES if not name.endswith(".html")]
     fields = [(await visitor.get_headers(path))[1] for path in ("/", *names)]
     assert sum(int(response_headers["Content-Length"]) for response_headers in fields) < 300 << 10
 
 
 def test_vendored_files_match_their_checksums() -> None:
-    """17.13: the package records each file's version, license and checksum."""
+    """The package records each file's version, license and checksum."""
     folder = Path(pages.__file__).parent / "files"
     listed = dict(
         re.findall(r"\| `(\S+)` \| `([0-9a-f]{64})` \|", (folder / "README.md").read_text())

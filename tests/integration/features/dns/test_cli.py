@@ -28,7 +28,7 @@ ns1 A 192.0.2.53
 
 
 async def test_a_zone_is_created_edited_shown_and_deleted(run: Run) -> None:
-    """12.4: `smartgw zones` reads and writes zones."""
+    """`smartgw zones` reads and writes zones."""
     code, out, _ = await run("zones")
     assert (code, out) == (
         0,
@@ -71,7 +71,7 @@ async def test_a_zone_is_created_edited_shown_and_deleted(run: Run) -> None:
 
 
 async def test_files_are_imported_compared_and_exported(run: Run, tmp_path: Path) -> None:
-    """12.4, 8.6: errors in master files are reported with their line number."""
+    """Errors in master files are reported with their line number."""
     path = tmp_path / "file.zone"
     path.write_text(FILE)
     code, out, _ = await run("zones", "import", str(path))
@@ -108,7 +108,7 @@ async def test_files_are_imported_compared_and_exported(run: Run, tmp_path: Path
 
 
 async def test_the_export_of_a_provider_is_imported(run: Run, tmp_path: Path) -> None:
-    """8.6: the export imports unchanged, and the suggested command works verbatim."""
+    """The export imports unchanged, and the suggested command works verbatim."""
     path = tmp_path / "export.txt"
     path.write_text((PROVIDERS / "cloudflare.txt").read_text())
     code, out, _ = await run("zones", "import", str(path))
@@ -123,7 +123,7 @@ async def test_the_export_of_a_provider_is_imported(run: Run, tmp_path: Path) ->
 
 
 async def test_an_export_with_only_records_is_imported(run: Run, tmp_path: Path) -> None:
-    """8.6: importing a records-only export fails with a hint, and works once it is followed."""
+    """Importing a records-only export fails with a hint, and works once it is followed."""
     path = tmp_path / "example.org.txt"
     path.write_text((PROVIDERS / "cloudflare-records.txt").read_text())
     code, _, err = await run("zones", "import", str(path))
@@ -136,7 +136,7 @@ async def test_an_export_with_only_records_is_imported(run: Run, tmp_path: Path)
 
 
 async def test_a_txt_value_with_spaces_is_one_string(run: Run) -> None:
-    """8.6: a TXT value is not split at spaces, since readers concatenate (RFC 7208 3.3)."""
+    """A TXT value is not split at spaces, since readers concatenate (RFC 7208 3.3)."""
     await run("zones", "create", "example.org", "--nameserver", "ns1.example.net.")
     for text in ("v=spf1 include:_spf.example.net ~all", "x" * 300):
         assert (await run("zones", "set", "example.org", "@", "TXT", text))[0] == 0
@@ -150,7 +150,7 @@ async def test_a_txt_value_with_spaces_is_one_string(run: Run) -> None:
 
 
 async def test_a_folder_of_zones_is_imported(run: Run, tmp_path: Path) -> None:
-    """12.4: rejected files are reported, and the other zones are created."""
+    """Rejected files are reported, and the other zones are created."""
     folder = tmp_path / "zones"
     folder.mkdir()
     for number in range(5):
@@ -168,7 +168,7 @@ async def test_a_folder_of_zones_is_imported(run: Run, tmp_path: Path) -> None:
 async def test_a_failed_import_names_the_file(
     run: Run, gateway: FakeGateway, tmp_path: Path
 ) -> None:
-    """12.4: the error says which file failed and how far the import got."""
+    """The error says which file failed and how far the import got."""
     folder = tmp_path / "zones"
     folder.mkdir()
     for name in ("a.test", "b.test", "c.test"):
@@ -191,7 +191,7 @@ async def test_a_failed_import_names_the_file(
 async def test_an_import_respects_the_service_rate_limit(
     run: Run, gateway: FakeGateway, tmp_path: Path
 ) -> None:
-    """6.2, 12.4: a bulk import waits when it is rate limited and skips no zone."""
+    """A bulk import waits when it is rate limited and skips no zone."""
     folder = tmp_path / "zones"
     folder.mkdir()
     for number in range(6):
@@ -221,7 +221,7 @@ async def test_an_import_respects_the_service_rate_limit(
     ],
 )
 def test_the_zone_name_is_inferred_from_the_file(name: str, text: str, zone: str) -> None:
-    """12.4: the name comes from the leading SOA, then $ORIGIN, then the file name."""
+    """The name comes from the leading SOA, then $ORIGIN, then the file name."""
     assert infer_origin(Path(name), text.encode()) == zone
 
 
@@ -236,14 +236,14 @@ def test_the_zone_name_is_inferred_from_the_file(name: str, text: str, zone: str
     ],
 )
 async def test_an_empty_name_is_not_the_root(run: Run, words: tuple[str, ...]) -> None:
-    """12.4: an empty argument from a script is not interpreted as the root zone."""
+    """An empty argument from a script is not interpreted as the root zone."""
     code, out, err = await run("zones", *words)
     assert (code, out) == (1, "")
     assert "a name is empty" in err
 
 
 async def test_the_app_wildcard_is_set(run: Run) -> None:
-    """8.4: a single command sets the wildcard."""
+    """A single command sets the wildcard."""
     code, out, _ = await run("zones", "wildcard", "192.0.2.10", "2001:db8::10")
     assert code == 0
     assert "  + *.smart-app.test. 300 A 192.0.2.10\n" in out
@@ -252,7 +252,7 @@ async def test_the_app_wildcard_is_set(run: Run) -> None:
 
 
 async def test_dig_queries_as_a_session(run: Run) -> None:
-    """12.4: `smartgw debug dig` queries a gateway as a session and shows the remaining quota."""
+    """`smartgw debug dig` queries a gateway as a session and shows the remaining quota."""
     await run("zones", "wildcard", "192.0.2.10")
     code, out, _ = await run("debug", "dig", "shop.smart-app.test", token="session")
     assert (code, out) == (
@@ -283,7 +283,7 @@ async def test_dig_queries_as_a_session(run: Run) -> None:
 
 
 async def test_usage_errors_are_reported(run: Run) -> None:
-    """12.4: the exit code is 1 for a rejection or failure and 2 for a usage error."""
+    """The exit code is 1 for a rejection or failure and 2 for a usage error."""
     assert (await run("zones", "set", "example.com"))[0] == 2
     code, _, err = await run("zones", "delete", "example.com", "www")
     assert (code, err) == (

@@ -58,7 +58,7 @@ def problems(gateway: FakeGateway) -> dict[str, Any]:
 async def test_the_ds_is_managed_automatically_in_a_local_parent(
     zones: Run, gateway: FakeGateway
 ) -> None:
-    """8.10: the gateway sets, replaces and removes the DS record at the right times."""
+    """The gateway sets, replaces and removes the DS record at the right times."""
     keys, clock = gateway.dns.keys, [time.time()]
     keys.clock = lambda: clock[0]
 
@@ -95,7 +95,7 @@ async def test_the_ds_is_managed_automatically_in_a_local_parent(
 async def test_a_registrar_gets_the_ds_in_time(
     zones: Run, gateway: FakeGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.10: a warning is printed above the DS record until it is safe to publish."""
+    """A warning is printed above the DS record until it is safe to publish."""
 
     async def without_ds(origin: bytes) -> dict[str, DnsAnswer]:
         return {"ns.parent": DnsAnswer()}
@@ -111,7 +111,7 @@ async def test_a_registrar_gets_the_ds_in_time(
 
 
 async def test_no_write_breaks_a_signed_zone(zones: Run) -> None:
-    """8.11: no write breaks a signed zone or its local child, and an import keeps the keys."""
+    """No write breaks a signed zone or its local child, and an import keeps the keys."""
     await zones("create b.a.z -n ns.z")
     assert "zones set a.z. b.a.z. NS ns.z." in await zones("sign a.z", 1)
     await zones("set a.z. b.a.z. NS ns.z.")
@@ -130,14 +130,14 @@ async def test_no_write_breaks_a_signed_zone(zones: Run) -> None:
 
 
 async def test_a_ds_cannot_be_written_too_early(zones: Run) -> None:
-    """8.10, 8.11: a DS record is rejected while resolvers may still cache unsigned answers."""
+    """A DS record is rejected while resolvers may still cache unsigned answers."""
     await zones("sign z")
     ds = json.loads(await zones("sign a.z --json"))["keys"][0]["ds"]
     assert "the gateways set it" in await zones(f"set z a DS '{ds}'", 1)
 
 
 async def test_a_version_that_cannot_be_signed_is_not_applied(zones: Run, gateway: Any) -> None:
-    """8.11: the previous version stays active, the status says why, and `--force` recovers."""
+    """The previous version stays active, the status says why, and `--force` recovers."""
     await zones("sign a.z")
     await gateway.dns.release()
     head = gateway.dns.store.head(CHILD)
@@ -154,7 +154,7 @@ async def test_a_version_that_cannot_be_signed_is_not_applied(zones: Run, gatewa
 
 
 async def test_an_import_over_a_corrupt_record_keeps_the_keys(zones: Run, gateway: Any) -> None:
-    """8.10: an import over a corrupt record keeps the keys, which a parent DS may refer to."""
+    """An import over a corrupt record keeps the keys, which a parent DS may refer to."""
     await zones("sign a.z")
     await zones("export a.z -o child")
     key, store = gateway.dns.keys.signing(CHILD).keys[0], gateway.store
@@ -167,7 +167,7 @@ async def test_an_import_over_a_corrupt_record_keeps_the_keys(zones: Run, gatewa
 
 
 async def test_a_skewed_clock_pauses_key_management(zones: Run, gateway: Any) -> None:
-    """8.9: the status names the clock, and later the signatures that were not renewed."""
+    """The status names the clock, and later the signatures that were not renewed."""
     await zones("sign a.z")
     gateway.store.nats_time = time.time() - DAY
     assert problems(gateway) == {"gateway_clock_skew": {"minutes": 1_440, "side": "ahead of"}}
@@ -177,7 +177,7 @@ async def test_a_skewed_clock_pauses_key_management(zones: Run, gateway: Any) ->
 
 
 async def test_signing_needs_a_shared_encryption_key(zones: Run, gateway: Any) -> None:
-    """8.9, 9.4: all gateways can decrypt a signing key."""
+    """All gateways can decrypt a signing key."""
 
     def other_gateways(*ids: str) -> list[GatewayReport]:
         fixed: Any = {"version": "1", "revision": 1, "mode": "live", "leaving": False}

@@ -45,7 +45,7 @@ def write(directory: Path, files: dict[str, str]) -> None:
 
 @pytest.mark.needs("named-checkzone")
 async def test_the_zone_is_the_same_as_in_bind(run: Run, tmp_path: Path) -> None:
-    """8.6: origins, owners and TTLs carry into and out of included files as they do in BIND."""
+    """Origins, owners and TTLs carry into and out of included files as they do in BIND."""
     write(tmp_path, FILES)
     code, _, err = await run("zones", "import", str(tmp_path / "db.example.com"))
     assert (code, err) == (0, "")
@@ -63,7 +63,7 @@ def normalize(text: str) -> list[str]:
 
 
 async def test_an_included_file_does_not_replace_its_zone(run: Run, tmp_path: Path) -> None:
-    """8.6: when a directory is imported, included files are not zones of their own."""
+    """When a directory is imported, included files are not zones of their own."""
     zone = f"{HEAD}www A 192.0.2.1\n$INCLUDE part\n"
     write(tmp_path / "zones", {"example.com": zone, "part": "$ORIGIN example.com.\na 60 TXT a\n"})
     code, _, err = await run("zones", "import", str(tmp_path / "zones"))
@@ -93,7 +93,7 @@ async def test_an_included_file_does_not_replace_its_zone(run: Run, tmp_path: Pa
 async def test_errors_name_the_original_file_and_line(
     run: Run, tmp_path: Path, command: tuple[str, ...], part: str, error: str
 ) -> None:
-    """8.6: includes are bounded, and confined to the zone file's directory."""
+    """Includes are bounded, and confined to the zone file's directory."""
     zones = tmp_path / "zones"
     zone = f"{HEAD}$INCLUDE part\nlast A 192.0.2.1\n"
     write(zones, {"example.com": zone, "part": part, "empty": "", "huge": "", "../outside": ""})

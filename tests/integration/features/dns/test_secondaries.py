@@ -1,4 +1,4 @@
-"""Tests for configured secondaries against the DNS server (8.7)."""
+"""Tests for configured secondaries against the DNS server."""
 
 import contextlib
 import time
@@ -31,7 +31,7 @@ from tests.support.state_stores import BUCKET, fill, generate_apps, until
 
 
 async def test_busy_clients_do_not_lock_out_a_secondary(monkeypatch: pytest.MonkeyPatch) -> None:
-    """8.7: busy clients cannot lock out a secondary, however its address is written."""
+    """Busy clients cannot lock out a secondary, however its address is written."""
     monkeypatch.setattr(server, "_MIN_IDLE_SECONDS", 2 * WAIT_TIMEOUT)
     table = SecondaryConfig.model_validate(secondary_table("ns2", "[0:0::1]:53"))
     async with (
@@ -75,7 +75,7 @@ async def fresh_gateway(nats_server: Nats) -> AsyncIterator[Callable[[], int]]:
 async def test_the_serial_of_a_catalog_rises_after_a_restore(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """8.8: secondaries ignore a lower serial. The clock raises it if no gateway saw the restore."""
+    """Secondaries ignore a lower serial. The clock raises it if no gateway saw the restore."""
     async with Nats(jetstream=True) as nats_server, await nats.connect(nats_server.url) as client:
         async with fresh_gateway(nats_server) as serial:
             backup, known = await back_up(client, BUCKET), serial() + 200

@@ -1,4 +1,4 @@
-"""Tests against an external parent zone served by Knot, which also acts as resolver (8.10)."""
+"""Tests against an external parent zone served by Knot, which also acts as resolver."""
 
 import pytest
 
@@ -25,7 +25,7 @@ open NS ns.elsewhere.
 
 @pytest.mark.extended
 async def test_each_server_of_the_parent_is_queried() -> None:
-    """8.10: a DS of any digest type counts, and a server without an address is inconclusive."""
+    """A DS of any digest type counts, and a server without an address is inconclusive."""
 
     async def no_resolver(*_: object) -> Answers:
         return {}

@@ -1,4 +1,4 @@
-"""Tests for the custom domain API when the operator enables it for signed-in sessions (7.1)."""
+"""Tests for the custom domain API when the operator enables it for signed-in sessions."""
 
 import asyncio
 import json
@@ -70,7 +70,7 @@ async def call() -> AsyncIterator[Caller]:
 
 
 async def test_a_session_can_claim_and_read_but_only_a_service_can_map(call: Caller) -> None:
-    """7.1: sessions may be allowed to claim and check domains, but never to map them."""
+    """Sessions may be allowed to claim and check domains, but never to map them."""
     status, rejection = await call("session", "PUT", body={})
     assert (status, rejection["error"]["reason"]) == (403, "not_allowed")
     status, claim = await call("session", "PUT", body=RESERVED)
@@ -93,7 +93,7 @@ async def test_labels_are_hidden_from_sessions(call: Caller) -> None:
 
 
 async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> None:
-    """7.7: one cluster sees a corrected record first, while the other still has the old hint."""
+    """One cluster sees a corrected record first, while the other still has the old hint."""
     await call("session", "PUT", body=RESERVED)
     claim = get_claim(call.store.state, DOMAIN, "shop")
     assert claim is not None
@@ -111,7 +111,7 @@ async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> 
 async def test_the_check_command_waits_for_a_fresh_result(
     call: Caller, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """12.4: when run too soon, the command waits instead of repeating the previous error."""
+    """When run too soon, the command waits instead of repeating the previous error."""
     monkeypatch.setattr(lifecycle, "MIN_CHECK_INTERVAL", 0.5)
     monkeypatch.setattr(cli, "_SETTLE_SECONDS", 0)
     monkeypatch.setenv("SMARTGW_ENDPOINT", call.address)
@@ -138,7 +138,7 @@ async def test_the_check_command_fails_while_a_domain_is_pending(
 async def test_claims_by_sessions_are_limited_per_app(
     call: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """7.1: an existing claim can still be repeated at the limit."""
+    """An existing claim can still be repeated at the limit."""
     monkeypatch.setattr(domains, "_MAX_SESSION_CLAIMS", 1)
     assert (await call("session", "PUT", body=RESERVED))[0] == 201
     assert (await call("session", "PUT", body=RESERVED))[0] == 200
@@ -151,7 +151,7 @@ async def test_claims_by_sessions_are_limited_per_app(
 async def test_only_the_same_customer_gets_the_records_of_a_deleted_domain(
     call: Caller, customer: str, *, same_records: bool
 ) -> None:
-    """7.4: leftover DNS records do not verify a domain for another customer of the app."""
+    """Leftover DNS records do not verify a domain for another customer of the app."""
     _, first = await call("service", "PUT", body={"labels": {"customer": "42"}})
     claim = get_claim(call.store.state, DOMAIN, "shop")
     assert claim is not None

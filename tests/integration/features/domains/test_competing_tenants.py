@@ -92,7 +92,7 @@ class DomainLifecycles:
         return claim["state"] in ("active", "failing")
 
     async def race(self, number: int) -> None:
-        """7.8: two tenants have verified the same name and map it simultaneously."""
+        """Two tenants have verified the same name and map it simultaneously."""
         domain = f"race-{number}.example.com"
         apps = ("shop", "blog")
         for node, app_id in zip(self.nodes, apps, strict=True):
@@ -111,7 +111,7 @@ class DomainLifecycles:
         assert [claim is not None and claim.served for claim in claims].count(True) == 1
 
     async def inherit(self, number: int) -> None:
-        """7.4: an app is deleted, its DNS record remains, and another tenant reuses the ID."""
+        """An app is deleted, its DNS record remains, and another tenant reuses the ID."""
         first, second = self.nodes
         app_id = f"left-{number}"
         domain = domain_of(app_id)
@@ -130,7 +130,7 @@ class DomainLifecycles:
         assert not any(app_id in node.reached for node in self.nodes)
 
     async def move(self, number: int) -> None:
-        """7.8: the old owner's record is removed and the new owner verifies the domain."""
+        """The old owner's record is removed and the new owner verifies the domain."""
         domain = f"sold-{number}.example.com"
         first, second = self.nodes
         assert await self.prove(first, "shop", domain)

@@ -151,7 +151,7 @@ def clock() -> Iterator[FastClock]:
 def test_daily_checks_are_rate_limited_and_write_only_changes(
     clock: FastClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """7.6: every domain is checked, and the name server gets at most 10 queries per second."""
+    """Every domain is checked, and the name server gets at most 10 queries per second."""
     fake_dns = FakeDns(clock)
     monkeypatch.setattr(authority, "_exchange", fake_dns.exchange)
     client = authority.NameServerClient(ZoneCatalog, [(RESOLVER, 53)], lambda _: None)
@@ -164,7 +164,7 @@ def test_daily_checks_are_rate_limited_and_write_only_changes(
 
 
 def test_domains_are_still_served_after_a_day_without_dns(clock: FastClock) -> None:
-    """7.6: this includes domains whose proof has been missing for almost a week."""
+    """This includes domains whose proof has been missing for almost a week."""
     prober = cast(ProofProber, SilentProber())
     store = clock.run_until_complete(simulate_day(clock, prober, claims(failing=True)))
     assert [claim.served for claim, _ in stored_claims(store)] == [True] * DOMAINS

@@ -24,7 +24,7 @@ async def resolver() -> AsyncIterator[Resolver]:
 
 @pytest.mark.parametrize("name", MISTAKES)
 async def test_the_hint_fixes_the_mistake(name: str, resolver: Resolver) -> None:
-    """7.7: the first check names the problem, and following its hint is sufficient."""
+    """The first check names the problem, and following its hint is sufficient."""
     make, reason = MISTAKES[name]
     tenant = Tenant("shop.example.com", resolver.address)
     tenant.records = make(tenant)
@@ -37,7 +37,7 @@ async def test_the_hint_fixes_the_mistake(name: str, resolver: Resolver) -> None
 async def test_the_resolver_is_not_queried_too_early(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """7.6: the resolver is not queried early, because it would cache the negative answer."""
+    """The resolver is not queried early, because it would cache the negative answer."""
     queried = list[str]()
     resolve = NameServerClient.resolve
 
@@ -58,7 +58,7 @@ async def test_the_resolver_is_not_queried_too_early(
 
 @pytest.mark.parametrize("domain", ["example.com", "*.example.com", "*.shop.example.com"])
 async def test_a_name_that_cannot_have_a_cname(domain: str, resolver: Resolver) -> None:
-    """7.2: a zone apex or wildcard is verified by other records, and only those are shown."""
+    """A zone apex or wildcard is verified by other records, and only those are shown."""
     tenant = Tenant(domain, resolver.address)
     assert DomainProof.CNAME not in [record.proof for record in tenant.all_expected]
     observation = await tenant.check()
@@ -68,7 +68,7 @@ async def test_a_name_that_cannot_have_a_cname(domain: str, resolver: Resolver) 
 
 
 async def test_a_long_name_is_offered_only_records_that_fit(resolver: Resolver) -> None:
-    """7.2: a record name is limited to 253 characters."""
+    """A record name is limited to 253 characters."""
     labels = ".".join(["a" * 49] * 4 + ["b" * 41])
     tenant = Tenant(f"{labels}.example.com", resolver.address)
     assert [record.proof for record in tenant.all_expected] == [DomainProof.CNAME, DomainProof.FILE]
@@ -78,7 +78,7 @@ async def test_a_long_name_is_offered_only_records_that_fit(resolver: Resolver) 
 
 
 async def test_a_check_times_out(resolver: Resolver, monkeypatch: pytest.MonkeyPatch) -> None:
-    """7.6: a check that times out is inconclusive, like an unresponsive DNS server."""
+    """A check that times out is inconclusive, like an unresponsive DNS server."""
     tenant = Tenant("shop.example.com", resolver.address)
     monkeypatch.setattr(prober, "CHECK_TIMEOUT", 0.1)
     monkeypatch.setattr(NameServerClient, "query", lambda *_: asyncio.Event().wait())

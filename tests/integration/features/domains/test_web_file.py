@@ -69,7 +69,7 @@ async def site() -> AsyncIterator[Site]:
 
 
 async def test_the_file_proves_the_domain(site: Site) -> None:
-    """7.2: the file is fetched without cookies or content encoding."""
+    """The file is fetched without cookies or content encoding."""
     assert await site.fetch() == PROVEN
     (request,) = site.requests
     assert request.path == f"{PROOF_PATH_PREFIX}{TOKEN}"
@@ -82,7 +82,7 @@ async def test_the_file_proves_the_domain(site: Site) -> None:
     ["127.0.0.1", "10.0.0.5", "169.254.169.254", "100.100.100.200", "::1", "::ffff:127.0.0.1"],
 )
 async def test_a_private_address_is_never_dialed(site: Site, address: str) -> None:
-    """7.2: the address is validated at dial time, whatever the name resolved to earlier."""
+    """The address is validated at dial time, whatever the name resolved to earlier."""
     finding = await site.fetch(address, validate_address=check_public_ip)
     assert (finding.reason, finding.seen) == (ProofFailure.ADDRESS_REFUSED, address)
     assert site.requests == []
@@ -96,7 +96,7 @@ async def test_a_private_address_is_never_dialed(site: Site, address: str) -> No
     ],
 )
 async def test_cross_origin_redirects_are_not_followed(site: Site, location: str) -> None:
-    """7.2: a redirect may not change the host, port or protocol."""
+    """A redirect may not change the host, port or protocol."""
     site.answer = lambda request: web.Response(status=302, headers={"Location": location})
     finding = await site.fetch()
     assert (finding.reason, finding.seen) == (ProofFailure.HTTP_ANSWER, f"redirect to {location}")
@@ -104,7 +104,7 @@ async def test_cross_origin_redirects_are_not_followed(site: Site, location: str
 
 
 async def test_each_dial_is_validated_separately(site: Site) -> None:
-    """7.2: a name that resolves to a private address after a redirect is not dialed."""
+    """A name that resolves to a private address after a redirect is not dialed."""
     site.answer = lambda request: web.Response(
         status=302, headers={"Location": "http://shop.example.com/"}
     )
@@ -120,7 +120,7 @@ async def test_each_dial_is_validated_separately(site: Site) -> None:
 
 
 async def test_a_large_or_compressed_response_is_not_a_proof(site: Site) -> None:
-    """7.2: a response that is compressed or larger than 1 KiB is not accepted as proof."""
+    """A response that is compressed or larger than 1 KiB is not accepted as proof."""
     site.answer = lambda request: web.Response(body=b"x" * 10_000_000)
     assert (await site.fetch()).reason is ProofFailure.HTTP_ANSWER
     compressed = gzip.compress(file_content(TOKEN, "shop").encode())
@@ -131,13 +131,13 @@ async def test_a_large_or_compressed_response_is_not_a_proof(site: Site) -> None
 
 
 async def test_a_page_that_echoes_the_path_is_not_a_proof(site: Site) -> None:
-    """7.2: the entire body must match the expected content, which depends on the app ID."""
+    """The entire body must match the expected content, which depends on the app ID."""
     site.answer = lambda request: web.Response(text=f"not found: {request.path}")
     assert (await site.fetch()).reason is ProofFailure.HTTP_ANSWER
 
 
 async def test_an_unreachable_site_is_reported(site: Site) -> None:
-    """7.7: a server that is down and a name without addresses have different reasons."""
+    """A server that is down and a name without addresses have different reasons."""
     site.answer = lambda request: web.Response(status=503)
     assert (await site.fetch()).reason is ProofFailure.HTTP_UNREACHABLE
 

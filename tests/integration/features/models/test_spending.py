@@ -1,4 +1,4 @@
-"""14.11: the usage ledger yields each caller's and group's spending in all clusters."""
+"""The usage ledger yields each caller's and group's spending in all clusters."""
 
 from datetime import date
 

@@ -1,4 +1,4 @@
-"""14.22: tests for callers' daily usage, summed across all gateways."""
+"""Tests for callers' daily usage, summed across all gateways."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def settings(gateway: str) -> Settings:
 
 
 def test_a_day_is_written_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """14.22: documents fit in a NATS message, and rows beyond the limit are aggregated."""
+    """Documents fit in a NATS message, and rows beyond the limit are aggregated."""
     monkeypatch.setattr(usage, "MAX_ROWS", 3_000)
     usage_book = UsageBook()
     for number in range(3_100):
@@ -55,14 +55,14 @@ def test_a_day_is_written_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_documents_in_unknown_formats_are_rejected() -> None:
-    """14.22: only documents in this version's format count as usage."""
+    """Only documents in this version's format count as usage."""
     for invalid_document in ({"v": 2, "rows": []}, {"v": 1, "rows": [["chat", "key1", 1]]}, {}):
         with pytest.raises(ValueError, match=r"version|form"):
             list(read_document(json.dumps(invalid_document).encode()))
 
 
 def test_the_stored_form_of_a_document() -> None:
-    """14.22: each row has the app, caller, model, tenant and budget group, and then the sums."""
+    """Each row has the app, caller, model, tenant and budget group, and then the sums."""
     usage_book = UsageBook()
     usage_book.add("2027-01-31", CALLS, {"chat": "acme"})
     (new,) = usage_book.documents("2027-01-31")
@@ -71,7 +71,7 @@ def test_the_stored_form_of_a_document() -> None:
 
 
 def test_many_models_never_cost_a_caller_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
-    """14.22: models have their own quota, and the sums survive it."""
+    """Models have their own quota, and the sums survive it."""
     monkeypatch.setattr(usage, "MAX_ROWS", 10)
     usage_book = UsageBook()
     numbers = [1, 0, 0, 0, 0, 0, 5]
@@ -86,7 +86,7 @@ def test_many_models_never_cost_a_caller_its_row(monkeypatch: pytest.MonkeyPatch
 
 
 async def test_usage_is_summed_across_gateways() -> None:
-    """14.22: each gateway reports the total usage, and its own usage survives a restart."""
+    """Each gateway reports the total usage, and its own usage survives a restart."""
     with Nats(jetstream=True) as nats:
         clients = [NatsClient([nats.url], name=name) for name in ("one", "two")]
         first_ledger, second_ledger = (
@@ -108,7 +108,7 @@ async def test_usage_is_summed_across_gateways() -> None:
 
 
 async def test_earlier_days_are_read_from_the_shared_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    """14.22: a gateway drops a stored day from memory and can still report it."""
+    """A gateway drops a stored day from memory and can still report it."""
     with Nats(jetstream=True) as nats:
         nats_client, day = NatsClient([nats.url], name="one"), today()
         usage_book = UsageLedger(settings("gw-1"), nats_client)
@@ -126,7 +126,7 @@ async def test_earlier_days_are_read_from_the_shared_state(monkeypatch: pytest.M
 
 
 def test_the_number_of_unstored_days_is_bounded() -> None:
-    """14.22: without shared state, the oldest day is dropped."""
+    """Without shared state, the oldest day is dropped."""
     usage_book = UsageBook()
     for number in range(MAX_DAYS + 1):
         usage_book.add(f"2027-{1 + number // 28:02}-{1 + number % 28:02}", CALLS)
@@ -135,7 +135,7 @@ def test_the_number_of_unstored_days_is_bounded() -> None:
 
 
 async def test_a_standalone_gateway_reports_its_own_usage() -> None:
-    """14.22: without shared state, the report covers this gateway since it started."""
+    """Without shared state, the report covers this gateway since it started."""
     usage_book = UsageLedger(settings("gw-1"), None)
     usage_book.add(CALLS)
     assert await usage_book.read(today(), today()) == {today().isoformat(): {KEY: UsageSums(*SUMS)}}

@@ -1,4 +1,4 @@
-"""The queue of a webhook, on a real NATS server (contract 17.61)."""
+"""The queue of a webhook, on a real NATS server."""
 
 import asyncio
 import secrets

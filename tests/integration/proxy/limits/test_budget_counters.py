@@ -1,4 +1,4 @@
-"""14.16, 14.21: budgets wait for a slow Redis, and a rejected call costs nothing."""
+"""Budgets wait for a slow Redis, and a rejected call costs nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bounds of deferred counting, with several processes and a real Valkey (contract 6.8)."""
+"""The bounds of deferred counting, with several processes and a real Valkey."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Tests that metered budgets are charged atomically and fail closed without Redis (8.5)."""
+"""Tests that metered budgets are charged atomically and fail closed without Redis."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ QUOTA = ("quota", "", identity_key("https://id.example", "sid-1"))
 
 
 def batch(size: int, *, session: int = 120, quota: int = 10_000) -> tuple[Budget, ...]:
-    """Return the budget charges for a batch of `size` queries (8.5)."""
+    """Return the budget charges for a batch of `size` queries."""
     return (
         Budget(ADDRESS, 600, 60.0, size),
         Budget(SESSION, session, 60.0, size),
@@ -84,7 +84,7 @@ async def test_a_batch_that_does_not_fit_consumes_nothing(meter: Meter) -> None:
 
 
 async def test_a_batch_that_never_fits(meter: Meter) -> None:
-    """8.5: a batch that exceeds the window's limit gets no retry time."""
+    """A batch that exceeds the window's limit gets no retry time."""
     rejection = await meter.charge(batch(11, session=10))
     assert isinstance(rejection, Refused)
     assert rejection.wait is None
@@ -92,7 +92,7 @@ async def test_a_batch_that_never_fits(meter: Meter) -> None:
 
 
 async def test_a_used_up_quota_waits_for_midnight(meter: Meter) -> None:
-    """8.5: the daily quota resets at midnight UTC."""
+    """The daily quota resets at midnight UTC."""
     await meter.charge(batch(1, quota=1))
     rejection = await meter.charge(batch(1, quota=1))
     assert isinstance(rejection, Refused)
@@ -109,7 +109,7 @@ async def test_concurrent_charges_never_exceed_the_budget(meter: Meter) -> None:
 
 
 async def test_budgets_fail_closed_without_redis() -> None:
-    """6.6, R46: charges fail immediately during an outage and succeed again afterward."""
+    """Charges fail immediately during an outage and succeed again afterward."""
     meter = memory_meter()
     with Valkey() as server:
         async with counters_client(direct_endpoints(server)) as client:
@@ -127,7 +127,7 @@ async def test_budgets_fail_closed_without_redis() -> None:
 
 
 def test_in_memory_quotas_are_bounded_and_never_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """6.7: a flood of identities is rejected instead of resetting an existing quota."""
+    """A flood of identities is rejected instead of resetting an existing quota."""
     monkeypatch.setattr(budgets, "MAX_QUOTAS", 1_000)
     memory = MemoryBudgets(Table(Span.of(60), 1_000))
     now = 10 * DAY
@@ -140,6 +140,6 @@ def test_in_memory_quotas_are_bounded_and_never_evicted(monkeypatch: pytest.Monk
 
 
 def test_keys_do_not_reveal_the_identity() -> None:
-    """8.5: keys contain no part of the session, and their components cannot be confused."""
+    """Keys contain no part of the session, and their components cannot be confused."""
     assert "sid" not in SESSION[2]
     assert identity_key("a", "bc") != identity_key("ab", "c")

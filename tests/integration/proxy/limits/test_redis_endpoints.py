@@ -1,4 +1,4 @@
-"""Tests for connecting to standalone Redis, Sentinel and Redis Cluster, and for TLS (6.6)."""
+"""Tests for connecting to standalone Redis, Sentinel and Redis Cluster, and for TLS."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class ClusterNode(Valkey):
 
 
 async def test_sentinels_name_the_primary_and_its_successor() -> None:
-    """6.6: the primary that the Sentinels report is used, including after a failover."""
+    """The primary that the Sentinels report is used, including after a failover."""
     with Valkey() as primary, Valkey("--replicaof", "127.0.0.1", str(primary.port)) as replica:
         await until(lambda: "slave0" in primary.request("INFO", "replication"))
         with Sentinel(primary) as sentinel:
@@ -69,7 +69,7 @@ async def test_sentinels_name_the_primary_and_its_successor() -> None:
 
 
 async def test_a_name_that_no_sentinel_knows() -> None:
-    """6.6: the error says that no Sentinel knows the primary."""
+    """The error says that no Sentinel knows the primary."""
     with Valkey() as primary, Sentinel(primary) as sentinel:
         endpoints = RedisTarget(
             "sentinel", (RedisAddress("127.0.0.1", sentinel.port),), primary="other"
@@ -80,7 +80,7 @@ async def test_a_name_that_no_sentinel_knows() -> None:
 
 
 async def test_the_cluster_node_that_owns_the_slot_is_used() -> None:
-    """6.6: all counters share one hash tag, and the client follows the slot when it moves."""
+    """All counters share one hash tag, and the client follows the slot when it moves."""
     with ClusterNode() as first_node, ClusterNode() as second_node:
         first_node.request(
             "CLUSTER", "MEET", "127.0.0.1", str(second_node.port), second_node.options[-1]
@@ -176,7 +176,7 @@ class _ReturnPath(asyncio.Protocol):
 
 
 async def test_tls_with_a_private_ca(tmp_path: Path) -> None:
-    """6.6: valkeys:// uses TLS, and a server that fails hostname verification is not used."""
+    """Valkeys:// uses TLS, and a server that fails hostname verification is not used."""
     public, private = certificate(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(public, private)
@@ -205,7 +205,7 @@ async def test_tls_with_a_private_ca(tmp_path: Path) -> None:
 
 
 async def test_a_unix_socket_and_a_database(tmp_path: Path) -> None:
-    """6.6: a local server needs no port, and the configured database is selected."""
+    """A local server needs no port, and the configured database is selected."""
     path = tmp_path / "v.sock"
     with Valkey("--unixsocket", str(path)) as server:
         endpoints = RedisTarget("standalone", (RedisAddress(path=str(path)),), database=3)
@@ -232,7 +232,7 @@ async def test_the_example_configuration_works() -> None:
     "answer", [b"*0\r\n", b":1\r\n", b"*2\r\n$1\r\n\xff\r\n$1\r\nx\r\n", b"*1\r\n*1\r\n:0\r\n"]
 )
 async def test_an_invalid_address_reply_is_an_error(answer: bytes) -> None:
-    """6.6: a malformed reply from a Sentinel or cluster node causes an error, not a crash."""
+    """A malformed reply from a Sentinel or cluster node causes an error, not a crash."""
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1000)

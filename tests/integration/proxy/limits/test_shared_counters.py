@@ -1,4 +1,4 @@
-"""Tests for counters that are shared through a real Valkey, including its failure modes (6.6)."""
+"""Tests for counters that are shared through a real Valkey, including its failure modes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.state_stores import until
 
 
 async def test_600_are_admitted_and_no_more() -> None:
-    """6.1: Redis admits 600 requests and then returns a wait time. Each caller has its
+    """Redis admits 600 requests and then returns a wait time. Each caller has its
     own window.
     """
     with Valkey() as server:
@@ -42,7 +42,7 @@ async def test_600_are_admitted_and_no_more() -> None:
 
 
 async def test_checks_are_batched_per_loop_iteration() -> None:
-    """6.6: all checks from one loop iteration share one round trip."""
+    """All checks from one loop iteration share one round trip."""
     with Valkey() as server:
         async with counters_client(direct_endpoints(server)) as client:
             for number in range(200):
@@ -71,7 +71,7 @@ async def test_50_callers_of_one_key_over_3_processes() -> None:
 
 
 async def test_requests_do_not_wait_for_a_frozen_redis() -> None:
-    """6.6: a check falls back locally after its timeout, and later checks fall back immediately.
+    """A check falls back locally after its timeout, and later checks fall back immediately.
 
     A charge that timed out still counts as charged.
     """
@@ -99,7 +99,7 @@ async def test_requests_do_not_wait_for_a_frozen_redis() -> None:
 
 
 async def test_an_idle_process_notices_a_frozen_redis(monkeypatch: pytest.MonkeyPatch) -> None:
-    """17.4: Redis is reported as down even if no request needs it."""
+    """Redis is reported as down even if no request needs it."""
     monkeypatch.setattr(shared_counters, "_PING_INTERVAL", 0.05)
     with Valkey() as server:
         async with counters_client(direct_endpoints(server)) as client:
@@ -125,7 +125,7 @@ async def test_a_stalled_process_reads_its_reply_before_timing_out() -> None:
 async def test_the_timeout_applies_only_while_a_request_waits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """6.8: a slow report neither opens the breaker nor extends the wait of a request behind it."""
+    """A slow report neither opens the breaker nor extends the wait of a request behind it."""
     monkeypatch.setattr(shared_counters, "_BACKGROUND_TIMEOUT", 600)
     with Valkey() as server:
         async with counters_client(direct_endpoints(server), timeout=0.05) as client:
@@ -138,7 +138,7 @@ async def test_the_timeout_applies_only_while_a_request_waits(
 
 
 def test_redis_recovery_is_detected_within_2_seconds() -> None:
-    """6.6: the next probe comes soon enough, however long the outage lasted."""
+    """The next probe comes soon enough, however long the outage lasted."""
     breaker = RedisBreaker(60.0)
     longest = max(breaker.delay() for _ in range(1_000))
     # Allow for jitter and for a failing probe that is in flight when Redis returns.
@@ -146,7 +146,7 @@ def test_redis_recovery_is_detected_within_2_seconds() -> None:
 
 
 async def test_redis_is_used_again_after_a_restart() -> None:
-    """6.6: when Redis is killed under load, checks in flight fall back locally."""
+    """When Redis is killed under load, checks in flight fall back locally."""
     with Valkey() as server:
         async with counters_client(direct_endpoints(server)) as client:
             for _ in range(10):
@@ -163,7 +163,7 @@ async def test_redis_is_used_again_after_a_restart() -> None:
 
 
 async def test_the_script_is_resent_after_noscript() -> None:
-    """6.6: nothing was charged on NOSCRIPT, so the check is retried with the script."""
+    """Nothing was charged on NOSCRIPT, so the check is retried with the script."""
     with Valkey() as server:
         async with counters_client(direct_endpoints(server)) as client:
             server.request("SCRIPT", "FLUSH")
@@ -193,7 +193,7 @@ async def test_the_script_is_resent_after_noscript() -> None:
 async def test_a_redis_that_rejects_writes_counts_as_unavailable(
     break_command: Sequence[str], repair_command: Sequence[str], expected_error: StoreFault
 ) -> None:
-    """6.6: a Redis that is a replica or out of memory counts as unavailable."""
+    """A Redis that is a replica or out of memory counts as unavailable."""
     with Valkey() as server:
         async with counters_client(direct_endpoints(server)) as client:
             server.request(*break_command)
@@ -208,7 +208,7 @@ async def test_a_redis_that_rejects_writes_counts_as_unavailable(
 
 
 async def test_redis_is_not_used_while_loading() -> None:
-    """6.6: after a LOADING error, Redis is not queried until it has finished."""
+    """After a LOADING error, Redis is not queried until it has finished."""
     with Valkey("--key-load-delay", "1000", "--loading-process-events-interval-bytes", "1024") as s:
         for start in range(0, 2_000, 100):
             pairs = " ".join(f"key-{number} value" for number in range(start, start + 100))
@@ -223,7 +223,7 @@ async def test_redis_is_not_used_while_loading() -> None:
 
 
 async def test_redis_authentication() -> None:
-    """6.6: the client logs in with a user and password. A wrong password is reported, not shown."""
+    """The client logs in with a user and password. A wrong password is reported, not shown."""
     with Valkey("--requirepass", "right") as server:
         async with counters_client(direct_endpoints(server, password="right")) as client:
             client.submit("app x 1")
@@ -236,7 +236,7 @@ async def test_redis_authentication() -> None:
 
 
 async def test_a_slow_redis_is_bypassed_until_it_recovers() -> None:
-    """6.6: with 100 ms of latency, requests do not wait for Redis."""
+    """With 100 ms of latency, requests do not wait for Redis."""
     with Valkey() as server, Relay(server.port) as relay:
         async with counters_client(relayed_endpoints(relay), timeout=0.05) as client:
             relay.delay = 0.1
@@ -259,7 +259,7 @@ async def test_a_slow_redis_is_bypassed_until_it_recovers() -> None:
     ids=range(11),
 )
 async def test_a_reply_of_the_wrong_type(answer: bytes) -> None:
-    """6.6: a server that sends an unexpected reply is not used."""
+    """A server that sends an unexpected reply is not used."""
     with Valkey() as server, Relay(server.port) as relay:
         async with counters_client(relayed_endpoints(relay)) as client:
             relay.canned_response = answer
@@ -271,7 +271,7 @@ async def test_a_reply_of_the_wrong_type(answer: bytes) -> None:
 
 
 async def test_an_unreachable_redis_is_reported() -> None:
-    """6.6: the reason distinguishes a refused connection from an unresolvable name."""
+    """The reason distinguishes a refused connection from an unresolvable name."""
     for host, expected_error in (
         ("127.0.0.1", StoreFault.REFUSED),
         ("no-such-name.invalid", StoreFault.DNS),
@@ -284,7 +284,7 @@ async def test_an_unreachable_redis_is_reported() -> None:
 
 
 async def test_local_counts_apply_after_a_redis_clock_jump() -> None:
-    """6.6: a clock jump empties the windows in Redis, so local counts are enforced as well."""
+    """A clock jump empties the windows in Redis, so local counts are enforced as well."""
     with Valkey() as server, Relay(server.port) as relay:
         async with counters_client(relayed_endpoints(relay)) as client:
             for _ in range(2):
@@ -299,7 +299,7 @@ async def test_local_counts_apply_after_a_redis_clock_jump() -> None:
 
 
 async def test_checks_fall_back_locally_when_the_queue_is_full() -> None:
-    """6.7: the queue is bounded, and a check that finds it full does not wait."""
+    """The queue is bounded, and a check that finds it full does not wait."""
     with Valkey() as server:
         async with counters_client(direct_endpoints(server)) as client:
             accepted = [client.submit("app x 1", limit=10**6) for _ in range(10_000)]

@@ -1,4 +1,4 @@
-"""The processes of one gateway count requests in shared memory (contract 6.6, 18.53)."""
+"""The processes of one gateway count requests in shared memory."""
 
 import asyncio
 import os

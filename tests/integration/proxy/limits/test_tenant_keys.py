@@ -1,4 +1,4 @@
-"""Each tenant has a quota of keys in Redis, over all processes (contract 6.7)."""
+"""Each tenant has a quota of keys in Redis, over all processes."""
 
 from collections.abc import Iterator
 from contextlib import closing

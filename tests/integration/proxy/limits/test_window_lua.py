@@ -1,4 +1,4 @@
-"""Tests that window.lua in a real Valkey matches the in-memory limiter (contract 6.1, 6.6, 8.5)."""
+"""Tests that window.lua in a real Valkey matches the in-memory limiter."""
 
 from __future__ import annotations
 
@@ -43,18 +43,18 @@ def script() -> Iterator[Script]:
 
 
 def test_the_fake_clock_is_the_only_difference() -> None:
-    """6.6: the script under test is the production script, except for its clock."""
+    """The script under test is the production script, except for its clock."""
     assert CLOCK in SCRIPT
     assert FAKE_CLOCK != SCRIPT
 
 
 def test_random_histories_agree(script: Script) -> None:
-    """6.6: both implementations agree on random histories, including refunds and quotas."""
+    """Both implementations agree on random histories, including refunds and quotas."""
     assert compare(script, range(HISTORY_COUNT)) > HISTORY_COUNT
 
 
 def test_both_implementations_agree_on_clock_jumps(script: Script) -> None:
-    """6.6: the Lua and Python windows handle a backward clock jump in the same way."""
+    """The Lua and Python windows handle a backward clock jump in the same way."""
     for number in range(HISTORY_COUNT // 2):
         rng = random.Random(number)
         window, now = Window(), START
@@ -82,7 +82,7 @@ def test_one_batch_is_many_checks(script: Script) -> None:
 
 
 def test_a_batch_gives_the_same_results_as_separate_calls(script: Script) -> None:
-    """6.6: delaying writes until the end of a batch changes no result, even with repeated keys."""
+    """Delaying writes until the end of a batch changes no result, even with repeated keys."""
     rng = random.Random(0)
     spans = {"a": MINUTE.length, "b": MINUTE.length, "c": 10 * SECOND, "day": 0, "bucket": -1}
     now = START
@@ -124,7 +124,7 @@ def test_a_repeated_key_is_read_and_written_once_per_batch(script: Script) -> No
 
 
 def test_a_lengthened_window_keeps_its_count(script: Script) -> None:
-    """6.6: a key that was written with a shorter window does not fail the batch."""
+    """A key that was written with a shorter window does not fail the batch."""
     _, (_, *results) = script.execute(
         script.command([("longer", 5, 30 * SECOND, 2, 0)], START),
         script.command([("longer", 5, MINUTE.length, 0, 0)], START + 30 * SECOND),
@@ -133,7 +133,7 @@ def test_a_lengthened_window_keeps_its_count(script: Script) -> None:
 
 
 def test_a_group_is_charged_atomically(script: Script) -> None:
-    """8.5: several windows and a quota are charged together or not at all."""
+    """Several windows and a quota are charged together or not at all."""
     group: list[Check] = [("g1", 600, MINUTE.length, 10, 0), ("g2", 9, MINUTE.length, 10, 0)]
     ((_, wait, *results),) = script.execute(script.command(group, START))
     assert (wait, results) == (-1, [0, 0, 0, 0])
@@ -155,7 +155,7 @@ def test_a_group_is_charged_atomically(script: Script) -> None:
     ],
 )
 def test_foreign_keys_are_not_modified(script: Script, words: list[str]) -> None:
-    """6.6: a key with unexpected content is reported and does not affect other checks."""
+    """A key with unexpected content is reported and does not affect other checks."""
     script.execute(pack(["DEL", "alien"]), pack(words))
     before = script.execute(pack(["DUMP", "alien"]))
     group: list[Check] = [("beside", 5, MINUTE.length, 1, 0), ("alien", 5, MINUTE.length, 1, 0)]
@@ -171,7 +171,7 @@ def test_foreign_keys_are_not_modified(script: Script, words: list[str]) -> None
 
 
 def test_a_full_key_takes_little_memory(script: Script) -> None:
-    """6.7: a key takes at most 1.3 KiB in Redis and expires within two windows."""
+    """A key takes at most 1.3 KiB in Redis and expires within two windows."""
     key = "sg1:{eu-1}:app an-app-with-a-name 2001:db8:ffff::/48"
     commands = [
         script.command([(key, 600, MINUTE.length, 1, 0)], START + number * 251_000)
@@ -207,7 +207,7 @@ def test_one_time_callers_expire_within_two_windows(script: Script) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_late_reports_expire_on_time(script: Script, seed: int) -> None:
-    """6.8: a reported request counts from its admission, in whatever order the reports arrive."""
+    """A reported request counts from its admission, in whatever order the reports arrive."""
     rng = random.Random(seed)
     now = START
     reports: list[tuple[int, int]] = []
@@ -225,7 +225,7 @@ def test_late_reports_expire_on_time(script: Script, seed: int) -> None:
 
 
 def test_a_month_ends_with_the_calendar_month(script: Script) -> None:
-    """14.11: both implementations know the length of every month, including in leap years."""
+    """Both implementations know the length of every month, including in leap years."""
     dates = [date(2027, 1, 1) + timedelta(offset) for offset in range(1_500)]
     days = [(day - EPOCH).days for day in dates]
     check = ("month", 100, MONTH_SPAN, 1, 0)
@@ -238,7 +238,7 @@ def test_a_month_ends_with_the_calendar_month(script: Script) -> None:
 
 @pytest.mark.parametrize("monthly", [False, True])
 def test_floors_and_refunds_apply_only_to_their_period(script: Script, monthly: bool) -> None:
-    """14.11: recorded spending raises a counter, and nothing carries over into the next period."""
+    """Recorded spending raises a counter, and nothing carries over into the next period."""
     memory = MemoryBudgets(Table(MINUTE, 10))
     quota = Budget(("floor", str(monthly)), 10**12, None, 0, monthly=monthly)
     last_day = (date(2027, 1, 31) - EPOCH).days

@@ -22,7 +22,7 @@ class FakeExchange:
 
 
 async def test_a_service_that_is_down_retains_no_request() -> None:
-    """3.12: a login service that is down retains no request, which would pin its connection."""
+    """A login service that is down retains no request, which would pin its connection."""
     dialer: Any = SimpleNamespace(
         allowed=lambda _, addresses, __: addresses,
         is_own_listener=lambda *_: False,
@@ -60,7 +60,7 @@ async def test_a_service_that_is_down_retains_no_request() -> None:
 async def test_the_log_names_the_service_and_the_cause(
     response: bytes, https: bool, cause: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """15.13: neither the URL's query nor the service's response is logged."""
+    """Neither the URL's query nor the service's response is logged."""
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(65_536)

@@ -1,4 +1,4 @@
-"""16.2: the order in which a data plane applies the changes of several tenants."""
+"""The order in which a data plane applies the changes of several tenants."""
 
 import asyncio
 import threading

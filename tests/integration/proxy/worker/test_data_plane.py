@@ -143,7 +143,7 @@ def pool_counts(rig: Rig) -> tuple[int, int]:
 
 
 async def test_a_host_that_moves_leaves_nothing_behind(rig: Rig) -> None:
-    """1.5, 3.8: after 100 address changes with requests in flight, only one pool remains."""
+    """After 100 address changes with requests in flight, only one pool remains."""
     for number in range(100):
         rig.released.clear()
         rig.traffic.apply([update("h", rig.address(number))], ())
@@ -159,7 +159,7 @@ async def test_a_host_that_moves_leaves_nothing_behind(rig: Rig) -> None:
 
 
 async def test_a_change_of_weight_keeps_the_connections(rig: Rig) -> None:
-    """3.8: a weight change neither closes nor opens a connection."""
+    """A weight change neither closes nor opens a connection."""
     for weight in range(1, 50):
         rig.traffic.apply([update("h", rig.address(0), weight=weight)], ())
         assert await rig.request() == 200
@@ -169,7 +169,7 @@ async def test_a_change_of_weight_keeps_the_connections(rig: Rig) -> None:
 
 @pytest.mark.parametrize("forgotten", [False, True])
 async def test_connections_to_a_revoked_host_are_aborted(rig: Rig, forgotten: bool) -> None:
-    """1.4: revoking an enrollment aborts the host's requests, even after it left the table."""
+    """Revoking an enrollment aborts the host's requests, even after it left the table."""
     rig.traffic.apply([update("h", rig.address(0))], ())
     rig.released.clear()
     answer = asyncio.create_task(rig.request())
@@ -187,7 +187,7 @@ async def test_connections_to_a_revoked_host_are_aborted(rig: Rig, forgotten: bo
 
 
 async def test_four_hundred_hosts_that_cannot_be_reached(rig: Rig) -> None:
-    """3.7: a request tries at most four hosts and then fails cleanly."""
+    """A request tries at most four hosts and then fails cleanly."""
     port = free_port()
     hosts = [update(f"h{n}", f"http://127.0.1.{n % 250 + 1}:{port}") for n in range(400)]
     rig.traffic.apply(hosts, ())
@@ -198,7 +198,7 @@ async def test_four_hundred_hosts_that_cannot_be_reached(rig: Rig) -> None:
 
 
 async def test_an_ipv6_network_counts_as_one_client(rig: Rig) -> None:
-    """3.11: the per-address connection limit applies to an entire IPv6 /64."""
+    """The per-address connection limit applies to an entire IPv6 /64."""
 
     listening = rig.traffic.local.listeners.server
 
@@ -215,7 +215,7 @@ async def test_an_ipv6_network_counts_as_one_client(rig: Rig) -> None:
 
 
 async def test_many_registered_apps_are_one_change(rig: Rig) -> None:
-    """11.2: apps that are being applied are not reported as unknown, and a burst is one swap."""
+    """Apps that are being applied are not reported as unknown, and a burst is one swap."""
     apps = [register(app_id=f"app-{n}", hostnames=[f"{n}.example"]) for n in range(5000)]
     apps.append(register(app_id="shop", state="suspended"))
     draft = Draft(ConfigState())
@@ -240,7 +240,7 @@ async def test_many_registered_apps_are_one_change(rig: Rig) -> None:
 
 
 async def test_requests_are_served_while_hosts_add_many_apps(rig: Rig) -> None:
-    """1.8, 1.4: a request is served and a host is revoked before the table has all apps."""
+    """A request is served and a host is revoked before the table has all apps."""
     rig.traffic.apply([update("h", rig.address(0))], ())
     apps = tuple(f"app-{number}" for number in range(1000))
     register_apps(rig.traffic, *ConfigState().with_change({app_key(apps[0]): App(apps[0])}))
@@ -260,7 +260,7 @@ async def test_requests_are_served_while_hosts_add_many_apps(rig: Rig) -> None:
 
 
 async def test_requests_are_served_while_long_rules_are_compiled(rig: Rig) -> None:
-    """15.15: compiling an app's rules can take up to a second and blocks no request."""
+    """Compiling an app's rules can take up to a second and blocks no request."""
     routes = [{"name": f"r{n}", "match": [{"path": f"/{n}"}]} for n in range(700)]
     rules = RulesHead("shop", json.dumps({"routes": routes}).encode())
     draft = Draft(ConfigState())
@@ -275,7 +275,7 @@ async def test_requests_are_served_while_long_rules_are_compiled(rig: Rig) -> No
 
 
 async def test_a_new_worker_applies_changes_while_its_table_fills(rig: Rig) -> None:
-    """1.4, 16.4: the worker acknowledges changes at once and never routes to a revoked host."""
+    """The worker acknowledges changes at once and never routes to a revoked host."""
     worker, sent = Worker(()), list[Message]()
     worker._plane = rig.traffic.local
     worker._channel = cast("Channel", SimpleNamespace(send=sent.append))

@@ -41,7 +41,7 @@ def is_control_plane(module: str) -> bool:
 
 
 def test_a_worker_imports_no_control_plane() -> None:
-    """11.1: a worker imports no control plane module, either at startup or lazily."""
+    """A worker imports no control plane module, either at startup or lazily."""
     command = [sys.executable, "-c", WORKER, json.dumps([SETTINGS, DATA_MODULES])]
     idle, loaded = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     assert set(DATA_MODULES) <= set(idle)

@@ -55,7 +55,7 @@ def no_descriptors() -> Iterator[None]:
 
 
 async def test_a_paused_acceptor_resumes(listener: socket.socket) -> None:
-    """3.11: the pause is brief, and connections that arrived in the meantime are served."""
+    """The pause is brief, and connections that arrived in the meantime are served."""
     paused_acceptor = Acceptor(asyncio.get_running_loop(), shared=True)
     await paused_acceptor.add([listener], Greeting)
     assert await is_greeted(listener)
@@ -67,7 +67,7 @@ async def test_a_paused_acceptor_resumes(listener: socket.socket) -> None:
 
 
 async def test_accepting_is_retried_when_descriptors_run_out(listener: socket.socket) -> None:
-    """3.11: a worker without a free file descriptor retries until it has one."""
+    """A worker without a free file descriptor retries until it has one."""
     paused_acceptor = Acceptor(asyncio.get_running_loop(), shared=True)
     await paused_acceptor.add([listener], Greeting)
     paused_acceptor.pause_briefly()
@@ -78,7 +78,7 @@ async def test_accepting_is_retried_when_descriptors_run_out(listener: socket.so
 
 
 async def test_an_acceptor_closed_while_paused_stays_closed(listener: socket.socket) -> None:
-    """11.1: a stopped generation accepts no connections, even if it was about to resume."""
+    """A stopped generation accepts no connections, even if it was about to resume."""
     paused_acceptor = Acceptor(asyncio.get_running_loop(), shared=True)
     await paused_acceptor.add([listener], Greeting)
     paused_acceptor.pause_briefly()
@@ -89,7 +89,7 @@ async def test_an_acceptor_closed_while_paused_stays_closed(listener: socket.soc
 
 
 def test_a_queue_is_accepted_in_batches() -> None:
-    """3.11: a busy process has few event loop iterations, and must not accept only one in each."""
+    """A busy process has few event loop iterations, and must not accept only one in each."""
 
     async def iterations_for(count: int, sock: socket.socket) -> int:
         accepted: list[Greeting] = []
@@ -119,7 +119,7 @@ def test_a_queue_is_accepted_in_batches() -> None:
 def test_workers_take_turns(
     monkeypatch: pytest.MonkeyPatch, shared: bool, turns: int, left: int
 ) -> None:
-    """3.11: a worker leaves the rest of a burst to the others, unless it is alone or under load."""
+    """A worker leaves the rest of a burst to the others, unless it is alone or under load."""
     monkeypatch.setattr(f"{Acceptor.__module__}._TURN_SECONDS", 3_600)
     monkeypatch.setattr(f"{Acceptor.__module__}._TURN_BURST", turns)
 
@@ -140,5 +140,5 @@ def test_workers_take_turns(
 
 @pytest.mark.parametrize(("held", "limit", "full"), [(34, 40, False), (35, 40, True), (1, 1, True)])
 def test_nearly_full(held: int, limit: int, full: bool) -> None:
-    """3.11: an eighth of the capacity is reserved for when all other workers are full."""
+    """An eighth of the capacity is reserved for when all other workers are full."""
     assert nearly_full(held, limit) is full

@@ -164,7 +164,7 @@ async def test_a_freed_slot_goes_to_a_waiting_request_in_any_pool(
     own: Callable[[PoolHarness, str], ExchangePool],
     free: Callable[[PoolHarness, UpstreamConnection], None],
 ) -> None:
-    """3.11: a waiting request does not depend on a stream in its own pool ending."""
+    """A waiting request does not depend on a stream in its own pool ending."""
     async with pool_harness(2) as harness:
         pool = own(harness, "c2")
         await harness.hold(pool)
@@ -179,7 +179,7 @@ async def test_a_freed_slot_goes_to_a_waiting_request_in_any_pool(
 
 
 async def test_a_failed_dial_frees_its_slot_for_a_waiting_request() -> None:
-    """3.11: a connection attempt holds a slot until it fails."""
+    """A connection attempt holds a slot until it fails."""
     async with pool_harness(2) as harness:
         pool = harness.host("a")
         await harness.hold(pool)
@@ -191,7 +191,7 @@ async def test_a_failed_dial_frees_its_slot_for_a_waiting_request() -> None:
 
 
 async def test_slots_are_granted_in_order() -> None:
-    """3.11: the longest-waiting pool goes first, one slot at a time, skipping canceled requests."""
+    """The longest-waiting pool goes first, one slot at a time, skipping canceled requests."""
     async with pool_harness(3) as harness:
         pool_a, pool_b, abandoned_pool = harness.host("a"), harness.host("b"), harness.host("c")
         for pool in (pool_a, pool_b, abandoned_pool):
@@ -212,7 +212,7 @@ async def test_slots_are_granted_in_order() -> None:
 
 
 async def test_a_reload_applies_to_existing_hosts() -> None:
-    """3.11: the per-host connection limit follows the settings, even for a host in use."""
+    """The per-host connection limit follows the settings, even for a host in use."""
     async with pool_harness(9) as harness:
         host = harness.host("one")
         await harness.hold(host)
@@ -226,7 +226,7 @@ async def test_a_reload_applies_to_existing_hosts() -> None:
 
 
 async def test_hosts_that_are_gone_are_forgotten() -> None:
-    """1.9: the bookkeeping for idle connections is removed along with their host."""
+    """The bookkeeping for idle connections is removed along with their host."""
     async with pool_harness(3) as harness:
         _make_idle(harness, await harness.hold(harness.host("a")))
         assert harness.pools.with_idle

@@ -90,7 +90,7 @@ def make_peer_pool(pools: Any, *ports: int, scheme: str = "http") -> tuple[PeerP
 async def test_no_request_waits_for_a_probe_of_an_unavailable_gateway(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """4.5: the probe runs in the background, while requests dial the other gateway."""
+    """The probe runs in the background, while requests dial the other gateway."""
     monkeypatch.setattr("smartgw.transport.upstream.peer_pool._PROBE_SECONDS", 0.01)
     pools: Any = Pools()
     links, pool = make_peer_pool(pools, UNAVAILABLE, HEALTHY)
@@ -113,7 +113,7 @@ async def test_no_request_waits_for_a_probe_of_an_unavailable_gateway(
 
 
 async def test_a_burst_waits_for_the_gateway_that_works() -> None:
-    """4.5: concurrent handshakes are limited, and an unavailable gateway fails no request."""
+    """Concurrent handshakes are limited, and an unavailable gateway fails no request."""
     pools: Any = Pools()
     links, pool = make_peer_pool(pools, UNAVAILABLE, HEALTHY, scheme="https")
     try:
@@ -130,7 +130,7 @@ async def test_a_burst_waits_for_the_gateway_that_works() -> None:
 
 
 async def test_a_burst_at_a_silent_gateway_waits_for_one_timeout() -> None:
-    """4.5, 5.1: a burst of requests to a silent gateway fails over after a single timeout."""
+    """A burst of requests to a silent gateway fails over after a single timeout."""
     pools: Any = Pools()
     _, pool = make_peer_pool(pools, SILENT, scheme="https")
     for _ in range(3 * INITIAL_DIAL_WINDOW):
@@ -146,7 +146,7 @@ async def test_a_burst_at_a_silent_gateway_waits_for_one_timeout() -> None:
 async def test_a_burst_fails_over_together_when_no_gateway_is_left(
     ports: tuple[int, ...], rounds: int
 ) -> None:
-    """4.5, 5.1: the burst does not wait for one failed handshake per request."""
+    """The burst does not wait for one failed handshake per request."""
     pools: Any = Pools()
     _, pool = make_peer_pool(pools, *ports, scheme="https")
     for endpoint in pool.endpoints[:-1]:
@@ -160,7 +160,7 @@ async def test_a_burst_fails_over_together_when_no_gateway_is_left(
 
 
 async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None:
-    """4.5: a request fails over when a peer accepts the connection and then closes it."""
+    """A request fails over when a peer accepts the connection and then closes it."""
     pools: Any = Pools()
     _, pool = make_peer_pool(pools, DROPPING, scheme="https")
     pool.acquire(WaitingExchange())
@@ -170,7 +170,7 @@ async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None
 
 
 async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() -> None:
-    """4.5: surplus handshakes after a burst do not mark a responsive gateway as failed."""
+    """Surplus handshakes after a burst do not mark a responsive gateway as failed."""
     pools: Any = Pools()
     _, pool = make_peer_pool(pools, DROPPING, scheme="https")
     burst = [WaitingExchange() for _ in range(INITIAL_DIAL_WINDOW)]
@@ -185,7 +185,7 @@ async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() ->
 
 
 def test_lost_handshakes_halve_the_window_once_a_round() -> None:
-    """4.5: simultaneous handshakes count as one loss. Losing a lone handshake fails the gateway."""
+    """Simultaneous handshakes count as one loss. Losing a lone handshake fails the gateway."""
     window = DialWindow()
     window.succeed(wanted=True)
     sizes = [window.size]
@@ -272,7 +272,7 @@ class WaitingExchange:
 async def test_a_truncated_response_is_attributed_to_the_app(
     response: bytes, failing: bool
 ) -> None:
-    """4.5: an app cannot cause the gateway that relays its response to be deprioritized."""
+    """An app cannot cause the gateway that relays its response to be deprioritized."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")

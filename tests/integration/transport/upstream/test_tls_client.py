@@ -1,4 +1,4 @@
-"""Tests the TLS client against standard library servers (contract 2.5, 4.5, 15.9)."""
+"""Tests the TLS client against standard library servers."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def with_handshake(context: ssl.SSLContext, follow: Callable[[ssl.SSLObject], by
 async def test_tiny_records_after_the_handshake_yield_to_the_event_loop(
     context: ssl.SSLContext,
 ) -> None:
-    """3.11: tiny TLS records after the handshake are batched, so they cannot block the loop."""
+    """Tiny TLS records after the handshake are batched, so they cannot block the loop."""
 
     def tiny(tls: ssl.SSLObject) -> bytes:
         for _ in range(2_000):
@@ -140,13 +140,13 @@ async def dial_error(serve: Serve, pinned: bytes | None) -> str:
 
 
 async def test_a_pinned_key_of_a_broken_connection(context: ssl.SSLContext) -> None:
-    """15.9: OpenSSL returns no certificate after a bad record, which must fail without a crash."""
+    """OpenSSL returns no certificate after a bad record, which must fail without a crash."""
     serve = with_handshake(context, lambda _: b"\x17\x03\x03\x00\x20" + bytes(32))
     assert "pinned" in await dial_error(serve, bytes(32))
 
 
 async def test_a_failed_handshake_leaves_no_cycle() -> None:
-    """3.11: a failed handshake leaves no reference cycle for the garbage collector."""
+    """A failed handshake leaves no reference cycle for the garbage collector."""
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(65_536)
@@ -167,7 +167,7 @@ async def test_a_failed_handshake_leaves_no_cycle() -> None:
 
 
 async def test_megabytes_pass_both_ways(context: ssl.SSLContext) -> None:
-    """2.5: data arrives complete and in order, and EOF follows the last byte."""
+    """Data arrives complete and in order, and EOF follows the last byte."""
     sent = os.urandom(3_000_000)
 
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -186,7 +186,7 @@ async def test_megabytes_pass_both_ways(context: ssl.SSLContext) -> None:
     ("reply", "error"), [(b"", ConnectionResetError), (b"HTTP/1.1 400 Bad\r\n\r\n", ssl.SSLError)]
 )
 async def test_a_server_without_tls(reply: bytes, error: type[OSError]) -> None:
-    """2.5: the application protocol gets no callbacks if the handshake fails."""
+    """The application protocol gets no callbacks if the handshake fails."""
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(65_536)
@@ -199,7 +199,7 @@ async def test_a_server_without_tls(reply: bytes, error: type[OSError]) -> None:
 
 
 async def test_a_certificate_for_another_name(context: ssl.SSLContext) -> None:
-    """2.5: the certificate is verified against the requested name, not the dialed address."""
+    """The certificate is verified against the requested name, not the dialed address."""
 
     async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         raise AssertionError("the handshake has succeeded")

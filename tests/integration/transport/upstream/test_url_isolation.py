@@ -1,4 +1,4 @@
-"""15.10: one tenant's URLs and their checks cannot affect another tenant."""
+"""One tenant's URLs and their checks cannot affect another tenant."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""15.9, 15.10: tests for which upstream URLs are dialed and when they receive requests."""
+"""Tests for which upstream URLs are dialed and when they receive requests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from smartgw_hosts.servers import stop_listening
 
 
 def test_five_consecutive_failures_eject_a_url_temporarily() -> None:
-    """15.10: a response resets the count, and so does the end of the ejection period."""
+    """A response resets the count, and so does the end of the ejection period."""
     health = UrlHealth()
     assert [health.failed(1.0, 10.0) for _ in range(4)] == [False] * 4
     health.answered()
@@ -33,7 +33,7 @@ def test_five_consecutive_failures_eject_a_url_temporarily() -> None:
 
 
 def test_health_checks_need_consecutive_results() -> None:
-    """15.10: a URL is ejected after two failures and restored after two successes."""
+    """A URL is ejected after two failures and restored after two successes."""
     health = UrlHealth()
     results = [True, False, True, False, False, True, False, True, True]
     states = []
@@ -47,7 +47,7 @@ SETTINGS = {"cluster": "c1", "base_domains": ["apps.test"], "host_networks": ["1
 
 
 async def test_only_allowed_addresses_of_a_name_are_dialed() -> None:
-    """15.9, 2.5: only allowed addresses are dialed, even if DNS changes after the check."""
+    """Only allowed addresses are dialed, even if DNS changes after the check."""
     loop = asyncio.get_running_loop()
     connections: asyncio.Queue[str] = asyncio.Queue()
 

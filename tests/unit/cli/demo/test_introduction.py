@@ -33,7 +33,7 @@ def facts(clusters: int) -> dict[str, Any]:
 
 @pytest.mark.parametrize("clusters", [1, 2, 3])
 def test_it_fits_a_terminal(clusters: int) -> None:
-    """12.1: the introduction fits 80 columns and 24 lines, with READY and the prompt's line."""
+    """The introduction fits 80 columns and 24 lines, with READY and the prompt's line."""
     folder = Path("/home/somebody/smart-gateway/.demo")
     lines = list(introduction(facts(clusters), folder, 4194300, "./run smartgw", ""))
     assert len(lines) + 1 <= 23

@@ -29,7 +29,7 @@ def change(number: int, after: object = None) -> ReportedChange:
 
 
 def test_change_report_is_verified() -> None:
-    """17.15: only reports signed by the gateway's own cluster are accepted."""
+    """Only reports signed by the gateway's own cluster are accepted."""
     sent, keys = sign_message(CONTEXT, change(1, {"limit": 60}).encode(), EAST), [EAST.public_key]
     assert decode(sent, SUBJECT, keys) == change(1, {"limit": 60})
     assert decode(sent, subject_of("east", "gw-2"), keys) is None
@@ -39,7 +39,7 @@ def test_change_report_is_verified() -> None:
 
 
 def test_changes_are_bounded() -> None:
-    """17.15: large records are reported without content, and the oldest changes are evicted."""
+    """Large records are reported without content, and the oldest changes are evicted."""
     log, published = ChangeLog(), list[bytes]()
     feed = ChangeFeed()
     feed.retain = log.append

@@ -39,12 +39,12 @@ def problems(listen: dict[str, list[str]], **overrides: Any) -> list[Problem]:
 def test_only_an_uncompiled_production_gateway_is_reported(
     listen: dict[str, list[str]], overrides: dict[str, Any], reported: bool
 ) -> None:
-    """17.7: a checkout that only local clients can reach is not production."""
+    """A checkout that only local clients can reach is not production."""
     assert bool(problems(listen, **overrides)) == reported
 
 
 def test_the_fix_matches_the_cause() -> None:
-    """17.7: compiling again does not help while compiled code is turned off."""
+    """Compiling again does not help while compiled code is turned off."""
     (missing,) = problems(PUBLIC)
     (disabled,) = problems(PUBLIC, disabled=True)
     assert "smartgw compile" in missing.next

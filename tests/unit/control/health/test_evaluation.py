@@ -59,12 +59,12 @@ LOST = Finding(
 def test_consequences_are_folded_into_their_cause(
     findings: list[Finding], expected: list[str]
 ) -> None:
-    """17.2, 17.3: consequences are folded into their cause."""
+    """Consequences are folded into their cause."""
     assert [problem.id for problem in root_causes(findings, GATEWAY)] == expected
 
 
 def test_a_problem_says_cause_effect_and_next_step() -> None:
-    """17.1: a problem has a message with numbers, the client impact and a next step."""
+    """A problem has a message with numbers, the client impact and a next step."""
     (problem,) = root_causes([NATS_FINDING], GATEWAY)
     assert problem.message == "NATS is down: no connection to a:1 (refused)."
     assert problem.effect == (
@@ -82,7 +82,7 @@ def test_a_supervised_gateway_names_its_own_unit() -> None:
 
 
 def test_thousands_of_findings_are_capped() -> None:
-    """17.2: only the most urgent findings are reported, even if they quote invalid text."""
+    """Only the most urgent findings are reported, even if they quote invalid text."""
     hosts = [Subject(SubjectKind.HOST, f"h{number:05}") for number in range(10_000)]
     facts = {"disk": "", "why": "caf\udce9\x1b"}
     findings = [Finding(DISK_FULL, facts, host) for host in hosts]
@@ -93,7 +93,7 @@ def test_thousands_of_findings_are_capped() -> None:
 
 
 def test_flapping_problem_keeps_one_entry() -> None:
-    """17.4: a resolved problem is listed for 10 minutes and counts recurrences."""
+    """A resolved problem is listed for 10 minutes and counts recurrences."""
     history, present = ProblemHistory(), root_causes([NATS_FINDING], GATEWAY)
     for now, changes in ((99.0, [0, 0]), (99.5, [0, 0]), (100.0, [0, 0]), (101.0, [1, 0])):
         # A single check is not enough.
@@ -115,7 +115,7 @@ def test_flapping_problem_keeps_one_entry() -> None:
 
 
 def test_counter_increase() -> None:
-    """17.1: only increases within the last minute count."""
+    """Only increases within the last minute count."""
     rising = CounterWindow()
     assert rising.increase(500, 0.0) == 0
     assert [rising.increase(503, 30.0), rising.increase(504, 50.0), rising.increase(504, 89.0)] == [
@@ -127,7 +127,7 @@ def test_counter_increase() -> None:
 
 
 def test_similar_events_within_a_second_are_merged() -> None:
-    """17.11: a thousand hosts starting together log one line."""
+    """A thousand hosts starting together log one line."""
     log = EventLog()
     for number in range(1000):
         log.record(EventKind.HOST, f"h{number}", "healthy (verified)")

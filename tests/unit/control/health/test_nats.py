@@ -1,4 +1,4 @@
-"""Which NATS servers and replicas are reported as unhealthy (contract 1.7)."""
+"""Which NATS servers and replicas are reported as unhealthy."""
 
 from typing import Any
 

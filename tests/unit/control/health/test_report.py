@@ -50,14 +50,14 @@ def nats_problem(since: float, ended: float | None = None) -> ReportedProblem:
 
 @pytest.mark.parametrize("identity", [EAST, None])
 def test_report_round_trip(identity: Identity | None) -> None:
-    """17.5: a report arrives intact, signed if the cluster has a key."""
+    """A report arrives intact, signed if the cluster has a key."""
     sent = report(nats_problem(1.0))
     keys = () if identity is None else (identity.public_key,)
     assert decode(sent.encode(identity), SUBJECT, keys) == sent
 
 
 def test_invalid_report_is_ignored() -> None:
-    """17.5: misattributed, altered, unsigned and malformed reports are ignored."""
+    """Misattributed, altered, unsigned and malformed reports are ignored."""
     keys, good = (EAST.public_key,), report().encode(EAST)
     assert decode(good, subject_of("east", "gw-2"), keys) is None
     assert decode(good + b" ", SUBJECT, keys) is None
@@ -72,7 +72,7 @@ def test_invalid_report_is_ignored() -> None:
 
 
 def test_a_report_fits_into_a_message() -> None:
-    """17.5: a report with thousands of long problems is truncated rather than dropped."""
+    """A report with thousands of long problems is truncated rather than dropped."""
     long = replace(root_causes([NATS_FINDING], GATEWAY)[0], message="x" * 5000)
     sent = report(*(ReportedProblem.of(TrackedProblem(long, 1.0)) for _ in range(200)))
     payload = sent.encode(None)
@@ -83,7 +83,7 @@ def test_a_report_fits_into_a_message() -> None:
 
 
 def test_outdated_gateway_is_reported() -> None:
-    """17.7: a gateway is outdated if it still lags ten seconds after a change."""
+    """A gateway is outdated if it still lags ten seconds after a change."""
     registry, lagging = ReportTable(), report()
     registry.record(lagging, 0.0, 7)
     registry.record(lagging, 10.0, 9)
@@ -99,7 +99,7 @@ def test_outdated_gateway_is_reported() -> None:
 
 
 def test_shared_problem_is_merged() -> None:
-    """17.5: the merged problem starts at the earliest report."""
+    """The merged problem starts at the earliest report."""
     slow = ReportedProblem.of(TrackedProblem(root_causes([SLOW], GATEWAY)[0], 1.0))
     reports = [
         report(slow, nats_problem(5.0)),
@@ -113,7 +113,7 @@ def test_shared_problem_is_merged() -> None:
 
 
 def test_identical_messages_are_merged() -> None:
-    """17.3, 17.5: problems that name a specific gateway stay separate."""
+    """Problems that name a specific gateway stay separate."""
     for finding, count in ((STATE, 1), (SLOW, 2)):
         reports = []
         for name in ("gw-1", "gw-2"):
@@ -125,7 +125,7 @@ def test_identical_messages_are_merged() -> None:
 
 
 def test_cause_is_listed_before_older_problems() -> None:
-    """17.3: a NATS outage is listed above an older app outage."""
+    """A NATS outage is listed above an older app outage."""
     down = ReportedProblem.of(TrackedProblem(root_causes([DOWN], GATEWAY)[0], 1.0))
     found = merge_problems([report(down), report(nats_problem(5.0), gateway="gw-2")])
     assert [entry.problem.id for entry in found] == ["nats_down", "app_down"]
@@ -134,7 +134,7 @@ def test_cause_is_listed_before_older_problems() -> None:
 
 
 def test_the_most_urgent_report_of_a_problem_counts() -> None:
-    """17.2: an app may be down in one cluster while it is still served in others."""
+    """An app may be down in one cluster while it is still served in others."""
     served, down = (
         ReportedProblem.of(
             TrackedProblem(
@@ -148,7 +148,7 @@ def test_the_most_urgent_report_of_a_problem_counts() -> None:
 
 
 def test_restarted_gateway_gets_an_immediate_reply() -> None:
-    """13.6: a new process with a known name needs its tunnel assignments."""
+    """A new process with a known name needs its tunnel assignments."""
     registry = ReportTable()
     for replica, starts in (("a", True), ("a", False), ("b", True), ("b", False)):
         encoded = report().model_copy(update={"replicas": ((replica, ""),)})
@@ -156,7 +156,7 @@ def test_restarted_gateway_gets_an_immediate_reply() -> None:
 
 
 def test_silent_gateway_is_reported() -> None:
-    """17.5: the timeout is 15 s of NATS uptime; clean shutdowns are exempt."""
+    """The timeout is 15 s of NATS uptime; clean shutdowns are exempt."""
     registry = ReportTable()
     registry.record(report(), 0.0)
     registry.record(report(gateway="gw-2"), 0.0)

@@ -1,4 +1,4 @@
-"""What tenants see of changes and problems (contract 16.16)."""
+"""What tenants see of changes and problems."""
 
 import shlex
 from dataclasses import replace

@@ -1,6 +1,4 @@
-"""Tests which configuration is active while a gateway rejects changes (contract 16.3,
-16.4, 16.7).
-"""
+"""Tests which configuration is active while a gateway rejects changes."""
 
 import json
 
@@ -47,7 +45,7 @@ CHANGES = st.dictionaries(st.sampled_from("abcde"), st.booleans(), min_size=1, m
 # The expected state comes from the generations that a rejection lists, and it lists at most 17.
 @given(st.lists(st.lists(CHANGES, min_size=1, max_size=3), max_size=5))
 def test_change_is_applied_atomically(bursts: list[list[dict[str, bool]]]) -> None:
-    """16.4: even with overlapping changes, exactly the accepted ones are active."""
+    """Even with overlapping changes, exactly the accepted ones are active."""
     files: set[str] = set()
     refusals, generation = make_refusals(files), 0
     history: dict[int, list[Record]] = {}
@@ -78,7 +76,7 @@ def test_change_is_applied_atomically(bursts: list[list[dict[str, bool]]]) -> No
 
 
 def test_facts_are_not_held_back() -> None:
-    """16.3: facts apply both within a rejected change and after it."""
+    """Facts apply both within a rejected change and after it."""
     refusals, closed = make_refusals(set()), AccessPolicy(anyone=False, keys=True)
     apply_changes(refusals, [App("a", limit=1)])
     apply_changes(
@@ -100,7 +98,7 @@ def test_facts_are_not_held_back() -> None:
     ],
 )
 def test_rejected_change_does_not_expose_an_app(restricted: App) -> None:
-    """16.3: only a later, separate change can expose the app."""
+    """Only a later, separate change can expose the app."""
     refusals = make_refusals(set())
     apply_changes(refusals, [restricted])
     apply_changes(refusals, [App("a"), rules("a", 1, missing_plugin=True)])
@@ -111,7 +109,7 @@ def test_rejected_change_does_not_expose_an_app(restricted: App) -> None:
 
 
 def test_no_app_is_held_for_another_tenant() -> None:
-    """16.3, 16.16: the tenant determines which keys grant access and which secrets rules
+    """The tenant determines which keys grant access and which secrets rules
     can read.
     """
     refusals, closed = make_refusals(set()), AccessPolicy(anyone=False, keys=True)
@@ -129,7 +127,7 @@ def test_no_app_is_held_for_another_tenant() -> None:
     "later", [App("other", label="freed"), RulesHead("other", b'{"upstreams":{"u":{"app":"new"}}}')]
 )
 def test_dependent_change_is_held_back(later: Record) -> None:
-    """16.4: a change is held back if it needs a name or app that a rejected change affects."""
+    """A change is held back if it needs a name or app that a rejected change affects."""
     refusals = make_refusals(set())
     apply_changes(refusals, [App("a", label="freed"), App("other")])
     apply_changes(refusals, [App("a"), App("new"), rules("a", 1, missing_plugin=True)])
@@ -142,7 +140,7 @@ def test_dependent_change_is_held_back(later: Record) -> None:
 
 
 def test_new_gateway_keeps_unsupported_rules() -> None:
-    """16.4, 14.3: without earlier rules, unsupported rules are kept and reported."""
+    """Without earlier rules, unsupported rules are kept and reported."""
     refusals = ChangeFilter(lambda _: False)
     apply_changes(refusals, [App("a"), rules("a", 1, missing_plugin=True)])
     assert get_rules(refusals.active, "a") == get_rules(refusals.target, "a")
@@ -150,7 +148,7 @@ def test_new_gateway_keeps_unsupported_rules() -> None:
 
 
 def test_crashes_are_blamed_on_the_preceding_change() -> None:
-    """16.7: changes between crashes or over a minute old are not blamed."""
+    """Changes between crashes or over a minute old are not blamed."""
     refusals = make_refusals(set())
     for app_id in "ab":
         apply_changes(refusals, [rules(app_id, 1)])

@@ -1,4 +1,4 @@
-"""16.4: the file that persists rejected changes across restarts."""
+"""The file that persists rejected changes across restarts."""
 
 from pathlib import Path
 
@@ -48,7 +48,7 @@ def test_rejected_changes_survive_a_key_rotation(tmp_path: Path) -> None:
 def test_only_the_first_start_after_a_boot_is_excused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """16.7: a loss of power is not a crash, but a crash that follows it is."""
+    """A loss of power is not a crash, but a crash that follows it is."""
     monkeypatch.setattr(applier, "_BOOT_ID", tmp_path / "boot_id")
     identity = keyfile.load(seed_file(tmp_path / "key", "key"))
     excused = []

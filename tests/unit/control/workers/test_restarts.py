@@ -10,7 +10,7 @@ from smartgw.control.workers.slot import (
 
 
 def test_a_worker_is_replaced_at_once() -> None:
-    """11.1: a worker that dies after running normally is replaced immediately."""
+    """A worker that dies after running normally is replaced immediately."""
     restarts = RestartBackoff()
     assert restarts.record_crash(60.0) == 0.0
     assert restarts.record_crash(60.0) == 0.0
@@ -18,7 +18,7 @@ def test_a_worker_is_replaced_at_once() -> None:
 
 
 def test_crash_loop_backs_off() -> None:
-    """11.1: the backoff is capped and resets after a healthy run."""
+    """The backoff is capped and resets after a healthy run."""
     restarts = RestartBackoff()
     delays = [restarts.record_crash(0.1) for _ in range(9)]
     assert delays[:4] == [0.0, 0.25, 0.5, 1.0]
@@ -27,7 +27,7 @@ def test_crash_loop_backs_off() -> None:
 
 
 def test_silence_is_measured_in_supervisor_ticks() -> None:
-    """1.7: a paused supervisor does not blame its workers."""
+    """A paused supervisor does not blame its workers."""
     silence = Watchdog()
     assert [silence.tick() for _ in range(STARTING_TICKS)] == [False] * STARTING_TICKS
     assert silence.tick()

@@ -62,7 +62,7 @@ async def run_loop_iterations(count: int = 5) -> None:
 
 
 async def test_all_workers_must_be_ready_at_once() -> None:
-    """11.1: the pool waits again for a worker that started and then died."""
+    """The pool waits again for a worker that started and then died."""
     worker_pool = pool()
     first, other = (slot.serving for slot in worker_pool.slots)
     waiting = asyncio.create_task(worker_pool.wait_started())
@@ -77,7 +77,7 @@ async def test_all_workers_must_be_ready_at_once() -> None:
 
 
 async def test_worker_accepts_only_after_syncing_hosts() -> None:
-    """11.1: a worker resumes after its last pending update."""
+    """A worker resumes after its last pending update."""
     worker_pool = pool()
     worker_pool.set_complete(complete=False)
     feed, channel = attach(worker_pool)
@@ -97,7 +97,7 @@ async def test_worker_accepts_only_after_syncing_hosts() -> None:
 
 
 async def test_a_new_worker_gets_the_current_values_in_order() -> None:
-    """11.1, 16.2: keys precede the apps that require them, and all parts precede their commit."""
+    """Keys precede the apps that require them, and all parts precede their commit."""
     table = KeyedTopic[int]("table", Stage.API_KEYS)
     worker_pool = pool()
     worker_pool.set_complete(complete=False)
@@ -119,7 +119,7 @@ async def test_a_new_worker_gets_the_current_values_in_order() -> None:
 
 
 async def test_a_worker_that_lags_gets_only_the_latest_value() -> None:
-    """11.1: changes do not queue up, and only the latest one has to be acknowledged."""
+    """Changes do not queue up, and only the latest one has to be acknowledged."""
     number = Topic[int]("number", Stage.FIRST, acknowledged=True)
     worker_pool = pool()
     feed, channel = attach(worker_pool)
@@ -142,7 +142,7 @@ async def test_a_worker_that_lags_gets_only_the_latest_value() -> None:
 
 
 async def test_a_dead_worker_has_no_tunnels() -> None:
-    """13.7: a dead worker has no tunnels, even if a handshake is verified after it dies."""
+    """A dead worker has no tunnels, even if a handshake is verified after it dies."""
     left: list[str] = []
     worker_pool = pool()
     worker_pool.handlers.subscribe(topics.WORKER_EXITED, left.append)
@@ -220,7 +220,7 @@ async def test_internal_error_leaks_no_process(monkeypatch: pytest.MonkeyPatch) 
 
 
 async def test_the_table_is_filling_until_the_workers_have_the_hosts() -> None:
-    """11.2: the gateway is not ready while its hosts are still on their way to a worker."""
+    """The gateway is not ready while its hosts are still on their way to a worker."""
     worker_pool = pool()
     feed, channel = attach(worker_pool)
     worker_pool.slots[0].serving.set()

@@ -1,4 +1,4 @@
-"""Tests which apps a catalog makes internal, and which bypasses are reported (contract 13.14)."""
+"""Tests which apps a catalog makes internal, and which bypasses are reported."""
 
 from typing import Any
 
@@ -52,7 +52,7 @@ def test_only_the_last_deployment_makes_the_exposure_explicit() -> None:
 
 
 def test_a_deployment_does_not_register_an_app() -> None:
-    """3.3: naming an app in a catalog is not enough to serve it."""
+    """Naming an app in a catalog is not enough to serve it."""
     assert routing_update(state(app("one", "gpu")), "gpu") is None
 
 

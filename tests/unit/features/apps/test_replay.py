@@ -18,7 +18,7 @@ from tests.support.rule_strategies import REQUESTS, ROUTES
 def test_actual_route_is_among_the_candidates(
     routes: list[dict[str, Any]], request: dict[str, Any]
 ) -> None:
-    """15.8: logs omit headers and queries, so several routes may match."""
+    """Logs omit headers and queries, so several routes may match."""
     named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
     try:
         table = RouteTable("shop", read({"routes": named}))
@@ -46,7 +46,7 @@ def test_actual_route_is_among_the_candidates(
 
 
 def test_requests_rejected_before_routing_are_skipped() -> None:
-    """15.8: replay skips requests that were rejected before routing."""
+    """Replay skips requests that were rejected before routing."""
     assert past_outcome({"route": None, "reason": "rate_limited"}) is None
     assert past_outcome({"route": None, "reason": "no_route"}) == "no_route"
     assert past_outcome({"route": "api", "reason": "upstream_reset"}) == "api"

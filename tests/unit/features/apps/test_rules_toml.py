@@ -1,4 +1,4 @@
-"""17.15: formatting rules as TOML never changes them silently."""
+"""Formatting rules as TOML never changes them silently."""
 
 import json
 import tomllib

@@ -29,7 +29,7 @@ NAME = "shop.apps.example"
 
 @pytest.mark.parametrize("trusted", [False, True])
 async def test_temporary_certificate_serves_only_challenges(trusted: bool) -> None:
-    """9.2: the connection serves its own hostname once the certificate has been issued."""
+    """The connection serves its own hostname once the certificate has been issued."""
     issued = {"other.apps.example"}
     rules = HttpsRules(issued.__contains__)
     rules.set_pending_orders([PendingOrder((NAME,), {"token": "answer"})])
@@ -65,7 +65,7 @@ async def test_temporary_certificate_serves_only_challenges(trusted: bool) -> No
     ],
 )
 def test_probe_findings(certificate: str | None, seen: dict[str, Any], findings: list[str]) -> None:
-    """16.18: a CDN is reported only if visitors cannot get through it."""
+    """A CDN is reported only if visitors cannot get through it."""
     ticket = ProbeTicket(NAME, "nonce", 1, certificate, https=True, port=443)
     cdn = ProbeObservation("192.0.2.1", certificate="edge", served=True, between=("CF-Ray: 1",))
     result = probe_result(ticket, [replace(cdn, **seen)])
@@ -73,7 +73,7 @@ def test_probe_findings(certificate: str | None, seen: dict[str, Any], findings:
 
 
 def test_probe_answers_cannot_be_forged_or_replayed() -> None:
-    """7.4: the signature is bound to the installation, the nonce and the hostname."""
+    """The signature is bound to the installation, the nonce and the hostname."""
     ours = identity_of("ours")
     keys = [ours.public_key]
     assert verify_answer(sign_answer("0a", NAME, ours), "0a", NAME, keys)
@@ -89,7 +89,7 @@ def test_probe_answers_cannot_be_forged_or_replayed() -> None:
 
 @pytest.mark.parametrize("state", ClaimState)
 def test_reaching_the_gateways_only_keeps_a_served_claim(state: ClaimState) -> None:
-    """7.4: one cluster's evidence ends the countdown, but activates no other claim."""
+    """One cluster's evidence ends the countdown, but activates no other claim."""
     claim = ClaimLifecycle(state, mapped=True, since=0, next_check=0, token="token")
     verdicts = [ProofVerdict.GONE, ProofVerdict.GONE, ProofVerdict.REACHABLE]
     after = apply_check(claim, GRACE_SECONDS + 1, combine_verdicts(verdicts, quorum=2))

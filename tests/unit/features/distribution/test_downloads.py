@@ -1,4 +1,4 @@
-"""18.80: what a gateway offers to new machines."""
+"""What a gateway offers to new machines."""
 
 import io
 import platform

@@ -1,4 +1,4 @@
-"""Simulates a year of DNSSEC key management with the real logic and a fake clock (8.9, 8.10).
+"""Simulates a year of DNSSEC key management with the real logic and a fake clock.
 
 The parent zone, a secondary and the resolvers are modeled. Resolvers may cache any combination
 of the records they could have seen, each for its full TTL.
@@ -134,7 +134,7 @@ async def world(tmp_path: Any) -> AsyncIterator[DnssecSimulation]:
 async def test_a_year_has_no_bogus_answer(
     world: DnssecSimulation, delay: int, forgets: int
 ) -> None:
-    """8.10: sign, roll twice and unsign, while an impatient operator tries each unsafe step."""
+    """Sign, roll twice and unsign, while an impatient operator tries each unsafe step."""
     world.delay, end = delay, world.now + 365 * DAY
     for action in ("sign", "roll", "roll"):
         assert await world.attempt(action)
@@ -156,7 +156,7 @@ async def test_a_year_has_no_bogus_answer(
 
 @pytest.mark.parametrize("action", ["sign", "roll", "unsign"])
 async def test_force_skips_a_wait_that_was_needed(world: DnssecSimulation, action: str) -> None:
-    """8.10: the model detects the bogus answers that each wait prevents."""
+    """The model detects the bogus answers that each wait prevents."""
     if action != "sign":
         await world.anchor()
         await world.attempt("roll")
@@ -166,7 +166,7 @@ async def test_force_skips_a_wait_that_was_needed(world: DnssecSimulation, actio
 
 
 async def test_a_renewal_raises_the_serial(world: DnssecSimulation) -> None:
-    """8.9: re-signing raises the serial, so secondaries refresh (PowerDNS issue 12505)."""
+    """Re-signing raises the serial, so secondaries refresh (PowerDNS issue 12505)."""
     await world.anchor()
     serial = world.copy.serial
     await world.advance(70)
@@ -174,7 +174,7 @@ async def test_a_renewal_raises_the_serial(world: DnssecSimulation) -> None:
 
 
 async def test_a_rollover_waits_for_the_old_ds(world: DnssecSimulation) -> None:
-    """8.10: the DS must leave every parent server and its TTL must pass (PowerDNS issue 11865)."""
+    """The DS must leave every parent server and its TTL must pass (PowerDNS issue 11865)."""
     await world.anchor()
     await world.attempt("roll")
     states = []
@@ -185,7 +185,7 @@ async def test_a_rollover_waits_for_the_old_ds(world: DnssecSimulation) -> None:
 
 
 async def test_a_ds_left_at_the_parent_keeps_the_zone_signed(world: DnssecSimulation) -> None:
-    """8.10: a zone stays signed as long as its parent has a DS (dnscontrol issue 2055)."""
+    """A zone stays signed as long as its parent has a DS (dnscontrol issue 2055)."""
     await world.anchor()
     await world.keys.withdraw(ORIGIN)
     await world.advance(60, forgetting=True)
@@ -198,7 +198,7 @@ async def test_a_ds_left_at_the_parent_keeps_the_zone_signed(world: DnssecSimula
 async def test_a_secondary_that_is_cut_off_expires_first(
     world: DnssecSimulation, days: int
 ) -> None:
-    """8.9: signatures last longer than any EXPIRE and TTL (DNSViz issue 149)."""
+    """Signatures last longer than any EXPIRE and TTL (DNSViz issue 149)."""
     await world.anchor()
     before = world.dns.zones.version(ORIGIN)
     assert before is not None
@@ -214,7 +214,7 @@ async def test_a_secondary_that_is_cut_off_expires_first(
 
 
 async def test_pending_ds_is_waited_for(world: DnssecSimulation) -> None:
-    """8.10: a pending DS is waited for, because a slow parent may still publish it."""
+    """A pending DS is waited for, because a slow parent may still publish it."""
     world.delay = WEEK
     await world.attempt("sign")
     await world.advance(4)

@@ -1,4 +1,4 @@
-"""Which gateways' addresses belong in DNS (8.12)."""
+"""Which gateways' addresses belong in DNS."""
 
 from ipaddress import ip_address
 

@@ -38,12 +38,12 @@ PARTS = st.builds(ZonePart, ORIGINS, NAMES, st.binary(max_size=200))
 
 @given(HEADS | PARTS)
 def test_zone_records_round_trip(record: ZoneHead | ZonePart) -> None:
-    """7.5: every gateway decodes a record the same way."""
+    """Every gateway decodes a record the same way."""
     assert decode(key_of(record), encode(record)) == record
 
 
 def test_largest_records_fit_in_a_nats_value() -> None:
-    """8.6: largest records fit in a NATS value."""
+    """Largest records fit in a NATS value."""
     longest = longest_name()
     names = [part_name(number.to_bytes(10, "big")) for number in range(MAX_SHARDS)]
     head = ZoneHead(longest, 1, 1, 1, bytes(600), tuple((name,) for name in names))
@@ -60,7 +60,7 @@ def longest_name() -> bytes:
 
 
 def test_zones_are_listed_by_name() -> None:
-    """10.3: keys sort in the same order as names."""
+    """Keys sort in the same order as names."""
     names = ["a.example.", "a-b.example.", "b.example.", "example.", "."]
     keys = [head_key(wire(name)) for name in names]
     assert [name for _, name in sorted(zip(keys, names, strict=True))] == sorted(names)
@@ -90,7 +90,7 @@ def test_zones_are_listed_by_name() -> None:
     ids=str,
 )
 def test_unknown_record_format_is_unreadable(change: dict[str, Any]) -> None:
-    """7.5: a record from another version is never partially served."""
+    """A record from another version is never partially served."""
     head = ZoneHead(ORIGIN, 1, 2, 3, b"abc")
     value = {**json.loads(encode(head)), **change}
     with pytest.raises(UnreadableRecord) as raised:
@@ -99,7 +99,7 @@ def test_unknown_record_format_is_unreadable(change: dict[str, Any]) -> None:
 
 
 def test_zone_write_is_reported_as_a_zone_change() -> None:
-    """8.4: heads and parts notify only the DNS server."""
+    """Heads and parts notify only the DNS server."""
     part = ZonePart(ORIGIN, part_name(bytes(10)), b"abc")
     head = ZoneHead(ORIGIN, 1, 2, 3, b"abc", ((part.name,),))
     draft = Draft(ConfigState())
@@ -117,7 +117,7 @@ def test_zone_write_is_reported_as_a_zone_change() -> None:
 
 @pytest.mark.parametrize("origin", [ORIGIN, b"\x00", wire("a\\.b.example."), wire("EXAMPLE.")])
 def test_unreadable_zone_is_reported_by_key(origin: bytes) -> None:
-    """8.4: the DNS server is notified when a record is corrupt or deleted."""
+    """The DNS server is notified when a record is corrupt or deleted."""
     origin = origin.lower()
     draft = Draft(ConfigState())
     draft.apply_entry(KeyValueEntry(head_key(origin), b"{}", 1, 1.0))
@@ -132,5 +132,5 @@ def test_unreadable_zone_is_reported_by_key(origin: bytes) -> None:
     "key", ["zones.x", "zones.!", "zones.", "zones", "apps.00", "zones.é", "a"]
 )
 def test_invalid_keys_match_no_zone(key: str) -> None:
-    """10.3: invalid keys match no zone."""
+    """Invalid keys match no zone."""
     assert origin_of_key(key) is None

@@ -10,7 +10,7 @@ from smartgw.features.domains.scheduler import FairSlots
 
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.integers(0, 30), st.booleans())))
 def test_idle_app_always_gets_a_check(events: list[tuple[str, int, bool]]) -> None:
-    """7.6: an app with no running check starts one at once; each queued claim runs once."""
+    """An app with no running check starts one at once; each queued claim runs once."""
     scheduler, running, waiting = FairSlots(8), Counter[str](), set[tuple[str, str]]()
     for app, n, ends in events:
         if ends and running[app]:
@@ -27,7 +27,7 @@ def test_idle_app_always_gets_a_check(events: list[tuple[str, int, bool]]) -> No
 
 
 def test_apps_take_turns() -> None:
-    """7.6: an app with many domains does not block an app that queued later."""
+    """An app with many domains does not block an app that queued later."""
     scheduler = FairSlots(3)
     for n in range(3):
         scheduler.enqueue("many", str(n))

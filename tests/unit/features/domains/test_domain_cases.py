@@ -26,7 +26,7 @@ VALUE = f"smartgw-verify={TOKEN}".encode()
 
 
 def test_canonicalization_is_idempotent() -> None:
-    """7.3: canonicalization is idempotent."""
+    """Canonicalization is idempotent."""
     for _, want, got in domain_cases.names(REPO / "tests/data/domains/names.tsv"):
         if "." in str(want):
             normalized = canonical_domain(str(got), domain_cases.RESERVED, is_public_suffix)
@@ -34,7 +34,7 @@ def test_canonicalization_is_idempotent() -> None:
 
 
 def test_non_authoritative_server_is_ignored() -> None:
-    """7.6: a server that refuses or is lame counts as not answering."""
+    """A server that refuses or is lame counts as not answering."""
     present = DnsAnswer(texts=(VALUE,))
     lame = DnsAnswer(authoritative=False)
     assert evaluate_servers(TOKEN, {"a": present, "b": lame, "c": DnsAnswer("REFUSED")}) is None
@@ -44,7 +44,7 @@ def test_non_authoritative_server_is_ignored() -> None:
 
 
 def test_wrong_value_is_reported_before_wrong_name() -> None:
-    """7.7: the record at the right name is closer to being correct."""
+    """The record at the right name is closer to being correct."""
     finding = evaluate_servers(TOKEN, {"a": DnsAnswer(texts=(b" " + VALUE,))})
     assert finding is not None
     assert finding.reason is ProofFailure.ALTERED
@@ -52,7 +52,7 @@ def test_wrong_value_is_reported_before_wrong_name() -> None:
 
 
 def test_aliases_that_servers_disagree_about_prove_nothing() -> None:
-    """7.6: disagreement is inconclusive, and the resolver must agree too."""
+    """Disagreement is inconclusive, and the resolver must agree too."""
     target = f"{TOKEN}.verify.{domain_cases.BASE}"
     check = AliasCheck("shop.example.com", [target], domain_cases.RESERVED)
     conflicting = {"a": DnsAnswer(target=target), "b": DnsAnswer(addresses=("198.51.100.7",))}
@@ -81,7 +81,7 @@ def test_aliases_that_servers_disagree_about_prove_nothing() -> None:
     ],
 )
 def test_a_redirect_stays_at_the_host_and_its_ports(location: str) -> None:
-    """7.2: up to 3 redirects are followed, on the same host and only to ports 80 and 443."""
+    """Up to 3 redirects are followed, on the same host and only to ports 80 and 443."""
     check = proof_file("shop.example.com", TOKEN, "shop")
     found = check.feed(HttpAnswer(302, location))
     assert found is not None
@@ -99,7 +99,7 @@ def test_a_redirect_stays_at_the_host_and_its_ports(location: str) -> None:
 def test_a_wrong_file_is_reported_before_missing_records(
     status: int, txt: ProofFailure, reason: ProofFailure
 ) -> None:
-    """7.4: a tenant who cannot change the DNS learns what is wrong with the file."""
+    """A tenant who cannot change the DNS learns what is wrong with the file."""
     file = proof_file("shop.example.com", "token", "shop").feed(HttpAnswer(status, body=b"wrong"))
     assert file is not None
     findings = {
@@ -111,7 +111,7 @@ def test_a_wrong_file_is_reported_before_missing_records(
 
 
 def test_original_proof_method_decides() -> None:
-    """7.4: an unreachable web server does not mask a deleted TXT record."""
+    """An unreachable web server does not mask a deleted TXT record."""
     gone = ProofFinding(ProofVerdict.GONE, ProofFailure.NOT_FOUND)
     down = ProofFinding(ProofVerdict.UNCLEAR, ProofFailure.HTTP_UNREACHABLE)
     findings = {DomainProof.TXT: gone, DomainProof.FILE: down}

@@ -106,7 +106,7 @@ EVENTS = st.lists(
 
 @given(EVENTS)
 def test_at_most_one_proven_app_is_served(events: list[tuple[str, str, float]]) -> None:
-    """7.4, 7.8: in any event order, the only app with the record gets the domain at the
+    """In any event order, the only app with the record gets the domain at the
     next check.
     """
     model = DomainModel()
@@ -134,7 +134,7 @@ def test_at_most_one_proven_app_is_served(events: list[tuple[str, str, float]]) 
 
 @given(st.lists(st.floats(1, 10 * DAY), min_size=1, max_size=20))
 def test_dns_outage_changes_nothing(waits: list[float]) -> None:
-    """7.6: an active domain stays active for as long as DNS is unreachable."""
+    """An active domain stays active for as long as DNS is unreachable."""
     claim = lifecycle.apply_check(
         lifecycle.request(None, 0, "t", mapped=True), 0, ProofVerdict.PROVEN
     )
@@ -152,7 +152,7 @@ def test_dns_outage_changes_nothing(waits: list[float]) -> None:
     st.floats(0, 40 * DAY),
 )
 def test_restart_keeps_the_check_schedule(state: ClaimState, later: float) -> None:
-    """7.4: the schedule is rebuilt, with the next check within the maximum delay."""
+    """The schedule is rebuilt, with the next check within the maximum delay."""
     claim = ClaimLifecycle(state, True, 1_000.0, None, "t")
     due = lifecycle.resume(claim, 1_000.0 + later).next_check
     assert due is not None
@@ -161,7 +161,7 @@ def test_restart_keeps_the_check_schedule(state: ClaimState, later: float) -> No
 
 
 def test_a_claim_of_any_age_is_soon_resumed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """7.4: resuming blocks traffic, so it must be fast for any stored timestamp."""
+    """Resuming blocks traffic, so it must be fast for any stored timestamp."""
     pause, calls = lifecycle._backoff, list[int]()
 
     def counting_pause(checks: int) -> float:

@@ -95,7 +95,7 @@ class WatcherHarness:
 
 
 async def test_unchanged_result_is_not_written() -> None:
-    """7.6: a domain that is active for a hundred days causes no writes."""
+    """A domain that is active for a hundred days causes no writes."""
     harness = WatcherHarness("eu")
     harness.dns["eu"].findings["shop"] = PROVEN
     await harness.claim()
@@ -121,7 +121,7 @@ async def test_a_claim_stays_pending_if_its_proof_cannot_be_stored() -> None:
 
 
 async def test_single_cluster_cannot_change_a_claim() -> None:
-    """7.6: forged DNS answers in one of two clusters have no effect."""
+    """Forged DNS answers in one of two clusters have no effect."""
     harness = WatcherHarness("eu", "us", quorum=2)
     await harness.claim()
     harness.dns["eu"].findings["shop"] = PROVEN
@@ -138,7 +138,7 @@ async def test_single_cluster_cannot_change_a_claim() -> None:
 
 
 async def test_a_domain_moves_when_its_holder_has_no_record() -> None:
-    """7.8: a proven claim takes over as soon as the holder's record is gone."""
+    """A proven claim takes over as soon as the holder's record is gone."""
     harness = WatcherHarness("eu")
     harness.dns["eu"].findings = {"shop": PROVEN, "blog": PROVEN}
     await harness.claim("shop")
@@ -155,7 +155,7 @@ async def test_a_domain_moves_when_its_holder_has_no_record() -> None:
 
 
 async def test_a_domain_released_during_a_check_is_taken_over() -> None:
-    """7.8: a claim does not wait for a holder that released the domain while it was checked."""
+    """A claim does not wait for a holder that released the domain while it was checked."""
     harness = WatcherHarness("eu")
     dns, watcher = harness.dns["eu"], harness.watchers["eu"]
     harness.store.watchers = []  # no background checks, which could hide the delay
@@ -179,7 +179,7 @@ async def test_a_domain_released_during_a_check_is_taken_over() -> None:
 
 
 async def test_slow_check_does_not_undo_a_newer_result() -> None:
-    """7.4: the later observation wins, whichever check finishes first."""
+    """The later observation wins, whichever check finishes first."""
     harness = WatcherHarness("eu")
     dns, watcher = harness.dns["eu"], harness.watchers["eu"]
     await harness.claim()
@@ -207,7 +207,7 @@ async def test_slow_check_does_not_undo_a_newer_result() -> None:
 
 
 async def test_a_requested_check_is_not_lost_to_one_that_began_earlier() -> None:
-    """7.4: the owner adds the record and asks for a check while a background check is running."""
+    """The owner adds the record and asks for a check while a background check is running."""
     harness = WatcherHarness("eu")
     dns, watcher = harness.dns["eu"], harness.watchers["eu"]
     harness.store.watchers = []  # no other checks, which could hide the loss
@@ -227,7 +227,7 @@ async def test_a_requested_check_is_not_lost_to_one_that_began_earlier() -> None
 
 
 async def test_many_race_for_one_domain() -> None:
-    """7.8: exactly one of several concurrent claims wins."""
+    """Exactly one of several concurrent claims wins."""
     harness = WatcherHarness("eu", "us")
     apps = [f"app-{n}" for n in range(10)]
     for dns in harness.dns.values():
@@ -240,7 +240,7 @@ async def test_many_race_for_one_domain() -> None:
 
 
 async def test_the_claims_of_a_deleted_app_end() -> None:
-    """7.4: the token is removed with the app, even if the deletion bypassed the API."""
+    """The token is removed with the app, even if the deletion bypassed the API."""
     harness = WatcherHarness("eu")
     harness.dns["eu"].findings["shop"] = PROVEN
     await harness.claim()
@@ -255,7 +255,7 @@ async def test_the_claims_of_a_deleted_app_end() -> None:
 
 
 async def test_unproven_claim_keeps_its_reason() -> None:
-    """7.4: the claim expires after 7 days and shows the reason for 30 more."""
+    """The claim expires after 7 days and shows the reason for 30 more."""
     harness = WatcherHarness("eu")
     await harness.claim()
     assert await harness.run_checks() is ClaimState.PENDING
@@ -271,7 +271,7 @@ async def test_unproven_claim_keeps_its_reason() -> None:
     ("finding", "wait"), [(PROVEN, DAY), (NO_ANSWER_FINDING, HOUR), (GONE, HOUR)]
 )
 async def test_next_check_is_scheduled_automatically(finding: ProofFinding, wait: float) -> None:
-    """7.4: checks run daily, or hourly if inconclusive or missing."""
+    """Checks run daily, or hourly if inconclusive or missing."""
     harness = WatcherHarness("eu")
     dns, watcher = harness.dns["eu"], harness.watchers["eu"]
     dns.findings["shop"] = PROVEN
@@ -290,7 +290,7 @@ async def test_next_check_is_scheduled_automatically(finding: ProofFinding, wait
 
 
 async def test_gateways_share_the_daily_checks() -> None:
-    """7.6: each active domain is checked by exactly one gateway."""
+    """Each active domain is checked by exactly one gateway."""
     store, now = WatchedStore(), time.time()
     await store.write(register(app_id="shop"))
     resolvers = [FakeDns({"shop": PROVEN}) for _ in range(3)]
@@ -327,7 +327,7 @@ async def test_gateways_share_the_daily_checks() -> None:
 
 
 async def test_slow_name_servers_delay_only_their_own_app() -> None:
-    """7.6: slow name servers delay only their own app."""
+    """Slow name servers delay only their own app."""
     harness = WatcherHarness("eu")
     dns = harness.dns["eu"]
     dns.slow, dns.findings["blog"] = "shop", PROVEN
@@ -346,7 +346,7 @@ async def test_slow_name_servers_delay_only_their_own_app() -> None:
 
 
 async def test_check_requested_during_a_check_runs_next() -> None:
-    """7.8: a waiting claim learns that the domain is free even mid-check."""
+    """A waiting claim learns that the domain is free even mid-check."""
     harness = WatcherHarness("eu")
     dns, watcher = harness.dns["eu"], harness.watchers["eu"]
     dns.findings["shop"] = PROVEN
@@ -366,7 +366,7 @@ async def test_check_requested_during_a_check_runs_next() -> None:
 
 
 async def test_existing_claims_are_scheduled_at_startup() -> None:
-    """7.5: existing claims are scheduled at startup."""
+    """Existing claims are scheduled at startup."""
     harness = WatcherHarness("eu")
     await harness.claim()
     key = domain_key(DOMAIN, "shop")
@@ -416,7 +416,7 @@ async def test_a_tenant_runs_few_requested_checks_at_once() -> None:
 
 
 async def test_the_prober_record_is_not_attributed_to_an_api_call() -> None:
-    """16.17: the prober record is not attributed to the API call that started the watcher."""
+    """The prober record is not attributed to the API call that started the watcher."""
     harness = WatcherHarness("eu")
     author: asyncio.Future[Authorship | None] = asyncio.get_running_loop().create_future()
 

@@ -1,4 +1,4 @@
-"""18.30-18.36: which machines may join or leave."""
+"""Which machines may join or leave."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""A machine's address may be an IP address or a DNS name (contract 18.45)."""
+"""A machine's address may be an IP address or a DNS name."""
 
 import pytest
 

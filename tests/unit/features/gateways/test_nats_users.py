@@ -1,4 +1,4 @@
-"""Tests which NATS users of hosts are revoked (contract 13.29)."""
+"""Tests which NATS users of hosts are revoked."""
 
 from dataclasses import replace
 

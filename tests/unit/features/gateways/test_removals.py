@@ -1,4 +1,4 @@
-"""18.38: which removal notices stop a machine."""
+"""Which removal notices stop a machine."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -11,7 +11,7 @@ from tests.support.hosts.pool import PoolDriver, enrollment
 
 
 def test_a_verified_host_counts_only_once_the_routing_table_has_it() -> None:
-    """11.1: taking over any earlier would fail the host's requests with `no_upstream`."""
+    """Taking over any earlier would fail the host's requests with `no_upstream`."""
     settings = Settings.model_validate(
         {"cluster": CLUSTER, "base_domains": ["example.com"], "host_networks": ["10.0.0.0/8"]}
     )

@@ -14,7 +14,7 @@ from tests.support.reported_errors import GATEWAY
 
 
 def test_a_host_with_two_processes() -> None:
-    """17.7: the problem identifies the older process."""
+    """The problem identifies the older process."""
     findings = HostMonitor("east", EventLog()).faults(
         0.0,
         skewed=(),
@@ -83,7 +83,7 @@ def test_a_host_with_two_processes() -> None:
     ],
 )
 def test_hosts_that_are_lost(reasons: list[str], owner: bool, expected: list[str]) -> None:
-    """17.3, 17.6: each cause is one problem that lists the hosts, the reason and the impact."""
+    """Each cause is one problem that lists the hosts, the reason and the impact."""
     monitor = HostMonitor("east", EventLog())
     names = [f"h{number}" for number in range(len(reasons))]
     monitor.apply_changes([host(name) for name in names], [])
@@ -127,7 +127,7 @@ def test_the_last_host_of_an_app_is_remembered_after_it_expires() -> None:
     ],
 )
 def test_next_step_names_no_address_for_a_tunnel_host(reason: str, next_step: str) -> None:
-    """17.3, 13.1: a tunnel host has no address of its own."""
+    """A tunnel host has no address of its own."""
     monitor = HostMonitor("east", EventLog())
     monitor.apply_changes([replace(host("h0"), address="")], [])
     monitor.apply_changes([replace(host("h0", reason), address="")], [])
@@ -136,7 +136,7 @@ def test_next_step_names_no_address_for_a_tunnel_host(reason: str, next_step: st
 
 
 def test_a_wrong_clock_explains_a_lost_host() -> None:
-    """17.3: a lease that expires because messages are ignored is not a second problem."""
+    """A lease that expires because messages are ignored is not a second problem."""
     monitor = HostMonitor("east", EventLog())
     monitor.apply_changes([host("h0")], [])
     gone = host("h0", "lease_expired")
@@ -146,7 +146,7 @@ def test_a_wrong_clock_explains_a_lost_host() -> None:
 
 
 def test_unenrolled_hosts_are_ignored() -> None:
-    """1.4, 17.2: an unenrolled host neither serves an app nor is reported as lost."""
+    """An unenrolled host neither serves an app nor is reported as lost."""
     monitor = HostMonitor("east", EventLog())
     monitor.apply_changes([replace(host("x", "not_enrolled"), verified_at=None)], [])
     (problem,) = problems(monitor, 100.0)
@@ -164,7 +164,7 @@ def test_unenrolled_hosts_are_ignored() -> None:
 def test_the_warning_about_a_revoked_host_clears(
     reason: str, replaced: bool, lasting: list[str]
 ) -> None:
-    """1.4, 20.5: a wiped machine returns under a new ID, while its old record is still listed."""
+    """A wiped machine returns under a new ID, while its old record is still listed."""
     monitor = HostMonitor("east", EventLog())
     monitor.apply_changes([host("old")], [])
     monitor.apply_changes([replace(host("old", reason), apps=(), since=100.0)], [])
@@ -176,7 +176,7 @@ def test_the_warning_about_a_revoked_host_clears(
 
 
 def test_many_apps_are_checked_incrementally() -> None:
-    """1.8, 17.2, 17.3: every app counts toward the severity, and hosts may return mid-scan."""
+    """Every app counts toward the severity, and hosts may return mid-scan."""
     monitor, queried = HostMonitor("east", EventLog()), list[str]()
     apps = tuple(f"app-{number:04}" for number in range(3 * APP_BATCH_SIZE))
     for host_state in ("verified", "lease_expired"):

@@ -1,4 +1,4 @@
-"""3.3: the bounds on automatic records and on deletion markers."""
+"""The bounds on automatic records and on deletion markers."""
 
 from dataclasses import replace
 

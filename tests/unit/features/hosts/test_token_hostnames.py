@@ -1,4 +1,4 @@
-"""The hostname patterns of a join token (contract 13.5)."""
+"""The hostname patterns of a join token."""
 
 from dataclasses import replace
 

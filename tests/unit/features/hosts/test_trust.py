@@ -51,7 +51,7 @@ async def next_update(updates: UpdateQueue) -> list[str]:
 
 
 async def test_removed_enrollment_propagates_in_time() -> None:
-    """1.4: routing ends within 2 s."""
+    """Routing ends within 2 s."""
     registry = EnrollmentRegistry("eu")
     async with watching(registry) as updates:
         for ids in (["h2"], []):
@@ -60,7 +60,7 @@ async def test_removed_enrollment_propagates_in_time() -> None:
 
 
 async def test_revocation_is_retried_until_delivered() -> None:
-    """1.4: a failed subscriber is retried even if the enrollments are unchanged."""
+    """A failed subscriber is retried even if the enrollments are unchanged."""
     failures = 0
 
     def fails() -> bool:
@@ -82,7 +82,7 @@ def enrollment(host_id: str, cluster: str = "eu", *apps: str) -> Enrollment:
 
 
 async def test_the_local_clusters_enrollment_wins() -> None:
-    """1.4: a local host wins over one with the same ID."""
+    """A local host wins over one with the same ID."""
     enrolled = EnrollmentRegistry("eu")
     async with watching(enrolled) as updates:
         for order in (1, -1):

@@ -1,4 +1,4 @@
-"""17.61: when a budget counts as low or exhausted."""
+"""When a budget counts as low or exhausted."""
 
 from datetime import date
 

@@ -1,4 +1,4 @@
-"""A tenant with many callers does not displace the usage rows of others (contract 14.22)."""
+"""A tenant with many callers does not displace the usage rows of others."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which certificates a remote gateway may hold, and how they reach it (contract 16.9)."""
+"""Which certificates a remote gateway may hold, and how they reach it."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What a remote gateway reports after it has refused a bundle (contract 16.8)."""
+"""What a remote gateway reports after it has refused a bundle."""
 
 from smartgw.control.health.heartbeat import ReportedRefusal, StateReport
 from smartgw.features.remote.service import _with_refusals

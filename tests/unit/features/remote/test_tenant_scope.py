@@ -1,4 +1,4 @@
-"""Tests which records a remote gateway receives and persists (contract 16.8, 16.9)."""
+"""Tests which records a remote gateway receives and persists."""
 
 import asyncio
 from dataclasses import replace
@@ -65,14 +65,14 @@ def scope_of(state: ConfigState) -> StateSubset:
 
 
 def test_other_tenants_are_excluded() -> None:
-    """16.9: other tenants' apps are excluded, even from the enrollment of a shared host."""
+    """Other tenants' apps are excluded, even from the enrollment of a shared host."""
     values = scope_of(with_records(ConfigState(), *TENANT_RECORDS, *FOREIGN_RECORDS)).values
     hosts = Enrollment("both", KEY, "c1", ("shop", "s*")), Enrollment("dials", KEY, "c1", ("*",))
     assert {decode(key, value) for key, value in values.items()} == {*TENANT_RECORDS, *hosts}
 
 
 def test_a_host_keeps_the_policy_of_its_join_token() -> None:
-    """13.36: a remote gateway gets enrollments instead of tokens."""
+    """A remote gateway gets enrollments instead of tokens."""
     token = EnrollmentToken("t", "0" * 64, ("*",), 1, 1.0, "", "c1", (("h", KEY),), policy="staff")
     values = scope_of(with_records(ConfigState(), *TENANT_RECORDS, token)).values
     expected = Enrollment("h", KEY, "c1", ("*",), policy="staff")
@@ -88,7 +88,7 @@ MOVES = [App("shop", tenant="beta"), App("bank", tenant="acme"), App("sale", ten
     )
 )
 def test_scope_depends_only_on_the_state(changes: list[dict[Record, bool]]) -> None:
-    """16.5: every sequence of changes to a state gives the same records."""
+    """Every sequence of changes to a state gives the same records."""
     state = with_records(ConfigState(), *TENANT_RECORDS, *FOREIGN_RECORDS)
     incremental = scope_of(state)
     for change in changes:
@@ -112,7 +112,7 @@ async def bundle_files(*changes: list[Record]) -> list[bytes]:
 
 
 async def test_diff_applies_only_to_its_base_bundle() -> None:
-    """16.6: skipped diffs and conflicting records are detected."""
+    """Skipped diffs and conflicting records are detected."""
     rival = App("rival", "shop", tenant="acme")
     full_bundle, first, second = await bundle_files(TENANT_RECORDS, [MOVES[2]], [rival])
     applied = VerifiedBundle().apply(full_bundle, EDGE, HighestSeen())
@@ -123,7 +123,7 @@ async def test_diff_applies_only_to_its_base_bundle() -> None:
 
 
 def test_the_disk_has_the_last_bundle_or_none(tmp_path: Path) -> None:
-    """16.8: a restart also loads the diffs, because the bundle is stale without them."""
+    """A restart also loads the diffs, because the bundle is stale without them."""
     persisted, applied = BundleCache(tmp_path, None, EDGE), VerifiedBundle()
     for data in asyncio.run(
         bundle_files(TENANT_RECORDS, [MOVES[2]], [MOVES[0]], [App("elsewhere")])
@@ -140,7 +140,7 @@ def test_the_disk_has_the_last_bundle_or_none(tmp_path: Path) -> None:
 
 
 async def test_new_cluster_key_is_persisted(tmp_path: Path) -> None:
-    """16.9: after a rotation, the stored bundle must not need the old key."""
+    """After a rotation, the stored bundle must not need the old key."""
     persisted, (full_bundle, empty_diff) = (
         BundleCache(tmp_path, None, EDGE),
         await bundle_files(TENANT_RECORDS, []),
@@ -157,6 +157,6 @@ async def test_new_cluster_key_is_persisted(tmp_path: Path) -> None:
 
 
 def test_old_token_expires_after_a_day() -> None:
-    """16.9: the token expires even if the new one was never used."""
+    """The token expires even if the new one was never used."""
     rotated = remote_gateway("edge", (), "old").rotated("lost", 0).rotated("new", 80_000)
     assert [rotated.accepts("old", now) for now in (86_399, 86_400)] == [True, False]

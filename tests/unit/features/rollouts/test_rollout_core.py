@@ -27,7 +27,7 @@ NAMES = ["c/a", "c/b", "c/c"]
     ),
 )
 def test_any_order_of_events(name: Any, max_failures: int, events: list[tuple[str, str]]) -> None:
-    """16.12, 16.14: final states are final, shares change only between steps, and completion covers
+    """Final states are final, shares change only between steps, and completion covers
     all.
     """
     strategy = Strategy(strategy=name, max_failures=max_failures)
@@ -47,7 +47,6 @@ def test_any_order_of_events(name: Any, max_failures: int, events: list[tuple[st
 
 
 def test_a_thousand_gateways_fit_into_the_head() -> None:
-    """16.10."""
     strategy, names = Strategy(strategy="staged"), [f"eu/gw-{n**7:x}" for n in range(1000)]
     progress = initial_progress("r-1", strategy, names, 1, 0)
     piece = Rollout(id="r-1", created=0, strategy=strategy, progress=progress).piece()
@@ -87,7 +86,7 @@ class LedRollout:
 
 
 def test_silence_counts_only_while_other_gateways_report() -> None:
-    """16.13, 16.19: silence is not counted while the leader is cut off or the state
+    """Silence is not counted while the leader is cut off or the state
     is unavailable.
     """
     assert [LedRollout().report_at(59, "ac"), LedRollout().report_at(60, "ac")] == [
@@ -105,7 +104,7 @@ def test_silence_counts_only_while_other_gateways_report() -> None:
 
 @pytest.mark.parametrize(("aborted", "share"), [(False, 100), (True, 0)])
 def test_an_abort_ends_a_timed_pause(aborted: bool, share: int) -> None:
-    """16.12, 16.14: an aborted rollout is not promoted when the pause ends (Argo Rollouts 1152)."""
+    """An aborted rollout is not promoted when the pause ends (Argo Rollouts 1152)."""
     leader = LedRollout(promote_after=30)
     if aborted:
         machine = RolloutMachine(leader.rollout.strategy, leader.rollout.progress, 1, 10)
@@ -117,7 +116,7 @@ def test_an_abort_ends_a_timed_pause(aborted: bool, share: int) -> None:
 
 
 def test_a_dead_canary_is_not_promoted() -> None:
-    """16.12: a dead canary is not promoted, even if `promote_after` elapses before it times out."""
+    """A dead canary is not promoted, even if `promote_after` elapses before it times out."""
     leader = LedRollout(promote_after=10)
     assert leader.report_at(1, "abc", new=(200, 0)) == "paused"
     assert leader.report_at(10, "ac") == "paused"
@@ -125,7 +124,7 @@ def test_a_dead_canary_is_not_promoted() -> None:
 
 
 def test_promotion_waits_for_enough_requests() -> None:
-    """16.12: requests under the old rules do not count, and the wait is explained once overdue."""
+    """Requests under the old rules do not count, and the wait is explained once overdue."""
     leader = LedRollout(promote_after=10, min_requests=5)
     assert leader.reports_heard.why_not_promoted(leader.rollout, 9) == ""
     assert leader.report_at(10, "abc", old=(1000, 0)) == "paused"
@@ -138,7 +137,7 @@ def test_promotion_waits_for_enough_requests() -> None:
 
 @pytest.mark.parametrize(("next_event", "stays"), [("abc", True), ("ac", False)])
 def test_handover_is_not_a_departure(next_event: str, stays: bool) -> None:
-    """16.11: only a gateway that shut down cleanly stops counting."""
+    """Only a gateway that shut down cleanly stops counting."""
     leader = LedRollout()
     leader.report_at(1, "b", leaving=True)
     assert leader.report_at(100, next_event) == "paused"
@@ -146,7 +145,7 @@ def test_handover_is_not_a_departure(next_event: str, stays: bool) -> None:
 
 
 def test_a_killed_gateway_can_be_removed() -> None:
-    """16.11: a removed gateway is ignored until it returns."""
+    """A removed gateway is ignored until it returns."""
     leader = LedRollout(ack_timeout=20)
     machine = RolloutMachine(leader.rollout.strategy, leader.rollout.progress, 1, 20)
     with pytest.raises(ActionRejected, match="not been silent"):
@@ -159,14 +158,14 @@ def test_a_killed_gateway_can_be_removed() -> None:
 
 
 def test_untested_change_is_not_promoted() -> None:
-    """16.12: a change is not promoted if the only canary gateway has shut down."""
+    """A change is not promoted if the only canary gateway has shut down."""
     leader = LedRollout(promote_after=10)
     leader.report_at(1, "b", leaving=True, new=(200, 0))
     assert [leader.report_at(5, "ac"), leader.report_at(20, "ac")] == ["paused", "paused"]
 
 
 def test_history_is_the_baseline_for_the_old_rules() -> None:
-    """16.13: history is used once no gateway runs the old rules."""
+    """History is used once no gateway runs the old rules."""
     before = (240, 120)
     assert LedRollout().report_at(1, "b", new=(200, 100), before=before) == "paused"
     assert (

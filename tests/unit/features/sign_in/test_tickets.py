@@ -1,4 +1,4 @@
-"""10.8: which gateways accept a ticket, and for how long."""
+"""Which gateways accept a ticket, and for how long."""
 
 from smartgw.base.encryption import Encryptor
 from smartgw.features.credentials.settings import OidcConfig

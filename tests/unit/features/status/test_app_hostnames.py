@@ -1,4 +1,4 @@
-"""17.38: an app is live as long as one of its own hostnames works."""
+"""An app is live as long as one of its own hostnames works."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""From a probe's observations and a certificate to a status and its problems (contract 16.18)."""
+"""From a probe's observations and a certificate to a status and its problems."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Sessions, remote gateways and key writes cannot take over the API (contract 16.16)."""
+"""Sessions, remote gateways and key writes cannot take over the API."""
 
 from contextlib import AsyncExitStack
 from typing import Any

@@ -1,4 +1,4 @@
-"""The accounts and quotas of tenants, on in-memory state (contract 16.16)."""
+"""The accounts and quotas of tenants, on in-memory state."""
 
 import asyncio
 import json

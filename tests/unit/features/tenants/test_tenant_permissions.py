@@ -1,4 +1,4 @@
-"""The checks that confine a tenant's token, on in-memory state (contract 16.16, 16.17)."""
+"""The checks that confine a tenant's token, on in-memory state."""
 
 import json
 from collections.abc import Callable

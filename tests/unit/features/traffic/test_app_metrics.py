@@ -1,4 +1,4 @@
-"""17.24: `/metrics/apps` counts requests by app."""
+"""`/metrics/apps` counts requests by app."""
 
 from smartgw.base.errors import Reason
 from smartgw.features.traffic.api.metrics import app_families
@@ -19,7 +19,7 @@ def make_counts(*app_ids: str) -> TrafficCounts:
 
 
 def test_registered_apps_have_their_own_series() -> None:
-    """17.24: Unregistered apps share one series. Counting starts at the first scrape."""
+    """Unregistered apps share one series. Counting starts at the first scrape."""
     apps, registered = AppCounts(), {"shop", "blog"}
     apps.add(make_counts("shop"), registered.__contains__)
     assert "shop" not in render(app_families(apps.read()))
@@ -45,7 +45,7 @@ def test_registered_apps_have_their_own_series() -> None:
 
 
 def test_at_most_a_thousand_apps_have_series() -> None:
-    """17.24: apps beyond the first 1,000 share a label, which bounds cardinality
+    """Apps beyond the first 1,000 share a label, which bounds cardinality
     (linkerd2 2922).
     """
     apps = AppCounts()

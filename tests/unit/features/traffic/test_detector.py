@@ -47,7 +47,7 @@ class Traffic:
 
 
 def test_a_host_that_becomes_slow() -> None:
-    """17.8: slow means a one-minute median of three times the baseline and 250 ms above it."""
+    """Slow means a one-minute median of three times the baseline and 250 ms above it."""
     traffic = Traffic()
     fast = ("shop-1", 200, 0.08)
     for _ in range(MINUTE_STEPS + 1):
@@ -61,13 +61,13 @@ def test_a_host_that_becomes_slow() -> None:
 
 
 def test_consistently_slow_app_is_not_reported() -> None:
-    """17.8: consistently slow app is not reported."""
+    """Consistently slow app is not reported."""
     traffic = Traffic()
     assert [traffic.send(("shop-1", 200, 2.0)) for _ in range(3 * MINUTE_STEPS)][-1] == []
 
 
 def test_a_suspended_app() -> None:
-    """17.7: the problem is reported only while the app is suspended and receiving requests."""
+    """The problem is reported only while the app is suspended and receiving requests."""
     traffic, counts = Traffic(), TrafficCounts()
     counts.count_error("shop", "app_suspended")
     traffic.suspended.add("shop")
@@ -77,7 +77,7 @@ def test_a_suspended_app() -> None:
 
 
 def test_an_app_that_fails() -> None:
-    """17.8: the threshold is 5% of responses being app 5xx; gateway errors do not count."""
+    """The threshold is 5% of responses being app 5xx; gateway errors do not count."""
     traffic = Traffic()
     assert traffic.send(("shop-1", 200, 0.01), ("", 502, 0.01)) == []
     problem, host = traffic.send(("shop-1", 200, 0.01), ("shop-2", 500, 0.01))
@@ -91,7 +91,7 @@ def test_an_app_that_fails() -> None:
     [("plugin_failed", "A Python plugin"), ("auth_unavailable", "The authentication service")],
 )
 def test_a_plugin_that_fails(reason: str, expected: str) -> None:
-    """17.8: a plugin is reported once it fails 5% of requests."""
+    """A plugin is reported once it fails 5% of requests."""
     traffic, counts = Traffic(), TrafficCounts()
     counts.count("shop", "", 503, 0.0, answered=False)
     counts.count_error("shop", reason)
@@ -103,7 +103,7 @@ def test_a_plugin_that_fails(reason: str, expected: str) -> None:
 
 
 def test_a_client_over_its_limit() -> None:
-    """17.6: the problem names the app, count and client, and resolves soon after traffic stops."""
+    """The problem names the app, count and client, and resolves soon after traffic stops."""
     traffic = Traffic()
     (problem,) = traffic.send(("shop-1", 200, 0.01), ("", 429, 0.0), refused="198.51.100.7")
     assert problem.message == (
@@ -114,7 +114,7 @@ def test_a_client_over_its_limit() -> None:
 
 
 def test_counts_are_bounded() -> None:
-    """17.8: many apps and clients cannot exhaust memory, and all counts expire."""
+    """Many apps and clients cannot exhaust memory, and all counts expire."""
     traffic = Traffic()
     for report in range(2):
         counts = TrafficCounts()
@@ -128,7 +128,7 @@ def test_counts_are_bounded() -> None:
 
 
 def test_the_median() -> None:
-    """17.8: the error of the estimated median is well below a factor of 3."""
+    """The error of the estimated median is well below a factor of 3."""
     assert median_ms({}) == 0
     for ms in (1, 7, 80, 2400):
         counts = TrafficCounts()
@@ -137,7 +137,7 @@ def test_the_median() -> None:
 
 
 def test_a_throttled_host_is_reported_below_the_error_rate_of_the_app() -> None:
-    """17.8: a host is reported from five consecutive failures until its next success."""
+    """A host is reported from five consecutive failures until its next success."""
     traffic = Traffic()
 
     def step(now: float, *statuses: int) -> list[Problem]:
@@ -160,7 +160,7 @@ def test_a_throttled_host_is_reported_below_the_error_rate_of_the_app() -> None:
 
 
 def test_errors_of_the_gateways_api_are_not_a_failing_app() -> None:
-    """17.8: the API's 503s during a NATS outage do not show up as an app without a name."""
+    """The API's 503s during a NATS outage do not show up as an app without a name."""
     counts = TrafficCounts()
     for _ in range(20):
         counts.count("", "", 503, 0.01)

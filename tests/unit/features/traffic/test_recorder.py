@@ -1,4 +1,4 @@
-"""The traffic history of one gateway (contract 17.40, 17.41)."""
+"""The traffic history of one gateway."""
 
 from collections import defaultdict
 from collections.abc import Iterable

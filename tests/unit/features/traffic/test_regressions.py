@@ -1,4 +1,4 @@
-"""Tests attributing errors to a configuration change (contract 17.8)."""
+"""Tests attributing errors to a configuration change."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Endpoints that never respond must not delay the events of others (contract 17.61)."""
+"""Endpoints that never respond must not delay the events of others."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""API keys on the request path (contract 14.2 to 14.9, 14.20, 14.21).
+"""API keys on the request path.
 
 The authenticator caches verified keys, so most tests use a key first and expect a refusal later.
 """

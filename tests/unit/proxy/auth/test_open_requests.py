@@ -1,4 +1,4 @@
-"""Open requests end when their key or token is no longer valid (contract 14.5)."""
+"""Open requests end when their key or token is no longer valid."""
 
 import asyncio
 from collections.abc import AsyncIterator

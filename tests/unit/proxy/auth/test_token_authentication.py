@@ -1,4 +1,4 @@
-"""JWTs on the request path (contract 14.7): caches of verified tokens and of issuers' keys."""
+"""JWTs on the request path: caches of verified tokens and of issuers' keys."""
 
 import asyncio
 from collections.abc import AsyncIterator

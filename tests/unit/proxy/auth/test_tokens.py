@@ -73,7 +73,7 @@ def verdict(text: str | Refusal, roles: tuple[Role, ...] = ()) -> Caller | Refus
 
 
 def test_valid_token_is_accepted() -> None:
-    """10.2: service tokens are EdDSA JWTs from configured issuers."""
+    """Service tokens are EdDSA JWTs from configured issuers."""
     assert verdict(token()) == Caller(Role.SERVICE, ISSUER, "deploy", "deploy")
     assert verdict(token(aud=["other", AUDIENCE])) == verdict(token())
     # Without a key ID, the only key is used.
@@ -81,7 +81,7 @@ def test_valid_token_is_accepted() -> None:
 
 
 def test_session_is_identified_by_issuer_and_sid_or_sub() -> None:
-    """8.5: a session is (issuer, `sid` or `sub`), never a token's id."""
+    """A session is (issuer, `sid` or `sub`), never a token's id."""
     caller = verdict(token(role="session", sid="s-1", jti="t-1"))
     assert caller == Caller(Role.SESSION, ISSUER, "deploy", "s-1")
     caller = verdict(token(role="session", jti="t-2"))
@@ -89,7 +89,7 @@ def test_session_is_identified_by_issuer_and_sid_or_sub() -> None:
 
 
 def test_the_role_is_one_that_the_issuer_may_grant() -> None:
-    """10.2: an issuer that may grant only sessions cannot issue service tokens."""
+    """An issuer that may grant only sessions cannot issue service tokens."""
     session_only = (Role.SESSION,)
     assert verdict(token(role="service"), session_only) is Refusal.ROLE_NOT_GRANTED
     named = verdict(token(without="role"), session_only)
@@ -133,24 +133,24 @@ def test_the_role_is_one_that_the_issuer_may_grant() -> None:
     ],
 )
 def test_claims_are_validated_strictly(changes: dict[str, Any], refusal: Refusal) -> None:
-    """10.2: audience, issuer and expiry are checked."""
+    """Audience, issuer and expiry are checked."""
     assert verdict(token(**changes)) is refusal
 
 
 @pytest.mark.parametrize("name", ["exp", "sub", "aud"])
 def test_required_claims(name: str) -> None:
-    """10.2: a token must have an expiry, a subject and an audience."""
+    """A token must have an expiry, a subject and an audience."""
     assert verdict(token(without=name)) is Refusal.BAD_CLAIMS
 
 
 def test_clocks_may_differ_by_the_skew() -> None:
-    """10.2: times are checked with exactly the configured clock skew."""
+    """Times are checked with exactly the configured clock skew."""
     assert isinstance(verdict(token(exp=NOW - SKEW + 1)), Caller)
     assert isinstance(verdict(token(nbf=NOW + SKEW, iat=NOW + SKEW)), Caller)
 
 
 def test_other_algorithms_are_rejected() -> None:
-    """10.2: `none`, HS256 with the public key, Ed448 and a false `alg` are all rejected."""
+    """`none`, HS256 with the public key, Ed448 and a false `alg` are all rejected."""
     claims = dict(CLAIMS)
     header = {"alg": "none", "kid": "k1"}
     for alg in ("none", "None", "NONE", "", "eddsa", "Ed25519", "ES256", None, 1, ["EdDSA"]):
@@ -169,7 +169,7 @@ def test_other_algorithms_are_rejected() -> None:
 
 
 def test_key_embedded_in_the_token_is_ignored() -> None:
-    """10.2: keys come from the issuer's set alone, never from the token."""
+    """Keys come from the issuer's set alone, never from the token."""
     header = {
         "jwk": jwk(OTHER_KEY),
         "jku": "https://evil.example/jwks",
@@ -185,7 +185,7 @@ def test_key_embedded_in_the_token_is_ignored() -> None:
     [{"crit": ["exp"], "exp": 1}, {"b64": True}, {"typ": "logout+jwt"}, {"typ": 1}, {"kid": None}],
 )
 def test_critical_extensions_and_other_token_types_are_rejected(header: dict[str, Any]) -> None:
-    """10.2: critical extensions and other token types are rejected."""
+    """Critical extensions and other token types are rejected."""
     full = {"alg": "EdDSA", "kid": "k1", **header}
     signed = raw_token(full, CLAIMS).rstrip(".")
     text = f"{signed}.{b64(KEY.sign(signed.encode()))}"
@@ -193,7 +193,7 @@ def test_critical_extensions_and_other_token_types_are_rejected(header: dict[str
 
 
 def test_ambiguous_token_is_rejected() -> None:
-    """10.2: ambiguous token is rejected."""
+    """Ambiguous token is rejected."""
     good = token()
     head, payload, signature = good.split(".")
     duplicate_claim = b'{"iss":"https://id.example","iss":"https://evil.example"}'
@@ -226,12 +226,12 @@ def test_ambiguous_token_is_rejected() -> None:
     ],
 )
 def test_a_request_has_one_bearer_token(header_values: list[str]) -> None:
-    """10.2: exactly one well-formed Authorization header of bounded length is required."""
+    """Exactly one well-formed Authorization header of bounded length is required."""
     assert extract_bearer_token(header_values) is Refusal.MALFORMED
 
 
 def test_bearer_scheme_is_case_insensitive() -> None:
-    """10.2: the scheme's name is compared without case (RFC 9110 11.1)."""
+    """The scheme's name is compared without case (RFC 9110 11.1)."""
     assert extract_bearer_token(["bEARER a.b.c"]) == "a.b.c"
     assert extract_bearer_token([]) is Refusal.MISSING
     assert verdict(Refusal.MISSING) is Refusal.MISSING
@@ -239,13 +239,13 @@ def test_bearer_scheme_is_case_insensitive() -> None:
 
 @given(st.text(max_size=200) | st.binary(max_size=200).map(b64))
 def test_verification_never_raises(text: str) -> None:
-    """10.2: any input produces a verdict."""
+    """Any input produces a verdict."""
     for candidate in (text, f"{text}.{text}.{text}", token()[: len(text)]):
         assert isinstance(verdict(candidate), Refusal)
 
 
 def test_every_verdict_costs_one_signature(monkeypatch: pytest.MonkeyPatch) -> None:
-    """10.1: every input verifies exactly one signature, so that timing reveals nothing."""
+    """Every input verifies exactly one signature, so that timing reveals nothing."""
     verified: list[str] = []
     real = tokens._verify_signature
 
@@ -269,7 +269,7 @@ def test_every_verdict_costs_one_signature(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_unsupported_keys_are_skipped() -> None:
-    """10.2: a key set may include other keys, such as encryption keys."""
+    """A key set may include other keys, such as encryption keys."""
     rsa = {"kty": "RSA", "kid": "r", "n": "AQAB", "e": "AQAB"}
     found = parse_keys(
         jwks(
@@ -283,7 +283,7 @@ def test_unsupported_keys_are_skipped() -> None:
 
 
 def test_both_keys_work_during_rotation() -> None:
-    """10.2: an issuer rotates its keys by having both for a while."""
+    """An issuer rotates its keys by having both for a while."""
     known = issuers(keys=jwks(jwk(kid="old"), jwk(OTHER_KEY, kid="new")))
     for key, kid in ((KEY, "old"), (OTHER_KEY, "new")):
         text = token(key=key, header={"kid": kid})
@@ -317,6 +317,6 @@ def test_both_keys_work_during_rotation() -> None:
     ],
 )
 def test_invalid_key_set_is_rejected(data: bytes, message: str) -> None:
-    """10.2, 2.4: a key set is applied atomically, and weak keys are never accepted."""
+    """A key set is applied atomically, and weak keys are never accepted."""
     with pytest.raises(InvalidKeySet, match=message):
         parse_keys(data)

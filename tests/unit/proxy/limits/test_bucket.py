@@ -1,4 +1,4 @@
-"""14.11, 14.16: buckets refill exactly, and a call's budgets are charged atomically."""
+"""Buckets refill exactly, and a call's budgets are charged atomically."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def memory() -> MemoryBudgets:
 
 @given(st.integers(1, 70), STEPS)
 def test_no_fraction_is_lost(limit: int, steps: list[tuple[int, int, bool]]) -> None:
-    """14.11: usage drains evenly over 60 s, however often the bucket is read."""
+    """Usage drains evenly over 60 s, however often the bucket is read."""
     bucket, used, now = UnitBucket(), Fraction(0), 0
     for elapsed, units, _ in steps:
         now += elapsed
@@ -56,7 +56,7 @@ def test_no_fraction_is_lost(limit: int, steps: list[tuple[int, int, bool]]) -> 
 def test_all_budgets_change_or_none(
     limits: tuple[int, int, int], steps: list[tuple[int, int, bool]]
 ) -> None:
-    """14.11: a call changes all budgets or none, in any order, and no bucket overfills."""
+    """A call changes all budgets or none, in any order, and no bucket overfills."""
     counts, now, taken = memory(), 0, [0]
     names = ("app", "caller", "day")
 
@@ -88,7 +88,7 @@ def test_all_budgets_change_or_none(
 
 
 def test_buckets_in_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """6.7: a flood of new callers is rejected until existing buckets have refilled."""
+    """A flood of new callers is rejected until existing buckets have refilled."""
     monkeypatch.setattr(budgets, "MAX_QUOTAS", 100)
     counts, now = memory(), SECOND
     budget = Budget(("one",), 60, None, 60, refills=True)

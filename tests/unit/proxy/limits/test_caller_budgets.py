@@ -1,4 +1,4 @@
-"""Which requests share a budget, and what is charged to it (contract 14.11 to 14.15)."""
+"""Which requests share a budget, and what is charged to it."""
 
 import json
 import time

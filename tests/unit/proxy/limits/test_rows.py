@@ -6,12 +6,12 @@ from tests.support.paths import REPO
 
 TESTS = REPO / "tests"
 ROWS = TESTS / "data/ratelimit/sequences.tsv"
-# A batch of eleven queries is rejected as malformed before any rate limit applies (8.1).
+# A batch of eleven queries is rejected as malformed before any rate limit applies.
 DNS_API_ROWS = {"R15"}
 
 
 def test_every_row_has_a_test() -> None:
-    """6: each sequence is tested against the core, a real Valkey or real sockets."""
+    """Each sequence is tested against the core, a real Valkey or real sockets."""
     rows = set(re.findall(r"^(R[0-9]+)\t", ROWS.read_text(), re.MULTILINE))
     named: set[str] = set()
     for path in (

@@ -1,4 +1,4 @@
-"""Windows of many callers in bounded memory (contract 6.7)."""
+"""Windows of many callers in bounded memory."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def charge(table: Table, key: object, now: int, limit: int = 600) -> int:
     )
 )
 def test_each_key_has_its_own_window_below_capacity(steps: list[tuple[int, int]]) -> None:
-    """6.7: only empty windows are dropped, so no caller gets a fresh allowance."""
+    """Only empty windows are dropped, so no caller gets a fresh allowance."""
     table, reference, now = Table(MINUTE, 1_000), [Window() for _ in range(10)], 0
     for key, pause in steps:
         now += pause
@@ -38,7 +38,7 @@ def test_each_key_has_its_own_window_below_capacity(steps: list[tuple[int, int]]
 
 @given(st.lists(st.tuples(st.integers(0, 60), st.integers(0, 3 * SECOND)), max_size=200))
 def test_limits_hold_when_the_table_is_full(steps: list[tuple[int, int]]) -> None:
-    """6.7: callers that share an overflow window never exceed their limit."""
+    """Callers that share an overflow window never exceed their limit."""
     table, now = Table(MINUTE, 5), 0
     admitted: dict[int, list[int]] = {}
     for key, pause in steps:
@@ -49,7 +49,7 @@ def test_limits_hold_when_the_table_is_full(steps: list[tuple[int, int]]) -> Non
 
 
 def test_flood_does_not_reset_a_busy_caller() -> None:
-    """6.7: eviction never hands a busy caller a fresh window."""
+    """Eviction never hands a busy caller a fresh window."""
     table = Table(MINUTE, 1_000)
     for _ in range(600):
         assert charge(table, "busy", 0) == 0
@@ -60,7 +60,7 @@ def test_flood_does_not_reset_a_busy_caller() -> None:
 
 
 def test_a_flood_lets_newcomers_through() -> None:
-    """6.7: new callers share windows while the table is full, and get their own later."""
+    """New callers share windows while the table is full, and get their own later."""
     table = Table(MINUTE, 1_000)
     refused = sum(charge(table, number, number) > 0 for number in range(500_000))
     assert refused == 0
@@ -75,7 +75,7 @@ def test_a_flood_lets_newcomers_through() -> None:
 
 
 def test_memory_is_released_incrementally() -> None:
-    """6.7: idle callers are removed in bounded batches."""
+    """Idle callers are removed in bounded batches."""
     table, now = Table(MINUTE, 100_000), 0
     for number in range(60_000):
         charge(table, number, now)
@@ -89,7 +89,7 @@ def test_memory_is_released_incrementally() -> None:
 
 
 def test_memory_per_caller() -> None:
-    """6.7: the default of 200,000 callers takes less than 80 MiB."""
+    """The default of 200,000 callers takes less than 80 MiB."""
     keys = [("app", f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}") for n in range(20_000)]
     table = Table(MINUTE, 20_000)
     tracemalloc.start()

@@ -1,4 +1,4 @@
-"""One tenant cannot use up a table that other tenants need (contract 6.7)."""
+"""One tenant cannot use up a table that other tenants need."""
 
 import pytest
 from hypothesis import given

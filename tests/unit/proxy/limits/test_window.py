@@ -1,4 +1,4 @@
-"""The sliding window against a brute-force model, and what it costs (contract 6.1)."""
+"""The sliding window against a brute-force model, and what it costs."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ steps = st.lists(
 def test_window_matches_the_model(
     steps: list[tuple[int, int]], limit: int, seconds: float, start: int
 ) -> None:
-    """6.1: the counts match after every step, for any span."""
+    """The counts match after every step, for any span."""
     span = Span.of(seconds)
     window, model, now = Window(), Model(span), start
     for pause, units in steps:
@@ -79,7 +79,7 @@ def test_window_matches_the_model(
 
 @given(steps, st.integers(1, 40))
 def test_never_more_than_the_limit_in_any_window(steps: list[tuple[int, int]], limit: int) -> None:
-    """6.1: no window admits more than the limit, and rejections last at most 250 ms too long."""
+    """No window admits more than the limit, and rejections last at most 250 ms too long."""
     window, now = Window(), 0
     charges: list[tuple[int, int]] = []
     for pause, units in steps:
@@ -93,7 +93,7 @@ def test_never_more_than_the_limit_in_any_window(steps: list[tuple[int, int]], l
 
 @given(steps, st.integers(1, 12), st.integers(12, 40))
 def test_retry_after_is_exact(steps: list[tuple[int, int]], units: int, limit: int) -> None:
-    """6.1: a rejected caller is admitted after exactly the reported delay."""
+    """A rejected caller is admitted after exactly the reported delay."""
     window, now = Window(), 0
     for pause, cost in steps:
         now += pause
@@ -109,7 +109,7 @@ def test_retry_after_is_exact(steps: list[tuple[int, int]], units: int, limit: i
 
 @given(steps, st.integers(1, 40))
 def test_reset_is_when_remaining_next_rises(steps: list[tuple[int, int]], limit: int) -> None:
-    """6.2: Reset is the time until Remaining next rises; 0 when nothing is counted."""
+    """Reset is the time until Remaining next rises; 0 when nothing is counted."""
     window, now = Window(), 0
     for pause, cost in steps:
         now += pause
@@ -129,7 +129,7 @@ def test_reset_is_when_remaining_next_rises(steps: list[tuple[int, int]], limit:
 def test_a_lowered_limit_waits_until_something_remains(
     steps: list[tuple[int, int]], lower: int, limit: int
 ) -> None:
-    """6.1: a lowered limit counts earlier usage and reports an accurate delay."""
+    """A lowered limit counts earlier usage and reports an accurate delay."""
     window, now = Window(), 0
     for pause, cost in steps:
         now += pause
@@ -147,7 +147,7 @@ def test_a_lowered_limit_waits_until_something_remains(
 def test_a_refund_is_never_too_early(
     steps: list[tuple[int, int]], limit: int, refund_indexes: list[int]
 ) -> None:
-    """6.1: refunds never allow more than the limit in any window."""
+    """Refunds never allow more than the limit in any window."""
     window, now = Window(), 0
     charges: list[tuple[int, int]] = []
     for number, (pause, units) in enumerate(steps):
@@ -167,7 +167,7 @@ def test_a_refund_is_never_too_early(
 
 
 def test_immediate_refund_leaves_no_trace() -> None:
-    """6.1: immediate refund leaves no trace."""
+    """Immediate refund leaves no trace."""
     window = Window()
     for _ in range(3):
         window.charge(EPOCH, 200, LIMIT, MINUTE)
@@ -229,13 +229,13 @@ def test_batch_is_charged_atomically() -> None:
 
 
 def test_oversized_batch_is_rejected_permanently() -> None:
-    """8.5: oversized batch is rejected permanently."""
+    """Oversized batch is rejected permanently."""
     assert Window().charge(EPOCH, 601, LIMIT, MINUTE) == NEVER
     assert Window().charge(EPOCH, 1, 0, MINUTE) == NEVER
 
 
 def test_clock_going_backward_has_no_effect() -> None:
-    """6.6: the window continues if the Redis clock is set back an hour."""
+    """The window continues if the Redis clock is set back an hour."""
     window = Window()
     for number in range(600):
         window.charge(EPOCH + number * SECOND // 10, 1, LIMIT, MINUTE)
@@ -251,7 +251,7 @@ jumps = st.lists(st.tuples(st.integers(-100 * SECOND, 90 * SECOND), st.integers(
 
 @given(jumps)
 def test_erratic_clock_keeps_the_window_consistent(steps: list[tuple[int, int]]) -> None:
-    """6.6: usage matches the stored charges and stays within the limit."""
+    """Usage matches the stored charges and stays within the limit."""
     window, now = Window(), EPOCH
     for pause, units in steps:
         now += pause
@@ -261,7 +261,7 @@ def test_erratic_clock_keeps_the_window_consistent(steps: list[tuple[int, int]])
 
 
 def test_a_full_key_takes_little_memory() -> None:
-    """6.7: a key with a limit of 600 takes at most 1.3 KiB, however its requests are spread."""
+    """A key with a limit of 600 takes at most 1.3 KiB, however its requests are spread."""
     worst = 0
     for gap in (1_000, 20_000, 100_000, 249_999, 250_000, 250_001, 251_000):
         window = Window()
@@ -283,7 +283,7 @@ def test_a_full_key_takes_little_memory() -> None:
 
 @pytest.mark.parametrize("seconds", [0.001, 1, 59.9, 60, 86_400])
 def test_a_span_is_cut_into_cells_that_a_byte_can_count(seconds: float) -> None:
-    """6.1: for any span, gaps and cell indexes each fit in a byte."""
+    """For any span, gaps and cell indexes each fit in a byte."""
     span = Span.of(seconds)
     assert span.length // span.cell + 2 <= 255
     assert span.cell // span.step == 250
@@ -291,12 +291,12 @@ def test_a_span_is_cut_into_cells_that_a_byte_can_count(seconds: float) -> None:
 
 
 def test_a_resolution_of_at_most_250_ms() -> None:
-    """6.1: in a 60 s window, timestamps are merged within 250 ms."""
+    """In a 60 s window, timestamps are merged within 250 ms."""
     assert MINUTE.cell == 250_000
 
 
 def test_daily_quota_follows_utc() -> None:
-    """8.5: the quota resets at midnight UTC, and the wait lasts until then."""
+    """The quota resets at midnight UTC, and the wait lasts until then."""
     quota = Quota()
     now = 3 * DAY + 5 * SECOND
     quota.settle(now)

@@ -1,4 +1,4 @@
-"""15.8, 15.13: validation of plugin entries, and the location of errors."""
+"""Validation of plugin entries, and the location of errors."""
 
 from __future__ import annotations
 
@@ -96,13 +96,13 @@ INVALID_ENTRIES: list[tuple[object, str]] = [
 
 
 def test_valid_entries() -> None:
-    """15.13: every plugin in the catalog has a valid example."""
+    """Every plugin in the catalog has a valid example."""
     assert {read_plugin(entry, "/p/0", frozenset()).name for entry in VALID_ENTRIES} == set(PLUGINS)
 
 
 @pytest.mark.parametrize(("entry", "pointer"), INVALID_ENTRIES, ids=lambda value: str(value)[:60])
 def test_error_has_a_json_pointer(entry: object, pointer: str) -> None:
-    """15.8: errors give their location and never include a password hash."""
+    """Errors give their location and never include a password hash."""
     with pytest.raises(RulesRefused) as refused:
         read_plugin(entry, "/p/0", frozenset(("id",)))
     assert [error.pointer for error in refused.value.faults] == [f"/p/0{pointer}"]
@@ -112,7 +112,7 @@ def test_error_has_a_json_pointer(entry: object, pointer: str) -> None:
 def test_hash_password_output_is_accepted(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """15.13: `smartgw secrets hash-password` and the plugin agree."""
+    """`smartgw secrets hash-password` and the plugin agree."""
     monkeypatch.setattr("sys.stdin", io.StringIO("sésame\n"))
     assert main.main(["secrets", "hash-password"]) == 0
     hashed = capsys.readouterr().out.strip()

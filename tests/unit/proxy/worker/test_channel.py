@@ -45,7 +45,7 @@ async def fill(channel: Channel) -> int:
 
 
 async def test_slow_receiver_applies_backpressure() -> None:
-    """11.1: a slow receiver blocks the sender, then gets everything in order."""
+    """A slow receiver blocks the sender, then gets everything in order."""
     local_socket, remote_socket = socket.socketpair()
     received: list[Request] = []
     sent, all_received = 0, asyncio.Event()
@@ -72,7 +72,7 @@ async def test_slow_receiver_applies_backpressure() -> None:
 
 
 async def test_busy_worker_gets_no_more_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    """11.1: pending work waits in the control process, where it is bounded."""
+    """Pending work waits in the control process, where it is bounded."""
     free = asyncio.Event()
     done: list[int] = []
 

@@ -12,7 +12,7 @@ DEFAULTS = ProcessesConfig()
 
 
 def test_the_order_of_sigterm() -> None:
-    """11.1: SIGTERM fails readiness, waits 10 s, then drains requests (20 s) and streams
+    """SIGTERM fails readiness, waits 10 s, then drains requests (20 s) and streams
     (300 s).
     """
     drain = Drain(DEFAULTS)
@@ -31,7 +31,7 @@ def test_the_order_of_sigterm() -> None:
 
 
 def test_the_wait_lasts_while_clients_are_expected() -> None:
-    """8.12: a gateway that is still in DNS keeps accepting, unless the wait is skipped."""
+    """A gateway that is still in DNS keeps accepting, unless the wait is skipped."""
     drain = Drain(ProcessesConfig(shutdown_delay=0))
     assert drain.begin(0.0, keep_accepting=True) == [DrainStep.RETIRE]
     assert drain.tick(20.0, 0, keep_accepting=True) == []
@@ -40,7 +40,7 @@ def test_the_wait_lasts_while_clients_are_expected() -> None:
 
 
 def test_streams_never_have_less_than_requests() -> None:
-    """11.1: with `stream_drain_timeout = 0`, streams end together with requests."""
+    """With `stream_drain_timeout = 0`, streams end together with requests."""
     drain = Drain(ProcessesConfig(stream_drain_timeout=0))
     drain.begin(0.0, wait=False)
     assert drain.tick(19.9, 1) == [DrainStep.CLOSE_IDLE]
@@ -48,7 +48,7 @@ def test_streams_never_have_less_than_requests() -> None:
 
 
 def test_drain_ends_with_the_last_connection() -> None:
-    """11.1: drain ends with the last connection."""
+    """Drain ends with the last connection."""
     drain = Drain(ProcessesConfig(shutdown_delay=0))
     assert drain.begin(0.0) == [DrainStep.RETIRE, DrainStep.STOP]
     assert drain.tick(0.1, 0) == []
@@ -59,7 +59,7 @@ def test_drain_ends_with_the_last_connection() -> None:
 
 @pytest.mark.parametrize("at", [0.0, 5.0, 10.0, 29.0, 31.0, 311.0])
 def test_a_drain_can_be_undone(at: float) -> None:
-    """11.1: `drain` does not exit the process, so it can be canceled in any phase."""
+    """`drain` does not exit the process, so it can be canceled in any phase."""
     drain = Drain(DEFAULTS)
     drain.begin(0.0)
     for now in (10.0, 28.0, 30.0, 310.0):
@@ -71,7 +71,7 @@ def test_a_drain_can_be_undone(at: float) -> None:
 
 
 def test_shutdown_cannot_be_undone() -> None:
-    """11.1: a drain caused by a shutdown or handover is final."""
+    """A drain caused by a shutdown or handover is final."""
     drain = Drain(DEFAULTS)
     drain.begin(0.0, final=True)
     assert drain.undo() == []
@@ -79,7 +79,7 @@ def test_shutdown_cannot_be_undone() -> None:
 
 
 def test_a_drain_becomes_final() -> None:
-    """11.1: SIGTERM makes an already drained gateway release its sockets and exit."""
+    """SIGTERM makes an already drained gateway release its sockets and exit."""
     drain = Drain(ProcessesConfig(shutdown_delay=0))
     drain.begin(0.0)
     assert drain.begin(1.0, final=True) == [DrainStep.RELEASE]
@@ -87,7 +87,7 @@ def test_a_drain_becomes_final() -> None:
 
 
 def test_the_wait_is_cut_short() -> None:
-    """11.1: once the next generation serves, the old one stops accepting at once."""
+    """Once the next generation serves, the old one stops accepting at once."""
     drain = Drain(DEFAULTS)
     drain.begin(0.0, final=True)
     assert drain.begin(1.0, wait=False, final=True) == [DrainStep.STOP, DrainStep.RELEASE]
@@ -104,7 +104,7 @@ def test_the_wait_is_cut_short() -> None:
     )
 )
 def test_any_order_of_calls(calls: list[tuple[str, float, int]]) -> None:
-    """11.1: no connection is closed before its timeout, and a final drain always completes."""
+    """No connection is closed before its timeout, and a final drain always completes."""
     drain = Drain(DEFAULTS)
     now, stopped, released = 0.0, 0.0, False
     for call, seconds, connections in calls:

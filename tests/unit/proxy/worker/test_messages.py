@@ -40,7 +40,7 @@ def host(host_id: str, *apps: str, cut: bool = False) -> HostUpdate:
 
 @given(st.lists(st.dictionaries(st.text(), st.text()), max_size=5), st.data())
 def test_messages_survive_any_split(parts: list[dict[str, str]], data: st.DataObject) -> None:
-    """11.1: messages survive any split."""
+    """Messages survive any split."""
     messages = [Publication("x", part) for part in parts]
     stream = b"".join(map(encode, messages))
     frames, got, offset = FrameDecoder(), [], 0
@@ -62,7 +62,7 @@ def test_messages_survive_any_split(parts: list[dict[str, str]], data: st.DataOb
 def test_host_updates_round_trip(
     hosts: dict[str, tuple[list[str], bool]], removed_ids: set[str]
 ) -> None:
-    """3.8, 1.4: a worker receives every host change and the apps allowed on it."""
+    """A worker receives every host change and the apps allowed on it."""
     known = {name: host(name, *apps, cut=cut) for name, (apps, cut) in hosts.items()}
     updates, removed = [], []
     for part in HOSTS.split([*known, *removed_ids], known.get):
@@ -74,7 +74,7 @@ def test_host_updates_round_trip(
 
 
 def test_many_hosts_are_many_messages() -> None:
-    """11.1: a large table is sent in small parts so that it does not block traffic."""
+    """A large table is sent in small parts so that it does not block traffic."""
     known = {f"h{n}": host(f"h{n}", f"app-{n}") for n in range(5_000)}
     messages = list(HOSTS.split(known, known.get))
     assert (
@@ -99,12 +99,12 @@ def test_many_hosts_are_many_messages() -> None:
     ids=lambda view: f"{view.mode}",
 )
 def test_cluster_view_round_trips(view: ClusterView) -> None:
-    """4.6, 11.1: workers get the control process's view, including the trusted keys."""
+    """Workers get the control process's view, including the trusted keys."""
     assert round_trip(view) == view
 
 
 def test_the_largest_list_of_clusters_passes() -> None:
-    """4.3: any accepted list fits in a message, even with default ports added."""
+    """Any accepted list fits in a message, even with default ports added."""
     urls = [[f"https://g{n}-{m}.example" for m in range(37)] for n in range(205)]
     entries = [entry(f"c{n}", n, gateways=urls[n]) for n in range(205)]
     data = list_text(*entries).replace(b", ", b",").replace(b": ", b":")
@@ -114,7 +114,7 @@ def test_the_largest_list_of_clusters_passes() -> None:
 
 
 def test_registered_apps_come_in_parts() -> None:
-    """11.1: workers receive the shared state in parts, so a large table blocks none of them."""
+    """Workers receive the shared state in parts, so a large table blocks none of them."""
     apps = [
         register(app_id=f"app {n}", hostnames=[f"{w}.app-{n}.example" for w in ("a", "b", "c")])
         for n in range(1000)

@@ -47,7 +47,7 @@ def directory() -> Directory:
 
 
 def test_nothing_is_known_before_the_first_list() -> None:
-    """4.4: without a list the owner is unknown and the local instance serves."""
+    """Without a list the owner is unknown and the local instance serves."""
     view = directory().view
     assert view == ClusterView(Mode.UNKNOWN, "c1")
     assert view.owner("shop") is None
@@ -57,7 +57,7 @@ def test_nothing_is_known_before_the_first_list() -> None:
 
 
 def test_a_list_gives_owners_peers_and_keys() -> None:
-    """4.3: active and draining clusters are owners and peers, but gone clusters are not."""
+    """Active and draining clusters are owners and peers, but gone clusters are not."""
     cluster_directory = directory()
     clusters = cluster_list("c1", "c2:draining", "c3:gone", affinity=False)
     cluster_directory.activate(clusters, 100.0)
@@ -73,7 +73,7 @@ def test_a_list_gives_owners_peers_and_keys() -> None:
 
 
 def test_the_last_good_list_serves_for_the_grace() -> None:
-    """4.4: an unreachable list is used for 30 s; its keys remain trusted afterward (4.3)."""
+    """An unreachable list is used for 30 s; its keys remain trusted afterward."""
     cluster_directory = directory()
     cluster_directory.activate(cluster_list("c1", "c2"), 100.0)
     cluster_directory.failed(104.0)
@@ -97,7 +97,7 @@ def test_the_last_good_list_serves_for_the_grace() -> None:
 
 
 def test_reconfirmed_list_keeps_the_same_view() -> None:
-    """4.6: a request keeps the view it started with, and equal lists are one view."""
+    """A request keeps the view it started with, and equal lists are one view."""
     cluster_directory = directory()
     cluster_directory.activate(cluster_list("c1", "c2"), 100.0)
     view = cluster_directory.view
@@ -111,7 +111,7 @@ def test_reconfirmed_list_keeps_the_same_view() -> None:
 
 
 def test_old_view_is_immutable() -> None:
-    """4.6: a joining or leaving cluster does not change the view that a request started with."""
+    """A joining or leaving cluster does not change the view that a request started with."""
     cluster_directory = directory()
     cluster_directory.activate(cluster_list("c1", "c2"), 100.0)
     old_view = cluster_directory.view
@@ -124,7 +124,7 @@ def test_old_view_is_immutable() -> None:
 
 @pytest.mark.parametrize("clusters", [cluster_list(), cluster_list("c1:gone", "c2:gone")])
 def test_empty_list_makes_owners_unknown_immediately(clusters: ClusterList) -> None:
-    """4.4: a valid empty list makes owners unknown at once and replaces the keys (4.3)."""
+    """A valid empty list makes owners unknown at once and replaces the keys."""
     cluster_directory = directory()
     cluster_directory.activate(cluster_list("c1", "c2"), 100.0)
     cluster_directory.activate(clusters, 101.0)
@@ -138,7 +138,7 @@ def test_empty_list_makes_owners_unknown_immediately(clusters: ClusterList) -> N
 
 
 def test_list_age_comes_from_its_source() -> None:
-    """4.4: gateways that query each other cannot extend the grace period."""
+    """Gateways that query each other cannot extend the grace period."""
     cluster_directory = directory()
     cluster_directory.activate(cluster_list("c1", "c2"), 100.0, age=20.0)
     modes = []
@@ -151,7 +151,7 @@ def test_list_age_comes_from_its_source() -> None:
 
 
 def test_a_stalled_gateway_forgets_nothing() -> None:
-    """1.7, 4.4: a one-minute stall does not count as the list being unreachable."""
+    """A one-minute stall does not count as the list being unreachable."""
     cluster_directory = directory()
     cluster_directory.activate(cluster_list("c1", "c2"), 100.0)
     cluster_directory.tick(200.0)
@@ -159,7 +159,7 @@ def test_a_stalled_gateway_forgets_nothing() -> None:
 
 
 def test_refusals_are_counted_by_reason() -> None:
-    """4.3: every kind of list error has its own counter."""
+    """Every kind of list error has its own counter."""
     cluster_directory = directory()
     for reason in ClusterListReason:
         cluster_directory.record_rejection(reason)
@@ -172,7 +172,7 @@ def test_refusals_are_counted_by_reason() -> None:
 
 
 def test_the_grace_is_a_setting() -> None:
-    """4.4: the grace period is configurable and reloadable."""
+    """The grace period is configurable and reloadable."""
     cluster_directory = directory()
     cluster_directory.activate(cluster_list("c1"), 100.0)
     cluster_directory.configure(5.0)
@@ -191,7 +191,7 @@ def test_the_grace_is_a_setting() -> None:
     )
 )
 def test_mode_follows_from_the_list_history(steps: list[tuple[str, float, bool]]) -> None:
-    """4.4: a list is used until an empty one arrives or its grace period ends."""
+    """A list is used until an empty one arrives or its grace period ends."""
     cluster_directory, now = directory(), 0.0
     two_clusters, three_clusters = cluster_list("c1", "c2"), cluster_list("c1", "c2", "c3")
     confirmed, failing, current = float("-inf"), False, None
@@ -243,7 +243,7 @@ def test_mode_follows_from_the_list_history(steps: list[tuple[str, float, bool]]
     ids=lambda value: f"{value.mode}" if isinstance(value, ClusterView) else "",
 )
 def test_directory_problems_are_reported(view: ClusterView, expected: list[str]) -> None:
-    """4.4: the mode is shown, and an unlisted cluster key is reported."""
+    """The mode is shown, and an unlisted cluster key is reported."""
     lines = problem_lines(directory_findings(view, key(1), "file", ""))
     assert len(lines) == len(expected)
     for line, part in zip(lines, expected, strict=True):
@@ -255,7 +255,7 @@ def test_directory_problems_are_reported(view: ClusterView, expected: list[str])
     ("mode", "effect"), [(Mode.FRESH, "another source"), (Mode.GRACE, "last good list")]
 )
 def test_a_source_that_fails_is_named(mode: Mode, effect: str) -> None:
-    """4.4, 17.1: the problem includes the cause and the current impact."""
+    """The problem includes the cause and the current impact."""
     view = ClusterView(mode, "c1", cluster_list("c1", "c2"))
     (line,) = problem_lines(directory_findings(view, None, "list.json", "list.json: not JSON"))
     assert "cannot be read: list.json: not JSON." in line

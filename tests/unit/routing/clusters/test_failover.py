@@ -1,4 +1,4 @@
-"""Tests the failover table of contract 5: which cluster is tried next, and when to stop."""
+"""Tests the contract's failover table: which cluster is tried next, and when to stop."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -112,7 +112,7 @@ class Run:
 @pytest.mark.parametrize("failure", _FAILURES)
 @pytest.mark.parametrize("app", [LOCAL_APP, REMOTE_APP])
 def test_failed_write_does_not_fail_over(app: str, failure: Outcome) -> None:
-    """5, row 1: a failed request other than GET, HEAD or OPTIONS is never sent elsewhere."""
+    """A failed request other than GET, HEAD or OPTIONS is never sent elsewhere."""
     run = Run([failure], app=app, read=False).play()
     assert run.tried == ["c1" if app == LOCAL_APP else "c2"]
     assert run.next_action is NextAction.END
@@ -120,7 +120,7 @@ def test_failed_write_does_not_fail_over(app: str, failure: Outcome) -> None:
 
 @pytest.mark.parametrize("failure", _FAILURES)
 def test_ownerless_write_is_retried_until_it_reaches_a_host(failure: Outcome) -> None:
-    """13.17: peers are tried in the order of 5.2 while nothing was sent."""
+    """Peers are tried in the order of 5.2 while nothing was sent."""
     plan = RetryPlan(Failover(), THREE_CLUSTERS, REMOTE_APP, read=False, owned=False)
     plan.after_local(100 + TOTAL_TIMEOUT, attempted=False)
     tried = []
@@ -137,7 +137,7 @@ def test_ownerless_write_is_retried_until_it_reaches_a_host(failure: Outcome) ->
 
 @pytest.mark.parametrize("failure", _FAILURES)
 def test_read_without_a_local_host_goes_to_peers(failure: Outcome) -> None:
-    """5, row 2: reads go to peers if local hosts are missing or unreachable."""
+    """Reads go to peers if local hosts are missing or unreachable."""
     order = Failover().order(THREE_CLUSTERS, LOCAL_APP)
     run = Run([failure, failure, Outcome.ANSWERED], app=LOCAL_APP).play()
     assert run.tried == ["c1", *order]
@@ -146,18 +146,18 @@ def test_read_without_a_local_host_goes_to_peers(failure: Outcome) -> None:
 
 @pytest.mark.parametrize("failure", _FAILURES)
 def test_read_is_served_locally_if_the_owner_is_unreachable(failure: Outcome) -> None:
-    """5, row 3: local hosts are tried first, then the other peers."""
+    """Local hosts are tried first, then the other peers."""
     assert Run([failure], app=REMOTE_APP).play().tried == ["c2", "c1"]
     assert Run([failure] * 3, app=REMOTE_APP).play().tried == ["c2", "c1", "c3"]
 
 
 def test_without_a_local_host_the_other_peers_are_next() -> None:
-    """5, row 3: the local attempt is skipped if no local host serves the app."""
+    """The local attempt is skipped if no local host serves the app."""
     assert Run([Outcome.REFUSED], app=REMOTE_APP, local=False).play().tried == ["c2", "c3"]
 
 
 def test_peer_response_is_returned() -> None:
-    """5, row 4: a peer's 2xx, 3xx and 4xx responses are returned unchanged."""
+    """A peer's 2xx, 3xx and 4xx responses are returned unchanged."""
     for read in (True, False):
         run = Run([Outcome.ANSWERED], read=read).play()
         assert (run.tried, run.next_action) == (["c2"], NextAction.RETURN)
@@ -166,7 +166,7 @@ def test_peer_response_is_returned() -> None:
 
 
 def test_a_failover_peer_that_answers_500_is_skipped() -> None:
-    """5, row 5: a 5xx from a failover peer moves on to the next peer."""
+    """A 5xx from a failover peer moves on to the next peer."""
     view = view_of("c1", "c2", "c3", "c4")
     app = app_of(view, "c1")
     order = Failover().order(view, app)
@@ -178,7 +178,7 @@ def test_a_failover_peer_that_answers_500_is_skipped() -> None:
 @pytest.mark.parametrize("read", [True, False])
 @pytest.mark.parametrize("app", [LOCAL_APP, REMOTE_APP])
 def test_owner_or_local_5xx_is_returned(app: str, read: bool) -> None:
-    """5, row 6: a 5xx from the owner's app or the local app is returned."""
+    """A 5xx from the owner's app or the local app is returned."""
     run = Run([Outcome.FAILED], app=app, read=read).play()
     assert (len(run.tried), run.next_action) == (1, NextAction.RETURN)
     run = Run([Outcome.REFUSED, Outcome.FAILED], app=REMOTE_APP).play()
@@ -190,19 +190,19 @@ def test_owner_or_local_5xx_is_returned(app: str, read: bool) -> None:
 def test_suspended_app_is_not_retried(
     table: dict[AttemptTarget, dict[Outcome, NextAction]], stage: AttemptTarget
 ) -> None:
-    """5, row 7: a retired or suspended app gets a 503 without failover."""
+    """A retired or suspended app gets a 503 without failover."""
     if stage in table:
         assert table[stage][Outcome.SUSPENDED] is NextAction.RETURN
 
 
 def test_first_failure_is_returned_when_no_cluster_is_left() -> None:
-    """5, row 8: first failure is returned when no cluster is left."""
+    """First failure is returned when no cluster is left."""
     run = Run([Outcome.TIMED_OUT, Outcome.NOTHING, Outcome.REFUSED]).play()
     assert (run.tried, run.next_action) == (["c2", "c1", "c3"], NextAction.NEXT)
 
 
 def test_no_attempt_after_the_deadline() -> None:
-    """5, row 9: no attempt after the deadline."""
+    """No attempt after the deadline."""
     run = Run([Outcome.TIMED_OUT] * 3, step=16.0).play()
     assert run.tried == ["c2", "c1"]
     run = Run([Outcome.TIMED_OUT] * 3, step=TOTAL_TIMEOUT).play()
@@ -210,7 +210,7 @@ def test_no_attempt_after_the_deadline() -> None:
 
 
 def test_every_outcome_has_its_meaning_everywhere() -> None:
-    """5: the table is complete; writes have no peer row because they never fail over."""
+    """The table is complete; writes have no peer row because they never fail over."""
     assert set(READ) == set(AttemptTarget)
     assert set(WRITE) == {AttemptTarget.LOCAL, AttemptTarget.OWNER}
     assert set(OWNERLESS_WRITE) == {AttemptTarget.LOCAL, AttemptTarget.PEER}
@@ -222,20 +222,20 @@ def test_every_outcome_has_its_meaning_everywhere() -> None:
 
 
 def test_request_is_forwarded_to_the_listed_owner() -> None:
-    """4.2: request is forwarded to the listed owner."""
+    """Request is forwarded to the listed owner."""
     assert owner_elsewhere(THREE_CLUSTERS, LOCAL_APP) is None
     assert owner_elsewhere(THREE_CLUSTERS, REMOTE_APP) == "c2"
 
 
 def test_without_a_list_or_affinity_the_local_instance_serves() -> None:
-    """4.4: requests are served locally if the owner is unknown or affinity is off (4.2)."""
+    """Requests are served locally if the owner is unknown or affinity is off."""
     assert owner_elsewhere(ClusterView(Mode.UNKNOWN, "c1"), REMOTE_APP) is None
     assert owner_elsewhere(ClusterView(Mode.UNKNOWN, "c1", ClusterList(())), REMOTE_APP) is None
     assert owner_elsewhere(view_of("c1", "c2", "c3", affinity=False), REMOTE_APP) is None
 
 
 def test_first_failure_is_returned_without_failover() -> None:
-    """4.2: the directory can turn failover off."""
+    """The directory can turn failover off."""
     view = view_of("c1", "c2", "c3", failover=False)
     assert Run([Outcome.REFUSED], view=view, app=LOCAL_APP).play().tried == ["c1"]
     assert Run([Outcome.REFUSED], view=view, app=REMOTE_APP).play().tried == ["c2"]
@@ -245,7 +245,7 @@ def test_first_failure_is_returned_without_failover() -> None:
 
 
 def test_a_421_of_the_guard_is_followed_once() -> None:
-    """4.8: on a marked 421 the newest list's owner gets the request, once."""
+    """On a marked 421 the newest list's owner gets the request, once."""
     plan = RetryPlan(Failover(), THREE_CLUSTERS, LOCAL_APP, read=False)
     plan.after_local(30.0, attempted=True)
     assert plan.next_action(Outcome.MISPLACED) is NextAction.FOLLOW
@@ -261,7 +261,7 @@ def test_a_421_of_the_guard_is_followed_once() -> None:
 
 
 def test_421_to_self_or_an_unknown_owner_is_not_followed() -> None:
-    """4.8: a 421 that names this cluster or an unknown owner becomes a 503."""
+    """A 421 that names this cluster or an unknown owner becomes a 503."""
     for view in (THREE_CLUSTERS, ClusterView(Mode.UNKNOWN, "c1")):
         plan = RetryPlan(Failover(), THREE_CLUSTERS, LOCAL_APP, read=False)
         plan.after_local(30.0, attempted=True)
@@ -272,7 +272,7 @@ def test_421_to_self_or_an_unknown_owner_is_not_followed() -> None:
 
 
 def test_421_for_a_forwarded_request_is_not_followed() -> None:
-    """4.8: a forwarded request that gets a 421 results in a 503."""
+    """A forwarded request that gets a 421 results in a 503."""
     assert (
         READ[AttemptTarget.OWNER][Outcome.MISPLACED]
         is WRITE[AttemptTarget.OWNER][Outcome.MISPLACED]
@@ -284,7 +284,7 @@ def test_421_for_a_forwarded_request_is_not_followed() -> None:
 
 
 def test_attempt_is_abandoned_only_if_there_is_an_alternative() -> None:
-    """5.1: attempt is abandoned only if there is an alternative."""
+    """Attempt is abandoned only if there is an alternative."""
     failover = Failover()
     plan = RetryPlan(failover, THREE_CLUSTERS, REMOTE_APP, read=True)
     plan.to_owner("c2", 30.0, 0.0, local=True)
@@ -304,7 +304,7 @@ def test_attempt_is_abandoned_only_if_there_is_an_alternative() -> None:
 
 
 def test_a_dead_clusters_load_spreads() -> None:
-    """5.2: peers are ordered by rendezvous hash of (app, cluster)."""
+    """Peers are ordered by rendezvous hash of (app, cluster)."""
     view, failover = view_of("c1", "c2", "c3", "c4", "c5"), Failover()
     first_choices = [failover.order(view, f"app-{n}")[0] for n in range(4_000)]
     counts = [first_choices.count(name) for name in ("c2", "c3", "c4", "c5")]
@@ -313,7 +313,7 @@ def test_a_dead_clusters_load_spreads() -> None:
 
 
 def test_adding_or_removing_a_peer_keeps_the_order() -> None:
-    """5.2: adding or removing a peer does not change the order of the other peers."""
+    """Adding or removing a peer does not change the order of the other peers."""
     five_clusters, four_clusters = (
         view_of("c1", "c2", "c3", "c4", "c5"),
         view_of("c1", "c2", "c3", "c5"),
@@ -325,12 +325,12 @@ def test_adding_or_removing_a_peer_keeps_the_order() -> None:
 
 
 def test_every_gateway_orders_alike() -> None:
-    """5.2: the order depends on app and clusters only."""
+    """The order depends on app and clusters only."""
     assert Failover().order(view_of("c3", "c2", "c1"), "a") == Failover().order(THREE_CLUSTERS, "a")
 
 
 def test_draining_peer_is_tried_last() -> None:
-    """5.2: a draining cluster gets no load that another cluster could take."""
+    """A draining cluster gets no load that another cluster could take."""
     view = view_of("c1", "c2", "c3", "c4", draining="c3")
     assert {Failover().order(view, f"app-{n}")[-1] for n in range(100)} == {"c3"}
 
@@ -350,7 +350,7 @@ def _fail(breaker: Breaker, now: float, times: int = 1) -> None:
 
 
 def test_failing_peer_opens_the_circuit() -> None:
-    """5.2: the breaker allows one probe request after each growing interval."""
+    """The breaker allows one probe request after each growing interval."""
     breaker = Breaker()
     _fail(breaker, 0.0, 4)
     assert breaker.admits(0.0)
@@ -372,7 +372,7 @@ def test_failing_peer_opens_the_circuit() -> None:
 
 
 def test_one_success_resets_the_failure_count() -> None:
-    """5.2: only consecutive failures open the circuit."""
+    """Only consecutive failures open the circuit."""
     breaker = Breaker()
     for _ in range(10):
         _fail(breaker, 0.0, 4)
@@ -381,7 +381,7 @@ def test_one_success_resets_the_failure_count() -> None:
 
 
 def test_slow_app_does_not_open_the_circuit() -> None:
-    """5.2: a slow app does not open the circuit while the peer's gateway is healthy."""
+    """A slow app does not open the circuit while the peer's gateway is healthy."""
     breaker = Breaker()
     for n in range(100):
         assert not breaker.end(breaker.begin(n, "a"), n + 60.0, "a", Outcome.TIMED_OUT, False)
@@ -389,7 +389,7 @@ def test_slow_app_does_not_open_the_circuit() -> None:
 
 
 def test_unresponsive_peer_opens_the_circuit() -> None:
-    """5.2: unanswered pings count as failures, and any response resets them."""
+    """Unanswered pings count as failures, and any response resets them."""
     breaker = Breaker()
     eras = [breaker.begin(0.0, "a") for _ in range(5)]
     opened = [breaker.end(era, 4.0, "a", Outcome.SILENT, False) for era in eras]
@@ -400,7 +400,7 @@ def test_unresponsive_peer_opens_the_circuit() -> None:
 
 
 def test_slow_probe_does_not_keep_the_circuit_open() -> None:
-    """5.2: a ping reply closes the circuit while the probe is pending."""
+    """A ping reply closes the circuit while the probe is pending."""
     breaker = Breaker()
     _fail(breaker, 0.0, 5)
     era = breaker.begin(1.0, "a")
@@ -412,7 +412,7 @@ def test_slow_probe_does_not_keep_the_circuit_open() -> None:
 
 
 def test_client_disconnects_do_not_count_against_a_peer() -> None:
-    """5.2: an abandoned probe is offered to the next request."""
+    """An abandoned probe is offered to the next request."""
     breaker = Breaker()
     for _ in range(20):
         breaker.end(breaker.begin(0.0, "a"), 0.0, "a", None, False)
@@ -423,7 +423,7 @@ def test_client_disconnects_do_not_count_against_a_peer() -> None:
 
 
 def test_old_requests_do_not_reopen_the_circuit() -> None:
-    """5.2: requests that hung during an outage do not reopen the circuit after recovery."""
+    """Requests that hung during an outage do not reopen the circuit after recovery."""
     breaker = Breaker()
     old = [breaker.begin(0.0, "a") for _ in range(20)]
     _fail(breaker, 0.0, 5)
@@ -434,7 +434,7 @@ def test_old_requests_do_not_reopen_the_circuit() -> None:
 
 
 def test_writes_probe_an_open_circuit_with_limited_concurrency() -> None:
-    """5.2, R60: writes have no alternative, so a few at a time are let through."""
+    """Writes have no alternative, so a few at a time are let through."""
     failover = Failover()
     for _ in range(5):
         Run([Outcome.REFUSED], failover=failover).play()
@@ -452,7 +452,7 @@ def test_writes_probe_an_open_circuit_with_limited_concurrency() -> None:
 
 
 def test_writes_of_one_app_leave_room_to_find_the_peer() -> None:
-    """5.2: one hanging app does not stop other apps from probing the peer."""
+    """One hanging app does not stop other apps from probing the peer."""
     failover = Failover()
     for _ in range(5):
         Run([Outcome.REFUSED], failover=failover).play()
@@ -475,7 +475,7 @@ def test_writes_of_one_app_leave_room_to_find_the_peer() -> None:
 
 
 def test_open_circuit_is_tried_as_a_last_resort() -> None:
-    """5.2: open circuit is tried as a last resort."""
+    """Open circuit is tried as a last resort."""
     failover = Failover()
     for _ in range(5):
         Run([Outcome.REFUSED], failover=failover).play()
@@ -494,7 +494,7 @@ def test_breakers_of_clusters_that_left_are_forgotten() -> None:
 
 
 def test_retries_have_a_budget() -> None:
-    """5.2: retries are limited to 20% of the traffic over 10 s, with a minimum of 10 per second."""
+    """Retries are limited to 20% of the traffic over 10 s, with a minimum of 10 per second."""
     budget = RetryBudget()
     assert sum(budget.take(0.5) for _ in range(500)) == 100
     for second in range(1, 10):
@@ -508,7 +508,7 @@ def test_retries_have_a_budget() -> None:
 
 
 def test_each_app_has_its_own_budget() -> None:
-    """5.2: a failing app does not consume another app's retries."""
+    """A failing app does not consume another app's retries."""
     failover = Failover()
     while failover.budget("fails").take(0.5):
         pass
@@ -516,7 +516,7 @@ def test_each_app_has_its_own_budget() -> None:
 
 
 def test_traffic_counts_for_ten_seconds() -> None:
-    """5.2: older traffic does not add to the retry budget."""
+    """Older traffic does not add to the retry budget."""
     for now, allowed in ((9.9, 2_000), (10.0, 100)):
         budget = RetryBudget()
         for _ in range(10_000):
@@ -525,7 +525,7 @@ def test_traffic_counts_for_ten_seconds() -> None:
 
 
 def test_a_dead_cluster_doubles_no_traffic() -> None:
-    """5.2: the first failure is returned once the retry budget is exhausted."""
+    """The first failure is returned once the retry budget is exhausted."""
     failover = Failover()
     retries = 0
     for _ in range(1_000):
@@ -537,7 +537,7 @@ def test_a_dead_cluster_doubles_no_traffic() -> None:
 
 
 def test_unsent_requests_do_not_use_the_retry_budget() -> None:
-    """5.2, 3.7: retrying a request that no host received adds no load."""
+    """Retrying a request that no host received adds no load."""
     failover = Failover()
     for _ in range(1_000):
         run = Run([Outcome.REFUSED], app=LOCAL_APP, failover=failover, started_at=0.5).play()
@@ -564,7 +564,7 @@ def requests(draw: st.DrawFn) -> Run:
 
 @given(st.lists(requests(), min_size=1, max_size=8))
 def test_failover_invariants(runs: Sequence[Run]) -> None:
-    """5: writes stay with their owner, each listed cluster is tried at most once, and attempts end
+    """Writes stay with their owner, each listed cluster is tried at most once, and attempts end
     before the deadline.
     """
     failover = Failover()
@@ -590,7 +590,7 @@ def test_failover_invariants(runs: Sequence[Run]) -> None:
 
 
 def test_cached_owner_matches_the_requests_view() -> None:
-    """4.6: requests using the old and new lists may interleave."""
+    """Requests using the old and new lists may interleave."""
     failover, no_affinity = Failover(), view_of("c1", "c2", "c3", affinity=False)
     views = (THREE_CLUSTERS, THREE_CLUSTERS, no_affinity, THREE_CLUSTERS)
     assert [failover.owner(view, REMOTE_APP) for view in views] == ["c2", "c2", None, "c2"]

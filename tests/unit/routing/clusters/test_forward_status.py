@@ -16,7 +16,7 @@ _NAME = b"x-smartgw-answer: "
     st.none() | st.sampled_from(("none", "0123456789abcdef")),
 )
 def test_failure_round_trips(reason: Reason, sent: bytes, epoch: str | None) -> None:
-    """4.7: a gateway's 502, 503 and 504 are tagged, as is a differing epoch (4.6)."""
+    """A gateway's 502, 503 and 504 are tagged, as is a differing epoch."""
     status = ERROR_SPECS[reason].status
     header = line(reason, status, sent, epoch)
     assert header is not None
@@ -27,20 +27,20 @@ def test_failure_round_trips(reason: Reason, sent: bytes, epoch: str | None) -> 
 
 @pytest.mark.parametrize("reason", [Reason.RESERVED_PATH, Reason.BAD_REQUEST, None])
 def test_other_responses_are_not_tagged(reason: Reason | None) -> None:
-    """4.7: other responses are not tagged."""
+    """Other responses are not tagged."""
     status = 500 if reason is None else ERROR_SPECS[reason].status
     assert line(reason, status, b"none", None) is None
     assert line(reason, status, b"none", "0123456789abcdef") == _NAME + b"epoch=0123456789abcdef"
 
 
 def test_the_apps_own_503_is_not_tagged() -> None:
-    """4.7: only failures that the gateway generates are tagged."""
+    """Only failures that the gateway generates are tagged."""
     assert line(None, 503, b"full", None) is None
     assert parse(None, 503) == NO_FORWARD_STATUS
 
 
 def test_unknown_reason_is_still_a_failure() -> None:
-    """4.7: an unknown reason is still a failure, since clusters may run different versions."""
+    """An unknown reason is still a failure, since clusters may run different versions."""
     value = b"failed=of_tomorrow; sent=none"
     assert parse(value, 503).failed is Reason.NO_UPSTREAM
     assert parse(value, 504).failed is Reason.UPSTREAM_TIMEOUT
@@ -49,7 +49,7 @@ def test_unknown_reason_is_still_a_failure() -> None:
 
 @given(st.binary())
 def test_parsing_never_raises(value: bytes) -> None:
-    """4.7: an unparsable value is ignored."""
+    """An unparsable value is ignored."""
     parse(value, 502)
 
 
@@ -57,5 +57,5 @@ def test_parsing_never_raises(value: bytes) -> None:
     "value", [b"failed", b"failed=x", b"failed=x; sent=some", b"epoch=xyz", b"x; epoch=none", b";"]
 )
 def test_malformed_value_is_ignored(value: bytes) -> None:
-    """4.7: malformed value is ignored."""
+    """Malformed value is ignored."""
     assert parse(value, 502) == NO_FORWARD_STATUS

@@ -173,7 +173,7 @@ def reference_values(vector: dict[str, Any]) -> dict[str, str]:
 
 @pytest.mark.parametrize("vector", _VECTORS, ids=lambda vector: vector["name"])
 def test_a_vector(vector: dict[str, Any]) -> None:
-    """4.5: the header, key and tag match docs/internals/forward-tokens.md."""
+    """The header, key and tag match docs/internals/forward-tokens.md."""
     assert {name: vector[name] for name in ("key_id", "link_tag", "value")} == reference_values(
         vector
     )
@@ -220,7 +220,7 @@ def test_a_vector(vector: dict[str, Any]) -> None:
 
 @given(_tokens)
 def test_token_round_trips(token: ForwardToken) -> None:
-    """4.5: the receiver decodes every field that the sender encoded."""
+    """The receiver decodes every field that the sender encoded."""
     assert token_fields(
         _unseal(sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE))
     ) == token_fields(token)
@@ -228,7 +228,7 @@ def test_token_round_trips(token: ForwardToken) -> None:
 
 @given(_tokens, st.data())
 def test_a_changed_bit_is_refused(token: ForwardToken, data: st.DataObject) -> None:
-    """4.5: every bit of the token is authenticated."""
+    """Every bit of the token is authenticated."""
     raw = bytearray(base64.b64decode(sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE)))
     index = data.draw(st.integers(0, len(raw) * 8 - 1))
     raw[index // 8] ^= 1 << index % 8
@@ -236,7 +236,7 @@ def test_a_changed_bit_is_refused(token: ForwardToken, data: st.DataObject) -> N
 
 
 def test_each_single_bit_is_refused() -> None:
-    """4.5: any flipped bit is rejected, and the reason reveals only how far parsing got."""
+    """Any flipped bit is rejected, and the reason reveals only how far parsing got."""
     raw = base64.b64decode(_VALUE)
     errors = []
     for index in range(len(raw) * 8):
@@ -248,7 +248,7 @@ def test_each_single_bit_is_refused() -> None:
 
 @given(st.sampled_from(("method", "authority", "target", "nonce")), st.data())
 def test_token_is_bound_to_its_request(name: str, data: st.DataObject) -> None:
-    """4.5: the method, authority, target and connection nonce are all covered."""
+    """The method, authority, target and connection nonce are all covered."""
     value = dict(zip(("method", "authority", "target", "nonce"), (*_REQUEST, _NONCE), strict=True))[
         name
     ]
@@ -260,20 +260,20 @@ def test_token_is_bound_to_its_request(name: str, data: st.DataObject) -> None:
 
 
 def test_bytes_cannot_move_from_one_bound_field_to_the_next() -> None:
-    """4.5: bound fields are length-delimited."""
+    """Bound fields are length-delimited."""
     assert _unseal(_VALUE, method=b"GETs", authority=b"hop.example") is TokenFault.BAD_MAC
     assert _unseal(_VALUE, authority=b"shop.example/a", target=b"%2Fb?x=1") is TokenFault.BAD_MAC
 
 
 @given(st.binary(max_size=700))
 def test_verification_never_raises(value: bytes) -> None:
-    """4.5: any header value produces a result instead of an exception."""
+    """Any header value produces a result instead of an exception."""
     assert isinstance(_unseal(value), TokenFault)
 
 
 @given(st.binary(max_size=330))
 def test_nothing_well_formed_passes_without_the_key(fields: bytes) -> None:
-    """4.5: knowing the key ID is not enough to forge a token."""
+    """Knowing the key ID is not enough to forge a token."""
     raw = b"\x01" + _key(_SENDER, "c2").key_id + fields
     assert isinstance(_unseal(base64.b64encode(raw)), TokenFault)
 
@@ -287,12 +287,12 @@ def test_nothing_well_formed_passes_without_the_key(fields: bytes) -> None:
     ],
 )
 def test_token_has_one_encoding(value: bytes) -> None:
-    """4.5: alternative encodings are rejected, so a token is unambiguous."""
+    """Alternative encodings are rejected, so a token is unambiguous."""
     assert _unseal(value) in (TokenFault.MALFORMED, TokenFault.BAD_MAC)
 
 
 def test_spare_bits_must_be_zero() -> None:
-    """4.5: unused bits in the last base64 character must be zero."""
+    """Unused bits in the last base64 character must be zero."""
     alphabet = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
     value = sign(_key(_SENDER, "c2"), altered_token(_TOKEN, app_id="shop2"), *_REQUEST, _NONCE)
     if not value.endswith(b"="):
@@ -322,25 +322,25 @@ def test_spare_bits_must_be_zero() -> None:
     ],
 )
 def test_rejection_has_a_reason(changes: dict[str, Any], error: TokenFault) -> None:
-    """4.5: the tag, audience, time and counter checks each have their own reason."""
+    """The tag, audience, time and counter checks each have their own reason."""
     assert _unseal(_VALUE, **changes) is error
 
 
 def test_token_is_single_use() -> None:
-    """4.5: reusing a token on the same connection is always a replay."""
+    """Reusing a token on the same connection is always a replay."""
     assert token_fields(_unseal(_VALUE, last_counter=6)) == token_fields(_TOKEN)
     assert _unseal(_VALUE, last_counter=7, now_ms=_NOW + 1_000) is TokenFault.REPLAYED
     assert _unseal(_VALUE, last_counter=7, now_ms=_NOW + 61_000) is TokenFault.STALE
 
 
 def test_time_limits_are_inclusive() -> None:
-    """4.5: exactly 30 s early or late is accepted."""
+    """Exactly 30 s early or late is accepted."""
     for now in (_NOW - MAX_AGE_MS, _NOW + MAX_AGE_MS):
         assert token_fields(_unseal(_VALUE, now_ms=now)) == token_fields(_TOKEN)
 
 
 def test_wrong_audience_is_rejected_despite_a_valid_tag() -> None:
-    """4.5: the audience is checked separately."""
+    """The audience is checked separately."""
     as_c9 = pair_key("c1", "c9", _C1, _C2.public_key, sending=True)
     value = sign(as_c9, altered_token(_TOKEN, audience="c9"), *_REQUEST, _NONCE)
 
@@ -366,13 +366,13 @@ def test_wrong_audience_is_rejected_despite_a_valid_tag() -> None:
     ],
 )
 def test_out_of_range_token_is_not_signed(token: ForwardToken) -> None:
-    """4.5: the sender detects its own errors before a peer rejects them."""
+    """The sender detects its own errors before a peer rejects them."""
     with pytest.raises(ValueError, match=r"."):
         sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE)
 
 
 def test_an_address_has_one_form() -> None:
-    """6.1: an IPv4-mapped address counts as the IPv4 one that it holds."""
+    """An IPv4-mapped address counts as the IPv4 one that it holds."""
     value = sign(
         _key(_SENDER, "c2"), altered_token(_TOKEN, client="::ffff:203.0.113.9"), *_REQUEST, _NONCE
     )
@@ -389,7 +389,7 @@ def test_an_address_has_one_form() -> None:
 
 
 def test_both_ends_have_the_same_key_and_each_direction_its_own() -> None:
-    """4.5: both clusters derive each direction's key from their identities alone."""
+    """Both clusters derive each direction's key from their identities alone."""
     outbound = _key(_SENDER, "c2")
     at_receiver = _RECEIVER.receiving_key(outbound.key_id)
     assert at_receiver is not None
@@ -400,12 +400,12 @@ def test_both_ends_have_the_same_key_and_each_direction_its_own() -> None:
 
 
 def test_token_cannot_be_reflected_to_its_sender() -> None:
-    """4.5: token cannot be reflected to its sender."""
+    """Token cannot be reflected to its sender."""
     assert _unseal(_VALUE, _SENDER) is TokenFault.UNKNOWN_KEY
 
 
 def test_a_key_is_bound_to_the_ids() -> None:
-    """4.5: the same identities under different cluster IDs derive a different key."""
+    """The same identities under different cluster IDs derive a different key."""
     identity = pair_key("c1", "c2", _C1, _C2.public_key, sending=True)
     other = pair_key("c", "1c2", _C1, _C2.public_key, sending=True)
     assert identity.key_id != other.key_id
@@ -413,7 +413,7 @@ def test_a_key_is_bound_to_the_ids() -> None:
 
 
 def test_connection_proof_covers_both_nonces() -> None:
-    """4.5: the receiver proves that it is the intended cluster."""
+    """The receiver proves that it is the intended cluster."""
     key = _key(_SENDER, "c2")
     receiver = _RECEIVER.receiving_key(key.key_id)
     assert receiver is not None
@@ -427,7 +427,7 @@ def test_connection_proof_covers_both_nonces() -> None:
 
 
 def test_keys_are_replaced_without_a_gap() -> None:
-    """4.3, 4.5: a cluster may have two keys, so the two ends can rotate independently."""
+    """A cluster may have two keys, so the two ends can rotate independently."""
     old, new = _C1, _SPARE
     for listed in ((old, new), (new, old)):
         receiver = _ring("c2", _C2, c1=listed)
@@ -448,7 +448,7 @@ def test_keys_are_replaced_without_a_gap() -> None:
 
 
 def test_a_removed_cluster_is_refused_at_once() -> None:
-    """4.5: a cluster's tokens are invalid as soon as the list omits it."""
+    """A cluster's tokens are invalid as soon as the list omits it."""
     assert token_fields(_unseal(_VALUE)) == token_fields(_TOKEN)
     after = _ring("c2", _C2, before=_RECEIVER, c3=(_C3,))
     assert _unseal(_VALUE, after) is TokenFault.UNKNOWN_KEY
@@ -458,7 +458,7 @@ def test_a_removed_cluster_is_refused_at_once() -> None:
 
 
 def test_new_list_reuses_derived_keys() -> None:
-    """4.3: frequent list changes do not repeat key derivation."""
+    """Frequent list changes do not repeat key derivation."""
     key = _key(_SENDER, "c2")
     after = _ring("c1", _C1, before=_SENDER, c2=(_C2,))
     assert after.sending_key("c2", key.key_id) is key
@@ -467,7 +467,7 @@ def test_new_list_reuses_derived_keys() -> None:
 
 @given(_tokens)
 def test_another_cluster_cannot_pose_as_a_sibling(token: ForwardToken) -> None:
-    """4.20: it could otherwise evade the receiver's rate limit."""
+    """It could otherwise evade the receiver's rate limit."""
     token.kind = TokenKind.SIBLING
     value = sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE)
     assert _unseal(value) is TokenFault.WRONG_AUDIENCE
@@ -480,7 +480,7 @@ def test_no_key_shows_its_secret() -> None:
 
 @given(_tokens, st.integers(0, (1 << 32) - 1))
 def test_ownership_epoch_is_carried(token: ForwardToken, owner_epoch: int) -> None:
-    """4.9: the epoch is authenticated with all other fields."""
+    """The epoch is authenticated with all other fields."""
     token.owner_epoch = owner_epoch
     value = sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE)
     assert base64.b64decode(value)[0] == 1

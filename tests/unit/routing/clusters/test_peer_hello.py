@@ -56,7 +56,7 @@ def _flipped(value: bytes, bit: int) -> bytes:
 
 
 def test_both_ends_know_each_other_and_the_nonce() -> None:
-    """4.5: the receiver chooses the connection nonce during the handshake."""
+    """The receiver chooses the connection nonce during the handshake."""
     sender, reply = accept_hello(make_hello())
     connection = finish(reply, _SENDER, "c2", _SENDER_NONCE)
     assert isinstance(connection, Handshake)
@@ -73,28 +73,28 @@ def test_both_ends_know_each_other_and_the_nonce() -> None:
 
 @given(bit=_BITS)
 def test_altered_hello_is_rejected(bit: int) -> None:
-    """4.5: without proof of a listed key, no connection nonce is issued."""
+    """Without proof of a listed key, no connection nonce is issued."""
     value = _flipped(make_hello(), bit)
     assert rejection(value) in (TokenFault.MALFORMED, TokenFault.UNKNOWN_KEY, TokenFault.BAD_MAC)
 
 
 @given(bit=_BITS)
 def test_altered_reply_is_rejected(bit: int) -> None:
-    """4.5: the nonce, time and keep-alive in the reply are authenticated."""
+    """The nonce, time and keep-alive in the reply are authenticated."""
     value = _flipped(accept_hello(make_hello())[1], bit)
     assert isinstance(finish(value, _SENDER, "c2", _SENDER_NONCE), TokenFault)
 
 
 @given(st.binary(max_size=200))
 def test_garbage_is_refused_on_either_side(value: bytes) -> None:
-    """4.5: unauthenticated input never raises an exception."""
+    """Unauthenticated input never raises an exception."""
     for encoded in (value, base64.b64encode(value)):
         assert isinstance(accept(encoded, _RECEIVER, _RECEIVER_NONCE, _NOW, 75.0), TokenFault)
         assert isinstance(finish(encoded, _SENDER, "c2", _SENDER_NONCE), TokenFault)
 
 
 def test_reply_is_bound_to_one_hello_and_direction() -> None:
-    """4.5: neither a replayed reply nor a reflected hello is accepted."""
+    """Neither a replayed reply nor a reflected hello is accepted."""
     value = make_hello()
     _, reply = accept_hello(value)
     assert finish(reply, _SENDER, "c2", bytes(NONCE_BYTES)) is TokenFault.BAD_MAC
@@ -105,7 +105,7 @@ def test_reply_is_bound_to_one_hello_and_direction() -> None:
 
 
 def test_unknown_and_removed_clusters_are_rejected() -> None:
-    """4.5: unknown and removed clusters are rejected."""
+    """Unknown and removed clusters are rejected."""
     unlisted = _ring("c1", _C3, c2=(_C2,))
     assert rejection(make_hello(unlisted)) is TokenFault.UNKNOWN_KEY
     assert rejection(make_hello(), _ring("c2", _C2, c3=(_C3,))) is TokenFault.UNKNOWN_KEY
@@ -119,7 +119,7 @@ def test_unknown_and_removed_clusters_are_rejected() -> None:
 def test_keys_are_replaced_with_overlap(
     receiver_identity: Identity, sender_identity: Identity
 ) -> None:
-    """4.3: a cluster may have two keys, so gateways can be rotated one at a time."""
+    """A cluster may have two keys, so gateways can be rotated one at a time."""
     sender = _ring("c1", sender_identity, c2=(_C2, _C2_NEXT))
     receiver = _ring("c2", receiver_identity, c1=(_C1, _C1_NEXT))
     reply = accept_hello(make_hello(sender), receiver)[1]
@@ -130,7 +130,7 @@ def test_keys_are_replaced_with_overlap(
 
 @pytest.mark.parametrize(("keep_alive", "expected"), [(0.5, 1), (75.9, 75), (1e9, 65_535)])
 def test_keep_alive_is_sent_in_seconds(keep_alive: float, expected: int) -> None:
-    """4.5: the sender ends idle connections before the receiver does."""
+    """The sender ends idle connections before the receiver does."""
     connection = finish(
         accept_hello(make_hello(), kept=keep_alive)[1], _SENDER, "c2", _SENDER_NONCE
     )
@@ -139,7 +139,7 @@ def test_keep_alive_is_sent_in_seconds(keep_alive: float, expected: int) -> None
 
 
 def test_too_many_keys_are_malformed() -> None:
-    """4.5: the cost of processing a hello is bounded."""
+    """The cost of processing a hello is bounded."""
     raw = base64.b64decode(make_hello())
     assert accept_hello(base64.b64encode(raw + raw[17:] * 3))[0] == "c1"
     assert rejection(base64.b64encode(raw + raw[17:] * 4)) is TokenFault.MALFORMED

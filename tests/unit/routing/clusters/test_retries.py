@@ -1,4 +1,4 @@
-"""The one decision whether a request may be sent again (contract 5, 13.9, 13.27)."""
+"""The one decision whether a request may be sent again."""
 
 import pytest
 

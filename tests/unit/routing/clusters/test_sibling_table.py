@@ -1,4 +1,4 @@
-"""4.20: which siblings a request may be forwarded to."""
+"""Which siblings a request may be forwarded to."""
 
 import json
 from types import SimpleNamespace

@@ -25,7 +25,7 @@ def lines(name: str) -> list[dict[str, Any]]:
 
 
 def test_requests_get_their_route() -> None:
-    """15.3 to 15.7: each request gets its route, or the reason why it has none."""
+    """Each request gets its route, or the reason why it has none."""
     texts = json.loads((CASES / "tables.json").read_text())
     texts = {name: translate_rules(rules) for name, rules in texts.items()}
     tables = {
@@ -63,7 +63,7 @@ def test_requests_get_their_route() -> None:
     ids=lambda case: case["at"] or "accepted",
 )
 def test_errors_report_their_location(case: dict[str, Any]) -> None:
-    """15.8: each error has a pointer and a fix, and shadowed routes are reported."""
+    """Each error has a pointer and a fix, and shadowed routes are reported."""
     if case["at"] is None:
         assert shadowed_routes(RouteTable("shop", read(case["rules"]))) == case["hidden"]
         return
@@ -75,7 +75,7 @@ def test_errors_report_their_location(case: dict[str, Any]) -> None:
 
 
 def test_callers_get_their_upstream() -> None:
-    """15.12: only the weights and the caller determine the upstream, so all gateways agree."""
+    """Only the weights and the caller determine the upstream, so all gateways agree."""
     for case in lines("splits.jsonl"):
         weights = list(case["to"].items())
         order = upstreams_of(weights, case["app_id"], case["route"], case["caller"])

@@ -1,4 +1,4 @@
-"""Tests which addresses a tenant's URLs may reach (contract 16.16)."""
+"""Tests which addresses a tenant's URLs may reach."""
 
 from ipaddress import ip_network
 

@@ -1,4 +1,4 @@
-"""Literal values, `implicit_head`, `split` and status upstreams (contract 15.3, 15.9, 15.12)."""
+"""Literal values, `implicit_head`, `split` and status upstreams."""
 
 from collections import Counter
 from typing import Any

@@ -1,4 +1,4 @@
-"""15.4, 15.7: regular expressions in matches."""
+"""Regular expressions in matches."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Tests route precedence against bugs reported in other gateways (contract 15.5)."""
+"""Tests route precedence against bugs reported in other gateways."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ REPORTED: dict[str, tuple[list[dict[str, Any]], str, str]] = {
 
 @pytest.mark.parametrize("report", REPORTED)
 def test_order_and_other_hostnames_do_not_affect_the_match(report: str) -> None:
-    """15.5: order and other hostnames do not affect the match."""
+    """Order and other hostnames do not affect the match."""
     routes, hostname, path = REPORTED[report]
     named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
     relevant = [

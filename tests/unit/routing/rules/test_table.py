@@ -132,7 +132,7 @@ def table_lookup(table: RouteTable, request: dict[str, Any]) -> tuple[str | None
 def test_table_agrees_with_the_reference(
     routes: list[dict[str, Any]], requests: list[dict[str, Any]], rng: random.Random
 ) -> None:
-    """15.3 to 15.6: the table matches the reference, regardless of route order except for ties."""
+    """The table matches the reference, regardless of route order except for ties."""
     named = [{"name": f"r{number}", **route} for number, route in enumerate(routes)]
     orders = named, rng.sample(named, len(named))
     try:
@@ -153,7 +153,7 @@ GUARDED_TABLE = RouteTable("shop", read(lax_paths.RULES))
 
 
 def test_no_spelling_bypasses_a_guard() -> None:
-    """15.7: any path a lenient host reads as guarded is guarded or rejected."""
+    """Any path a lenient host reads as guarded is guarded or rejected."""
     rng = random.Random(7)
     guarded = 0
     for _ in range(2_000):
@@ -168,7 +168,7 @@ def test_no_spelling_bypasses_a_guard() -> None:
 
 
 def test_plain_paths_pass() -> None:
-    """15.7: paths that no host could read as guarded are served."""
+    """Paths that no host could read as guarded are served."""
     rng = random.Random(7)
     for _ in range(500):
         path = lax_paths.plain(rng).encode()
@@ -177,14 +177,14 @@ def test_plain_paths_pass() -> None:
 
 
 def test_path_with_too_many_interpretations_is_rejected() -> None:
-    """15.7: the time spent analyzing a path is bounded."""
+    """The time spent analyzing a path is bounded."""
     path = "/%" + "25" * 1_000 + "41"
     found = GUARDED_TABLE.find(b"GET", b"shop.example", b"", path.encode(), [])
     assert found == RouteMiss(Reason.AMBIGUOUS_PATH)
 
 
 def test_a_literal_path_with_dots_is_not_rewritten() -> None:
-    """15.7: hosts with literal paths receive dot segments unless the path is rewritten."""
+    """Hosts with literal paths receive dot segments unless the path is rewritten."""
     routes = [
         {"name": "plain", "match": [{"prefix": "/a"}]},
         {"name": "strip", "match": [{"prefix": "/b"}], "strip_path": True},
@@ -196,7 +196,7 @@ def test_a_literal_path_with_dots_is_not_rewritten() -> None:
 
 
 def test_a_request_with_too_many_values_is_refused() -> None:
-    """15.15: pattern matching per request is bounded so that it cannot block others."""
+    """Pattern matching per request is bounded so that it cannot block others."""
     routes = [{"name": f"r{n}", "match": [{"cookies": {"id": f"*{n}-*"}}]} for n in range(1_000)]
     table = RouteTable("shop", read({"routes": routes}))
     few, many = (b"Cookie: " + b"; ".join(b"id=%d" % n for n in range(n)) for n in (20, 1_000))
@@ -205,7 +205,7 @@ def test_a_request_with_too_many_values_is_refused() -> None:
 
 
 def test_unreadable_rules_reject_all_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    """15.7: an app with unreadable rules rejects all requests, and other apps are unaffected."""
+    """An app with unreadable rules rejects all requests, and other apps are unaffected."""
     update = AppUpdate("shop", None, (), AppPolicy(), b'{"plugins": []}')
     tables = [
         app_rules.with_compiled_rules(replace(update, rules=rules)).policy.rules
@@ -217,7 +217,7 @@ def test_unreadable_rules_reject_all_requests(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_headers_match_as_apps_read_them() -> None:
-    """15.3: `X_Staff` cannot bypass a route, because CGI and WSGI read it as `X-Staff`."""
+    """`X_Staff` cannot bypass a route, because CGI and WSGI read it as `X-Staff`."""
     staff = {
         "name": "staff",
         "match": [{"headers": {"X-Staff": "1"}}],
@@ -231,7 +231,7 @@ def test_headers_match_as_apps_read_them() -> None:
 
 
 def test_errors_suggest_the_fix() -> None:
-    """15.8: each common mistake produces one error with a working fix."""
+    """Each common mistake produces one error with a working fix."""
     for route, pointer, fix in (
         ({"path": "/a"}, "path", 'use match: [{"path": ...}]'),
         ({"match": {"path": "/a"}}, "match", 'use [{"path": "/a"}]'),
@@ -266,14 +266,14 @@ def guarded_table(match: dict[str, Any], **options: Any) -> RouteTable:
     ],
 )
 def test_partially_lenient_hosts_are_covered(path: bytes) -> None:
-    """15.7: a single normalization step may reach a guarded path that all steps together miss."""
+    """A single normalization step may reach a guarded path that all steps together miss."""
     table = guarded_table({"path": "/users/{id}/admin"})
     assert table.find(b"GET", b"x", b"", path, []) == RouteMiss(Reason.AMBIGUOUS_PATH)
 
 
 @pytest.mark.parametrize("literal", [False, True])
 def test_lowercase_method_does_not_bypass_a_guard(literal: bool) -> None:
-    """15.7: a lowercase method cannot bypass a guard, since many apps treat `post` as POST."""
+    """A lowercase method cannot bypass a guard, since many apps treat `post` as POST."""
     table = guarded_table({"prefix": "/a", "methods": ["POST"]}, literal_paths=literal)
     for path in (b"/a",) if literal else (b"/a", b"/A"):
         assert table.find(b"Post", b"x", b"", path, []) == RouteMiss(Reason.BAD_REQUEST)
@@ -282,7 +282,7 @@ def test_lowercase_method_does_not_bypass_a_guard(literal: bool) -> None:
 
 
 def test_a_long_value_counts_as_many() -> None:
-    """15.15: a long value costs more, because each wildcard pattern scans all of it."""
+    """A long value costs more, because each wildcard pattern scans all of it."""
     routes = [{"name": f"r{n}", "match": [{"headers": {"a": f"*a{n}a*"}}]} for n in range(1_000)]
     table = RouteTable("shop", read({"routes": routes}))
     for size, reason in ((500, Reason.NO_ROUTE), (30_000, Reason.HEADERS_TOO_LARGE)):
@@ -290,7 +290,7 @@ def test_a_long_value_counts_as_many() -> None:
 
 
 def test_many_patterns_and_many_readings_do_not_multiply() -> None:
-    """15.15: many patterns and many path interpretations do not multiply the matching cost."""
+    """Many patterns and many path interpretations do not multiply the matching cost."""
     paths = ["/".join(parts) for parts in product(*(("a", f"{{v{n}}}") for n in range(9)))]
     routes = [{"name": f"r{n}", "match": [{"prefix": f"/{path}"}]} for n, path in enumerate(paths)]
     closed = {"name": "closed", "plugins": [lax_paths.GUARD]}
@@ -301,7 +301,7 @@ def test_many_patterns_and_many_readings_do_not_multiply() -> None:
 
 
 def test_browser_request_passes_a_thousand_wildcard_patterns() -> None:
-    """15.15: a normal browser request can be matched against a thousand wildcard patterns."""
+    """A normal browser request can be matched against a thousand wildcard patterns."""
     kinds = (("headers", "User-Agent"), ("cookies", "c7"), ("query", "q"))
     routes = [
         {"name": f"r{n}", "match": [{kind: {name: f"*Robot/{n})*"}} for kind, name in kinds]}
@@ -320,7 +320,7 @@ def test_browser_request_passes_a_thousand_wildcard_patterns() -> None:
 
 @pytest.mark.parametrize("count", [20, 40, 1_000])
 def test_long_cookie_is_matched_against_many_patterns(count: int) -> None:
-    """15.15: a normal 8 KB cookie can be matched against many patterns."""
+    """A normal 8 KB cookie can be matched against many patterns."""
     matches = [{"headers": {"Cookie": f"*tenant=t{n};*"}} for n in range(count)]
     routes = [{"name": f"r{n}", "match": [match]} for n, match in enumerate(matches)]
     line = b"Cookie: tenant=t%d; s=%b" % (count - 1, b"session-" * 1_000)
@@ -329,7 +329,7 @@ def test_long_cookie_is_matched_against_many_patterns(count: int) -> None:
 
 
 def test_escapes_are_decoded_as_urllib_does() -> None:
-    """15.4: percent escapes, including malformed ones, are decoded as urllib does."""
+    """Percent escapes, including malformed ones, are decoded as urllib does."""
     for parts in product((b"", b"%", b"2", b"5", b"f", b"F", b"g"), repeat=5):
         assert decoded(b"".join(parts)) == unquote_to_bytes(b"".join(parts))
 
@@ -337,7 +337,7 @@ def test_escapes_are_decoded_as_urllib_does() -> None:
 @pytest.mark.parametrize("source", ["headers", "cookies", "query"])
 @pytest.mark.parametrize("is_fallback", [False, True])
 def test_a_repeated_name_does_not_bypass_a_guard(source: str, is_fallback: bool) -> None:
-    """15.7: the host may read a different value than the one that selected the route."""
+    """The host may read a different value than the one that selected the route."""
     match = {"prefix": "/"} if is_fallback else {source: {"op": "drop"}}
     routes = [
         {"name": "open", "priority": 1, "match": [{source: {"op": "get*"}}]},
@@ -356,7 +356,7 @@ def test_a_repeated_name_does_not_bypass_a_guard(source: str, is_fallback: bool)
 
 
 def test_combinations_of_repeated_names_are_bounded() -> None:
-    """15.15: each combination counts toward the request's budget."""
+    """Each combination counts toward the request's budget."""
     table = guarded_table({"query": dict.fromkeys("abcdefgh", "x")})
     query = "&".join(f"{name}={value}" for name in "abcdefgh" for value in range(9))
     found = table.find(b"GET", b"x", b"", f"/?{query}".encode(), [])

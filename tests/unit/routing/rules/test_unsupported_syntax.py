@@ -1,4 +1,4 @@
-"""15.8: unsupported syntax is rejected with its line, but stored rules keep loading."""
+"""Unsupported syntax is rejected with its line, but stored rules keep loading."""
 
 import json
 from pathlib import Path

@@ -23,7 +23,7 @@ MANIFEST = json.loads((FOLDER / "bundles.json").read_text())
 def test_first_failed_check_is_the_reason(
     case: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """16.6: the checks run in the documented order."""
+    """The checks run in the documented order."""
     flags = {
         "key": "--key",
         "cluster": "--cluster",
@@ -42,7 +42,7 @@ def test_first_failed_check_is_the_reason(
 def test_a_missing_plugin_and_a_length_too_large(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """16.6: a bundle with a missing plugin or an oversized length is rejected."""
+    """A bundle with a missing plugin or an oversized length is rejected."""
     records = App("shop"), RulesHead("shop", b'{"plugins":[{"python":{"file":"a.py"}}]}')
     state = ConfigState().with_change({key_of(record): record for record in records})[0]
     data, file = bundle_of(state, BundleScope("c", "g", ALL_TENANTS), 1.0, SIGNER), tmp_path / "b"

@@ -1,4 +1,4 @@
-"""Checksums and versions (contract 16.5)."""
+"""Checksums and versions."""
 
 from hashlib import sha256
 
@@ -32,7 +32,7 @@ STEP = st.tuples(
 def test_version_is_independent_of_history(
     steps: list[tuple[str, range, bytes | None]],
 ) -> None:
-    """16.5: version is independent of history."""
+    """Version is independent of history."""
     values: dict[str, bytes] = {}
     checksums = Checksums()
     for name, numbers, value in steps:
@@ -49,7 +49,7 @@ def test_version_is_independent_of_history(
 
 
 def test_version_depends_only_on_the_records() -> None:
-    """16.5: revisions are ignored, and an older state keeps its version."""
+    """Revisions are ignored, and an older state keeps its version."""
     key, value = app_key("shop"), encode(App("shop"))
     states = [ConfigState()]
     for revision, written in enumerate((value, None, value), 1):

@@ -113,7 +113,7 @@ def disk(tmp_path: Path) -> Disk:
 
 
 def test_changes_are_appended_beside_a_bundle(disk: Disk) -> None:
-    """16.8: a restart finds each change, with revisions and unreadable records."""
+    """A restart finds each change, with revisions and unreadable records."""
     assert disk.restarted() == persistent_fields(STATE)
     for key, value in (
         (app_key("new"), encode(register(app_id="new")).replace(b",", b", ")),
@@ -130,7 +130,7 @@ def test_changes_are_appended_beside_a_bundle(disk: Disk) -> None:
 
 
 def test_the_changes_are_bounded(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """16.8: once the changes outgrow their bundle, a new bundle replaces both."""
+    """Once the changes outgrow their bundle, a new bundle replaces both."""
     monkeypatch.setattr(cache, "_MIN_JOURNAL_BYTES", 0)
     disk.persisted.prepare_write()(1.0)
     for limit in range(1, 20):
@@ -140,7 +140,7 @@ def test_the_changes_are_bounded(disk: Disk, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_crash_costs_only_the_change_that_was_being_written(disk: Disk) -> None:
-    """16.8: a partially written change is never served."""
+    """A partially written change is never served."""
     before = disk.changes.stat().st_size
     disk.change(app_key("shop"), None)
     data = disk.changes.read_bytes()
@@ -150,7 +150,7 @@ def test_a_crash_costs_only_the_change_that_was_being_written(disk: Disk) -> Non
 
 
 def test_corruption_is_not_mistaken_for_a_crash(disk: Disk) -> None:
-    """16.8: acknowledged changes do not vanish silently."""
+    """Acknowledged changes do not vanish silently."""
     for name in ("first", "second"):
         disk.change(app_key(name), encode(register(app_id=name)))
     disk.changes.write_bytes(disk.changes.read_bytes().replace(b'"first"', b'"frost"'))
@@ -158,7 +158,7 @@ def test_corruption_is_not_mistaken_for_a_crash(disk: Disk) -> None:
 
 
 def test_restored_old_files_are_rejected(disk: Disk) -> None:
-    """16.6: a generation below the highest one seen is rejected."""
+    """A generation below the highest one seen is rejected."""
     disk.change(app_key("shop"), None)
     disk.persisted.prepare_write()(1.0)
     (disk.folder / "desired").write_bytes(DATA)
@@ -166,13 +166,13 @@ def test_restored_old_files_are_rejected(disk: Disk) -> None:
 
 
 def test_a_bundle_alone_is_enough() -> None:
-    """16.8: an exported bundle starts a gateway."""
+    """An exported bundle starts a gateway."""
     found = read(DATA, b"", HighestSeen(), "c1", CLUSTER_IDENTITY.public_key).state
     assert (found.version, found.generation) == (STATE.version, STATE.generation)
 
 
 async def test_on_disk_is_true_or_raises(disk: Disk) -> None:
-    """16.4: a change is acknowledged only once on disk, after the previous process has exited."""
+    """A change is acknowledged only once on disk, after the previous process has exited."""
     successor = disk.process()
     successor.start(lambda: True)
     waiting = asyncio.create_task(successor.wait_until_saved())
@@ -208,7 +208,7 @@ async def test_writes_that_wait_for_a_slow_disk_leave_threads_for_other_work(
 
 
 def test_a_damaged_file_is_never_served() -> None:
-    """11.2: a file that is truncated or altered at any byte is never served."""
+    """A file that is truncated or altered at any byte is never served."""
     for index in range(len(DATA)):
         assert rejection_reason(DATA[:index]) is FileRejectReason.TRUNCATED
         data = bytearray(DATA)
@@ -218,7 +218,7 @@ def test_a_damaged_file_is_never_served() -> None:
 
 @pytest.mark.parametrize("scope", [replace(SCOPE, cluster="c2"), replace(SCOPE, tenants=("a",))])
 def test_bundle_with_another_scope_is_rejected(scope: BundleScope) -> None:
-    """16.6: a bundle with another scope is rejected, since it could expose restricted apps."""
+    """A bundle with another scope is rejected, since it could expose restricted apps."""
     assert (
         rejection_reason(bundle_of(STATE, scope, 1.0, CLUSTER_IDENTITY))
         is FileRejectReason.FOREIGN_SCOPE
@@ -239,7 +239,7 @@ def test_bundle_with_another_scope_is_rejected(scope: BundleScope) -> None:
     ],
 )
 def test_signed_but_malformed_bundle_is_rejected(body: bytes) -> None:
-    """11.2: A validly signed but malformed body is rejected without a crash."""
+    """A validly signed but malformed body is rejected without a crash."""
     assert (
         rejection_reason(DATA, changes=JOURNAL_ENTRY_FORMAT.seal(body, CLUSTER_IDENTITY))
         is FileRejectReason.MALFORMED
@@ -248,5 +248,5 @@ def test_signed_but_malformed_bundle_is_rejected(body: bytes) -> None:
 
 @given(st.binary(max_size=300))
 def test_any_bytes_are_refused(data: bytes) -> None:
-    """11.2: Arbitrary file content is rejected with a reason."""
+    """Arbitrary file content is rejected with a reason."""
     assert rejection_reason(data) in FileRejectReason

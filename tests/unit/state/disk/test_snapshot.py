@@ -43,7 +43,7 @@ DATA = snapshot_bytes(HOST)
 
 @pytest.mark.parametrize("hosts", [(), (HOST,), (HOST, replace(HOST, host_id="h2"))])
 def test_snapshot_round_trips(hosts: tuple[KnownHost, ...]) -> None:
-    """11.2: The snapshot holds the last healthy hosts, a generation and its time."""
+    """The snapshot holds the last healthy hosts, a generation and its time."""
     assert read(snapshot_bytes(*hosts), seen=7) == HostSnapshot("c1", 7, 1_800_000_000.5, hosts)
 
 
@@ -53,14 +53,14 @@ regions = texts.filter(lambda text: text.isprintable() and len(text.encode()) <=
 
 @given(apps=st.lists(texts, max_size=4, unique=True), region=regions, weight=st.integers(1, 1000))
 def test_any_host_is_read_back(apps: list[str], region: str, weight: int) -> None:
-    """11.2: A host's description survives a restart unchanged."""
+    """A host's description survives a restart unchanged."""
     description = replace(HOST.description, apps=tuple(apps), region=region, weight=weight)
     host = replace(HOST, description=description)
     assert read(snapshot_bytes(host)).hosts == (host,)
 
 
 def test_truncated_at_every_byte() -> None:
-    """11.2: A truncated snapshot is rejected at any length."""
+    """A truncated snapshot is rejected at any length."""
     for length in range(len(DATA)):
         assert rejection_reason(DATA[:length]) in (
             FileRejectReason.TRUNCATED,
@@ -71,7 +71,7 @@ def test_truncated_at_every_byte() -> None:
 
 
 def test_every_bit_altered() -> None:
-    """11.2: A snapshot with any flipped bit is rejected."""
+    """A snapshot with any flipped bit is rejected."""
     reasons = set()
     for index in range(len(DATA)):
         for bit in range(8):
@@ -89,7 +89,7 @@ def test_every_bit_altered() -> None:
 
 
 def test_foreign() -> None:
-    """11.2: A snapshot from another cluster or signed by another key is rejected."""
+    """A snapshot from another cluster or signed by another key is rejected."""
     assert rejection_reason(snapshot_bytes(HOST, cluster="c2")) is FileRejectReason.FOREIGN_CLUSTER
     with pytest.raises(SnapshotRefused) as refused:
         decode(DATA, cluster="c1", keys=[identity_of("another").public_key], min_generation=0)
@@ -97,7 +97,7 @@ def test_foreign() -> None:
 
 
 def test_newer_format(monkeypatch: pytest.MonkeyPatch) -> None:
-    """11.2: A snapshot of a newer version is refused, not misread."""
+    """A snapshot of a newer version is refused, not misread."""
     with monkeypatch.context() as patch:
         patch.setattr(cache, "HOST_SNAPSHOT_FORMAT", replace(cache.HOST_SNAPSHOT_FORMAT, version=2))
         data = snapshot_bytes(HOST)
@@ -105,13 +105,13 @@ def test_newer_format(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_older_generation() -> None:
-    """11.2: A restored older snapshot is rejected."""
+    """A restored older snapshot is rejected."""
     assert rejection_reason(DATA, seen=8) is FileRejectReason.ROLLED_BACK
     assert read(DATA, seen=7).generation == 7
 
 
 def test_oversize(monkeypatch: pytest.MonkeyPatch) -> None:
-    """11.2: An oversized file is rejected before it can exhaust memory."""
+    """An oversized file is rejected before it can exhaust memory."""
     monkeypatch.setattr(
         cache, "HOST_SNAPSHOT_FORMAT", replace(cache.HOST_SNAPSHOT_FORMAT, max_bytes=len(DATA))
     )
@@ -123,7 +123,7 @@ def test_oversize(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_signed_but_malformed_snapshot_is_rejected() -> None:
-    """11.2: A validly signed but malformed body is rejected without a crash."""
+    """A validly signed but malformed body is rejected without a crash."""
     for bad in ('{"id": "a.b"}', "[]", "7", '{"id": "h1", "boot": true}'):
         data = encode([bad], cluster="c1", generation=1, time=0, identity=CLUSTER_IDENTITY)
         assert rejection_reason(data) is FileRejectReason.MALFORMED
@@ -131,5 +131,5 @@ def test_signed_but_malformed_snapshot_is_rejected() -> None:
 
 @given(st.binary(max_size=300))
 def test_any_bytes_are_refused(data: bytes) -> None:
-    """11.2: Arbitrary file content is rejected with a reason."""
+    """Arbitrary file content is rejected with a reason."""
     assert rejection_reason(data) in FileRejectReason

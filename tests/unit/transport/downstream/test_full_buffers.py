@@ -1,4 +1,4 @@
-"""Tests that buffering to and from an HTTP/1.1 client is bounded (contract 3.6)."""
+"""Tests that buffering to and from an HTTP/1.1 client is bounded."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def client(listening: Mock) -> Any:
 
 
 def test_a_response_is_held_back(client: Any) -> None:
-    """3.6: a response is paused for a slow client instead of being buffered in full."""
+    """A response is paused for a slow client instead of being buffered in full."""
     client.send_head(client.exchange, 200, b"", [], 1 << 40, b"", False)
     assert client.exchange.pause_response.called
 
 
 def test_a_websocket_is_held_back(client: Any) -> None:
-    """3.6: WebSocket data from the app is paused for a slow client."""
+    """WebSocket data from the app is paused for a slow client."""
     upstream, transport = Mock(), Mock(is_closing=lambda: False)
     upstream.take_over.return_value = transport, b""
     client.upgrade(client.exchange, Mock(status=101, phrase=b"", lines=[]), upstream)
@@ -59,7 +59,7 @@ def test_a_websocket_is_held_back(client: Any) -> None:
 
 @pytest.mark.parametrize("chunks", [0, 10_000])
 def test_pipelined_requests_stay_in_the_socket(listening: Mock, chunks: int) -> None:
-    """3.11: pipelined requests stay in the socket, so the backlog is not copied repeatedly."""
+    """Pipelined requests stay in the socket, so the backlog is not copied repeatedly."""
     request = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
     request += b"1\r\nx\r\n" * chunks + b"0\r\n\r\n"
     read = request * (262_144 // len(request))
@@ -78,7 +78,7 @@ def test_pipelined_requests_stay_in_the_socket(listening: Mock, chunks: int) -> 
 
 
 def test_pending_chunks_pause_reading(listening: Mock) -> None:
-    """3.11: reading pauses while received chunks are still waiting to be parsed."""
+    """Reading pauses while received chunks are still waiting to be parsed."""
     client = Http1Downstream(listening, b"http")
     client.connection_made(Mock(is_closing=lambda: False))
     head = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -1,4 +1,4 @@
-"""Tests how much input a TLS connection buffers and decrypts at once (contract 3.12)."""
+"""Tests how much input a TLS connection buffers and decrypts at once."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def ends(tmp_path: Path) -> TlsPair:
 
 
 def test_buffers_stay_small(ends: TlsPair) -> None:
-    """3.12: a megabyte in either direction passes through a few records at a time."""
+    """A megabyte in either direction passes through a few records at a time."""
     ends.client.write(bytes(1_000_000))
     ends.send()
     # The first large read is decrypted only as far as the protocol wants it.
@@ -125,7 +125,7 @@ def test_buffers_stay_small(ends: TlsPair) -> None:
 
 @pytest.mark.parametrize("before", [0, 1_000_000])
 def test_tiny_records_yield_to_the_event_loop(ends: TlsPair, before: int) -> None:
-    """3.11: a read full of tiny TLS records yields to the event loop."""
+    """A read full of tiny TLS records yields to the event loop."""
     ends.client.write(bytes(before))
     ends.send()
     ends.run_until_idle()
@@ -143,7 +143,7 @@ def test_tiny_records_yield_to_the_event_loop(ends: TlsPair, before: int) -> Non
 
 @pytest.mark.parametrize("read_size", [1, 3, 7, 1_448, 16_407, 50_000])
 def test_reads_may_end_anywhere_in_a_record(ends: TlsPair, read_size: int) -> None:
-    """3.12: each record is delivered when its last byte arrives, even if its header was split."""
+    """Each record is delivered when its last byte arrives, even if its header was split."""
     messages = [os.urandom(size) for size in (16_384, 1, 300, 40_000, *100 * [2])]
     for message in messages:
         ends.client.write(message)
@@ -157,7 +157,7 @@ def test_reads_may_end_anywhere_in_a_record(ends: TlsPair, read_size: int) -> No
 
 
 def test_nothing_is_buffered_after_close_notify(ends: TlsPair) -> None:
-    """3.11: the socket is still read while a WebSocket stays open for the app's remaining data."""
+    """The socket is still read while a WebSocket stays open for the app's remaining data."""
     ends.protocol.eof_received.return_value = True
     with contextlib.suppress(ssl.SSLWantReadError):
         ends.client.unwrap()
@@ -170,7 +170,7 @@ def test_nothing_is_buffered_after_close_notify(ends: TlsPair) -> None:
 
 
 def test_half_close_loses_no_buffered_data(ends: TlsPair) -> None:
-    """3.6: a slow receiver that half-closes still gets the buffered data."""
+    """A slow receiver that half-closes still gets the buffered data."""
     ends.protocol.eof_received.return_value = False
     ends.transport.write_eof()
     with contextlib.suppress(ssl.SSLWantReadError):
@@ -181,7 +181,7 @@ def test_half_close_loses_no_buffered_data(ends: TlsPair) -> None:
 
 
 def test_partial_clienthello_is_not_queued(tmp_path: Path) -> None:
-    """9.4: a partial ClientHello is not queued, so attackers cannot fill the queue."""
+    """A partial ClientHello is not queued, so attackers cannot fill the queue."""
     ends = TlsPair(tmp_path)
     with contextlib.suppress(ssl.SSLWantReadError):
         ends.client.do_handshake()

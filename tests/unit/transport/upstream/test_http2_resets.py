@@ -1,4 +1,4 @@
-"""Tests that client cancellations never close a shared connection (contract 3.13, 13.10).
+"""Tests that client cancellations never close a shared connection.
 
 The server side is the library that Node.js and the host SDK use, with its real limits. The
 clock is frozen.
@@ -76,7 +76,7 @@ def start_request(tunnel: TunnelClient, *, done: bool = True) -> Any:
 
 
 def test_heads_that_cross_a_reset_are_no_flood() -> None:
-    """13.10: the library closes a connection after 10,000 heads for closed streams."""
+    """The library closes a connection after 10,000 heads for closed streams."""
     wire = Wire(resets=1 << 30)
     tunnel = wire.tunnel(0)
     for _ in range(220):
@@ -92,7 +92,7 @@ def test_heads_that_cross_a_reset_are_no_flood() -> None:
 
 
 def test_websockets_that_end_count_as_resets() -> None:
-    """13.10: ended WebSockets count as stream resets, which hosts treat as an attack in bulk."""
+    """Ended WebSockets count as stream resets, which hosts treat as an attack in bulk."""
     wire = Wire()
     tunnel = wire.tunnel(None)
     wire.exchange_data()
@@ -107,7 +107,7 @@ def test_websockets_that_end_count_as_resets() -> None:
 
 
 def test_a_reset_waits_for_no_stream_that_has_ended() -> None:
-    """13.10: a reset does not wait for ended streams, so attackers cannot delay it forever."""
+    """A reset does not wait for ended streams, so attackers cannot delay it forever."""
     wire = Wire()
     tunnel = wire.tunnel(None)
     for _ in range(1_000):
@@ -128,7 +128,7 @@ def test_a_reset_waits_for_no_stream_that_has_ended() -> None:
 
 
 def test_sidecar_switches_connections_after_many_resets() -> None:
-    """13.10: later requests use a new connection to the app."""
+    """Later requests use a new connection to the app."""
     wire = Wire()
     wire.client = session = AppSession(Mock(pseudo_headers={}), wire.flushes, wire.loop)
     session.connection_made(wire.transport)

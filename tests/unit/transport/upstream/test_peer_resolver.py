@@ -22,7 +22,7 @@ async def _until(condition: Callable[[], bool]) -> None:
 
 
 async def test_gateways_are_known_by_address_at_once_and_by_name_soon() -> None:
-    """2.5: the gateway never dials an address that a listed gateway listens on."""
+    """The gateway never dials an address that a listed gateway listens on."""
     updates: list[Endpoints] = []
     resolver = GatewayResolver(updates.append, CachingResolver())
     try:

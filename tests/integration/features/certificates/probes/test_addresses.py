@@ -1,4 +1,4 @@
-"""A probe distinguishes a missing DNS record from a resolver failure (contract 16.18)."""
+"""A probe distinguishes a missing DNS record from a resolver failure."""
 
 import socket
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""Tests for DNS queries through the API: answers, access and rate limits (8.1, 8.2, 8.5)."""
+"""Tests for DNS queries through the API: answers, access and rate limits."""
 
 import asyncio
 import base64
@@ -104,7 +104,7 @@ async def api(request: pytest.FixtureRequest, resolver: Resolver) -> AsyncIterat
 
 
 async def test_a_session_is_answered_from_our_zones(api: Api) -> None:
-    """8.1: sessions and services get the JSON format that Google and Cloudflare use."""
+    """Sessions and services get the JSON format that Google and Cloudflare use."""
     for role in ("session", "service"):
         assert await api.resolve("Shop.apps.z", role=role) == {
             **{"Status": 0, "AA": True, "TC": False, "RD": True, "RA": False},
@@ -139,7 +139,7 @@ async def test_a_session_is_answered_from_our_zones(api: Api) -> None:
     ],
 )
 async def test_an_invalid_query_is_rejected(api: Api, query: str, parameter: str) -> None:
-    """8.1: the 400 names the invalid parameter and counts as one request."""
+    """The 400 names the invalid parameter and counts as one request."""
     before = await api.remaining()
     status, body, fields = await api.call(RESOLVE + query)
     assert (status, body["error"]["parameter"]) == (400, parameter)
@@ -148,7 +148,7 @@ async def test_an_invalid_query_is_rejected(api: Api, query: str, parameter: str
 
 
 async def test_a_batch_is_answered_in_its_order(api: Api) -> None:
-    """8.1: a batch has 1 to 10 queries. Other sizes get 400 and count as one request."""
+    """A batch has 1 to 10 queries. Other sizes get 400 and count as one request."""
     queries = [{"name": "www.z", "type": "A"}, {"name": "b.apps.z"}, {"name": "off.test"}]
     status, body, _ = await api.call(BATCH, method="POST", json={"queries": queries})
     assert status == 200
@@ -171,7 +171,7 @@ async def test_a_batch_is_answered_in_its_order(api: Api) -> None:
 
 
 async def test_wire_format_messages_are_answered(api: Api) -> None:
-    """8.1: RFC 8484 wire format at `/dns-query`, GET and POST."""
+    """RFC 8484 wire format at `/dns-query`, GET and POST."""
     query = dns.message.make_query("WWW.z.", "A", id=0, use_edns=True)
     packet = query.to_wire()
     text = base64.urlsafe_b64encode(packet).decode().rstrip("=")
@@ -196,7 +196,7 @@ async def test_wire_format_messages_are_answered(api: Api) -> None:
 
 
 async def test_an_invalid_message_is_rejected(api: Api) -> None:
-    """8.1: RFC 8484 4.1, 4.2.1."""
+    """RFC 8484 4.1, 4.2.1."""
     response = dns.message.make_response(dns.message.make_query("www.z.", "A")).to_wire()
     headers = {"Content-Type": "application/dns-message"}
     for data in (b"", b"garbage", response, bytes(65_536)):
@@ -213,7 +213,7 @@ async def test_an_invalid_message_is_rejected(api: Api) -> None:
 
 
 async def test_an_answer_is_cacheable_for_its_ttl(api: Api) -> None:
-    """8.5: Cache-Control is derived from the TTLs (RFC 8484 5.1)."""
+    """Cache-Control is derived from the TTLs (RFC 8484 5.1)."""
     for query, expected in (
         ("www.z", "private, max-age=300"),
         ("x.apps.z", "private, max-age=60"),
@@ -230,7 +230,7 @@ async def test_an_answer_is_cacheable_for_its_ttl(api: Api) -> None:
 
 
 async def test_other_callers_are_rejected(api: Api) -> None:
-    """8.1: other callers get 401, which counts against their address's rate limit (6.2)."""
+    """Other callers get 401, which counts against their address's rate limit."""
     for kind, fields in issuing.forged_credentials().items():
         if kind in ("session", "twice"):
             continue
@@ -247,7 +247,7 @@ async def test_other_callers_are_rejected(api: Api) -> None:
 
 
 async def test_only_the_data_plane_can_set_the_client_address(api: Api) -> None:
-    """8.5: a caller on the internal listener cannot charge another address."""
+    """A caller on the internal listener cannot charge another address."""
     control_api, credentials = make_fake_api(api.gateway, issuing.auth())
     credentials.start()
     async with (
@@ -263,7 +263,7 @@ async def test_only_the_data_plane_can_set_the_client_address(api: Api) -> None:
 
 @pytest.mark.parametrize("api", [False, True], ids=["off", "on"], indirect=True)
 async def test_external_names_are_not_resolved_for_sessions(api: Api, resolver: Resolver) -> None:
-    """8.2: the response is HTTP 200 with REFUSED and RA off, and no query leaves the machine."""
+    """The response is HTTP 200 with REFUSED and RA off, and no query leaves the machine."""
     for name in ("off.test", "example.com", "."):
         answer = await api.resolve(name)
         assert (answer["Status"], answer["RA"]) == (5, False)
@@ -276,7 +276,7 @@ async def test_external_names_are_not_resolved_for_sessions(api: Api, resolver: 
 
 @pytest.mark.parametrize("api", [True], ids=["on"], indirect=True)
 async def test_services_get_recursion_when_it_is_enabled(api: Api, resolver: Resolver) -> None:
-    """8.2: recursion is only for services and is never used for local zones."""
+    """Recursion is only for services and is never used for local zones."""
     answer = await api.resolve("off.test", role="service")
     assert (answer["Status"], answer["RA"], answer["AA"]) == (0, True, False)
     assert answer["Answer"][0]["data"] == "198.51.100.7"
@@ -300,7 +300,7 @@ async def test_services_get_recursion_when_it_is_enabled(api: Api, resolver: Res
 @pytest.mark.parametrize("api", [True], ids=["on"], indirect=True)
 @pytest.mark.parametrize("resolver", [respond_with_local_alias], indirect=True)
 async def test_a_resolver_is_not_trusted_for_local_zones(api: Api) -> None:
-    """8.2: records in local zones always come from those zones, in both JSON and wire format."""
+    """Records in local zones always come from those zones, in both JSON and wire format."""
     packet = dns.message.make_query("off.test.", "A").to_wire()
     headers = {"Content-Type": "application/dns-message"}
     _, body, _ = await api.call(WIRE, method="POST", data=packet, headers=headers, role="service")
@@ -312,7 +312,7 @@ async def test_a_resolver_is_not_trusted_for_local_zones(api: Api) -> None:
 
 
 async def test_queries_fail_until_the_zones_are_loaded(api: Api) -> None:
-    """11.2: the API returns 503 instead of claiming that a name is not local."""
+    """The API returns 503 instead of claiming that a name is not local."""
     store: Any = object()
     api.gateway.dns = Nameserver(SETTINGS, (), store, None)
     status, body, fields = await api.call(f"{RESOLVE}?name=www.z")
@@ -324,7 +324,7 @@ async def test_queries_fail_until_the_zones_are_loaded(api: Api) -> None:
 
 
 async def test_a_query_costs_a_unit_of_each_budget(api: Api) -> None:
-    """8.5: a query counts against the address, the session and the session's daily quota."""
+    """A query counts against the address, the session and the session's daily quota."""
     _, _, fields = await api.call(f"{RESOLVE}?name=www.z")
     limit_headers = {name: value for name, value in fields.items() if "RateLimit" in name}
     assert {name: limit_headers[name] for name in limit_headers if not name.endswith("Reset")} == {
@@ -347,7 +347,7 @@ async def test_a_query_costs_a_unit_of_each_budget(api: Api) -> None:
 
 
 async def test_with_fifty_left_exactly_fifty_are_answered(api: Api) -> None:
-    """8.5: of 200 parallel queries, exactly the remaining 50 succeed."""
+    """Of 200 parallel queries, exactly the remaining 50 succeed."""
     for _ in range(7):
         assert (await api.batch(10))[0] == 200
     answers = await asyncio.gather(*(api.call(f"{RESOLVE}?name=www.z") for _ in range(200)))
@@ -360,7 +360,7 @@ async def test_with_fifty_left_exactly_fifty_are_answered(api: Api) -> None:
 
 
 async def test_a_rejected_batch_consumes_no_budget(api: Api) -> None:
-    """8.5: a batch of 10 takes 10 of each budget or none."""
+    """A batch of 10 takes 10 of each budget or none."""
     api.gateway.rate_limits = RateLimitsConfig(dns_queries=25)
     answers = await asyncio.gather(*(api.batch(10) for _ in range(10)))
     assert sorted(status for status, _, _ in answers) == [200, 200] + [429] * 8
@@ -371,7 +371,7 @@ async def test_a_rejected_batch_consumes_no_budget(api: Api) -> None:
 
 
 async def test_a_batch_larger_than_the_limit_is_a_bad_request(api: Api) -> None:
-    """8.5: a batch that can never fit in the window gets 400 and counts as one request."""
+    """A batch that can never fit in the window gets 400 and counts as one request."""
     api.gateway.rate_limits = RateLimitsConfig(dns_queries=9)
     status, body, fields = await api.batch(10)
     assert (status, body["error"]["reason"]) == (400, "too_many_queries")
@@ -380,7 +380,7 @@ async def test_a_batch_larger_than_the_limit_is_a_bad_request(api: Api) -> None:
 
 
 async def test_a_session_is_identified_independently_of_its_token(api: Api) -> None:
-    """8.5: the key is (issuer, sid or sub), never the token ID, and it is not revealed."""
+    """The key is (issuer, sid or sub), never the token ID, and it is not revealed."""
     await api.resolve("www.z", sid="one")
     await api.resolve("www.z", sid="one")
     await api.resolve("www.z", sid="two")
@@ -391,7 +391,7 @@ async def test_a_session_is_identified_independently_of_its_token(api: Api) -> N
 
 
 async def test_addresses_and_sessions_are_counted_separately(api: Api) -> None:
-    """8.5: each address has its own window, while the session's window is shared."""
+    """Each address has its own window, while the session's window is shared."""
     await api.resolve("www.z", client="198.51.100.1")
     _, _, fields = await api.call(f"{RESOLVE}?name=www.z", client="198.51.100.2")
     assert fields["X-RateLimit-Remaining"] == "599"
@@ -399,7 +399,7 @@ async def test_addresses_and_sessions_are_counted_separately(api: Api) -> None:
 
 
 async def test_services_have_their_own_windows(api: Api) -> None:
-    """6.2, 8.5: a service is charged per query, regardless of its address."""
+    """A service is charged per query, regardless of its address."""
     api.gateway.rate_limits = RateLimitsConfig(service_requests=25)
     answers = [await api.batch(10, role="service") for _ in range(3)]
     assert [status for status, _, _ in answers] == [200, 200, 429]
@@ -412,7 +412,7 @@ async def test_services_have_their_own_windows(api: Api) -> None:
 
 
 async def test_an_address_over_its_limit_is_rejected_first(api: Api) -> None:
-    """6.2: 401s and malformed queries count against the address's window."""
+    """401s and malformed queries count against the address's window."""
     api.gateway.rate_limits = RateLimitsConfig(api_requests=3)
     for _ in range(3):
         assert (await api.call(RESOLVE, role=None))[0] == 401

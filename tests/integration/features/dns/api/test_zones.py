@@ -1,4 +1,4 @@
-"""Tests for reading, writing and validating zones through the API (8.6, 10.3)."""
+"""Tests for reading, writing and validating zones through the API."""
 
 import asyncio
 import json
@@ -127,7 +127,7 @@ async def example(api: Api) -> Api:
 
 
 async def test_a_zone_is_created_read_and_deleted(api: Api) -> None:
-    """8.6: services manage zones, and the serial increases automatically."""
+    """Services manage zones, and the serial increases automatically."""
     payload: dict[str, Any] = {"nameservers": ["ns1.example.com.", "ns2.example.net."]}
     status, response_data, fields = await api.call("PUT", f"{ZONES}/Example.COM.", payload)
     assert (status, response_data["zone"], response_data["records"], response_data["changed"]) == (
@@ -172,7 +172,7 @@ async def test_a_zone_is_created_read_and_deleted(api: Api) -> None:
 
 
 async def test_name_servers_are_deduplicated_case_insensitively(api: Api) -> None:
-    """8.6: names are case-insensitive, and duplicate records are merged."""
+    """Names are case-insensitive, and duplicate records are merged."""
     servers = ["ns1.example.net.", "NS1.example.net.", "ns2.example.net.", "ns1.example.net."]
     response_data = await api.expect_success(
         "PUT", f"{ZONES}/example.com", {"nameservers": servers}
@@ -183,7 +183,7 @@ async def test_name_servers_are_deduplicated_case_insensitively(api: Api) -> Non
 
 
 async def test_zones_are_paginated_by_name(api: Api) -> None:
-    """10.3: lists that can grow are paginated."""
+    """Lists that can grow are paginated."""
     names = [f"{letter}.example." for letter in "dacbe"]
     for name in names:
         await api.expect_success("PUT", f"{ZONES}/{name}", {"nameservers": ["ns."]})
@@ -213,7 +213,7 @@ async def test_zones_are_paginated_by_name(api: Api) -> None:
 async def test_an_invalid_zone_is_rejected(
     api: Api, path: str, body: object, status: int, expected_error: dict[str, str]
 ) -> None:
-    """8.6, 10.3: the error says what is wrong and where."""
+    """The error says what is wrong and where."""
     result, error = await api.expect_error("PUT", f"{ZONES}/{path}", body)
     assert (result, {name: error.get(name) for name in expected_error}) == (status, expected_error)
 
@@ -222,7 +222,7 @@ async def test_an_invalid_zone_is_rejected(
 
 
 async def test_an_rrset_is_set_read_and_deleted(example: Api) -> None:
-    """8.6: an RRset is a REST resource with a name, type, TTL and list of rdata."""
+    """An RRset is a REST resource with a name, type, TTL and list of rdata."""
     path = f"{ZONES}/example.com/rrsets/www.example.com/A"
     payload = {"ttl": 60, "rdata": ["192.0.2.2", "192.0.2.3", "192.0.2.2"]}
     status, written, fields = await example.call("PUT", path, payload)
@@ -251,7 +251,7 @@ async def test_an_rrset_is_set_read_and_deleted(example: Api) -> None:
 
 
 async def test_a_write_reports_indirectly_affected_names(example: Api) -> None:
-    """8.6, D04: a write that shadows a wildcard lists the names whose answers change."""
+    """A write that shadows a wildcard lists the names whose answers change."""
     path = f"{ZONES}/example.com/rrsets/_443._tcp.www.example.com/TLSA"
     payload = {"ttl": 300, "rdata": ["3 1 1 " + "ab" * 32]}
     report = await example.expect_success("PUT", path, payload)
@@ -272,7 +272,7 @@ async def test_a_write_reports_indirectly_affected_names(example: Api) -> None:
 
 
 async def test_a_dry_run_reports_the_same_changes_and_stores_nothing(example: Api) -> None:
-    """8.6: `?dry_run=true` returns the differences."""
+    """`?dry_run=true` returns the differences."""
     path = f"{ZONES}/example.com/rrsets/_443._tcp.www.example.com/TLSA"
     payload = {"ttl": 300, "rdata": ["3 1 1 " + "ab" * 32]}
     before, writes = (
@@ -301,7 +301,7 @@ async def test_a_dry_run_reports_the_same_changes_and_stores_nothing(example: Ap
 
 
 async def test_batched_changes_are_atomic(example: Api) -> None:
-    """8.6: a CNAME replaces address records in a single change."""
+    """A CNAME replaces address records in a single change."""
     www = {"name": "www.example.com.", "type": "A"}
     first = [{**www, "ttl": 60, "rdata": ["192.0.2.2"]}]
     await example.expect_success("PATCH", f"{ZONES}/example.com", {"changes": first})
@@ -359,7 +359,7 @@ async def test_batched_changes_are_atomic(example: Api) -> None:
 async def test_invalid_records_are_rejected(
     example: Api, path: str, body: object, status: int, expected_error: dict[str, str]
 ) -> None:
-    """8.6, 10.3: CNAME conflicts and out-of-zone names are rejected with a reason."""
+    """CNAME conflicts and out-of-zone names are rejected with a reason."""
     result, error = await example.expect_error("PUT", f"{ZONES}/example.com/rrsets/{path}", body)
     assert (result, {name: error.get(name) for name in expected_error}) == (status, expected_error)
     assert example.dns.zones.version(wire("example.com.")).zone.serial == 7  # type: ignore[union-attr]
@@ -367,7 +367,7 @@ async def test_invalid_records_are_rejected(
 
 @pytest.mark.parametrize("case", BAD_RECORDS, ids=lambda case: str(case["want"]))
 async def test_a_bad_record_is_refused(api: Api, case: dict[str, Any]) -> None:
-    """8.6: CNAME conflicts, out-of-zone names and malformed records are rejected."""
+    """CNAME conflicts, out-of-zone names and malformed records are rejected."""
     zone = f"{ZONES}/smart-app.test"
     await api.expect_success("PUT", f"{zone}/file", (DATA / "smart-app.test.zone").read_bytes())
     rdata = [case["rdata"]]
@@ -383,7 +383,7 @@ async def test_a_bad_record_is_refused(api: Api, case: dict[str, Any]) -> None:
 
 
 async def test_the_last_ns_or_soa_record_cannot_be_deleted(example: Api) -> None:
-    """8.6: a zone must have an SOA record and name servers."""
+    """A zone must have an SOA record and name servers."""
     for rdtype, rule in (("NS", "no_ns"), ("SOA", "no_soa")):
         path = f"{ZONES}/example.com/rrsets/example.com/{rdtype}"
         status, error = await example.expect_error("DELETE", path)
@@ -391,7 +391,7 @@ async def test_the_last_ns_or_soa_record_cannot_be_deleted(example: Api) -> None
 
 
 async def test_rrsets_are_paginated_in_canonical_order(example: Api) -> None:
-    """10.3: the list is paginated and can be filtered by name or type."""
+    """The list is paginated and can be filtered by name or type."""
     result: list[tuple[str, str]] = []
     cursor: str | None = ""
     while cursor is not None:
@@ -418,7 +418,7 @@ async def test_rrsets_are_paginated_in_canonical_order(example: Api) -> None:
 
 
 async def test_pages_of_long_records_are_short(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    """10.3: the page size is bounded in bytes, and slow work runs off the event loop."""
+    """The page size is bounded in bytes, and slow work runs off the event loop."""
     threads: list[threading.Thread] = []
     parsed_body = models.rrset_json
 
@@ -447,7 +447,7 @@ async def test_pages_of_long_records_are_short(api: Api, monkeypatch: pytest.Mon
 async def test_diffs_of_long_records_are_computed_off_the_event_loop(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a zone with a few long records does not block traffic either."""
+    """A zone with a few long records does not block traffic either."""
     threads: list[threading.Thread] = []
 
     def counted(differences: Iterable[Difference]) -> list[dict[str, Any]]:
@@ -468,7 +468,7 @@ async def test_diffs_of_long_records_are_computed_off_the_event_loop(
 
 
 async def test_if_match_prevents_lost_updates(example: Api) -> None:
-    """10.3: a write with a stale ETag gets 412."""
+    """A write with a stale ETag gets 412."""
     path = f"{ZONES}/example.com/rrsets/www.example.com/A"
     _, _, first = await example.call("GET", f"{ZONES}/example.com")
     payload = {"ttl": 60, "rdata": ["192.0.2.2"]}
@@ -503,7 +503,7 @@ async def test_if_match_prevents_lost_updates(example: Api) -> None:
 
 
 async def test_concurrent_changes_are_all_applied(example: Api) -> None:
-    """8.6: an unconditional write is applied on top of the preceding one."""
+    """An unconditional write is applied on top of the preceding one."""
     paths = [f"{ZONES}/example.com/rrsets/h{n}.example.com/A" for n in range(5)]
     payload = {"ttl": 60, "rdata": ["192.0.2.2"]}
     results = await asyncio.gather(
@@ -517,7 +517,7 @@ async def test_concurrent_changes_are_all_applied(example: Api) -> None:
 async def test_concurrent_changes_do_not_starve_each_other(
     example: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: a gateway serializes any number of writes to one zone."""
+    """A gateway serializes any number of writes to one zone."""
     write = example.store.write
 
     async def slow_write(record: Record, expect: int | None = None) -> Stored:
@@ -532,7 +532,7 @@ async def test_concurrent_changes_do_not_starve_each_other(
 
 
 async def test_writes_fail_while_nats_is_down(example: Api) -> None:
-    """7.5, 10.3: writes get 503, while reads and dry runs keep working."""
+    """Writes get 503, while reads and dry runs keep working."""
     example.store.unavailable = True
     path = f"{ZONES}/example.com/rrsets/www.example.com/A"
     payload = {"ttl": 60, "rdata": ["192.0.2.2"]}
@@ -547,7 +547,7 @@ async def test_writes_fail_while_nats_is_down(example: Api) -> None:
 
 
 async def test_a_zone_is_exported_as_it_was_imported(example: Api) -> None:
-    """8.6: RFC 1035 master-file import and export."""
+    """RFC 1035 master-file import and export."""
     status, text, fields = await example.call("GET", f"{ZONES}/example.com/file")
     assert (status, fields["Content-Type"]) == (200, "text/dns")
     assert text.decode().splitlines() == [
@@ -569,7 +569,7 @@ async def test_a_zone_is_exported_as_it_was_imported(example: Api) -> None:
 
 
 async def test_an_import_replaces_the_zone_and_reports_the_changes(example: Api) -> None:
-    """8.6: the serial increases automatically, unless the file's serial is higher."""
+    """The serial increases automatically, unless the file's serial is higher."""
     changed = FILE.replace("* A 192.0.2.1\n", "www A 192.0.2.9\n")
     expected_error = await example.expect_success(
         "PUT", f"{ZONES}/example.com/file", changed.encode()
@@ -608,7 +608,7 @@ async def test_an_import_replaces_the_zone_and_reports_the_changes(example: Api)
 async def test_a_file_error_is_reported_with_its_line(
     example: Api, line: str, rule: str | None
 ) -> None:
-    """8.6: nothing from a rejected file is stored."""
+    """Nothing from a rejected file is stored."""
     text = f"{FILE}\n; a comment\n{line}\n"
     status, error = await example.expect_error("PUT", f"{ZONES}/example.com/file", text.encode())
     assert (status, error["reason"], error.get("rule")) == (400, "bad_zone_file", rule)
@@ -618,7 +618,7 @@ async def test_a_file_error_is_reported_with_its_line(
 
 
 async def test_an_inactive_zone_can_only_be_replaced_or_deleted(example: Api) -> None:
-    """8.6: a gateway that cannot apply a zone rejects edits, because its copy may be stale.
+    """A gateway that cannot apply a zone rejects edits, because its copy may be stale.
 
     Replacing or deleting the entire zone is still safe.
     """
@@ -644,7 +644,7 @@ async def test_an_inactive_zone_can_only_be_replaced_or_deleted(example: Api) ->
 async def test_expensive_work_runs_off_the_event_loop(
     example: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """8.6: neither a short file that generates many records nor a large batch blocks traffic."""
+    """Neither a short file that generates many records nor a large batch blocks traffic."""
     offloaded: list[object] = []
     run = example.dns.executor.run
 
@@ -671,7 +671,7 @@ async def test_expensive_work_runs_off_the_event_loop(
 
 
 async def test_a_file_must_match_the_zone_in_the_path(api: Api) -> None:
-    """8.6: out-of-zone names are refused."""
+    """Out-of-zone names are refused."""
     status, error = await api.expect_error("PUT", f"{ZONES}/other.test/file", FILE.encode())
     assert (status, error["rule"]) == (400, "out_of_zone")
     for data, line in ((b"", 0), (b"\xff", 1), (b"@ SOA ns. root. 1 2 3 4 5\n", None)):
@@ -683,7 +683,7 @@ async def test_a_file_must_match_the_zone_in_the_path(api: Api) -> None:
 
 
 async def test_a_large_zone_is_imported_and_changed(api: Api) -> None:
-    """8.6: the listing of changes is bounded regardless of the number of records."""
+    """The listing of changes is bounded regardless of the number of records."""
     text = FILE + "".join(f"h{n} A 10.0.{n >> 8}.{n & 255}\n" for n in range(5_000))
     expected_error = await api.expect_success("PUT", f"{ZONES}/example.com/file", text.encode())
     assert (
@@ -708,7 +708,7 @@ async def test_a_large_zone_is_imported_and_changed(api: Api) -> None:
 
 
 async def test_the_app_wildcard_points_to_the_gateways(api: Api) -> None:
-    """8.4: one call sets the app wildcard record of every base domain."""
+    """One call sets the app wildcard record of every base domain."""
     payload = {"addresses": ["192.0.2.10", "192.0.2.11", "2001:db8::10"]}
     (expected_error,) = (await api.expect_success("PUT", "/api/v3/dns/app-wildcards", payload))[
         "zones"
@@ -776,7 +776,7 @@ async def test_the_app_wildcard_points_to_the_gateways(api: Api) -> None:
 async def test_all_validation_errors_are_reported(
     example: Api, method: str, path: str, body: object, pointers: list[str]
 ) -> None:
-    """10.3: the response lists every error with a pointer to its field."""
+    """The response lists every error with a pointer to its field."""
     status, error = await example.expect_error(method, path, body)
     assert (status, error["reason"]) == (400, "bad_body")
     assert [field_error["pointer"] for field_error in error["errors"]] == pointers
@@ -787,7 +787,7 @@ async def test_all_validation_errors_are_reported(
 async def test_a_partial_update_of_several_zones_is_reported(
     api: Api, gateway: FakeGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """10.3: a failure in one zone does not hide that another zone was changed."""
+    """A failure in one zone does not hide that another zone was changed."""
     bases = {"base_domains": ("a.test", "b.test")}
     gateway.settings = gateway.settings.model_copy(update=bases)
 
@@ -810,7 +810,7 @@ async def test_a_partial_update_of_several_zones_is_reported(
 
 
 async def test_the_app_wildcard_goes_into_the_zone_that_has_the_base_domain(api: Api) -> None:
-    """8.4: a local parent zone gets the record and keeps its name servers."""
+    """A local parent zone gets the record and keeps its name servers."""
     await api.expect_success("PUT", f"{ZONES}/test", {"nameservers": ["ns1.elsewhere."]})
     payload = {"addresses": ["192.0.2.10"], "nameservers": ["ns.other."]}
     (expected_error,) = (await api.expect_success("PUT", "/api/v3/dns/app-wildcards", payload))[

@@ -69,7 +69,7 @@ async def get_discovery(client: Client, path: str) -> tuple[int, dict[str, Any]]
 async def test_the_list_is_served_in_the_format_that_gateways_and_hosts_read(
     stub: Stub, client: Client
 ) -> None:
-    """4.3: clusters are sorted by ID and have URLs, public keys, state, flags and the epoch."""
+    """Clusters are sorted by ID and have URLs, public keys, state, flags and the epoch."""
     stub.list(list_text("c2", entry("c1", 7, state="draining"), failover=False), age=2.3)
     async with client.get("/api/v3/discovery/clusters") as response:
         data = await response.read()
@@ -87,14 +87,14 @@ async def test_the_list_is_served_in_the_format_that_gateways_and_hosts_read(
 
 
 async def test_an_empty_list_is_served(stub: Stub, client: Client) -> None:
-    """4.4: an empty list is valid and means that owners are unknown."""
+    """An empty list is valid and means that owners are unknown."""
     stub.list(list_text(), Mode.UNKNOWN)
     status, body = await get_discovery(client, "clusters")
     assert (status, body["clusters"]) == (200, [])
 
 
 async def test_a_missing_list_is_not_served_as_empty(stub: Stub, client: Client) -> None:
-    """4.4: a gateway without a list returns an error, so that clients try the next validator."""
+    """A gateway without a list returns an error, so that clients try the next validator."""
     stub.view = ClusterView(Mode.UNKNOWN, "c1")
     status, body = await get_discovery(client, "clusters")
     assert (status, body["error"]["reason"]) == (503, "directory_unknown")
@@ -104,7 +104,7 @@ async def test_a_missing_list_is_not_served_as_empty(stub: Stub, client: Client)
 
 
 async def test_the_owner_of_an_app_is_returned(stub: Stub, client: Client) -> None:
-    """10.1: a service can look up the owner of any app ID."""
+    """A service can look up the owner of any app ID."""
     stub.list(list_text("c1", "c2", "c3"))
     assert stub.view.clusters is not None
     for app in ("shop", "ünïcode-app", "a b"):
@@ -120,7 +120,7 @@ async def test_the_owner_of_an_app_is_returned(stub: Stub, client: Client) -> No
 
 
 async def test_an_owner_that_is_unknown_is_null(stub: Stub, client: Client) -> None:
-    """4.4: without a list the owner is unknown, which the mode explains."""
+    """Without a list the owner is unknown, which the mode explains."""
     for stub.view, mode in ((ClusterView(Mode.UNKNOWN, "c1"), "unknown"), (EMPTY_VIEW, "none")):
         status, body = await get_discovery(client, "owner?app=shop")
         assert status == 200
@@ -136,7 +136,7 @@ async def test_an_owner_that_is_unknown_is_null(stub: Stub, client: Client) -> N
 
 @pytest.mark.parametrize("query", ["", "?app=", f"?app={'x' * 257}", "?app=%00", "?App=a", "?app"])
 async def test_an_invalid_app_id_is_rejected(client: Client, query: str) -> None:
-    """10.3: an invalid parameter gets a 400 that names it."""
+    """An invalid parameter gets a 400 that names it."""
     status, body = await get_discovery(client, f"owner{query}")
     assert status == 400
     assert body["error"]["reason"] == "bad_parameter"

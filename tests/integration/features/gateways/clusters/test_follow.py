@@ -55,7 +55,7 @@ async def validators(count: int) -> AsyncIterator[list[ScriptedValidator]]:
 
 
 async def test_the_first_valid_list_is_used_without_merging() -> None:
-    """4.3: validators are tried in the configured order."""
+    """Validators are tried in the configured order."""
     async with validators(3) as (first, second, third):
         first.response = http_response(b"broken")
         second.response = http_response(list_text("c1", "c2"))
@@ -76,7 +76,7 @@ async def test_the_first_valid_list_is_used_without_merging() -> None:
 async def test_a_file_is_watched_and_each_change_is_published_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """4.3: the file is reloaded when it changes."""
+    """The file is reloaded when it changes."""
     monkeypatch.setattr(directory, "FILE_POLL_SECONDS", 0.02)
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text("c1", "c2"))
@@ -97,7 +97,7 @@ async def test_a_file_is_watched_and_each_change_is_published_once(
 
 
 async def test_without_a_directory_there_are_no_peers() -> None:
-    """4.3: a single cluster needs no directory."""
+    """A single cluster needs no directory."""
     async with running_follower() as follower:
         assert follower.view == ClusterView(Mode.NONE, "c1")
         assert problem_lines(follower.faults()) == []
@@ -106,7 +106,7 @@ async def test_without_a_directory_there_are_no_peers() -> None:
 
 
 async def test_the_grace_period_ends_even_if_a_validator_hangs() -> None:
-    """4.4: the last good list is used for the grace period, and then the owner is unknown."""
+    """The last good list is used for the grace period, and then the owner is unknown."""
     async with validator() as server:
         server.response = http_response(list_text("c1", "c2"))
         published: list[ClusterView] = []
@@ -131,7 +131,7 @@ async def test_the_grace_period_ends_even_if_a_validator_hangs() -> None:
 
 
 async def test_a_valid_empty_list_applies_immediately() -> None:
-    """4.4: an empty list makes the owner unknown without a grace period."""
+    """An empty list makes the owner unknown without a grace period."""
     async with validators(2) as (first, second):
         first.response = second.response = http_response(list_text("c1", "c2"))
         async with running_follower(validators=[first.url, second.url]) as follower:
@@ -141,7 +141,7 @@ async def test_a_valid_empty_list_applies_immediately() -> None:
 
 
 async def test_a_list_expires_when_gateways_poll_each_other() -> None:
-    """4.4: a list keeps the age that its source reports and expires after the grace period."""
+    """A list keeps the age that its source reports and expires after the grace period."""
     async with validator() as server:
         server.response = http_response(list_text("c1", "c2"), 200, "Age: 29")
         async with running_follower(validators=[server.url]) as follower:
@@ -152,7 +152,7 @@ async def test_a_list_expires_when_gateways_poll_each_other() -> None:
 
 
 async def test_a_refresh_can_be_requested() -> None:
-    """4.8: a 421 from a peer triggers a refresh of the list, and repeated triggers are safe."""
+    """A 421 from a peer triggers a refresh of the list, and repeated triggers are safe."""
     async with validator() as server:
         server.response = http_response(list_text("c1", "c2"))
         async with running_follower(poll_interval=25.0, validators=[server.url]) as follower:
@@ -165,7 +165,7 @@ async def test_a_refresh_can_be_requested() -> None:
 
 
 async def test_a_reload_changes_the_list_source(tmp_path: Path) -> None:
-    """11.1: the current list stays active until the new source has delivered one."""
+    """The current list stays active until the new source has delivered one."""
     path = tmp_path / "clusters.json"
     async with validator() as server:
         server.response = http_response(list_text("c1", "c2"))
@@ -182,7 +182,7 @@ async def test_a_reload_changes_the_list_source(tmp_path: Path) -> None:
 
 
 async def test_startup_does_not_wait_forever_for_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
-    """11.2: the gateway serves without a directory and reports that it is missing."""
+    """The gateway serves without a directory and reports that it is missing."""
     monkeypatch.setattr(directory, "START_SECONDS", 0.05)
     async with validator() as server:
         server.response = None
@@ -192,7 +192,7 @@ async def test_startup_does_not_wait_forever_for_a_list(monkeypatch: pytest.Monk
 
 
 async def test_a_failing_callback_does_not_stop_polling() -> None:
-    """4.4: a discovery error never takes an app down, even if it is an internal error."""
+    """A discovery error never takes an app down, even if it is an internal error."""
     calls: list[ClusterView] = []
 
     def receive(view: ClusterView) -> None:

@@ -27,7 +27,7 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]
 
 @pytest.mark.parametrize("count", ["1", "2", "4", "7"])
 def test_owners_offline(capsys: pytest.CaptureFixture[str], count: str) -> None:
-    """4.1: `smartgw apps owner APP --clusters a,b,c` matches the test vectors without a gateway."""
+    """`smartgw apps owner APP --clusters a,b,c` matches the test vectors without a gateway."""
     ids = CASES["clusters"][count]
     apps = [vector["app_id"] for vector in CASES["vectors"]]
     code, out, _ = run(capsys, *apps, "--clusters", ",".join(reversed(ids)), "--json")
@@ -41,7 +41,7 @@ def test_owners_offline(capsys: pytest.CaptureFixture[str], count: str) -> None:
 
 
 def test_the_default_output_is_a_table(capsys: pytest.CaptureFixture[str]) -> None:
-    """12.4: the output is human-readable, with control characters escaped."""
+    """The output is human-readable, with control characters escaped."""
     code, out, _ = run(capsys, "shop", "bl\x1b[2Jog", "--clusters", "c1, c2 ,c3")
     assert code == 0
     assert out.splitlines() == [
@@ -54,7 +54,7 @@ def test_the_default_output_is_a_table(capsys: pytest.CaptureFixture[str]) -> No
 
 
 def test_a_forecast_offline(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    """4.1: the command shows the fraction of all apps, and the known apps, that would move."""
+    """The command shows the fraction of all apps, and the known apps, that would move."""
     (tmp_path / "apps.txt").write_bytes("blog\r\n\nünïcode-app\na\n".encode())
     file = str(tmp_path / "apps.txt")
     words = ["--forecast", "shop", "--apps-file", file, "--clusters", "c1,c2,c3", "--add", "c4"]
@@ -88,7 +88,7 @@ def test_a_forecast_offline(capsys: pytest.CaptureFixture[str], tmp_path: Path) 
 def test_usage_errors_exit_with_code_2(
     capsys: pytest.CaptureFixture[str], words: tuple[str, ...]
 ) -> None:
-    """12.4: a usage error comes with an explanation."""
+    """A usage error comes with an explanation."""
     code, out, err = run(capsys, *words)
     assert (code, out) == (2, "")
     assert "smartgw apps owner: error: " in err
@@ -106,7 +106,7 @@ def test_usage_errors_exit_with_code_2(
 def test_rejected_requests_exit_with_code_1(
     capsys: pytest.CaptureFixture[str], words: tuple[str, ...], expected_error: str
 ) -> None:
-    """12.4: a well-formed but impossible request is a failure, not a usage error."""
+    """A well-formed but impossible request is a failure, not a usage error."""
     code, out, err = run(capsys, "--forecast", "--clusters", "a,b", *words)
     assert (code, out) == (1, "")
     assert expected_error in err
@@ -163,7 +163,7 @@ def gateway(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[StubGat
 def test_the_gateways_list_of_clusters_is_used(
     capsys: pytest.CaptureFixture[str], gateway: StubGateway
 ) -> None:
-    """12.4, 4.1: an unresponsive gateway is reported, and the exit code is 1."""
+    """An unresponsive gateway is reported, and the exit code is 1."""
     gateway.clusters("grace", c1="active", c2="gone", c3="draining")
     code, out, err = run(capsys, "shop")
     assert out.startswith("2 clusters: c1, c3 · epoch ")
@@ -177,7 +177,7 @@ def test_the_gateways_list_of_clusters_is_used(
 def test_a_forecast_of_the_apps_that_a_gateway_knows(
     capsys: pytest.CaptureFixture[str], gateway: StubGateway
 ) -> None:
-    """4.1: known apps come from the gateway. Without permission, only the fraction is shown."""
+    """Known apps come from the gateway. Without permission, only the fraction is shown."""
     gateway.clusters("fresh", c1="active", c2="active", c3="active")
     gateway.apps("shop", "a")
     words = ("--forecast", "--add", "c4", "--endpoint", gateway.address)
@@ -194,7 +194,7 @@ def test_a_forecast_of_the_apps_that_a_gateway_knows(
 def test_an_unknown_app_is_flagged(
     capsys: pytest.CaptureFixture[str], gateway: StubGateway
 ) -> None:
-    """12.4: every ID has an owner, so a mistyped ID gets a note next to the result."""
+    """Every ID has an owner, so a mistyped ID gets a note next to the result."""
     gateway.clusters("fresh", c1="active")
     gateway.apps("shop", "blog")
     code, out, err = run(capsys, "shpo", "shop", "zebra", "--endpoint", gateway.address)
@@ -205,7 +205,7 @@ def test_an_unknown_app_is_flagged(
 def test_a_missing_cluster_list_is_reported(
     capsys: pytest.CaptureFixture[str], gateway: StubGateway
 ) -> None:
-    """4.4: an unknown owner is not guessed. The command exits with code 1 and suggests a fix."""
+    """An unknown owner is not guessed. The command exits with code 1 and suggests a fix."""
     error = {"error": {"message": "no cluster list is available"}}
     gateway.answers["/api/v3/discovery/clusters"] = (503, error)
     code, _, err = run(capsys, "shop")

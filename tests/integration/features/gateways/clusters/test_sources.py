@@ -36,7 +36,7 @@ async def failure(source: Source) -> Failure:
 
 
 async def test_a_file_is_read_when_it_changes(tmp_path: Path) -> None:
-    """4.3: the list comes from a file, which is read again when it changes."""
+    """The list comes from a file, which is read again when it changes."""
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text("a", "b"))
     source = ListFile(path)
@@ -48,7 +48,7 @@ async def test_a_file_is_read_when_it_changes(tmp_path: Path) -> None:
 
 
 async def test_a_partially_written_file_is_not_rejected(tmp_path: Path) -> None:
-    """4.3: an invalid file is rejected only after it stops changing, and only once."""
+    """An invalid file is rejected only after it stops changing, and only once."""
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text("a", "b"))
     source = ListFile(path)
@@ -65,7 +65,7 @@ async def test_a_partially_written_file_is_not_rejected(tmp_path: Path) -> None:
 
 
 async def test_two_writes_within_one_tick_are_both_seen(tmp_path: Path) -> None:
-    """4.3: the next poll detects a change that leaves the mtime and size unchanged."""
+    """The next poll detects a change that leaves the mtime and size unchanged."""
     path = tmp_path / "clusters.json"
     path.write_bytes(list_text("a", "b"))
     stamp = path.stat()
@@ -77,7 +77,7 @@ async def test_two_writes_within_one_tick_are_both_seen(tmp_path: Path) -> None:
 
 
 async def test_a_missing_or_invalid_file_is_reported(tmp_path: Path) -> None:
-    """4.3: malformed and oversized lists are rejected, and misspelled fields are detected."""
+    """Malformed and oversized lists are rejected, and misspelled fields are detected."""
     path = tmp_path / "clusters.json"
     source = ListFile(path)
     assert await failure(source) == Failure(
@@ -97,7 +97,7 @@ async def test_a_missing_or_invalid_file_is_reported(tmp_path: Path) -> None:
 
 
 async def test_a_validator_returns_its_list_and_age() -> None:
-    """4.3: validators are polled over HTTP: `GET /api/v3/discovery/clusters`."""
+    """Validators are polled over HTTP: `GET /api/v3/discovery/clusters`."""
     async with validator() as server:
         server.response = http_response(list_text("a", "b"), 200, "Age: 7")
         source = Validator(server.url)
@@ -136,7 +136,7 @@ async def test_a_validator_returns_its_list_and_age() -> None:
 async def test_an_invalid_response_fails_with_a_reason(
     response: bytes | list[bytes], reason: StrEnum
 ) -> None:
-    """4.3: malformed, duplicate, oversized or non-ASCII lists are refused as a whole."""
+    """Malformed, duplicate, oversized or non-ASCII lists are refused as a whole."""
     async with validator() as server:
         server.response = response
         error = await failure(Validator(server.url))
@@ -147,7 +147,7 @@ async def test_an_invalid_response_fails_with_a_reason(
 
 
 async def test_redirects_are_not_followed() -> None:
-    """4.3: the list comes only from the configured validator."""
+    """The list comes only from the configured validator."""
     async with validator() as server, validator() as other:
         other.response = http_response(list_text("evil"))
         server.response = http_response(b"", 302, f"Location: {other.url}/")
@@ -156,7 +156,7 @@ async def test_redirects_are_not_followed() -> None:
 
 
 async def test_a_slow_validator_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """4.3: a validator that hangs or trickles bytes blocks nothing."""
+    """A validator that hangs or trickles bytes blocks nothing."""
     monkeypatch.setattr(directory, "TIMEOUT", 0.3)
     async with validator() as server:
         server.response = None
@@ -169,7 +169,7 @@ async def test_a_slow_validator_times_out(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 async def test_proxy_variables_and_cookies_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    """11.5: only the settings determine where lists come from, and no cookies are stored."""
+    """Only the settings determine where lists come from, and no cookies are stored."""
     async with validator() as server, validator() as proxy:
         monkeypatch.setenv("HTTP_PROXY", proxy.url)
         monkeypatch.setenv("http_proxy", proxy.url)
@@ -182,7 +182,7 @@ async def test_proxy_variables_and_cookies_are_ignored(monkeypatch: pytest.Monke
 
 
 async def test_an_unparsable_age_counts_as_expired() -> None:
-    """4.4: a list of unknown age is not used."""
+    """A list of unknown age is not used."""
     async with validator() as server:
         server.response = http_response(list_text("a"), 200, "Age: soon")
         result = await Validator(server.url).read()
@@ -191,7 +191,7 @@ async def test_an_unparsable_age_counts_as_expired() -> None:
 
 
 async def test_reading_can_be_cancelled() -> None:
-    """11.1: shutdown does not wait for a validator."""
+    """Shutdown does not wait for a validator."""
     async with validator() as server:
         server.response = None
         task = asyncio.create_task(Validator(server.url).read())

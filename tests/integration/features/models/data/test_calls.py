@@ -1,4 +1,4 @@
-"""14.10 to 14.17: tests for what LLM calls reserve and for the usage that responses report."""
+"""Tests for what LLM calls reserve and for the usage that responses report."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def measure_prompt(value: Any) -> tuple[int, int, int]:
 def test_a_prompt_is_measured_in_parts(
     body: dict[str, Any], step: int, ascii_only: bool, pretty: bool
 ) -> None:
-    """14.13: the prompt size does not depend on how the body is formatted or chunked."""
+    """The prompt size does not depend on how the body is formatted or chunked."""
     data = json.dumps(body, ensure_ascii=ascii_only, indent=1 if pretty else None).encode()
     reader = BodyReader()
     for start in range(0, len(data), step):
@@ -74,7 +74,7 @@ def test_a_prompt_is_measured_in_parts(
 
 @given(st.dictionaries(TEXT, VALUES, max_size=3), st.data())
 def test_only_strict_json_is_accepted(body: dict[str, Any], data: st.DataObject) -> None:
-    """14.15: a body is rejected exactly when a strict parser rejects it."""
+    """A body is rejected exactly when a strict parser rejects it."""
     text = bytearray(json.dumps(body).encode())
     for _ in range(data.draw(st.integers(1, 2))):
         position = data.draw(st.integers(0, len(text) - 1))
@@ -99,7 +99,7 @@ def test_only_strict_json_is_accepted(body: dict[str, Any], data: st.DataObject)
 
 
 def test_rewriting_a_body_preserves_everything_else() -> None:
-    """14.14: fields are changed in place, new ones are appended, and other bytes are unchanged."""
+    """Fields are changed in place, new ones are appended, and other bytes are unchanged."""
     body = HeldBody()
     for part in (b' {"model":"a" , "n"', b':1.50, "max_tokens" : nu', b'll,"x":{}}\n'):
         body.feed(part)
@@ -110,7 +110,7 @@ def test_rewriting_a_body_preserves_everything_else() -> None:
 
 
 def test_small_chunks_are_coalesced() -> None:
-    """14.12: a body sent byte by byte needs no more memory or time than any other."""
+    """A body sent byte by byte needs no more memory or time than any other."""
     body, data = HeldBody(), json.dumps({"a": "x" * 20_000}).encode()
     for octet in data:
         body.feed(bytes((octet,)))
@@ -121,7 +121,7 @@ def test_small_chunks_are_coalesced() -> None:
 @pytest.mark.parametrize("usage_position", ["first", "middle", "last"])
 @pytest.mark.parametrize("kind", ["numbers", "one string"])
 def test_usage_is_read_in_little_memory(usage_position: str, kind: str) -> None:
-    """14.17: at most 64 KiB is buffered, whatever the response size and the position of usage."""
+    """At most 64 KiB is buffered, whatever the response size and the position of usage."""
     usage, part = b'"usage": {"prompt_tokens": 8, "total_tokens": 8}', b"0.12345678, " * 5_000
     if kind == "one string":
         part = b"Zm9vYmFy" * 8_000
@@ -150,7 +150,7 @@ def test_usage_is_read_in_little_memory(usage_position: str, kind: str) -> None:
 
 
 def test_events_are_forwarded_immediately() -> None:
-    """14.14: all events except the usage event are forwarded at once, with any line ending."""
+    """All events except the usage event are forwarded at once, with any line ending."""
     for end in (b"\n", b"\r\n", b"\r"):
         reader = UsageReader(CHAT, streamed=True, hides=True)
         event = b'data: {"choices": [{"delta": {}}]}' + 2 * end
@@ -164,7 +164,7 @@ def test_events_are_forwarded_immediately() -> None:
 
 
 def test_a_long_event_is_not_buffered() -> None:
-    """14.17: an event that exceeds the buffer limit is forwarded, including its usage."""
+    """An event that exceeds the buffer limit is forwarded, including its usage."""
     reader = UsageReader(FORMATS[b"/v1/responses"], streamed=True, hides=True)
     usage = b'"usage": {"input_tokens": 3, "output_tokens": 4}'
     parts = [b'data: {"type": "response.completed", "response": {"output": "', *[b"x" * 9_999] * 9]
@@ -175,7 +175,7 @@ def test_a_long_event_is_not_buffered() -> None:
 
 @given(st.data())
 def test_stream_parsing_does_not_depend_on_chunking(data: st.DataObject) -> None:
-    """14.17: only usage events are removed, with any line endings or a byte order mark."""
+    """Only usage events are removed, with any line endings or a byte order mark."""
     usage = b'data: {"choices": [], "usage": {"prompt_tokens": %d, "completion_tokens": 1}}'
     plain = (b'data: {"choices": [{}], "usage": null}', b": ping", b'data: {"choices": []}')
     ends = st.sampled_from((b"\n\n", b"\r\n\r\n", b"\r\r", b"\n\r\n", b"\r\n\n"))
@@ -196,7 +196,7 @@ def test_stream_parsing_does_not_depend_on_chunking(data: st.DataObject) -> None
 
 
 def test_field_names_count_toward_the_memory_limit() -> None:
-    """14.12: field names count toward the memory limit, since they can outweigh the body."""
+    """Field names count toward the memory limit, since they can outweigh the body."""
     body, data = HeldBody(), json.dumps(dict.fromkeys(range(2_000), 0)).encode()
     tracemalloc.start()
     try:
@@ -209,7 +209,7 @@ def test_field_names_count_toward_the_memory_limit() -> None:
 
 @given(st.integers(1, 120))
 def test_ollama_usage_does_not_depend_on_chunks(step: int) -> None:
-    """14.16: usage comes from the last line, which generated text cannot imitate."""
+    """Usage comes from the last line, which generated text cannot imitate."""
     last = {"done": True, "prompt_eval_count": 7, "eval_count": 3}
     first = {"message": {**last, "error": "x"}, "done": False}
     data = f"{json.dumps(first)}\n{json.dumps(last)}\n".encode()

@@ -1,4 +1,4 @@
-"""4.17: which gateways a move waits for."""
+"""Which gateways a move waits for."""
 
 from typing import Any
 

@@ -27,7 +27,7 @@ def test_only_the_code_of_a_failure_is_shown(reason: str, fix: str) -> None:
 
 
 def test_a_wildcard_without_delegation_is_told_which_record_to_add() -> None:
-    """7.2: the domain already has another CNAME record, which routes its traffic."""
+    """The domain already has another CNAME record, which routes its traffic."""
     name = "*.example.com"
     inventory = Mock(obstacles={name: Obstacle.NO_CHALLENGE})
     inventory.get.return_value.record = CertificateRecord((name,))

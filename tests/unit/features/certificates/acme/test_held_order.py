@@ -1,4 +1,4 @@
-"""9.3: the holder of an order persists every step, even with concurrent writes."""
+"""The holder of an order persists every step, even with concurrent writes."""
 
 import asyncio
 import contextlib
@@ -42,7 +42,7 @@ ISSUED = CertificateRecord(("shop.example",), chain="chain")
 
 
 async def test_heartbeat_does_not_overwrite_a_step() -> None:
-    """9.3: the challenge response survives a concurrent heartbeat."""
+    """The challenge response survives a concurrent heartbeat."""
     bucket = SlowBucket()
     order = OrderLease(cast(RecordBucket, bucket), STARTED, 0)
     step = asyncio.create_task(order.write(VALIDATING))
@@ -55,7 +55,7 @@ async def test_heartbeat_does_not_overwrite_a_step() -> None:
 
 
 async def test_certificate_survives_the_last_heartbeat() -> None:
-    """9.3: the certificate is written after the in-flight write."""
+    """The certificate is written after the in-flight write."""
     bucket = SlowBucket()
     order = OrderLease(cast(RecordBucket, bucket), STARTED, 0)
     keepalive = asyncio.create_task(order.keep_alive(0.0))
@@ -69,7 +69,7 @@ async def test_certificate_survives_the_last_heartbeat() -> None:
 
 
 async def test_a_lost_answer_does_not_end_an_order() -> None:
-    """9.3: a lost response does not end an order, which would delay the certificate."""
+    """A lost response does not end an order, which would delay the certificate."""
     bucket = SlowBucket(lost=1)
     bucket.answer.set()
     order = OrderLease(cast(RecordBucket, bucket), STARTED, 0)

@@ -1,4 +1,4 @@
-"""When a certificate is due again after a failure, an upload or a renewal request (9.2, 9.3)."""
+"""When a certificate is due again after a failure, an upload or a renewal request."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Tests lazy loading of operator-provided certificate files (contract 9.7)."""
+"""Tests lazy loading of operator-provided certificate files."""
 
 import contextlib
 import shutil
@@ -37,7 +37,7 @@ def _shown(certificates: ServerCertificates, name: str, *, single_record: bool) 
 
 
 def test_invalid_certificate_is_reported_and_skipped(tmp_path: Path) -> None:
-    """9.7, 9.8: only names are read at startup, so errors appear on first use."""
+    """Only names are read at startup, so errors appear on first use."""
     wildcard, exact = write_certificate(tmp_path), write_certificate(tmp_path, "own", [NAME])
     shutil.copy(wildcard["key"], exact["key"])
     paths = [(Path(pair["certificate"]), Path(pair["key"])) for pair in (wildcard, exact)]
@@ -53,7 +53,7 @@ def test_invalid_certificate_is_reported_and_skipped(tmp_path: Path) -> None:
 
 
 def test_certificates_are_validated_while_idle(tmp_path: Path) -> None:
-    """9.7: errors are reported before they affect a client."""
+    """Errors are reported before they affect a client."""
     files = write_certificate(tmp_path)
     Path(files["key"]).write_text("none")
     watched = WatchedCertificates([(Path(files["certificate"]), Path(files["key"]))])

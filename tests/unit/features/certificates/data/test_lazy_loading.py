@@ -1,4 +1,4 @@
-"""Tests certificates that stay on disk until a client needs them (contract 9.8, 9.9)."""
+"""Tests certificates that stay on disk until a client needs them."""
 
 import ssl
 import time
@@ -73,7 +73,7 @@ def _serve_records(tmp_path: Path) -> tuple[Https, ServerCertificates]:
 
 
 def test_only_requested_certificates_are_decrypted(tmp_path: Path) -> None:
-    """9.9: certificates are decrypted on demand to keep startup fast (caddyserver/caddy 3678)."""
+    """Certificates are decrypted on demand to keep startup fast (caddyserver/caddy 3678)."""
     stored = StoredCertificates(tmp_path / "records.db")
     for number in range(50):
         stored.put(f"n{number}.test")
@@ -88,7 +88,7 @@ def test_only_requested_certificates_are_decrypted(tmp_path: Path) -> None:
 def test_first_client_gets_the_latest_renewal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """9.4: the first client of an idle name gets the latest renewal (caddyserver/caddy 7589)."""
+    """The first client of an idle name gets the latest renewal (caddyserver/caddy 7589)."""
     monkeypatch.setattr(cache, "_LOOKUP_TTL_SECONDS", 0.0)
     stored = StoredCertificates(tmp_path / "records.db")
     certificates = CertificateCache(tmp_path / "records.db", stored.vault)

@@ -1,4 +1,4 @@
-"""When hostnames are probed (contract 16.18)."""
+"""When hostnames are probed."""
 
 from smartgw.features.certificates.probes.schedule import ProbeSchedule
 

@@ -1,4 +1,4 @@
-"""10.6, 10.7: the sign-in settings, ID tokens, grants and the limits on sessions."""
+"""The sign-in settings, ID tokens, grants and the limits on sessions."""
 
 from dataclasses import replace
 from typing import Any

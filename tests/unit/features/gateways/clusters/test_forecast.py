@@ -13,7 +13,7 @@ IDS = st.lists(st.sampled_from([f"c{n}" for n in range(9)]), min_size=1, unique=
 
 @given(IDS, IDS)
 def test_forecast_matches_a_count_of_many_apps(before: list[str], after: list[str]) -> None:
-    """4.1: forecast matches a count of many apps."""
+    """Forecast matches a count of many apps."""
     apps = [f"app-{number}" for number in range(2000)]
     moving = moves(apps, before, after)
     deviation = math.sqrt(0.25 / len(apps))
@@ -24,7 +24,7 @@ def test_forecast_matches_a_count_of_many_apps(before: list[str], after: list[st
 
 
 def test_changing_the_cluster_count_moves_most_apps() -> None:
-    """4.1: adding a fourth cluster moves three quarters of the apps."""
+    """Adding a fourth cluster moves three quarters of the apps."""
     assert share(["c1", "c2", "c3"], ["c1", "c2", "c3", "c4"]) == 0.75
     assert share(["c2", "c1"], ["c1", "c2"]) == 0
     assert share(["a"], ["b"]) == 1
@@ -32,7 +32,7 @@ def test_changing_the_cluster_count_moves_most_apps() -> None:
 
 
 def test_only_moved_apps_are_listed() -> None:
-    """4.1: the known apps that would move are listed in order."""
+    """The known apps that would move are listed in order."""
     clusters = ["c1", "c2", "c3"]
     assert moves(["shop", "blog", "a"], clusters, [*clusters, "c4"]) == [
         Move("shop", "c3", "c4"),

@@ -1,4 +1,4 @@
-"""What container labels may write to the shared state (contract 13.34, 13.35)."""
+"""What container labels may write to the shared state."""
 
 from dataclasses import replace
 

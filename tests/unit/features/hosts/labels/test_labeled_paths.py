@@ -1,4 +1,4 @@
-"""13.35: how path labels change the rules of an app."""
+"""How path labels change the rules of an app."""
 
 import json
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""13.31: how a gateway polls an agent and turns its inventory into hosts, without connections."""
+"""How a gateway polls an agent and turns its inventory into hosts, without connections."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Tests how a gateway admits tunnel hosts, without real connections (contract 13.5, 13.6)."""
+"""Tests how a gateway admits tunnel hosts, without real connections."""
 
 import asyncio
 import json
@@ -145,7 +145,7 @@ async def test_a_name_is_wrong_only_once_the_state_is_known(tmp_path: Path, chec
 
 
 async def test_a_check_in_needs_an_enrollment(tmp_path: Path) -> None:
-    """13.29: otherwise anybody who reaches the listener would get access to NATS."""
+    """Otherwise anybody who reaches the listener would get access to NATS."""
     gateway = Gateway(tmp_path)
     assert await gateway.open(check_in=True) is HandshakeReason.NOT_ENROLLED
     await gateway.tunnels.stop()
@@ -155,7 +155,7 @@ async def test_a_check_in_needs_an_enrollment(tmp_path: Path) -> None:
 async def test_an_apps_join_token_gives_no_access_to_nats(
     tmp_path: Path, token_id: str, allowed: bool
 ) -> None:
-    """16.16: on NATS, a tenant's host could announce any address for the gateways to dial."""
+    """On NATS, a tenant's host could announce any address for the gateways to dial."""
     gateway = Gateway(tmp_path)
     access = gateway.tunnels.access = Mock(gateway_urls=lambda _: ())
     access.issue_credentials = AsyncMock(return_value=None)
@@ -177,7 +177,7 @@ async def test_an_apps_join_token_gives_no_access_to_nats(
 
 
 async def test_failed_check_ins_are_rate_limited(tmp_path: Path) -> None:
-    """13.29, 13.12: check-ins and tunnels share one limit on guessing tokens."""
+    """Check-ins and tunnels share one limit on guessing tokens."""
     gateway = Gateway(tmp_path)
     for _ in range(10):
         assert await gateway.open(token="a.guess", check_in=True) is HandshakeReason.NOT_ENROLLED
@@ -187,7 +187,7 @@ async def test_failed_check_ins_are_rate_limited(tmp_path: Path) -> None:
 async def test_a_check_in_keeps_an_ephemeral_enrollment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.29: a host on NATS has no tunnel, but is not idle."""
+    """A host on NATS has no tunnel, but is not idle."""
     clock = Mock(monotonic=Mock(return_value=time.monotonic()), time=time.time)
     monkeypatch.setattr(service, "time", clock)
     gateway = Gateway(tmp_path)
@@ -207,7 +207,7 @@ async def test_a_check_in_keeps_an_ephemeral_enrollment(
 
 
 async def test_internal_error_gets_a_response(tmp_path: Path) -> None:
-    """13.3: an internal error gets a response, so the host can retry instead of waiting."""
+    """An internal error gets a response, so the host can retry instead of waiting."""
     gateway = with_enrolled_hosts(tmp_path)
     gateway.broken = True
     assert await gateway.open() is HandshakeReason.NOT_READY
@@ -218,7 +218,7 @@ async def test_internal_error_gets_a_response(tmp_path: Path) -> None:
 
 
 async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: Path) -> None:
-    """13.6: readiness waits for the previous host count, ignoring hosts lost to draining."""
+    """Readiness waits for the previous host count, ignoring hosts lost to draining."""
     before = with_enrolled_hosts(tmp_path)
     before.discovery.start(lambda: True)
     assert isinstance(await before.open(), AdmittedTunnel)
@@ -238,7 +238,7 @@ async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: P
 async def test_unconfirmed_client_learns_nothing_about_a_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.3, 13.5: an unconfirmed ID is always reported as not enrolled."""
+    """An unconfirmed ID is always reported as not enrolled."""
 
     async def answer(self: HostVerifier, claim: HostClaim) -> tuple[str, tuple[str, ...]] | None:
         return ("default", ("shop",)) if claim.key == identity_of(HOST).public_key else None
@@ -266,7 +266,7 @@ async def test_unconfirmed_client_learns_nothing_about_a_host(
 async def test_an_ephemeral_enrollment_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.5: an ephemeral enrollment expires after its last tunnel, freeing a token use."""
+    """An ephemeral enrollment expires after its last tunnel, freeing a token use."""
     monkeypatch.setattr(service, "EPHEMERAL_SECONDS", 0.0)
     monkeypatch.setattr(service, "REPORT_SECONDS", 0.0)
     monkeypatch.setattr(service, "POLL_INTERVAL", 0.01)
@@ -303,7 +303,7 @@ async def test_an_ephemeral_enrollment_ends(
 
 
 async def test_one_host_cannot_exhaust_descriptors(tmp_path: Path) -> None:
-    """13.12: tunnels are exempt from per-address limits, so hosts have their own."""
+    """Tunnels are exempt from per-address limits, so hosts have their own."""
     gateway = with_enrolled_hosts(tmp_path)
     answers = [await gateway.open(number=number) for number in range(66)]
     assert answers.count(HandshakeReason.OVERLOADED) == 2
@@ -313,7 +313,7 @@ async def test_one_host_cannot_exhaust_descriptors(tmp_path: Path) -> None:
 
 
 async def test_one_tenants_hosts_leave_connections_for_others(tmp_path: Path) -> None:
-    """13.12: tunnels count as upstream connections, whichever apps a tenant spreads them over."""
+    """Tunnels count as upstream connections, whichever apps a tenant spreads them over."""
     gateway = Gateway(tmp_path)
     tenants = {"a1": "acme", "a2": "acme", "a3": "acme", "b1": "other"}
     key = identity_of(HOST).public_key
@@ -338,7 +338,7 @@ async def test_one_tenants_hosts_leave_connections_for_others(tmp_path: Path) ->
 
 
 async def test_host_reconnects_are_rate_limited(tmp_path: Path) -> None:
-    """13.12: host reconnects are rate limited, because each one updates every routing table."""
+    """Host reconnects are rate limited, because each one updates every routing table."""
     gateway = with_enrolled_hosts(tmp_path, "neighbor")
     for number in range(120):
         assert isinstance(await gateway.open(number=number), AdmittedTunnel)
@@ -372,7 +372,7 @@ async def join(
 
 
 async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Path) -> None:
-    """13.5: write conflicts cause no rejections, and a host's second tunnel is not a second use."""
+    """Write conflicts cause no rejections, and a host's second tunnel is not a second use."""
     first = await with_token(tmp_path / "a", uses=100)
     second = Gateway(tmp_path / "b")
     second.store = first.store
@@ -392,7 +392,7 @@ async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Pa
 
 
 async def test_two_keys_cannot_join_with_one_host_id(tmp_path: Path) -> None:
-    """13.5: a token never rebinds an ID to another key, even within one batch."""
+    """A token never rebinds an ID to another key, even within one batch."""
     gateway = await with_token(tmp_path, uses=5)
     answers = await asyncio.gather(
         join(gateway, "other"), *(gateway.open(key, "join-1.secret") for key in "ab")
@@ -403,7 +403,7 @@ async def test_two_keys_cannot_join_with_one_host_id(tmp_path: Path) -> None:
 
 
 async def test_only_wrong_tokens_count_against_an_address(tmp_path: Path) -> None:
-    """13.12: an unavailable state store does not count against the host."""
+    """An unavailable state store does not count against the host."""
     gateway = await with_token(tmp_path, uses=1)
     gateway.store.unavailable = True
     for _ in range(70):
@@ -432,7 +432,7 @@ async def test_an_internal_app_has_no_url(tmp_path: Path) -> None:
 async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """13.4: offline hosts are a problem only during a key rotation, which may lock them out."""
+    """Offline hosts are a problem only during a key rotation, which may lock them out."""
     monkeypatch.setattr("smartgw.features.hosts.tunnels.service.START_SECONDS", 0.0)
     old, new = (identity_of(name).public_key for name in ("old", "new"))
     gateway = with_enrolled_hosts(tmp_path)
@@ -454,7 +454,7 @@ async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
 
 
 def test_a_token_of_another_cluster_gets_that_clusters_address(tmp_path: Path) -> None:
-    """13.5: the address and the pin come from the directory, and are never this gateway's."""
+    """The address and the pin come from the directory, and are never this gateway's."""
     keys = [identity_of(name).public_key.text for name in "abcde"]
     clusters = [
         {"id": "north", "gateways": ["https://north.test:8443"], "keys": keys[:1]},

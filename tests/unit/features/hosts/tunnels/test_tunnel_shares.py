@@ -1,4 +1,4 @@
-"""13.12: whose share of the connections a host's tunnels use."""
+"""Whose share of the connections a host's tunnels use."""
 
 from unittest.mock import Mock
 

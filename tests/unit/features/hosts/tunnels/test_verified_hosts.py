@@ -1,4 +1,4 @@
-"""Tests how long a platform verifier's approval remains valid (contract 13.5)."""
+"""Tests how long a platform verifier's approval remains valid."""
 
 from dataclasses import replace
 
@@ -24,7 +24,7 @@ def confirmed() -> VerifiedHosts:
 
 
 def test_approval_is_cached() -> None:
-    """13.5: an approval is cached for five minutes, or for an hour per key in an outage."""
+    """An approval is cached for five minutes, or for an hour per key in an outage."""
     hosts, other = confirmed(), replace(CLAIM, token="another")
     assert hosts.is_approved(CLAIM, FRESH_APPROVAL_SECONDS - 1)
     assert not hosts.is_approved(CLAIM, FRESH_APPROVAL_SECONDS)
@@ -36,7 +36,7 @@ def test_approval_is_cached() -> None:
 
 
 def test_connected_host_is_reverified() -> None:
-    """13.5: hosts are rechecked every five minutes, or sooner after no reply."""
+    """Hosts are rechecked every five minutes, or sooner after no reply."""
     hosts, connected = confirmed(), {"pod-1"}
     assert hosts.due(connected, FRESH_APPROVAL_SECONDS - 1) == []
     assert hosts.due(connected, FRESH_APPROVAL_SECONDS) == [CLAIM]
@@ -50,7 +50,7 @@ def test_connected_host_is_reverified() -> None:
 
 
 def test_disconnected_host_is_forgotten() -> None:
-    """13.5: the entry is removed once its one-hour approval has expired."""
+    """The entry is removed once its one-hour approval has expired."""
     hosts = confirmed()
     assert hosts.due((), STALE_APPROVAL_SECONDS - 1) == []
     assert len(hosts) == 1

@@ -1,4 +1,4 @@
-"""13.15, 14.13 to 14.15: a call that works directly also works through the gateway."""
+"""A call that works directly also works through the gateway."""
 
 from __future__ import annotations
 

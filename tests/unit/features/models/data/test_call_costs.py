@@ -1,4 +1,4 @@
-"""14.10 to 14.16: a client cannot make a call cost less than what it is served."""
+"""A client cannot make a call cost less than what it is served."""
 
 from __future__ import annotations
 
@@ -222,7 +222,7 @@ def test_an_answer_without_valid_usage_costs_its_output(usage: object) -> None:
 
 
 def test_several_unstreamed_completions_from_llama_cpp_are_estimated() -> None:
-    """14.17: llama.cpp reports the usage of only the first completion."""
+    """llama.cpp reports the usage of only the first completion."""
     response = {"choices": [], "usage": {"prompt_tokens": 5, "completion_tokens": 20}}
     from_llama_cpp = json.dumps({**response, "timings": {}}).encode()
     assert charged(CHAT, from_llama_cpp, complete=True) == 5 + 20
@@ -249,7 +249,7 @@ def usage_events(*prompt_tokens: int, **fields: object) -> bytes:
 def test_streamed_completions_from_llama_cpp_are_added_up(
     reports: tuple[int, ...], prompts: int, expected: int, step: int
 ) -> None:
-    """14.17: each prompt counts once, even if the server ignored a request for more completions."""
+    """Each prompt counts once, even if the server ignored a request for more completions."""
     call: dict[str, Any] = {"complete": True, "prompts": prompts, "answers": 64}
     end = events({"timings": {}}) + b"data: [DONE]\n\n"
     assert charged(CHAT, usage_events(*reports, timings={}) + end, step, **call) == expected
@@ -258,7 +258,7 @@ def test_streamed_completions_from_llama_cpp_are_added_up(
 
 
 def test_a_batch_that_llama_cpp_abandons_costs_the_reservation() -> None:
-    """14.17: otherwise, adding one oversized prompt would make all the others free."""
+    """Otherwise, adding one oversized prompt would make all the others free."""
     error = {"error": {"code": 400, "type": "exceed_context_size_error"}}
     response = json.dumps(error).encode()
     assert charged(CHAT, response, status=400, complete=True) == 1

@@ -1,4 +1,4 @@
-"""Prices, model names, timing, metrics and CSV of model calls (contract 14.22)."""
+"""Prices, model names, timing, metrics and CSV of model calls."""
 
 import csv
 import pickle

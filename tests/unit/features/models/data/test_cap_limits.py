@@ -1,4 +1,4 @@
-"""14.14: the gateway's cap fits the limits that a model server has reported."""
+"""The gateway's cap fits the limits that a model server has reported."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cooldowns of model servers (contract 13.28)."""
+"""Cooldowns of model servers."""
 
 import pytest
 

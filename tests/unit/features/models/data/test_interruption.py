@@ -1,4 +1,4 @@
-"""The cost of streams that are interrupted or fail (contract 14.16)."""
+"""The cost of streams that are interrupted or fail."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Which model calls may be sent to a second server (contract 13.20)."""
+"""Which model calls may be sent to a second server."""
 
 import pytest
 

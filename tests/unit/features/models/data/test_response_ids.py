@@ -1,4 +1,4 @@
-"""Signed response ids, and how they are replaced in bodies (contract 13.24, 13.26)."""
+"""Signed response ids, and how they are replaced in bodies."""
 
 import json
 from dataclasses import replace

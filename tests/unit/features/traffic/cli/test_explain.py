@@ -1,4 +1,4 @@
-"""10.4, 12.4: input handling and typo suggestions in `smartgw explain`."""
+"""Input handling and typo suggestions in `smartgw explain`."""
 
 import pytest
 
@@ -34,7 +34,7 @@ NAMES = ("shop.smart-app.example", "blog.smart-app.example", "www.shoes.example"
     ],
 )
 def test_pasted_url_is_parsed(pasted: str, host: str, path: str) -> None:
-    """10.4: A URL is interpreted as a browser would send it, without its password."""
+    """A URL is interpreted as a browser would send it, without its password."""
     assert split_url(pasted) == (host, path)
 
 
@@ -42,7 +42,7 @@ def test_pasted_url_is_parsed(pasted: str, host: str, path: str) -> None:
     "pasted", ["ftp://shop.example/", "file:///etc", "https://\u0300a.example/"]
 )
 def test_unsupported_url_is_rejected(pasted: str) -> None:
-    """10.4: unsupported URL is rejected."""
+    """Unsupported URL is rejected."""
     with pytest.raises(CommandError):
         split_url(pasted)
 
@@ -61,12 +61,12 @@ def test_unsupported_url_is_rejected(pasted: str) -> None:
     ],
 )
 def test_the_nearest_hostname(typed: str, expected: str | None) -> None:
-    """12.4: A mistyped hostname suggests the closest match."""
+    """A mistyped hostname suggests the closest match."""
     assert nearest_hostname(typed, NAMES) == expected
 
 
 def test_answering_cluster_comes_first() -> None:
-    """10.4: The first line shows the result from the cluster that answers."""
+    """The first line shows the result from the cluster that answers."""
     attempts = [{"cluster": "west", "role": "owner"}, {"cluster": "east", "role": "local"}]
     forwarded = {"outcome": "forwarded", "reason": None, "attempts": attempts}
     east, north = ({"cluster": cluster, **forwarded} for cluster in ("east", "north"))
@@ -78,7 +78,7 @@ def test_answering_cluster_comes_first() -> None:
 
 
 def test_no_cluster_has_a_host() -> None:
-    """10.4: If every cluster would forward the request, the client gets 503."""
+    """If every cluster would forward the request, the client gets 503."""
     west, east = (
         {
             "cluster": cluster_id,
