@@ -1,4 +1,4 @@
-"""Scenario targets on a real node: our controller, and Traefik as a check on the scenarios."""
+"""Runs scenarios against our controller on a real node."""
 
 from __future__ import annotations
 
@@ -11,13 +11,11 @@ import h2
 from smartgw.kubernetes.model import CONTROLLER_NAME
 from tests.support.gateway import wait_until
 from tests.support.kubernetes import echo
-from tests.support.kubernetes.api import Api
-from tests.support.kubernetes.node import BUSYBOX_IMAGE, NODE_ADDRESS, NODE_NAME, TIMEOUT
+from tests.support.kubernetes.node import BUSYBOX_IMAGE, NODE_NAME, TIMEOUT
 from tests.support.kubernetes.runner import Target
 from tests.support.kubernetes.scenarios import (
     BACKENDS,
     ECHO_PORT,
-    HOME,
     Object,
     Reference,
     base_gateways,
@@ -61,15 +59,19 @@ def _echo_pod(backend: str) -> Object:
     return pod
 
 
-class _NodeTarget(Target):
-    """Creates the objects that always exist, and a pod for each of their Services."""
+class ControllerTarget(Target):
+    """Our controller, gateway and agent, with a pod for each Service that always exists."""
 
-    def __init__(self, api: Api) -> None:
-        self.api = api
+    controller_name = CONTROLLER_NAME
+
+    def __init__(self, stack: Stack) -> None:
+        self.stack = stack
+        self.api = stack.api
         self.create([*base_objects(), *base_gateways()])
-        self.start_pods(*map(_echo_pod, BACKENDS))
+        self._start_pods(*map(_echo_pod, BACKENDS))
+        self.wait_ready()
 
-    def start_pods(self, *pods: Object) -> None:
+    def _start_pods(self, *pods: Object) -> None:
         for pod in pods:
             # The API server rejects pods until the namespace has its default service account.
             account = Reference("ServiceAccount", pod["metadata"]["namespace"], "default")
@@ -103,17 +105,6 @@ class _NodeTarget(Target):
             "targetRef": {"kind": "Pod", "namespace": namespace, "name": name, "uid": uid},
         }
 
-
-class ControllerTarget(_NodeTarget):
-    """Our controller, gateway and agent."""
-
-    controller_name = CONTROLLER_NAME
-
-    def __init__(self, stack: Stack) -> None:
-        super().__init__(stack.api)
-        self.stack = stack
-        self.wait_ready()
-
     def gateway_address(self, gateway: Object, port: int) -> tuple[str, int]:
         """Follow the address in the status to its Service and target port, as kube-proxy would."""
         address = gateway["status"]["addresses"][0]["value"]
@@ -123,35 +114,3 @@ class ControllerTarget(_NodeTarget):
 
     def ingress_address(self, *, tls: bool) -> tuple[str, int]:
         return "127.0.0.1", self.stack.https_port if tls else self.stack.gateway.port
-
-
-class TraefikTarget(_NodeTarget):
-    """Traefik in a pod. All its Gateways share the pod's ports."""
-
-    controller_name = "traefik.io/gateway-controller"
-
-    def __init__(self, api: Api, binary: Path) -> None:
-        super().__init__(api)
-        binding = {
-            "kind": "ClusterRoleBinding",
-            "metadata": {"name": "traefik"},
-            "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
-            "subjects": [{"kind": "ServiceAccount", "namespace": HOME, "name": "default"}],
-        }
-        api.apply(binding)
-        command = [
-            str(binary),
-            *(f"--entrypoints.port{port}.address=:{port}" for port in (80, 443, 8080, 8090)),
-            f"--providers.kubernetesgateway.statusaddress.ip={NODE_ADDRESS}",
-            "--providers.providersthrottleduration=50ms",
-            "--global.checknewversion=false",
-        ]
-        self.start_pods(_pod(HOME, "traefik", command, [binary]))
-        self.wait_ready()
-        self._address = self.endpoint_of("traefik")["addresses"][0]
-
-    def gateway_address(self, gateway: Object, port: int) -> tuple[str, int]:
-        return self._address, port
-
-    def ingress_address(self, *, tls: bool) -> tuple[str, int]:
-        raise NotImplementedError("only Gateway API scenarios run against Traefik")

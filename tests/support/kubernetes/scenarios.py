@@ -2,10 +2,9 @@
 
 A scenario is a TOML file with these fields:
 
-    restates         the name of the Gateway API conformance test that it restates, if any
-    level            "core", "extended", "ingress", or "guards" for routes beyond the specification
-    traefik_differs  why Traefik does not pass it
-    [[steps]]        each with any of the following lists, which run in this order
+    restates   the name of the Gateway API conformance test that it restates, if any
+    level      "core", "extended", "ingress", or "guards" for routes beyond the specification
+    [[steps]]  each with any of the following lists, which run in this order
 
     apply     objects to create
     update    objects to replace. Their generation must increase, if they have one.
@@ -199,7 +198,6 @@ class Scenario:
     level: str
     steps: Sequence[Step]
     restates: str = ""
-    traefik_differs: str = ""
 
 
 def read_scenario(path: Path) -> Scenario:
