@@ -1,4 +1,7 @@
-"""An app's status agrees with what clients see, at the gateways of every cluster."""
+"""An app's status agrees with what clients see, at the gateways of every cluster.
+
+These tests cover how the facts reach a gateway. tests/unit/features/status has the decisions.
+"""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -55,45 +58,17 @@ def test_writes_need_a_host_in_the_owner_cluster(federation: Federation) -> None
     expect(federation, app, "live")
 
 
-def test_an_app_without_hosts_can_answer_from_its_rules(federation: Federation) -> None:
-    app = federation.app("c2")
-    change(federation, rules={app: {"plugins": [{"redirect": {"to": "https://example.com/"}}]}})
-    expect(federation, app, "live")
-    change(federation, rules={app: {"plugins": [{"respond": {}}]}})
-    expect(federation, app, "down", "fixed_error")
-    change(federation, apps={app: {"state": "retired"}})
-    expect(federation, app, "down", "app_retired")
-
-
 @pytest.mark.slow
-def test_a_route_follows_the_app_behind_it(federation: Federation) -> None:
+def test_the_status_follows_changes_to_the_app_behind_a_route(federation: Federation) -> None:
     front = federation.app("c1")
     host = federation.host("c2", federation.app("c2"))
-    rules: Any = {"upstreams": {"b": {"app": host.app}}, "routes": [{"name": "all", "to": "b"}]}
+    rules = {"upstreams": {"b": {"app": host.app}}, "routes": [{"name": "all", "to": "b"}]}
     change(federation, rules={front: rules})
     expect(federation, front, "live")
     call(federation.gateways["c2"], "POST", "drain", {"host": host.host_id})
     expect(federation, front, "down", "hosts_drained")
-    call(federation.gateways["c2"], "POST", "drain", {"host": host.host_id, "undo": True})
-    expect(federation, front, "live")
-    rules["routes"].append({"name": "admin", "match": [{"path": "/admin"}], "to": "hosts"})
-    change(federation, rules={front: rules})
-    assert expect(federation, front, "degraded", "no_hosts").startswith('Route "admin"')
     change(federation, apps={host.app: {"state": "suspended"}})
     expect(federation, front, "down", "app_suspended")
-
-
-@pytest.mark.slow
-def test_a_subset_needs_a_matching_host(federation: Federation) -> None:
-    app = federation.host("c2", federation.app("c2"), version="1").app
-    rules = {
-        "upstreams": {"v2": {"hosts": {"version": "2"}}},
-        "routes": [{"name": "all", "to": "v2"}],
-    }
-    change(federation, rules={app: rules})
-    expect(federation, app, "down", "no_matching_hosts")
-    federation.host("c2", app, version="2")
-    expect(federation, app, "live")
 
 
 @pytest.mark.slow
@@ -109,16 +84,6 @@ def test_an_upstream_url_is_down_while_it_refuses_connections(federation: Federa
     with closing(Upstream(serve)) as upstream:
         route_to(upstream.address)
         expect(federation, app, "live")
-
-
-@pytest.mark.slow
-def test_a_catalog_is_served_by_its_deployments_in_any_cluster(federation: Federation) -> None:
-    host = federation.host("c1", federation.app("c2"))
-    catalog = {"models": {"m": [{"id": "d", "app": host.app}]}}
-    change(federation, apps={"models": {"tenant": "guest", "catalog": catalog}})
-    expect(federation, "models", "live")
-    federation.remove_host(host)
-    assert host.app not in expect(federation, "models", "down", "deployment_down")
 
 
 @pytest.mark.slow
