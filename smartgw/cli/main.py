@@ -111,7 +111,7 @@ COMMANDS = {
     "usage": Entry(
         "smartgw.features.models.cli.usage", Group.INSPECT, "Report requests, tokens and cost"
     ),
-    "debug": Entry("", Group.INSPECT, "Low-level tools for DNS, bundles, buckets and keys"),
+    "debug": Entry("", Group.INSPECT, "Low-level tools for DNS, buckets and keys"),
     "version": Entry("smartgw.cli.version", Group.INSPECT, "Show version and build information"),
     "apply": Entry(
         "smartgw.features.changes.cli.commands:APPLY",
@@ -302,11 +302,6 @@ SUBCOMMANDS: dict[str, Subcommand] = {
     "debug dig": Subcommand(
         "smartgw.features.dns.cli.dig",
         "Resolve a DNS name through a gateway's HTTP API",
-    ),
-    "debug bundles": Subcommand(
-        "smartgw.cli.bundle",
-        "Create, check and compare signed exports of the state",
-        extras="gateway",
     ),
     "debug buckets": Subcommand(
         "smartgw.cli.buckets",

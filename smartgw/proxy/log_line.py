@@ -14,7 +14,7 @@ from smartgw.routing.credentials import masked
 from smartgw.telemetry.failed_requests import MAX_PATH, SLOW_REQUEST_SECONDS, FailedRequest
 from smartgw.telemetry.model_counts import CallReport, labels_of
 from smartgw.telemetry.outcomes import outcome_of
-from smartgw.telemetry.traffic_counts import ANONYMOUS, UNKNOWN, TrafficCounts, section_bit
+from smartgw.telemetry.traffic_counts import ANONYMOUS, UNKNOWN, TrafficCounts
 from smartgw.transport.exchange import CallCost, Exchange
 from smartgw_hosts.http.heads import HTTP_2, HTTP_10, HTTP_11
 
@@ -69,8 +69,6 @@ _CAUSE: Final = 23
 _REPORT: Final = 24
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
 _AUTH_UNAVAILABLE: Final = Reason.AUTH_UNAVAILABLE.value
-_SECTION_SAMPLES: Final = 8
-"""The number of successful requests per batch whose `section_bit` is recorded."""
 _NO_RESPONSE: Final = frozenset(
     (
         Reason.UPSTREAM_TIMEOUT.value,
@@ -190,7 +188,6 @@ def count(
     entries: Iterable[Entry], counts: TrafficCounts, failures: dict[tuple[str, str], deque[Entry]]
 ) -> None:
     """Count finished requests by app and host, and keep the latest failures by tenant and kind."""
-    samples = _SECTION_SAMPLES
     for entry in entries:
         reason, status, duration = entry[_REASON], entry[_STATUS], entry[_DURATION]
         if status >= 500 and entry[_CAUSE]:
@@ -223,9 +220,6 @@ def count(
         )
         if reason is not None:
             counts.count_error(app_id, reason)
-        elif samples and 0 < status < 400:
-            samples -= 1
-            counts.count_sections(app_id, section_bit(entry[_METHOD], entry[TARGET]))
         if not 0 < status < 500 and (host_id := entry[_HOST]) is not None:
             gave_up = status == 0 and duration >= _GAVE_UP_SECONDS
             if gave_up or reason in _NO_RESPONSE:

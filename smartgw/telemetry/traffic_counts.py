@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
-from zlib import crc32
 
 from smartgw.base.table_quota import TableQuota
 from smartgw.telemetry.failed_requests import FailedRequestLog
@@ -14,8 +13,6 @@ MAX_KEYS: Final = 1000
 _MAX_API_KEY_ROWS: Final = 10_000
 """Additional rows of `calls` for API keys, because a row's key determines its budget group."""
 _API_KEY_ID_LENGTH: Final = 12
-_SECTION_BITS: Final = 1024
-_SECTION_BYTES: Final = 64
 ANONYMOUS: Final = "(anonymous)"
 UNKNOWN: Final = "(unknown)"
 OTHER: Final = "(other)"
@@ -93,7 +90,6 @@ class TrafficCounts:
         models: The histograms of model calls.
         deployments: Calls by catalog, model and deployment id, timed until the first token.
         failed_requests: The most recent failed requests. `add` does not merge them.
-        sections: The `section_bit` values of a sample of served requests, by app id.
         variants: Total and failed requests for apps in rollouts, by `VariantKey`.
         tenants: The tenant of each counted app. It stays empty if there is only one tenant.
         quotas: The rows that each tenant holds, by table name.
@@ -109,7 +105,6 @@ class TrafficCounts:
     calls: dict[CallKey, list[int]] = field(default_factory=dict)
     models: dict[ModelLabels, ModelHistograms] = field(default_factory=dict)
     failed_requests: FailedRequestLog = field(default_factory=FailedRequestLog)
-    sections: dict[str, int] = field(default_factory=dict)
     variants: dict[VariantKey, list[int]] = field(default_factory=dict)
     tenants: dict[str, str] = field(default_factory=dict)
     quotas: dict[str, TableQuota] = field(default_factory=dict)
@@ -141,11 +136,6 @@ class TrafficCounts:
         host.count(status, duration, answered)
         if from_peer:
             self._received(key).count(status, duration, answered)
-
-    def count_sections(self, app_id: str, sections: int) -> None:
-        """Record the `section_bit` of requests that an app has served."""
-        if app_id in self.sections or self._take_row("sections", app_id):
-            self.sections[app_id] = self.sections.get(app_id, 0) | sections
 
     def count_rate_limited(self, app_id: str, client: str, count: int = 1) -> None:
         """Count requests over the rate limit."""
@@ -228,8 +218,6 @@ class TrafficCounts:
             self._deployment(deployment).add(counts)
         for side, numbers in other.variants.items():
             self.count_variant(side, numbers[0], numbers[1])
-        for app_id, sections in other.sections.items():
-            self.count_sections(app_id, sections)
         for cluster, forwarded in other.forwards.items():
             self.count_forward(cluster, forwarded)
         for key, counts in other.hosts.items():
@@ -284,12 +272,6 @@ class TrafficCounts:
             return False
         quota.add(tenant)
         return True
-
-
-def section_bit(method: bytes, target: bytes) -> int:
-    """Hash a method and the first path segment to one bit of a bit set."""
-    segment = target[1:_SECTION_BYTES].partition(b"?")[0].partition(b"/")[0]
-    return 1 << (crc32(method + b"/" + segment) % _SECTION_BITS)
 
 
 def adjust_count(counts: dict[str, int], name: str, step: int) -> None:

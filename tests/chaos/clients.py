@@ -27,8 +27,6 @@ _TIMEOUT = aiohttp.ClientTimeout(total=20, sock_connect=5)
 _KEYS = "/api/v3/keys"
 _EXPECTED_PROBLEMS = ("clients_rate_limited", "not_compiled")
 """Problems that the workload or the checkout causes, and no fault."""
-_GUARDED_APPS = ("busy", "chat", "limited", "private")
-"""Apps that reject most of the workload on purpose, which looks like a faulty change."""
 
 
 class ApiKey(NamedTuple):
@@ -130,7 +128,6 @@ class Clients:
             if row["resolved_at"] is None
             and row["severity"] != "info"
             and row["id"] not in _EXPECTED_PROBLEMS
-            and not (row["id"] == "change_failing" and row["subject"]["name"] in _GUARDED_APPS)
         ]
         self._history.statuses.append(Status(self._clock(), gateway, problems))
         return problems

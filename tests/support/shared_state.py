@@ -1,10 +1,13 @@
-"""Writes records to a bucket that no running gateway uses, so that there is no API to call."""
+"""Reads and writes a bucket directly, without the API of a running gateway."""
 
+import base64
+import json
 import socket
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 from smartgw.app import load_kinds
 from smartgw.base.encryption import Encryptor
@@ -73,25 +76,7 @@ def _write(
     replicas: int,
     timeout: float,
 ) -> None:
-    # A blocking socket also works in tests that run an event loop.
-    with (
-        socket.create_connection(("127.0.0.1", nats_port), timeout) as connection,
-        connection.makefile("rb") as reader,
-    ):
-        inbox = b"_INBOX.tests.%d" % connection.getsockname()[1]
-        connection.sendall(b'CONNECT {"verbose":false,"headers":true,"no_responders":true}\r\n')
-        connection.sendall(b"SUB %b 1\r\n" % inbox)
-
-        def request(subject: str, payload: bytes, headers: bytes = b"") -> None:
-            head = b"NATS/1.0\r\n%b\r\n" % headers
-            message = head + payload
-            command = b"HPUB %b %b %d %d" % (subject.encode(), inbox, len(head), len(message))
-            connection.sendall(b"%b\r\n%b\r\n" % (command, message))
-            while not (line := reader.readline()).startswith(b"MSG "):
-                if not line.startswith((b"INFO ", b"PING")):
-                    raise jetstream.JetStreamError(0, f"{subject} failed: {line!r}")
-            jetstream.parse_response(reader.readline())
-
+    with _requests(nats_port, timeout) as request:
         try:
             request(*jetstream.create_bucket_request(bucket, replicas))
         except jetstream.JetStreamError as error:
@@ -102,3 +87,42 @@ def _write(
                 request(jetstream.subject(bucket, key), b"", b"KV-Operation: DEL\r\n")
             else:
                 request(jetstream.subject(bucket, key), encode(record))
+
+
+def read_values(nats_port: int, bucket: str) -> dict[str, bytes]:
+    """Return the stored value of every key that is not deleted."""
+    prefix, stream = jetstream.subject(bucket, ""), jetstream.stream(bucket)
+    values = {}
+    with _requests(nats_port, WAIT_TIMEOUT) as request:
+        info = request(f"$JS.API.STREAM.INFO.{stream}", b'{"subjects_filter":">"}')
+        for subject in info["state"]["subjects"]:
+            query = json.dumps({"last_by_subj": subject}).encode()
+            message = request(f"$JS.API.STREAM.MSG.GET.{stream}", query)["message"]
+            if "data" in message:
+                values[subject.removeprefix(prefix)] = base64.b64decode(message["data"])
+    return values
+
+
+@contextmanager
+def _requests(nats_port: int, timeout: float) -> Iterator[Callable[..., dict[str, Any]]]:
+    """Connect to NATS, and yield a function that sends a JetStream request."""
+    # A blocking socket also works in tests that run an event loop.
+    with (
+        socket.create_connection(("127.0.0.1", nats_port), timeout) as connection,
+        connection.makefile("rb") as reader,
+    ):
+        inbox = b"_INBOX.tests.%d" % connection.getsockname()[1]
+        connection.sendall(b'CONNECT {"verbose":false,"headers":true,"no_responders":true}\r\n')
+        connection.sendall(b"SUB %b 1\r\n" % inbox)
+
+        def request(subject: str, payload: bytes, headers: bytes = b"") -> dict[str, Any]:
+            head = b"NATS/1.0\r\n%b\r\n" % headers
+            message = head + payload
+            command = b"HPUB %b %b %d %d" % (subject.encode(), inbox, len(head), len(message))
+            connection.sendall(b"%b\r\n%b\r\n" % (command, message))
+            while not (line := reader.readline()).startswith(b"MSG "):
+                if not line.startswith((b"INFO ", b"PING")):
+                    raise jetstream.JetStreamError(0, f"{subject} failed: {line!r}")
+            return jetstream.parse_response(reader.readline())
+
+        yield request

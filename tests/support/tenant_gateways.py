@@ -3,6 +3,7 @@
 import http.client
 import json
 import threading
+import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from typing import Any
 from tests.support.api import issuer as issuing
 from tests.support.gateway import Cluster, Gateway, identity_of, seed_file, wait_until
 from tests.support.servers import WAIT_TIMEOUT, Nats
+from tests.support.shared_state import read_values
 
 SIGNER = identity_of("the cluster")
 
@@ -98,6 +100,19 @@ class Platform(GatewayApi):
         return next(
             (row | row["config"] for row in rows if row["gateway"] == name and row["config"]), {}
         )
+
+    def stored_values(self) -> dict[str, bytes]:
+        """Return the shared state as NATS stores it."""
+        return read_values(self.cluster.nats.port, self.cluster.bucket_of(self.gateway).name)
+
+    def bundle(self, name: str, token: str) -> bytes:
+        """Fetch a remote gateway's bundle with its token."""
+        return bytes(self.call_ok("GET", f"gateways/{name}/bundle", token=token))
+
+    def bundle_of(self, remote: Gateway) -> bytes:
+        """Fetch the bundle that a remote gateway would get now."""
+        name = tomllib.loads(remote.config.read_text())["gateway"]
+        return self.bundle(name, (remote.folder / "token").read_text().strip())
 
     def remote_gateway(self, name: str, tenant: str, *urls: str, **changes: Any) -> Gateway:
         """Register a remote gateway and return it without starting it."""

@@ -19,7 +19,6 @@ from smartgw.features.apps.policies import check_policies
 from smartgw.features.apps.problems import (
     APP_NOT_SERVED,
     CATALOG_BYPASSED,
-    CHANGE_FAILING,
     ROUTES_DIFFER,
 )
 from smartgw.features.apps.queries import (
@@ -51,7 +50,7 @@ class AppsFeature(Feature):
     )
     kinds = KINDS
 
-    problems = (APP_NOT_SERVED, CATALOG_BYPASSED, CHANGE_FAILING, ROUTES_DIFFER)
+    problems = (APP_NOT_SERVED, CATALOG_BYPASSED, ROUTES_DIFFER)
 
     deletions: AppDeletions
     """Set by the changes feature."""

@@ -1,6 +1,6 @@
 """Problem types for app configuration."""
 
-from smartgw.telemetry.problem import ProblemType, Severity, TenantText
+from smartgw.telemetry.problem import ProblemType, Severity
 
 APP_NOT_SERVED = ProblemType(
     id="app_not_served",
@@ -15,17 +15,6 @@ CATALOG_BYPASSED = ProblemType(
     message='App "{app}" {how}, which bypasses {catalog}.',
     effect="Callers can use the model without the catalog's keys or budgets.",
     next="{next}",
-)
-CHANGE_FAILING = ProblemType(
-    id="change_failing",
-    severity=Severity.CRITICAL,
-    message=(
-        "Requests to {app} started failing after the change in generation {generation}{author}: "
-        "{failed:,} of {requests:,} in the last minute."
-    ),
-    effect="Clients get {status} {reason} from the gateway.",
-    next="{later}To undo the change: smartgw rollback {generation}",
-    tenant_text=TenantText(message="Requests to {app} started failing after a change."),
 )
 ROUTES_DIFFER = ProblemType(
     id="routes_differ",

@@ -145,12 +145,6 @@ class ChangeLog:
         ]
         return matches[:limit], len(matches)
 
-    def authors(self) -> dict[int, str]:
-        """Return the author of each retained shared state change, by generation."""
-        return {
-            change.generation: change.author for _, change in self._changes if change.generation
-        }
-
     def for_request(
         self, request_id: str, *, permissions: Permissions = UNRESTRICTED
     ) -> list[ReportedChange]:

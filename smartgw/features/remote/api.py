@@ -13,7 +13,6 @@ from typing import Any, Final
 from aiohttp import web
 from pydantic import Field, ValidationError
 
-from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.base.permissions import Permission
 from smartgw.control.api.models import (
     Id,
@@ -30,7 +29,7 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import Records, can_access_record, loaded_store
+from smartgw.control.api.resources import Records, loaded_store
 from smartgw.control.api.responses import (
     ApiError,
     BadBody,
@@ -58,13 +57,11 @@ from smartgw.settings.keys import load_gateway_identity
 from smartgw.state.config_state import ConfigState
 from smartgw.state.credentials import Digest
 from smartgw.state.disk.bundle import (
-    ALL_TENANTS,
     GENERATION_HEADER,
     MEDIA_TYPE,
     POLL_SECONDS,
     BundleScope,
 )
-from smartgw.state.disk_cache import bundle_of
 from smartgw.state.kinds import Record
 from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.protocol.identity import Identity
@@ -264,57 +261,13 @@ class BundlePollQuery(Model):
     )
 
 
-class BundleQuery(Model):
-    """Query parameters that select a bundle."""
-
-    gateway: Id | None = Field(
-        default=None,
-        examples=["edge-1"],
-        description=(
-            "The remote gateway to build the bundle for. If omitted, the bundle contains all "
-            "records."
-        ),
-    )
-
-
 class BundlesApi(Endpoints, tag="gateways"):
-    """Bundles for operators and for remote gateways."""
+    """The operations that remote gateways call."""
 
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
         self._source = BundleSource()
-        self._executor = BackgroundExecutor()
         self._polls: Counter[str] = Counter()
-
-    @endpoint(
-        "GET",
-        "/api/v3/bundle",
-        ResponseSpec(200, "The bundle."),
-        _NO_KEY,
-        media_type=MEDIA_TYPE,
-        permission=Permission.GATEWAYS,
-        scope=OperationScope.TENANTS,
-    )
-    async def export_bundle(self, call: ApiRequest, query: BundleQuery) -> web.Response:
-        """Export the state as a signed bundle.
-
-        The bundle contains only hashes of keys and tokens, and secrets remain encrypted.
-        """
-        name, settings = query.gateway, self._gateway.settings
-        desired = loaded_store(self._gateway).state
-        if name is None:
-            call.allow(None)
-            scope = BundleScope(settings.cluster, settings.gateway, ALL_TENANTS)
-            identity = signer(self._gateway)
-            data = await self._executor.run(bundle_of, desired, scope, time.time(), identity)
-            return self._response(desired, data)
-        registration = desired.record(gateway_key(name))
-        if not isinstance(registration, ApiToken) or not can_access_record(
-            call, desired, registration
-        ):
-            raise unknown("gateway", name)
-        call.require_permission()
-        return await self._next_bundle(desired, registration, BundlePollQuery())
 
     @endpoint(
         "GET",
@@ -372,9 +325,6 @@ class BundlesApi(Endpoints, tag="gateways"):
         data = await self._source.build_update(
             query.have, desired, scope, signer(self._gateway), force
         )
-        return self._response(desired, data)
-
-    def _response(self, desired: ConfigState, data: bytes | None) -> web.Response:
         age = int(loaded_store(self._gateway).age or 0)
         headers = {GENERATION_HEADER: str(desired.generation), "Age": str(age)}
         if data is None:

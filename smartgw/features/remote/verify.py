@@ -21,13 +21,11 @@ from smartgw_hosts.protocol.identity import PublicKey
 
 @dataclass(frozen=True, slots=True)
 class BundleRecipient:
-    """A bundle's expected recipient and trusted signing keys. Fields set to None are
-    not checked.
-    """
+    """A bundle's expected recipient and trusted signing keys."""
 
-    cluster: str | None
-    gateway: str | None
-    keys: Sequence[PublicKey] | None
+    cluster: str
+    gateway: str
+    keys: Sequence[PublicKey]
 
 
 @dataclass(frozen=True, slots=True)

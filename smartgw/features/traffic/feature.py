@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Collection, Iterable, Sequence
-from functools import cache
 from itertools import filterfalse
 
 from smartgw.base.errors import Reason
@@ -10,9 +9,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.health.problems import HOST_FAILING
-from smartgw.features.apps.queries import apps_with_policies, get_app
-from smartgw.features.apps.records import rules_key
-from smartgw.features.changes.feature import ChangesFeature
+from smartgw.features.apps.queries import get_app
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.rollouts.feature import RolloutsFeature
@@ -26,11 +23,9 @@ from smartgw.features.traffic.detector import Detector
 from smartgw.features.traffic.history import HANDLED
 from smartgw.features.traffic.peers import Peers, SharedResults
 from smartgw.features.traffic.recorder import Table
-from smartgw.features.traffic.regressions import WATCH_SECONDS, RegressionWatch, app_change
 from smartgw.features.traffic.service import TrafficRecording
 from smartgw.features.traffic.tally import Tally
 from smartgw.routing.policy import AppState
-from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.problem import Finding
 from smartgw.telemetry.traffic_counts import TrafficCounts
 
@@ -52,8 +47,6 @@ class TrafficFeature(Feature):
             suspended=self._is_suspended,
             cause_of=context.monitor.requests.last_cause,
         )
-        self._regressions = RegressionWatch(time.monotonic(), self.recorder)
-        self._applied = context.applier.active_state
         context.monitor.on_traffic.append(self._on_traffic)
         context.feature(HostsFeature).apps_without_hosts = self._apps_without_hosts
         context.feature(RolloutsFeature).recent_traffic = self._recent_traffic
@@ -76,31 +69,8 @@ class TrafficFeature(Feature):
         await self._results.stop()
         await self._recording.stop()
 
-    def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        """Start monitoring errors for the apps affected by newly applied changes."""
-        before = self._applied
-        self._applied = state
-        now = time.monotonic()
-        oldest = time.time() - WATCH_SECONDS
-        for revision, keys in sorted(changed.written.items()):
-            # Without a revision, the change is unknown and cannot be rolled back.
-            for key in keys if revision else ():
-                stored = state.stored(key)
-                # At startup, every record appears to be newly written, so skip old ones.
-                if stored is not None and stored.time < oldest:
-                    continue
-                # Changing a policy amounts to changing the rules of its apps.
-                for affected in (key, *map(rules_key, apps_with_policies(state, {key}))):
-                    change = app_change(affected, before, state, revision + state.generation_offset)
-                    if change is not None and not self.context.applier.holds_back(key):
-                        self._regressions.watch_change(change, now)
-
     async def check(self, now: float) -> Sequence[Finding]:
-        authors = cache(self.context.feature(ChangesFeature).history.authors)
-        return [
-            *filterfalse(self._blames_disconnected_host, self._detector.findings(now)),
-            *self._regressions.faults(now, lambda generation: authors().get(generation, "")),
-        ]
+        return [*filterfalse(self._blames_disconnected_host, self._detector.findings(now))]
 
     def _blames_disconnected_host(self, finding: Finding) -> bool:
         """Return whether a finding blames an app for requests that were lost with its tunnels."""
@@ -110,9 +80,7 @@ class TrafficFeature(Feature):
         return host is not None and host.reason == "tunnels_lost"
 
     def _on_traffic(self, traffic: TrafficCounts) -> None:
-        context = self.context
-        self._regressions.add(traffic, context.settings.base_domains, time.monotonic())
-        self._counts.add(traffic, lambda app_id: get_app(context.state, app_id) is not None)
+        self._counts.add(traffic, lambda app_id: get_app(self.context.state, app_id) is not None)
 
     def _on_recorded(self, traffic: TrafficCounts) -> None:
         self._detector.add(traffic, time.monotonic())

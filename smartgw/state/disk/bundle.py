@@ -38,7 +38,6 @@ class FileRejectReason(StrEnum):
     BAD_CHECKSUM = "bad_checksum"
     ROLLED_BACK = "rolled_back"
     BAD_RECORD = "bad_record"
-    MISSING_PLUGIN = "missing_plugin"
     UNREADABLE = "unreadable"
 
 
@@ -99,10 +98,6 @@ class SignedFormat:
                 "the file was modified or was not signed by this cluster's key",
             )
         return body
-
-    def unverified(self, data: bytes) -> bytes:
-        """Return a file's body without checking its signature. Raises SnapshotRefused."""
-        return self._parts(data)[1]
 
     def split(self, data: bytes) -> Iterator[bytes]:
         """Split concatenated files, dropping a final file that was truncated by a crash.
@@ -351,10 +346,10 @@ class BundleHead:
         stamp = {"generation": self.generation, "time": self.time}
         return {"scope": asdict(self.scope), **stamp, **self.sums}
 
-    def check_scope(self, cluster: str | None, gateway: str | None) -> None:
-        """Reject a bundle for another cluster or gateway. None matches any value."""
+    def check_scope(self, cluster: str, gateway: str | None) -> None:
+        """Reject a bundle for another cluster or gateway. A `gateway` of None matches any."""
         scope = self.scope
-        if cluster not in (None, scope.cluster) or gateway not in (None, scope.gateway):
+        if cluster != scope.cluster or gateway not in (None, scope.gateway):
             detail = f"created for gateway {scope.gateway[:64]!a} of cluster {scope.cluster[:64]!a}"
             raise SnapshotRefused(FileRejectReason.FOREIGN_SCOPE, detail)
 
@@ -418,14 +413,14 @@ def read_lines(body: bytes) -> tuple[dict[str, Any], dict[str, bytes | None]]:
 
 
 def read_bundle(
-    data: bytes, keys: Sequence[PublicKey] | None, file_format: SignedFormat = BUNDLE
+    data: bytes, keys: Sequence[PublicKey], file_format: SignedFormat = BUNDLE
 ) -> Bundle:
-    """Parse a bundle signed by one of `keys`, or skip the signature check if `keys` is None.
+    """Parse a bundle signed by one of `keys`.
 
     Raises:
         SnapshotRefused: The file is invalid or its signature does not verify.
     """
-    body = file_format.unverified(data) if keys is None else file_format.body(data, *keys)
+    body = file_format.body(data, *keys)
     try:
         fields, values = read_lines(body)
         if file_format is BUNDLE and None in values.values():

@@ -171,9 +171,8 @@ def test_a_tenants_token_stays_in_its_tenant_and_out_of_its_bundle(platform: Pla
     platform.call_ok("PUT", "apps/theirs", {"tenant": "beta"})
     assert platform.call_ok("PUT", "apps/ours", {}, token)["tenant"] == "acme"
     assert platform.call("GET", "apps/theirs", token=token).status == 404
-    assert platform.call("GET", "bundle", token=token).status == 403
-    platform.call_ok("PUT", "gateways/edge", {"tenants": ["acme"]}, token)
-    bundle = platform.call_ok("GET", "bundle?gateway=edge", token=token)
+    registration = platform.call_ok("PUT", "gateways/edge", {"tenants": ["acme"]}, token)
+    bundle = platform.bundle("edge", registration["token"])
     assert b"ours" in bundle
     assert b"acme-ci" not in bundle
 

@@ -197,6 +197,6 @@ def test_every_kind_of_secret_is_converted_once_all_gateways_have_switched() -> 
         old.gateway.stop()
         switched = Platform(old.cluster, **https(), encryption=both, gateway="first")
         wait_until(lambda: "no secrets need" in str(switched.gateway.problems()))
-        assert secret["encryption_key_id"].encode() not in new.call_ok("GET", "bundle")
+        assert secret["encryption_key_id"] not in str(new.stored_values())
         final = Platform(old.cluster, **https(), encryption=new_key)
         wait_until(lambda: [served(final, SHOP), served(final, FILED)] == certificates)

@@ -239,15 +239,15 @@ def test_private_keys_never_leave_unencrypted(platform: Platform, tmp_path: Path
     body["certificate"] += body["key"]
     created = platform.call_ok("PUT", "certificates/a", body)
     assert platform.call_ok("PUT", "certificates/a", body)["etag"] == created["etag"]
-    platform.call_ok("PUT", "gateways/edge", {"tenants": ["acme"]})
-    remote_bundle = platform.call_ok("GET", "bundle?gateway=edge")
+    registration = platform.call_ok("PUT", "gateways/edge", {"tenants": ["acme"]})
+    remote_bundle = platform.bundle("edge", registration["token"])
     platform.call_ok("DELETE", "gateways/edge")
-    bundle = platform.call_ok("GET", "bundle")
-    assert b"supplied_certificates.a" in bundle
+    stored = platform.stored_values()
+    assert "supplied_certificates.a" in stored
     assert b"supplied_certificates" not in remote_bundle
 
     listed = platform.call_ok("GET", "certificates?renew=false")
-    outputs = (created, listed, bundle, platform.call_ok("GET", "changes"), platform.gateway.log())
+    outputs = (created, listed, stored, platform.call_ok("GET", "changes"), platform.gateway.log())
     assert body["key"].splitlines()[1] not in str(outputs)
 
 

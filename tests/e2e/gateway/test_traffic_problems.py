@@ -1,6 +1,5 @@
-"""The problems that a gateway reports about changes, login services and Redis."""
+"""The problems that a gateway reports about login services and Redis."""
 
-import itertools
 import json
 import time
 from collections.abc import Callable, Iterator
@@ -14,12 +13,10 @@ from cryptography.hazmat.primitives import hashes
 from smartgw_certs.local import new_local_ca
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
-from tests.support.programs import run
 from tests.support.rollout_gateways import call
 from tests.support.servers import Nats, free_port
 from tests.support.upstreams import Upstream, per_request
 
-ONLY_API = {"routes": [{"name": "api", "match": [{"prefix": "/api"}]}]}
 ISSUER = "https://login.example"
 
 
@@ -88,68 +85,6 @@ def wait_for_problem(
 
     wait_until(reported, description=gateway.problems)
     return matches[0]
-
-
-def warm_up(gateway: Gateway, host: Host, hostname: str, path: str) -> None:
-    """Serve a path until the gateway has counted it."""
-
-    def counted() -> bool:
-        gateway.request(hostname, path)
-        hosts = call(gateway, "GET", f"hosts?app={host.app}")["hosts"]
-        return any(entry["stats"]["requests"] for entry in hosts)
-
-    wait_until(counted)
-
-
-def test_rules_that_break_an_app_are_named_with_their_rollback(gateway: Gateway) -> None:
-    """A scanner that hits the same rules on another app does not trigger an alert."""
-    broken = new_app(gateway)
-    scanned = new_app(gateway)
-    warm_up(gateway, broken, broken.hostname, "/items/1")
-    warm_up(gateway, scanned, scanned.hostname, "/api/1")
-    write(gateway, f"apps/{scanned.app}/rules", ONLY_API)
-    generation = write(gateway, f"apps/{broken.app}/rules", ONLY_API)
-    numbers = itertools.count()
-
-    def send() -> None:
-        for path in (f"/{next(numbers)}.php", f"/{next(numbers)}.env", "/api/2"):
-            gateway.request(scanned.hostname, path)
-        assert gateway.request(broken.hostname, "/items/2").status == 404
-        assert gateway.request(broken.hostname, "/api/2").status == 200
-
-    problem = wait_for_problem(gateway, "change_failing", broken, send)
-    assert problem["severity"] == "critical"
-    assert f"generation {generation} by " in problem["message"]
-    assert "404 no_route" in problem["effect"]
-    assert problem["next_step"].endswith(f"smartgw rollback {generation}")
-    assert problem_of(gateway, "change_failing", scanned) is None
-    wait_until(lambda: "no_route" in call(gateway, "GET", f"traffic/apps/{broken.app}")["errors"])
-
-    endpoint = f"127.0.0.1:{gateway.internal_port}"
-    code, _, errors = run("rollback", str(generation), "--wait", "--endpoint", endpoint)
-    assert code == 0, errors
-    assert gateway.request(broken.hostname, "/items/2").status == 200
-    wait_until(lambda: problem_of(gateway, "change_failing", broken) is None)
-
-
-@pytest.mark.parametrize(
-    ("fields", "error"),
-    [
-        ({"hostnames": ["keys.localhost"], "callers": ["keys"]}, "401 unauthorized"),
-        ({"hostnames": ["limit.localhost"], "limit": 1}, "429 rate_limited"),
-        ({}, "404 unknown_host"),
-    ],
-)
-def test_breaking_change_to_the_app_record_is_reported(
-    gateway: Gateway, fields: dict[str, Any], error: str
-) -> None:
-    (hostname,) = fields.get("hostnames", ["removed.localhost"])
-    host = new_app(gateway, hostnames=[hostname])
-    warm_up(gateway, host, hostname, "/")
-    generation = write(gateway, f"apps/{host.app}", {"plain_http": True, **fields})
-    problem = wait_for_problem(gateway, "change_failing", host, lambda: gateway.request(hostname))
-    assert error in problem["effect"]
-    assert problem["next_step"].endswith(f"smartgw rollback {generation}")
 
 
 def test_failing_login_service_is_reported(gateway: Gateway) -> None:

@@ -260,7 +260,7 @@ def test_a_policy_is_rolled_out_to_a_remote_gateway(platform: Platform) -> None:
     gateways = [edge, platform.gateway]
     wait_until(lambda: platform.row("edge-1").get("version"))
     wait_until(lambda: served_markers(gateways, "shop") == [{"old"}, {"old"}])
-    assert b"policies.beta" not in platform.call_ok("GET", "bundle?gateway=edge-1")
+    assert b"policies.beta" not in platform.bundle_of(edge)
     waves = {"waves": [{"gateways": ["c1/edge-1"]}]}
     rollout = RolloutDriver(
         platform.gateway,

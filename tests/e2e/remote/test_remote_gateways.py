@@ -1,4 +1,4 @@
-"""End-to-end tests of remote gateways and the bundle command."""
+"""End-to-end tests of remote gateways."""
 
 import base64
 import json
@@ -87,7 +87,6 @@ def test_remote_gateway_serves_its_tenants_and_acknowledges_changes(
 def test_remote_gateway_has_no_control_api(edge: Gateway) -> None:
     """The API of a remote gateway is read-only, except for draining."""
     assert edge.internal("/api/v3/apps/shop", "PUT", {})[0] == 404
-    assert edge.internal("/api/v3/bundle")[0] == 404
     for path in openapi(undocumented=True)["paths"].keys() - openapi()["paths"].keys():
         assert edge.internal(re.sub(r"{\w+}", "x", path), "POST", {})[0] == 404, path
     paths = json.loads(edge.internal("/api/v3/openapi.json")[1])["paths"]
@@ -322,46 +321,44 @@ def test_report_affects_only_the_reporting_gateway(platform: Platform) -> None:
     wait_until(lambda: not platform.row("liar"))
 
 
-def test_bundle_commands(
-    platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Create, verify and diff a bundle, and run the docs' version script."""
+def test_registration_commands(platform: Platform, capsys: pytest.CaptureFixture[str]) -> None:
     assert smartgw(platform, "gateways", "create", "edge-9", "--tenant", "acme") == 0
     settings = tomllib.loads(capsys.readouterr().out.partition("settings:")[2])
     assert settings["state"]["public_keys"] == [SIGNER.public_key.text]
     assert smartgw(platform, "gateways", "create", "edge-9", "--tenant", "acme") == 1
-    full_bundle, partial_bundle = tmp_path / "whole", tmp_path / "part"
     for line, expected_text in (
         ("gateways set edge-9 --tenant acme --tenant gamma", "acme, gamma"),
         ("gateways rotate-token edge-9", "sgw_servicetoken_"),
         ("gateways", "edge-9 is registered as a remote gateway but is not reporting"),
         ("gateways list", "edge-9"),
         ("gateways show edge-9", "acme, gamma"),
-        (f"debug bundles create {full_bundle}", "tenants     all"),
-        (f"debug bundles create {partial_bundle} --gateway edge-9", "apps 1"),
-        (f"debug bundles check {full_bundle} --key {SIGNER.public_key.text}", "signed by this key"),
-        (f"debug bundles check {full_bundle}", "NOT checked"),
-        (f"debug bundles diff {full_bundle} --exit-code", "0 differences"),
-        (f"debug bundles diff {full_bundle} {partial_bundle}", "- app hidden"),
-        ("apps set shop --limit 99999", "shop"),
-        (f"debug bundles diff {partial_bundle}", "~ app shop limit: 99999"),
         ("gateways delete edge-9", "removed"),
     ):
         assert smartgw(platform, *line.split()) == 0
         assert " ".join(expected_text.split()) in " ".join(capsys.readouterr().out.split())
+
+
+def test_documented_program_computes_the_version(
+    platform: Platform, edge: Gateway, tmp_path: Path
+) -> None:
+    bundle = tmp_path / "bundle"
+    bundle.write_bytes(platform.bundle_of(edge))
     (program,) = re.findall(r"```python\n(.*?)```", BUNDLES_DOC.read_text(), re.DOTALL)
-    version = subprocess.check_output([sys.executable, "-I", "-c", program, full_bundle], text=True)
-    assert version.strip() == json.loads(full_bundle.read_bytes().splitlines()[1])["version"]
+    version = subprocess.check_output([sys.executable, "-I", "-c", program, bundle], text=True)
+    assert version.strip() == json.loads(bundle.read_bytes().splitlines()[1])["version"]
 
 
 def test_last_good_bundle_is_served_when_sources_are_missing_or_invalid(
     platform: Platform, edge: Gateway, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The last good bundle stays active; stale, foreign and forged ones are reported."""
-    old = platform.call_ok("GET", "bundle?gateway=edge-1")
+    registration = platform.call_ok("PUT", "gateways/other", {"tenants": ["acme"]})
+    foreign = platform.bundle("other", registration["token"])
+    platform.call_ok("DELETE", "gateways/other")
+    old = platform.bundle_of(edge)
     platform.call_ok("PUT", "apps/shop?wait=30", {"tenant": "acme", "hostnames": ["new.example"]})
     edge.kill()
-    good = platform.call_ok("GET", "bundle?gateway=edge-1")
+    good = platform.bundle_of(edge)
     with FileSource(platform) as source:
         edge.config.write_text(
             re.sub("sources = .*", f'sources = ["{source.url}"]', edge.config.read_text())
@@ -371,7 +368,7 @@ def test_last_good_bundle_is_served_when_sources_are_missing_or_invalid(
         wait_until(lambda: source.report.get("mode") == "last_good")
         for data, why in (
             (old, "rolled_back"),
-            (platform.call_ok("GET", "bundle"), "foreign_scope"),
+            (foreign, "foreign_scope"),
             (good.replace(b"new.example", b"bad.example"), "bad_signature"),
         ):
             assert source.verdict(data) == why

@@ -151,7 +151,7 @@ def test_remote_gateway_joins_only_its_tenants_rollouts(platform: Platform) -> N
     assert [entry["gateway"] for entry in tenant_view["gateways"]] == ["c1/edge-1"]
     assert tenant_view["hidden_gateways"] == 1
     wait_until(lambda: tenant_rollout.fetch()["traffic"]["new"]["requests"] == 20)
-    bundle = platform.call_ok("GET", "bundle?gateway=edge-1").decode()
+    bundle = platform.bundle_of(edge).decode()
     assert (
         f"rollouts.{tenant_rollout.id}." in bundle,
         f"rollouts.{other_tenant_rollout.id}." in bundle,

@@ -406,10 +406,10 @@ def test_rejected_rules_leave_no_parts_behind(platform: Platform) -> None:
     routes = [{"name": f"r{n}", "match": [{"path": f"/{n:0200}"}]} for n in range(300)]
     rules = {"routes": routes, "plugins": [{"headers": {"request": {"set": {"K": "secret:k"}}}}]}
     assert platform.call("PUT", "apps/large/rules", rules, ACME).outcome == (409, "unknown_secret")
-    assert b"ruleparts." not in platform.call_ok("GET", "bundle")
+    assert "ruleparts." not in " ".join(platform.stored_values())
     platform.call_ok("PUT", "secrets/k", {"value": "v"}, ACME)
     platform.call_ok("PUT", "apps/large/rules", rules, ACME)
-    assert b"ruleparts." in platform.call_ok("GET", "bundle")
+    assert "ruleparts." in " ".join(platform.stored_values())
     assert platform.call("DELETE", "secrets/k", token=ACME).outcome == (409, "in_use")
     platform.call_ok("DELETE", "apps/large/rules", token=ACME)
     platform.call_ok("DELETE", "secrets/k", token=ACME)
@@ -464,7 +464,7 @@ def test_secret_is_revealed_only_to_the_app(
     assert platform.gateway.request(host.hostname).body == b"Bearer hush-2"
     assert smartgw(platform, "secrets delete stripe --tenant acme") == 1
     assert smartgw(platform, "secrets delete stripe --tenant beta") == 0
-    reads = (path, "secrets", "changes", "bundle", "events", f"explain?host={host.hostname}")
+    reads = (path, "secrets", "changes", "events", f"explain?host={host.hostname}")
     outputs = [
         *(platform.call_ok("GET", one) for one in reads),
         *(
@@ -473,7 +473,7 @@ def test_secret_is_revealed_only_to_the_app(
             if one.suffix in (".blk", ".jsonl")
         ),
         platform.call("PUT", "secrets/stripe", {"value": "hush\n"}, ACME),
-        *(written, platform.gateway.log()),
+        *(written, platform.stored_values(), platform.gateway.log()),
     ]
     assert "hush" not in str(outputs)
 

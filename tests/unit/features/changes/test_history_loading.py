@@ -13,12 +13,14 @@ async def test_a_failed_load_is_retried_without_delaying_later_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     released = asyncio.Event()
+    change = Mock(generation=7, request_id="r1", encode=bytes)
+    change.seen_by.return_value = change
     attempts = AsyncMock(side_effect=[StateUnavailable("down"), None])
 
     async def last_changes(store: object) -> list[object]:
         await attempts()
         await released.wait()
-        return [Mock(generation=7, author="ann", encode=bytes)]
+        return [change]
 
     clock = Mock(return_value=1.0)
     monkeypatch.setattr(history, "last_changes", last_changes)
@@ -31,4 +33,4 @@ async def test_a_failed_load_is_retried_without_delaying_later_requests(
     await asyncio.wait_for(log.load(store), 10)
     released.set()
     await asyncio.sleep(0)
-    assert log.authors() == {7: "ann"}
+    assert log.for_request("r1") == [change]

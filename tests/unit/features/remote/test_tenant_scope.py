@@ -149,7 +149,7 @@ async def test_new_cluster_key_is_persisted(tmp_path: Path) -> None:
     for data in (
         full_bundle,
         empty_diff,
-        DELTA_FORMAT.seal(DELTA_FORMAT.unverified(empty_diff), identity_of("new")),
+        DELTA_FORMAT.seal(DELTA_FORMAT.body(empty_diff, KEY), identity_of("new")),
     ):
         persisted.add(data, applied)
         needs_write.append(persisted.full)

@@ -73,7 +73,6 @@ const FIXES = {
   app_suspended: resume,
   certificate_expiring: reviewCertificate,
   certificate_missing: reviewCertificate,
-  change_failing: rollBack,
   change_rejected: rollBack,
   domain_failing: reviewDomain,
   domain_unverified: reviewDomain,
