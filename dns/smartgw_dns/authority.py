@@ -93,30 +93,6 @@ class NameServerClient:
             {server: _parse_answer(message, question) for server, message in messages.items()},
         )
 
-    async def query_parent(self, zone: str) -> dict[str, DnsAnswer]:
-        """Query the parent zone's name servers for a zone's DS records.
-
-        The result is empty if no parent name server is found.
-        """
-        name = parent = dns.name.from_text(zone)
-        if name != dns.name.root:
-            parent = name.parent()
-        return await self.query_servers([*map(str, (await self._zone_of(parent))[1])], zone, "DS")
-
-    async def query_servers(
-        self, servers: Sequence[str], name: str, rdtype: str
-    ) -> dict[str, DnsAnswer]:
-        """Query name servers by hostname; a server with no allowed IP reports `no address`."""
-        question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
-        names = sorted(map(dns.name.from_text, servers))[:MAX_NAME_SERVERS]
-        found = await self._query_all(await self._addresses_of(names), question, kind)
-        return {
-            server: _parse_answer(found[server], question)
-            if server in found
-            else DnsAnswer("no address")
-            for server in map(_text, names)
-        }
-
     async def resolve(
         self, name: str, rdtype: str, *, flags: dns.flags.Flag = _NO_FLAGS
     ) -> DnsAnswer:
@@ -236,18 +212,6 @@ class NameServerClient:
         return None
 
 
-async def query_address(address: tuple[str, int], name: str, rdtype: str) -> DnsAnswer:
-    """Query the name server at an IP address and port."""
-    question = dns.message.make_query(name, rdtype, flags=0, payload=_PAYLOAD, use_edns=0)
-    return _parse_answer(await _exchange(question, *address), question.question[0].name)
-
-
-def serial_in(message: dns.message.Message) -> int | None:
-    """Return the serial from an authoritative SOA response, or None."""
-    first = message.answer[0] if message.answer and message.flags & dns.flags.AA else None
-    return int(first[0].serial) if first and first.rdtype == dns.rdatatype.SOA else None
-
-
 async def _exchange(
     question: dns.message.Message, host: str, port: int
 ) -> dns.message.Message | None:
@@ -285,7 +249,6 @@ def _parse_answer(message: dns.message.Message | None, name: dns.name.Name) -> D
         elif rrset.rdtype == dns.rdatatype.CNAME:
             target = _text(rrset[0].target)
     rcode, has_zone = dns.rcode.to_text(message.rcode()), bool(message.flags & dns.flags.AA)
-    ds = next((r for r in message.answer if r.name == name and r.rdtype == dns.rdatatype.DS), None)
     return DnsAnswer(
         rcode,
         texts=tuple(texts),
@@ -293,9 +256,6 @@ def _parse_answer(message: dns.message.Message | None, name: dns.name.Name) -> D
         addresses=tuple(addresses),
         authoritative=has_zone,
         caa=tuple(caa),
-        serial=serial_in(message),
-        ds=tuple(rdata.to_digestable() for rdata in ds or ()),
-        ds_ttl=0 if ds is None else ds.ttl,
     )
 
 

@@ -15,8 +15,6 @@ class DnsAnswer:
         caa: the flags, tag and value of each CAA record.
         authoritative: False if the server does not have the zone.
         without_checks: after a resolver's SERVFAIL, the response code without DNSSEC validation.
-        serial: the serial in the name's SOA record, or None.
-        ds, ds_ttl: the wire-format rdata of the name's DS records, and their TTL.
     """
 
     rcode: str = "NOERROR"
@@ -26,9 +24,6 @@ class DnsAnswer:
     authoritative: bool = True
     without_checks: str = ""
     caa: tuple[tuple[int, str, str], ...] = ()
-    serial: int | None = None
-    ds: tuple[bytes, ...] = ()
-    ds_ttl: int = 0
 
     @property
     def is_definitive(self) -> bool:

@@ -1,7 +1,7 @@
 """Encodes an answer once for all names that share it."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import dns.exception
 import dns.flags
@@ -10,16 +10,12 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.rrset
 
-from smartgw_dns.dnssec.proofs import prove
-from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.query import HEADER, TYPE_AND_CLASS
 from smartgw_dns.zones.catalog import ANY, Answer, OwnedRRset, ZoneCatalog
 from smartgw_dns.zones.zone import (
     ASTERISK,
     CNAME,
     DNAME,
-    NSEC,
-    RRSIG,
     Match,
     MatchKind,
     Zone,
@@ -29,27 +25,11 @@ from smartgw_dns.zones.zone import (
 
 MAX_MESSAGE_BYTES = 65_535
 # Above these limits dnspython takes as long as 45 requests, because it looks up every name suffix
-# in a dictionary and creates an object per record. Signed answers are just as slow.
+# in a dictionary and creates an object per record.
 _MAX_LABELS, _MAX_RECORDS = 12, 50
 _MAX_POINTER_OFFSET = 0x3FFF
 _AA, _TC = int(dns.flags.AA), int(dns.flags.TC)
 _EMPTY_SECTIONS = (0, 0, 0), b""
-
-
-@dataclass(frozen=True, slots=True)
-class OpenGap:
-    """Marks an answer that still needs the proof that the queried name is not in `zone`.
-
-    The proof is appended unless it starts with one of the NSEC records in `present`.
-    """
-
-    zone: SignedZone
-    present: tuple[bytes, ...]
-
-    @property
-    def records(self) -> int:
-        """The number of records in a proof."""
-        return 1 + len(self.zone.signing.keys)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +44,6 @@ class EncodedAnswer:
         zone: None if the answer is valid for only one name. Otherwise it is valid for all names of
             the same length that match the same entry. Those names differ in their first label, and
             have neither an entry nor a zone of their own.
-        gap: the NSEC proof that is still missing, or None if the answer is complete.
     """
 
     flags: int
@@ -74,49 +53,24 @@ class EncodedAnswer:
     short_body: bytes
     account: object
     zone: Zone | None = None
-    gap: OpenGap | None = None
-
-    def with_proof(self, proof: bytes) -> "EncodedAnswer":
-        """Return the records to send, given the proof for `gap`."""
-        if self.gap is None or proof.startswith(self.gap.present):
-            return self
-        full = (self.counts[0], self.counts[1] + self.gap.records, 0), self.body + proof
-        return EncodedAnswer(self.flags, *full, *full, self.account)
 
 
 def encode_for_name(
-    catalog: ZoneCatalog, zone: Zone, place: Match, qname: bytes, qtype: int, dnssec: bool = False
+    catalog: ZoneCatalog, zone: Zone, place: Match, qname: bytes, qtype: int
 ) -> tuple[EncodedAnswer, bool]:
     """Encode an answer, making it reusable for names of the same length and match if possible.
 
-    Also return whether the answer may be cached for those names. With `dnssec`, the answer includes
-    all proofs except the one for its `gap`.
+    Also return whether the answer may be cached for those names.
     """
     account = account_of(place, qtype)
     placeholder = _placeholder_name(qname, place)
     if placeholder is not None:
         answer = catalog.lookup_wire(placeholder, qtype)
         if _serves_all(answer, place) and not _contains_placeholder(answer, placeholder, place):
-            if not (dnssec and isinstance(zone, SignedZone)) or place.fit is MatchKind.CUT:
-                return write(prove(answer) if dnssec else answer, placeholder, account, zone), True
-            if not answer.glue:
-                return _write_open(answer, placeholder, account, zone), True
+            return write(answer, placeholder, account, zone), True
     answer = catalog.lookup_wire(qname, qtype)
-    encoded = write(prove(answer) if dnssec else answer, qname, account)
+    encoded = write(answer, qname, account)
     return encoded, len(place.key) == len(qname) and place.fit in (MatchKind.EXACT, MatchKind.CUT)
-
-
-def _write_open(
-    answer: Answer, placeholder: bytes, account: object, zone: SignedZone
-) -> EncodedAnswer:
-    """Encode an answer without its NSEC proof.
-
-    Optional additional records are omitted, so that the proof can be appended later.
-    """
-    proven = prove(replace(answer, additional=()), first_gap=False)
-    written = write(proven, placeholder, account, zone)
-    present = (o.rrset.records(o.owner)[0] for o in proven.authority if o.rrset.rdtype == NSEC)
-    return written if written.flags & _TC else replace(written, gap=OpenGap(zone, tuple(present)))
 
 
 def account_of(place: Match, qtype: int) -> object:
@@ -215,9 +169,7 @@ def _sections(
     """
     body: bytes | None
     if len(label_offsets(qname)) > _MAX_LABELS or any(
-        len(owned.rrset.rdatas) > _MAX_RECORDS or owned.rrset.rdtype == RRSIG
-        for section in sections
-        for owned in section
+        len(owned.rrset.rdatas) > _MAX_RECORDS for section in sections for owned in section
     ):
         body = _encode_large(qname, (owned for section in sections for owned in section))
     else:

@@ -13,7 +13,7 @@ import dns.rcode
 import dns.rdataclass
 import dns.rdatatype
 
-from smartgw_dns.zones.zone import MAX_NAME_BYTES, RECORD_HEAD, ROOT, SOA
+from smartgw_dns.zones.zone import MAX_NAME_BYTES, RECORD_HEAD, ROOT
 
 NOERROR, FORMERR = int(dns.rcode.NOERROR), int(dns.rcode.FORMERR)
 NOTIMP, NOTAUTH = int(dns.rcode.NOTIMP), int(dns.rcode.NOTAUTH)
@@ -24,8 +24,7 @@ _ONE_QUESTION = bytes((0, 1, 0, 0, 0, 0))
 _OPT_PREFIX = bytes((0, 0, int(dns.rdatatype.OPT)))
 OPT_BYTES = 11  # size of an OPT record without options, RFC 6891 6.1.2
 TYPE_AND_CLASS = 4  # bytes of a question after its name
-AXFR, IXFR = int(dns.rdatatype.AXFR), int(dns.rdatatype.IXFR)
-_SOA_NUMBERS = 20  # octets at the end of an SOA, which begin with the serial
+_IXFR = int(dns.rdatatype.IXFR)
 # Upper bounds for a legitimate query, including padding, a cookie and a signature.
 _MAX_QUERY_BYTES, _MAX_QUERY_RECORDS = 1_232, 8
 _COUNTS = struct.Struct("!4H")
@@ -61,15 +60,6 @@ class Edns:
 
 
 @dataclass(frozen=True, slots=True)
-class QuerySignature:
-    """A query's TSIG record: the lowercase key name and the record and rdata offsets."""
-
-    key_name: bytes
-    at: int
-    rdata_at: int
-
-
-@dataclass(frozen=True, slots=True)
 class Query:
     """A parsed query, which may be invalid.
 
@@ -81,9 +71,6 @@ class Query:
         edns: the OPT record, or None.
         error: the response code if the query is invalid, otherwise 0.
         tsig: the TSIG record with which the response reports an unknown key.
-        signature: the TSIG signature of an otherwise valid query. `error` is NOTAUTH until the
-            signature is verified.
-        serial: the SOA serial in an IXFR query.
     """
 
     ident: bytes
@@ -94,8 +81,6 @@ class Query:
     edns: Edns | None
     error: int = NOERROR
     tsig: bytes = b""
-    signature: QuerySignature | None = None
-    serial: int | None = None
 
 
 def read(packet: bytes) -> Query | None:
@@ -206,12 +191,11 @@ def parse_general(packet: bytes) -> Query | None:
     if error != NOTIMP and (
         malformed
         or counts[_ANSWER]
-        or (counts[_AUTHORITY] and qtype != IXFR)
+        or (counts[_AUTHORITY] and qtype != _IXFR)
         # A query without a question can only request a cookie (RFC 7873 5.4).
         or (not qname and (counts[0] or edns is None or not edns.cookie))
     ):
         error, tsig = FORMERR, b""
-    signed = parsed.signature if error == NOTAUTH else None
     return Query(
         ident=packet[:2],
         flags=flags,
@@ -221,8 +205,6 @@ def parse_general(packet: bytes) -> Query | None:
         edns=edns,
         error=error,
         tsig=tsig,
-        signature=signed,
-        serial=parsed.serial,
     )
 
 
@@ -239,8 +221,6 @@ class _ParsedPacket:
     edns: Edns | None = None
     error: int = NOERROR
     tsig: bytes = b""
-    signature: QuerySignature | None = None
-    serial: int | None = None
 
 
 def _read(packet: bytes, counts: tuple[int, ...], parsed: _ParsedPacket) -> None:
@@ -269,9 +249,6 @@ def _read(packet: bytes, counts: tuple[int, ...], parsed: _ParsedPacket) -> None
                 raise _MalformedPacket
             key_name = _name(packet, owner)[0]
             parsed.tsig = _unknown_key(key_name, packet, begin, at)
-            parsed.signature = QuerySignature(key_name.lower(), owner, at - size)
-        elif rdtype == SOA and not additional and size > _SOA_NUMBERS:
-            parsed.serial = int.from_bytes(packet[at - _SOA_NUMBERS :][:4], "big")
     if at != len(packet):
         raise _MalformedPacket
 

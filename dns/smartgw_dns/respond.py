@@ -3,10 +3,9 @@
 The rules for UDP are in RFC 1035 4.2, RFC 6891, RFC 7873 and RFC 8482.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
-from typing import Protocol
 
 import dns.edns
 import dns.flags
@@ -14,12 +13,9 @@ import dns.message
 import dns.rcode
 
 from smartgw_dns.cookies import CLIENT_BYTES, SERVER_BYTES, is_valid_cookie, server_cookie
-from smartgw_dns.dnssec.proofs import GapProofs
-from smartgw_dns.dnssec.signed_zone import SignedZone
 from smartgw_dns.encoded_answer import (
     MAX_MESSAGE_BYTES,
     EncodedAnswer,
-    OpenGap,
     account_of,
     encode_for_name,
     write,
@@ -47,16 +43,11 @@ from smartgw_dns.zones.catalog import (
 )
 from smartgw_dns.zones.zone import (
     CNAME,
-    NSEC,
-    RRSIG,
     BytesMap,
     Entry,
     Match,
     MatchKind,
     Zone,
-    label_rank,
-    parent,
-    rank,
 )
 
 PAYLOAD = 1_232
@@ -66,7 +57,7 @@ LATER = b""
 """Returned instead of a response when the time budget is exhausted and the query must wait."""
 # Queries that miss the fast path take ten times as long to parse, so they are limited to half of
 # the available time.
-_BUDGET_WINDOW, _SLOW_PATH_BUDGET, _SECONDARY_EXTRA_BUDGET = 0.2, 0.1, 0.02
+_BUDGET_WINDOW, _SLOW_PATH_BUDGET = 0.2, 0.1
 _MAX_CACHE_ENTRIES = 32_768
 _MAX_FAMILIES = 8_192
 _MAX_CACHE_BYTES = 32 << 20
@@ -76,42 +67,10 @@ _REFUSED = write(OFF_ZONE, b"\0", "refused")
 _NOT_AUTHORITATIVE = write(OFF_ZONE, b"\0", "not ours")
 _UNKNOWN = write(UNKNOWN, b"\0", "unknown")
 _TRUNCATED_ANSWER = write(Answer(NOERROR, authoritative=True), b"\0", "cut")
-_CacheKey = tuple[bytes, bytes, int, MatchKind, int, bool]
-"""The cache key of an encoded answer: zone, entry, type, match kind, name length and DO bit. The
+_CacheKey = tuple[bytes, bytes, int, MatchKind, int]
+"""The cache key of an encoded answer: zone, entry, type, match kind and name length. The
 zone is included because its apex is also a name in the parent zone, which answers for its DS.
 """
-Transfer = Iterator[bytes | None]
-"""The messages of a zone transfer. None marks a step that produced no message."""
-
-
-class SignedQueries(Protocol):
-    """Answers queries that have a TSIG record. `addresses` are those of the secondaries."""
-
-    addresses: frozenset[str]
-
-    def respond(
-        self, packet: bytes, query: Query, address: str, max_bytes: int, *, tcp: bool
-    ) -> bytes | Transfer | None:
-        """Return a size-limited response, a zone transfer, or None for an unknown key."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Splice:
-    """The data needed to insert a per-name NSEC proof into a cached response.
-
-    Attributes:
-        above: the rank of the name without its first label.
-        head: the header after the id, with record counts that include the proof.
-        body, opt: the parts before and after the proof.
-        room: the maximum size of the proof in bytes.
-    """
-
-    gap: OpenGap
-    above: bytes
-    head: bytes
-    body: bytes
-    opt: bytes
-    room: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +82,6 @@ class _Family:
         rest: the part after the question.
         account: the group for rate limiting.
         entries, zones: names found in these maps must not get this response.
-        splice: the data for inserting an NSEC proof, or None if the response is complete.
     """
 
     head: bytes
@@ -131,7 +89,6 @@ class _Family:
     account: object
     entries: BytesMap[Entry]
     zones: BytesMap[Zone]
-    splice: _Splice | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,14 +109,12 @@ class Responder:
         rate: maximum number of similar UDP responses per second and network, 0 for no limit.
 
     Attributes:
-        slow_packets: the number of packets that missed the fast path or needed a new proof.
+        slow_packets: the number of packets that missed the fast path.
         unread: the number of unusual UDP packets dropped because the time budget was exhausted.
-        signed: the handler for queries from secondaries, or None if there are none.
     """
 
     def __init__(self, secret: bytes, rate: int, wall: Callable[[], float]) -> None:
         self.rates = ResponseRateLimiter(rate)
-        self.signed: SignedQueries | None = None
         self._secret = secret
         self._wall = wall
         self._catalog = ZoneCatalog()
@@ -169,7 +124,6 @@ class Responder:
         self._families: dict[bytes, _Family] = {}
         self._encoded: dict[_CacheKey, EncodedAnswer] = {}
         self._encoded_bytes = 0
-        self._gaps = GapProofs()
         self._seen: set[int] = set()
         self.slow_packets = self.unread = 0
         self._slice = 0
@@ -182,7 +136,6 @@ class Responder:
 
     @catalog.setter
     def catalog(self, catalog: ZoneCatalog) -> None:
-        self._gaps.update(self._catalog, catalog)
         self._catalog = catalog
         self._packets.clear()
         self._families.clear()
@@ -223,21 +176,13 @@ class Responder:
         ):
             return None
         question = packet[HEADER : end + TYPE_AND_CLASS]
-        if (splice := family.splice) is not None:
-            gap = splice.gap
-            proof = self._gaps.cached(gap.zone, splice.above + label_rank(key[1 : key[0] + 1]))
-            if proof is None:
-                return None
-            if not proof.startswith(gap.present):
-                response = b"".join((splice.head, question, splice.body, proof, splice.opt))
-                return (response, family.account) if len(proof) <= splice.room else None
         return family.head + question + family.rest, family.account
 
     def _datagram(self, packet: bytes, address: str, verdict: RateVerdict | None) -> bytes | None:
         query = parse_simple(packet)
         cacheable = query is not None and (query.edns is None or not query.edns.cookie)
         if query is None:
-            if not self._has_time(address, tcp=False):
+            if not self._has_time():
                 self.unread += 1
                 return None
             query = self._read(packet)
@@ -264,14 +209,9 @@ class Responder:
         if query.qtype == ANY and not verified:
             # Prevent amplification: the response must not be larger than the query.
             max_bytes = len(packet)
-        if query.signature is not None:
-            room = max_bytes if verdict is _ANSWER else 0
-            signed = self._verify(packet, query, address, room, tcp=False)
-            if isinstance(signed, bytes):
-                return signed
         if verdict is not _ANSWER or encoded is None:
             return self.message(query, encoded, address, max_bytes, truncate=True)
-        response = self.message(query, self._with_proof(encoded, query), address, max_bytes)
+        response = self.message(query, encoded, address, max_bytes)
         if cacheable:
             if encoded.zone is None:
                 self._cache_packet(packet[2:], (response[2:], account))
@@ -279,36 +219,22 @@ class Responder:
                 self._cache_family(packet, query, encoded, encoded.zone, max_bytes)
         return response
 
-    def tcp(
-        self, packet: bytes, address: str, begin: Callable[[Transfer], None] | None = None
-    ) -> bytes | None:
-        """Return the response to a TCP message, None if there is none, or LATER.
-
-        A zone transfer is passed to `begin` instead, and the result is LATER.
-        """
+    def tcp(self, packet: bytes, address: str) -> bytes | None:
+        """Return the response to a TCP message, None if there is none, or LATER."""
         query = parse_simple(packet)
         if query is None:
-            if not self._has_time(address, tcp=True):
+            if not self._has_time():
                 return LATER
             query = self._read(packet)
         if query is None:
             return None
-        if query.signature is not None and begin is not None:
-            signed = self._verify(packet, query, address, MAX_MESSAGE_BYTES, tcp=True)
-            if isinstance(signed, bytes):
-                return signed
-            if signed is not None:
-                begin(signed)
-                return LATER
         return self.answer(query, address)
 
-    def answer(self, query: Query, address: str, max_bytes: int = MAX_MESSAGE_BYTES) -> bytes:
-        """Return the response to a parsed query, limited to `max_bytes`."""
-        return self.message(query, self._lookup(query), address, max_bytes)
-
-    def is_secondary(self, address: str) -> bool:
-        """Return whether this address belongs to a configured secondary."""
-        return self.signed is not None and address in self.signed.addresses
+    def answer(self, query: Query, address: str) -> bytes:
+        """Return the response to a parsed query, without the size limits of UDP."""
+        found = self._find_cached(query)
+        encoded = self._encode(found, query) if isinstance(found, _CacheMiss) else found
+        return self.message(query, encoded, address, MAX_MESSAGE_BYTES)
 
     # ---- Caching ----
 
@@ -334,23 +260,11 @@ class Responder:
             return
         if len(self._families) >= _MAX_FAMILIES:
             self._families.clear()
-        response = self.message(
-            query, encoded, "", max_bytes
-        )  # without a cookie, any address will do
-        head, rest, splice = response[2:HEADER], response[end + TYPE_AND_CLASS :], None
-        if (gap := encoded.gap) is not None and not int.from_bytes(head[:2]) & _TC:
-            counted = head[:6] + (encoded.counts[1] + gap.records).to_bytes(2) + head[8:]
-            body, opt = encoded.body, rest[len(encoded.body) :]
-            splice = _Splice(
-                gap,
-                above=rank(parent(key)),
-                head=counted,
-                body=body,
-                opt=opt,
-                room=max_bytes - len(response),
-            )
+        # Without a cookie, the response does not depend on the address.
+        response = self.message(query, encoded, "", max_bytes)
+        head, rest = response[2:HEADER], response[end + TYPE_AND_CLASS :]
         self._families[packet_key] = _Family(
-            head, rest, encoded.account, zone.entries, self._catalog.zones, splice
+            head, rest, encoded.account, zone.entries, self._catalog.zones
         )
 
     def _cache_encoded(self, cache_key: _CacheKey, encoded: EncodedAnswer) -> None:
@@ -365,18 +279,12 @@ class Responder:
 
     # ---- Query processing ----
 
-    def _has_time(self, address: str, *, tcp: bool) -> bool:
-        """Return whether the time budget allows parsing a packet that missed the fast path.
-
-        Secondaries get a larger budget, so that a flood cannot lock them out. It is still limited
-        over UDP, where their address can be spoofed.
-        """
+    def _has_time(self) -> bool:
+        """Return whether the time budget allows parsing a packet that missed the fast path."""
         now = int(self._wall() / _BUDGET_WINDOW)
         if now != self._slice:
             self._slice = now
             self._spent = 0.0
-        if self.is_secondary(address):
-            return tcp or self._spent < _SLOW_PATH_BUDGET + _SECONDARY_EXTRA_BUDGET
         return self._spent < _SLOW_PATH_BUDGET
 
     def _read(self, packet: bytes) -> Query | None:
@@ -386,39 +294,10 @@ class Responder:
         self._spent += self._wall() - started
         return query
 
-    def _verify(
-        self, packet: bytes, query: Query, address: str, max_bytes: int, *, tcp: bool
-    ) -> bytes | Transfer | None:
-        """Answer a signed query. Rejections use up time budget, because key names are
-        not secret.
-        """
-        if self.signed is None:
-            return None
-        started = self._wall()
-        found = self.signed.respond(packet, query, address, max_bytes, tcp=tcp)
-        if isinstance(found, bytes) and found[3] & 0xF:
-            self._spent += self._wall() - started
-        return found
-
     def _has_valid_cookie(self, cookie: bytes, address: str) -> bool:
         return len(cookie) > CLIENT_BYTES and is_valid_cookie(
             self._secret, cookie, address.encode(), int(self._wall())
         )
-
-    def _lookup(self, query: Query) -> EncodedAnswer | None:
-        """Return the answer to a question, or None if there is nothing to look up."""
-        found = self._find_cached(query)
-        encoded = self._encode(found, query) if isinstance(found, _CacheMiss) else found
-        return encoded and self._with_proof(encoded, query)
-
-    def _with_proof(self, encoded: EncodedAnswer, query: Query) -> EncodedAnswer:
-        """Add the NSEC proof for the queried name, if the answer needs one."""
-        if encoded.gap is None:
-            return encoded
-        zone, key = encoded.gap.zone, query.qname.lower()
-        proof = self._gaps.cached(zone, rank(key))
-        self.slow_packets += proof is None
-        return encoded.with_proof(proof or self._gaps.build(zone, key))
 
     def _find_cached(self, query: Query) -> EncodedAnswer | _CacheMiss | None:
         """Return the cached answer to a query, or the information needed to build it.
@@ -439,9 +318,8 @@ class Responder:
         place = zone.match(key)
         # All missing types of a name share one cached answer.
         type_missing = _lacks_type(place, key, qtype) or self._alias_lacks_type(place, qname, qtype)
-        kind = 0 if type_missing and qtype not in (NSEC, RRSIG) else qtype
-        dnssec = query.edns is not None and query.edns.dnssec_ok
-        cache_key = (zone.origin, place.key, kind, place.fit, len(qname), dnssec)
+        kind = 0 if type_missing else qtype
+        cache_key = (zone.origin, place.key, kind, place.fit, len(qname))
         return self._encoded.get(cache_key) or _CacheMiss(
             zone, place, cache_key, account_of(place, qtype)
         )
@@ -456,10 +334,8 @@ class Responder:
         )
 
     def _encode(self, miss: _CacheMiss, query: Query) -> EncodedAnswer:
-        dnssec = query.edns is not None and query.edns.dnssec_ok
-        self.slow_packets += (dnssec or query.qtype == RRSIG) and isinstance(miss.zone, SignedZone)
         encoded, cacheable = encode_for_name(
-            self._catalog, miss.zone, miss.place, query.qname, query.qtype, dnssec
+            self._catalog, miss.zone, miss.place, query.qname, query.qtype
         )
         if cacheable:
             self._cache_encoded(miss.known, encoded)

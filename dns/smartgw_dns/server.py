@@ -8,14 +8,13 @@ import asyncio
 import contextlib
 import logging
 import socket
-import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
 from smartgw_dns.rates import network
-from smartgw_dns.respond import LATER, Responder, Transfer
+from smartgw_dns.respond import LATER, Responder
 
 _MAX_PACKET_BYTES = 4_096
 """Maximum bytes read per datagram. A longer query is truncated and treated as malformed."""
@@ -33,12 +32,6 @@ _MIN_IDLE_SECONDS = 1.0
 _SWEEP_SECONDS = 1.0
 _RETRY_DELAY = 0.1
 """Delay before retrying a message that was deferred because the time budget was exhausted."""
-TRANSFER_SECONDS = 900.0
-"""The timeout for a zone transfer."""
-_MIN_SLICE, _MAX_SLICE, _TRANSFER_SHARE = 0.000_02, 0.025, 0.25
-"""In each loop iteration, transfers get this share of the time spent on other work, clamped to
-these bounds in seconds. This keeps query latency low while transfers progress under load.
-"""
 _BACKLOG = 256
 _UDP_BUFFER = 4 << 20
 # Linux constants; the first two are not exposed before Python 3.12 and 3.14.
@@ -137,7 +130,6 @@ class Server:
         self.addresses: list[tuple[str, int]] = [sock.getsockname()[:2] for sock in self._datagram]
         self._listening: list[asyncio.Server] = []
         self._sweeping: asyncio.TimerHandle | None = None
-        self._sending: dict[_Connection, None] = {}
 
     async def start(self) -> None:
         """Start serving."""
@@ -173,8 +165,7 @@ class Server:
     def has_room(self, address: str) -> bool:
         """Return whether an address may open another connection.
 
-        An idle connection is closed to make room if possible. Other networks cannot lock out a
-        secondary.
+        An idle connection is closed to make room if possible.
         """
         name = network(address)
         # With a low connection limit, reserve a quarter for other networks.
@@ -190,27 +181,10 @@ class Server:
             if not at_network_limit or connection.network == name
         )
         is_busy = oldest.deadline - self.idle + _MIN_IDLE_SECONDS > self.loop.time()
-        if is_busy and (at_network_limit or not self.responder.is_secondary(address)):
+        if is_busy:
             return False
         oldest.end()
         return True
-
-    def send_soon(self, connection: "_Connection") -> None:
-        """Schedule a connection's zone transfer in round-robin order with the others."""
-        if not self._sending:
-            self.loop.call_soon(self._send, time.perf_counter())
-        self._sending[connection] = None
-
-    def _send(self, paused_at: float) -> None:
-        now = time.perf_counter()
-        until = now + min(max((now - paused_at) * _TRANSFER_SHARE, _MIN_SLICE), _MAX_SLICE)
-        connection = next(iter(self._sending))
-        has_more = connection.send_transfer(until)
-        del self._sending[connection]
-        if has_more:
-            self._sending[connection] = None
-        if self._sending:
-            self.loop.call_soon(self._send, time.perf_counter())
 
     def _sweep(self) -> None:
         """Close idle connections."""
@@ -300,8 +274,6 @@ class _Connection(asyncio.BufferedProtocol):
         "_paused",
         "_retry_scheduled",
         "_server",
-        "_transfer",
-        "_transfer_deadline",
         "_write_paused",
         "deadline",
         "network",
@@ -317,8 +289,7 @@ class _Connection(asyncio.BufferedProtocol):
         self._retry_scheduled = False
         self._paused = False
         self._address = ""
-        self._transfer: Transfer | None = None
-        self.deadline = self._transfer_deadline = 0.0
+        self.deadline = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -363,40 +334,6 @@ class _Connection(asyncio.BufferedProtocol):
             self._reset_idle_timer()
             self._process()
 
-    def send_transfer(self, until: float) -> bool:
-        """Continue the transfer until a `perf_counter` deadline. Return whether more remains.
-
-        The client counts as idle only if it stops reading.
-        """
-        if self._transfer is None or self._write_paused or self.transport.is_closing():
-            return False
-        if self._server.loop.time() > self._transfer_deadline:
-            self.end()
-            return False
-        self._reset_idle_timer()
-        try:
-            for message in self._transfer:
-                if message is not None:
-                    self.transport.write(len(message).to_bytes(_LENGTH_BYTES, "big") + message)
-                    self._server.counts.answered_tcp += 1
-                if (
-                    self._write_paused
-                    or self.transport.is_closing()
-                    or time.perf_counter() >= until
-                ):
-                    return True
-        except Exception:  # one transfer must not stop the others
-            _log.exception("DNS: a transfer to %s failed", self._address)
-            self.end()
-        self._transfer = None
-        self._server.loop.call_soon(self._process)
-        return False
-
-    def _begin(self, transfer: Transfer) -> None:
-        self._transfer = transfer
-        self._transfer_deadline = self._server.loop.time() + TRANSFER_SECONDS
-        self._server.counts.queries_tcp += 1
-
     def _reset_idle_timer(self) -> None:
         """Start the idle timeout."""
         server = self._server
@@ -405,7 +342,6 @@ class _Connection(asyncio.BufferedProtocol):
         self.deadline = server.loop.time() + server.idle
 
     def _unregister(self) -> None:
-        self._transfer = None
         server = self._server
         if self not in server.connections:
             return
@@ -415,16 +351,10 @@ class _Connection(asyncio.BufferedProtocol):
             del server.per_network[self.network]
 
     def _process(self) -> None:
-        if self not in self._server.connections:
-            return
-        if self._transfer is None:
-            self._answer()
-        else:
-            self._server.send_soon(self)
-
-    def _answer(self) -> None:
         """Answer a batch of complete messages, unless the client has stopped reading."""
         server = self._server
+        if self not in server.connections:
+            return
         answers: list[bytes] = []
         buffer, at, octets = self._buffer, 0, 0
         slow_limit = server.responder.slow_packets + _SLOW_PACKETS_PER_ITERATION
@@ -439,10 +369,7 @@ class _Connection(asyncio.BufferedProtocol):
             if server.responder.slow_packets >= slow_limit:
                 break
             packet = buffer[at + _LENGTH_BYTES : end]
-            answer = server.responder.tcp(packet, self._address, self._begin)
-            if self._transfer is not None:
-                at = end
-                break
+            answer = server.responder.tcp(packet, self._address)
             deferred = answer == LATER
             if deferred:
                 break

@@ -262,11 +262,6 @@ class StateStore(Protocol):
         """Adopt another gateway's generation offset. See `ConfigState.generation`."""
         ...
 
-    @property
-    def nats_time(self) -> float | None:
-        """The current Unix time on the NATS server's clock, or None if it is unknown."""
-        ...
-
     async def wait_for_change(self, seconds: float) -> None:
         """Wait up to `seconds` for the state to change."""
         ...

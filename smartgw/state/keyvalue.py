@@ -9,9 +9,7 @@ import contextlib
 import json
 import re
 import secrets
-import time
 from collections.abc import Callable, Collection, Mapping
-from datetime import datetime
 from typing import Any
 
 from smartgw.state import jetstream
@@ -100,7 +98,6 @@ class KeyValue:
         guard: Given a request's subject, returns a context manager that may translate errors.
 
     Attributes:
-        clock_offset: The server's Unix time minus the local monotonic time, or None if unknown.
     """
 
     def __init__(
@@ -113,7 +110,6 @@ class KeyValue:
         guard: Callable[[str], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
     ) -> None:
         self.name = name
-        self.clock_offset: float | None = None
         self._requests = requests
         self._kind = kind
         self.timeout = timeout
@@ -220,12 +216,8 @@ class KeyValue:
                 subject, payload, headers=headers, timeout=self.timeout
             )
             try:
-                response = jetstream.parse_response(delivery.payload)
+                return jetstream.parse_response(delivery.payload)
             except JetStreamError as error:
                 if error.code in tolerate:
                     return {}
                 raise
-        with contextlib.suppress(KeyError, TypeError, ValueError):
-            sent_at = datetime.fromisoformat(response["ts"]).timestamp()
-            self.clock_offset = sent_at - time.monotonic()
-        return response

@@ -199,11 +199,6 @@ class JetStreamStore:
         return None if self._restored_at is None else max(0.0, time.time() - self._restored_at)
 
     @property
-    def nats_time(self) -> float | None:
-        offset = self._follower.kv.clock_offset
-        return None if offset is None else time.monotonic() + offset
-
-    @property
     def counters(self) -> dict[str, int]:
         """The change, read and write counters for metrics."""
         return {**self._view.counters, **self._follower.counters, **self._counters}

@@ -13,10 +13,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from smartgw_dns.zones import master
 from tests.bench import proc, stats
 from tests.bench.cases import BASE_DOMAIN
-from tests.bench.dns_ours import signed
 from tests.bench.load import LoadFailed
 from tests.bench.measure import Pace, report_progress
 from tests.bench.rig import Cores, on_core
@@ -40,8 +38,6 @@ ns2 IN A 192.0.2.2
 * IN A 192.0.2.80
 * IN AAAA 2001:db8::80
 """
-_SIGNED_DOMAIN = f"x{BASE_DOMAIN[1:]}"
-_TO_SIGN = _ZONE.replace(BASE_DOMAIN, _SIGNED_DOMAIN)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,20 +46,16 @@ class DnsCase:
 
     Attributes:
         fresh: Whether each name is queried only once. Otherwise, 100 names are repeated.
-        signed: Whether queries set the DO bit and go to a signed copy of the zone.
     """
 
     name: str
     description: str
     fresh: bool
-    signed: bool = False
 
 
 CASES = (
     DnsCase("dns-repeated", f"{_APPS} hostnames of apps, asked for again and again", fresh=False),
     DnsCase("dns-wildcard", "names under the app wildcard, each asked for once", fresh=True),
-    DnsCase("dns-repeated-signed", "the same hostnames, signed", fresh=False, signed=True),
-    DnsCase("dns-wildcard-signed", "the same names, signed", fresh=True, signed=True),
 )
 
 
@@ -71,15 +63,9 @@ class SmartgwDns(Authoritative):
     """Our DNS server."""
 
     def command(self) -> list[str]:
-        path, _ = self.zones.values()
+        (path,) = self.zones.values()
         script = Path(__file__).with_name("dns_ours.py")
-        return [
-            sys.executable,
-            str(script),
-            str(self.port),
-            str(path),
-            self.write("to-sign", _TO_SIGN),
-        ]
+        return [sys.executable, str(script), str(self.port), str(path)]
 
 
 class CachingPdns(Pdns):
@@ -140,7 +126,6 @@ def command(case: DnsCase, port: int, seconds: int, questions: Path) -> list[str
     return [
         *("dnsperf", "-s", "127.0.0.1", "-p", str(port), "-d", str(questions)),
         *("-l", str(seconds), "-c", str(_CLIENTS), "-q", str(_OUTSTANDING), "-T", "1", "-e"),
-        *(("-D",) if case.signed else ()),
         # Go through the file only once, so that no name is repeated.
         *(("-n", "1") if case.fresh else ()),
     ]
@@ -150,8 +135,7 @@ def questions(case: DnsCase, seconds: int, run_number: int) -> Iterator[str]:
     """Yield dnsperf's input lines. In a fresh case, no two runs share a name."""
     count = _MAX_RATE * seconds if case.fresh else _APPS
     head = f"t{run_number:x}-" if case.fresh else "app-"
-    domain = _SIGNED_DOMAIN if case.signed else BASE_DOMAIN
-    return (f"{head}{number:x}.{domain} A\n" for number in range(count))
+    return (f"{head}{number:x}.{BASE_DOMAIN} A\n" for number in range(count))
 
 
 class Stage:
@@ -167,11 +151,8 @@ class Stage:
         self.skipped: dict[str, str] = {}
 
     def __enter__(self) -> "Stage":
-        with_signatures = "".join(master.write(signed(_TO_SIGN)))
         for server in self._servers:
-            instance = server.make(
-                {f"{BASE_DOMAIN}.": _ZONE, f"{_SIGNED_DOMAIN}.": with_signatures}
-            )
+            instance = server.make({f"{BASE_DOMAIN}.": _ZONE})
             try:
                 with on_core(self._cores.proxy):
                     self.running[server.name] = self._stack.enter_context(instance)
@@ -187,10 +168,6 @@ class Stage:
     def rounds(self, case: DnsCase, pace: Pace, deadline: float) -> list[Row]:
         """Measure all servers on a case in rounds, like `measure.rounds`."""
         samples: dict[str, list[Sample]] = {name: [] for name in self.running}
-        if case.signed:
-            samples.pop(
-                "powerdns", None
-            )  # PowerDNS does not serve signatures from zone files alone.
         for number in range(pace.rounds):
             if number and time.monotonic() > deadline:
                 report_progress(f"{case.name}: time is over after {number} rounds of {pace.rounds}")

@@ -29,7 +29,6 @@ from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, decode, encode
 from tests.support import chart_schema, dashboard_help
 from tests.support.budget_gateway import CHAT, model
-from tests.support.dns.secondaries import secondary_table
 from tests.support.framework_apps import APPS, FOLDER
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.paths import REPO
@@ -150,11 +149,10 @@ def exposition() -> tuple[ScrapedMetric, ...]:
     """
     nats = Nats(jetstream=True).start()
     cluster = Cluster(nats=nats)
-    secondaries = [secondary_table("ns2")]
     settings: Config = {
         "processes": {"workers": 2},
         "certs": {"redirect": False},
-        "dns": {"listen": ["127.0.0.1:0"], "resolvers": ["127.0.0.1:53"], "secondary": secondaries},
+        "dns": {"listen": ["127.0.0.1:0"], "resolvers": ["127.0.0.1:53"]},
         "listen": {"https": ["127.0.0.1:0"]},
         "acme": {"directories": ["local"]},
         "encryption": {"key_file": str(seed_file(nats.folder / "vault.seed", "vault"))},

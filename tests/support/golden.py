@@ -124,7 +124,6 @@ def _configure(machine: InstalledMachine, scratch: Path) -> None:
     upload = f"--certificate {files['certificate']} --key {files['key']}"
     _run(machine, f"certs upload wiki.example.test --no-renew {upload}")
     _run(machine, "budgets create research --month 50000000")
-    _run(machine, "zones sign example.test")
     _run(machine, "webhooks create https://ops.example.test/hooks --event domain.live")
     _run(machine, "gateways create edge-1 --tenant acme")
 

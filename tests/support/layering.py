@@ -48,7 +48,7 @@ DOES_IO = _patterns("""
     smartgw.features.credentials.tokens: kinds oidc records sessions sessions_api
     smartgw.features.dashboard: pages
     smartgw.features.distribution: downloads
-    smartgw.features.dns: catalog failover keys secondaries shadows store survey
+    smartgw.features.dns: catalog failover shadows store
     smartgw.features.domains: addresses prober shared_target_api waiters
     smartgw.features.gateways: gateways_api host_access join_api lifecycle local machines_api
         ownership redundancy rotation
@@ -77,7 +77,6 @@ DOES_IO = _patterns("""
     smartgw.telemetry: detect_runtime
     smartgw_certs: account dns_provider lexicon_process
     smartgw_dns: authority forwarder server
-    smartgw_dns.transfers: notifier
     smartgw_hosts: agent boot file_watch files joining keyfile middleware nats_client pinned_tls
         resolver servers system tasks ticks write_guard version
     smartgw_hosts.containers: agent docker pool

@@ -35,7 +35,7 @@ SERVFAIL = int(dns.rcode.SERVFAIL)
 REFUSED, YXDOMAIN = int(dns.rcode.REFUSED), int(dns.rcode.YXDOMAIN)
 ANY, DS = int(dns.rdatatype.ANY), int(dns.rdatatype.DS)
 A, AAAA = int(dns.rdatatype.A), int(dns.rdatatype.AAAA)
-SIGNATURES = frozenset({int(dns.rdatatype.SIG), int(dns.rdatatype.RRSIG)})
+SIG = int(dns.rdatatype.SIG)
 # Meta types for messages and transfers (RFC 6895 3.1), which never occur as zone data.
 META_TYPES = frozenset({0, int(dns.rdatatype.OPT), *range(249, 255)})
 # Maximum CNAME or DNAME restarts, after which resolvers continue from the last alias. BIND has the
@@ -66,9 +66,9 @@ class OwnedRRset:
     rrset: RRset
 
     def to_dnspython(self) -> list[dns.rrset.RRset]:
-        """Convert to dnspython RRsets, with a separate RRset for each signature."""
+        """Convert to dnspython RRsets, with a separate RRset for each SIG record."""
         name, ttl, rdatas = name_of(self.owner), self.rrset.ttl, self.rrset.to_dnspython()
-        sets = [[rdata] for rdata in rdatas] if self.rrset.rdtype in SIGNATURES else [rdatas]
+        sets = [[rdata] for rdata in rdatas] if self.rrset.rdtype == SIG else [rdatas]
         return [dns.rrset.from_rdata_list(name, ttl, group) for group in sets]
 
 
@@ -95,7 +95,7 @@ class Answer:
         answer, authority, additional: the sections as ordered rrsets.
         glue: the number of rrsets at the start of `additional` that are required. If they do not
             fit, the TC bit is set (RFC 9471 3.1). The others are optional.
-        steps: the steps to the answer, for caches and signatures; empty if no zone has the name.
+        steps: the steps to the answer, for caches; empty if no zone has the name.
     """
 
     rcode: int
@@ -209,7 +209,7 @@ def _step(
         builder.rcode = NXDOMAIN
         builder.authority.append(OwnedRRset(zone.apex.owner, zone.negative))
         return None
-    found = _smallest(entry) if qtype == ANY else zone.rrset(place, qtype)
+    found = _smallest(entry) if qtype == ANY else entry.get(qtype)
     if found is None:
         cname = entry.get(CNAME)
         if cname is not None:

@@ -23,10 +23,10 @@ from smartgw_dns.zones.zone import (
     within,
 )
 
-# DNSSEC records may coexist with a CNAME: RFC 2181 10.1, RFC 4034 2.5.
-ALLOWED_WITH_CNAME = frozenset({CNAME, 24, 25, 30, 46, 47})  # SIG, KEY, NXT, RRSIG, NSEC
-# Types limited to one record per name: RFC 2181 10.1, RFC 6672 2.4, RFC 1035 5.2, RFC 4034 4.
-SINGLETON_TYPES = frozenset({CNAME, DNAME, SOA, 30, 47})
+# The types that may coexist with a CNAME: RFC 2181 10.1.
+ALLOWED_WITH_CNAME = frozenset({CNAME, 24, 25, 30})  # SIG, KEY, NXT
+# Types limited to one record per name: RFC 2181 10.1, RFC 6672 2.4, RFC 1035 5.2, RFC 2535 5.1.
+SINGLETON_TYPES = frozenset({CNAME, DNAME, SOA, 30})
 # Bytes left for one RRset in a 65,535-byte message after the header, question, OPT and TSIG.
 MAX_RRSET_BYTES = 64_000
 # A name's types are searched linearly. BIND has the same limit (max-types-per-name).
@@ -49,11 +49,6 @@ class ZoneRule(Enum):
     TOO_LARGE = "rrset_too_large"
     TOO_MANY = "too_many_types"
     ZONE_TOO_LARGE = "zone_too_large"
-    DNSSEC_RECORDS = "dnssec_records"
-    DS_WITHOUT_NS = "ds_without_ns"
-    OBSOLETE_TYPE = "obsolete_type"
-    WILDCARD_NS = "wildcard_ns"
-    OUTLIVES_SIGNATURES = "outlives_signatures"
     BAD_GATEWAYS = "bad_gateways_record"
     TOO_MANY_GATEWAYS = "too_many_gateways_records"
     WILDCARD_OWNER = "wildcard_owner"
@@ -83,17 +78,6 @@ _DESCRIPTIONS = {
     ZoneRule.ZONE_TOO_LARGE: (
         "exceeds the maximum zone size; use fewer or shorter names and records"
     ),
-    ZoneRule.DNSSEC_RECORDS: "has keys, signatures or NSEC records; remove them, because the "
-    "gateway "
-    "makes those of a signed zone",
-    ZoneRule.DS_WITHOUT_NS: (
-        "has a DS, which a signed zone allows only at a delegation (RFC 4035 2.4)"
-    ),
-    ZoneRule.OBSOLETE_TYPE: "has records of an obsolete type, such as MB, which cannot be signed",
-    ZoneRule.WILDCARD_NS: "is a wildcard with NS, which resolvers cannot validate (RFC 4592 4.2)",
-    ZoneRule.OUTLIVES_SIGNATURES: "has a TTL above 30 days or an EXPIRE above 366 days, which is "
-    "too "
-    "long for a signed zone",
     ZoneRule.BAD_GATEWAYS: (
         'must have a single GATEWAYS record, "all" or "owner", with a TTL of at most 60 seconds'
     ),
@@ -164,7 +148,7 @@ def edit(zone: Zone, changes: Iterable[Change]) -> Zone:
 
 
 def apply(zone: Zone, changes: Iterable[Change]) -> Zone:
-    """Apply changes from another server verbatim, including its SOA.
+    """Apply changes verbatim, without increasing the serial.
 
     Raises EditRefused.
     """
@@ -201,7 +185,7 @@ def difference(old: Zone, new: Zone) -> tuple[Change, ...]:
 
 
 def next_serial(serial: int) -> int:
-    """Return the next serial (RFC 1982 3.1). It is never 0, which some secondaries misinterpret."""
+    """Return the next serial (RFC 1982 3.1). It is never 0, which often means no serial."""
     return (serial + 1) % (1 << 32) or 1
 
 

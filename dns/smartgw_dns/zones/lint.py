@@ -44,7 +44,7 @@ _PROVIDERS: Final = re.compile(
     r"|dnsmadeeasy\.com|porkbun\.com|name\.com|squarespacedns\.com|wixdns\.net|vercel-dns\.com)\.\Z",
     re.IGNORECASE,
 )
-"""Name servers of DNS providers, which serve our zones only if they act as secondaries."""
+"""Name servers of DNS providers, which do not serve the gateways' zones."""
 
 
 @dataclass(frozen=True, slots=True)

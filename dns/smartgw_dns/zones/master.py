@@ -1,6 +1,7 @@
 """Reads and writes master files (RFC 1035 5).
 
 `$INCLUDE` is refused, because an uploaded zone must not read files. `$GENERATE` is limited.
+Valid lines that mean something else in a DNS provider's export are refused too.
 dnspython parses the tokens and the rdata.
 """
 
@@ -31,14 +32,19 @@ from smartgw_dns.zones.records import (
     ASCII_NAMES,
     GATEWAY_MODES,
     MAX_TTL,
+    TEXT_TYPES,
     RecordRefused,
     distinct,
     parse_rdata,
     read_type,
+    strings,
+    text_rdata,
 )
 from smartgw_dns.zones.zone import (
+    ASTERISK,
     GATEWAYS,
     SOA,
+    MatchKind,
     RRset,
     Zone,
     name_of,
@@ -56,7 +62,7 @@ MAX_ZONE_RECORDS = 1_000_000
 MAX_GENERATED_RECORDS = 65_536
 MAX_GENERATED_CHARS = 32 << 20  # characters of their owners and rdata
 _MAX_TEMPLATE_CHARS = 300_000  # the longest rdata, with every byte escaped as \\ddd
-# Each TXT string takes at least one byte, and an NSEC can list 65,536 types.
+# Each TXT string takes at least one byte, and a CSYNC can list 65,536 types.
 _MAX_TOKENS = 70_000
 _FAMILIES = {A: dns.inet.AF_INET, AAAA: dns.inet.AF_INET6}
 _MAX_WIDTH = 127  # digits in a $GENERATE number, as in BIND
@@ -68,6 +74,10 @@ _COUNTER = re.compile(
     r"\{(?P<offset>[+-]?\d{1,10})(?:,(?P<width>\d{1,3})(?:,(?P<base>[doxX]))?)?\})?",
     re.DOTALL,
 )
+_TOP_LEVEL_DOMAIN = re.compile(r"\.(?:[a-z]{2}|com|net|org|info|biz|app|dev|cloud)\Z")
+_NEXT_TAG = re.compile(r"\s?[a-z]{1,6}=")  # what follows a `;` in DKIM and DMARC records
+_PROVIDER_FEATURE = re.compile(r"cf-proxied:true|AWS routing=")  # in a comment
+_CLOUDFLARE_MARKERS = ("\n;; Domain:", "; cf_tags=")
 _PROGRESS_INTERVAL = 10_000
 _SMALL_RRSET = 8  # RRsets up to this many records are summed again on each addition
 
@@ -102,14 +112,35 @@ def read(
         max_records: maximum number of records.
         progress: called with the number of records after every 10,000.
     """
-    reader = Reader(BoundedTokenizer(text, idna_codec=ASCII_NAMES), origin, max_records, progress)
+    reader = _Reader(text, origin, max_records, progress)
     changes = reader.changes()
     if reader.zone is None:
         raise MasterRefused(0, "the file has no record", ZoneRule.SOA_MISSING)
     try:
-        return build(reader.zone, changes)
+        zone = build(reader.zone, changes)
     except EditRefused as error:
-        raise MasterRefused(0, str(error), error.rule) from error
+        missing = error.rule in (ZoneRule.SOA_MISSING, ZoneRule.NS_MISSING)
+        hint = "; add one to the file" if missing else ""
+        raise MasterRefused(0, f"{error}{hint}", error.rule) from error
+    for line, name, wire in reader.tok.ambiguous:
+        if not _exists(zone, wire.lower()):
+            raise MasterRefused(line, _missing_dot(name, wire))
+    return zone
+
+
+def _exists(zone: Zone, key: bytes) -> bool:
+    """Return whether a name may exist, not counting the wildcard at the zone's apex."""
+    if not within(key, zone.origin):
+        return True
+    place = zone.match(key)
+    return place.fit is not MatchKind.MISSING and place.key != ASTERISK + zone.origin
+
+
+def _missing_dot(name: str, wire: bytes) -> str:
+    return (
+        f"{name} has no trailing dot, so it means {text_of(wire)}; "
+        f"write {name}. or spell out the full name"
+    )
 
 
 def write(zone: Zone) -> Iterator[str]:
@@ -117,7 +148,7 @@ def write(zone: Zone) -> Iterator[str]:
     apex = name_of(zone.apex.owner)
     yield f"$ORIGIN {apex}\n"
     end = str(apex).lower().rstrip(".") or "."
-    for key, entry in zone.sorted():
+    for _, entry in zone.sorted():
         name = name_of(entry.owner)
         owner = name.relativize(apex).to_text()
         if owner.lower().endswith(end):
@@ -125,7 +156,7 @@ def write(zone: Zone) -> Iterator[str]:
             # trailing dot.
             owner = name.to_text()
         # The SOA comes first in a file (RFC 1035 5.2).
-        for rrset in sorted(zone.published(key), key=lambda r: r.rdtype != SOA):
+        for rrset in sorted(entry.rrsets, key=lambda r: r.rdtype != SOA):
             head = f"{owner} {rrset.ttl} IN {type_text(rrset.rdtype)}"
             for wire in rrset.rdatas:
                 text = rdata_text(rrset.rdtype, wire)
@@ -154,13 +185,54 @@ def rdata_text(rdtype: int, wire: bytes) -> str:
     return text if round_trips else f"\\# {len(wire)} {wire.hex()}"
 
 
-class BoundedTokenizer(dns.tokenizer.Tokenizer):
-    """A tokenizer that limits the number of tokens in an entry.
+def _parse_rdata(
+    rdtype: int, tok: dns.tokenizer.Tokenizer, origin: dns.name.Name | None
+) -> dns.rdata.Rdata:
+    """Parse rdata, refusing an unquoted SPF, DKIM or DMARC record that would be split or cut."""
+    found = strings(tok) if rdtype in TEXT_TYPES else None
+    if found is None:
+        return parse_rdata(rdtype, tok, origin)
+    is_broken_up = len(found.strings) > 1 or _NEXT_TAG.match(found.comment or "")
+    if not found.quoted and is_broken_up and b"=" in found.strings[0]:
+        raise ValueError("put text that contains spaces or ; in quotes")
+    return text_rdata(rdtype, found)
+
+
+class _Tokenizer(dns.tokenizer.Tokenizer):
+    """A tokenizer that limits the number of tokens in an entry, and detects missing dots.
 
     dnspython collects all tokens first, which takes gigabytes for 32 MiB of one-letter tokens.
+
+    Attributes:
+        count: the number of tokens in the current entry.
+        rdata_line: the first line of the record whose rdata is being parsed, otherwise 0.
+        ambiguous: the line, text and wire format of relative names in rdata that look absolute.
     """
 
-    count = 0
+    def __init__(self, text: str) -> None:
+        super().__init__(text, idna_codec=ASCII_NAMES)
+        self.count = 0
+        self.rdata_line = 0
+        self.ambiguous: list[tuple[int, str, bytes]] = []
+
+    def as_name(
+        self,
+        token: dns.tokenizer.Token,
+        origin: dns.name.Name | None = None,
+        relativize: bool = False,
+        relativize_to: dns.name.Name | None = None,
+    ) -> dns.name.Name:
+        name = super().as_name(token, origin, relativize, relativize_to)
+        text = token.value.lower()
+        if text.startswith("\\052."):
+            raise ValueError('\\052 means "4" in a zone file, not "*" as in Route 53; write * or 4')
+        if "." not in text or text.endswith(".") or origin in (None, dns.name.root):
+            return name
+        if f".{text}.".endswith(f".{origin}".lower()):
+            raise ValueError(_missing_dot(token.value, wire_of(name)))
+        if self.rdata_line and _TOP_LEVEL_DOMAIN.search(text):
+            self.ambiguous.append((self.rdata_line, token.value, wire_of(name)))
+        return name
 
     def get(self, want_leading: bool = False, want_comment: bool = False) -> dns.tokenizer.Token:
         self.count += 1
@@ -169,17 +241,18 @@ class BoundedTokenizer(dns.tokenizer.Tokenizer):
         return super().get(want_leading, want_comment)
 
 
-class Reader:
-    """Parses one file, or the tokens of `tok`. For the arguments, see `read`."""
+class _Reader:
+    """Parses one file. For the arguments, see `read`."""
 
     def __init__(
         self,
-        tok: BoundedTokenizer,
+        text: str,
         origin: bytes | None,
-        max_records: int = MAX_ZONE_RECORDS,
-        progress: Callable[[int], None] | None = None,
+        max_records: int,
+        progress: Callable[[int], None] | None,
     ) -> None:
-        self.tok = tok
+        self.tok = _Tokenizer(text)
+        self.from_cloudflare = any(marker in text for marker in _CLOUDFLARE_MARKERS)
         self.zone = origin
         self.origin = None if origin is None else name_of(origin)
         self.owner: bytes | None = None
@@ -256,12 +329,14 @@ class Reader:
             self._generate()
             return
         elif word == "$INCLUDE":
-            raise self._error("$INCLUDE is refused; inline the file, or use smartgw zones import")
+            raise self._error("$INCLUDE is refused; replace this line with the file's records")
         else:
             raise self._error(f"there is no directive {word[:64]}")
         self.tok.get_eol()
 
     def _ttl(self, text: str) -> int:
+        if text == "1" and self.from_cloudflare:
+            raise self._error('a TTL of 1 means "automatic" only at Cloudflare; write 300 or 1s')
         ttl = dns.ttl.from_text(text)
         if ttl > MAX_TTL:
             raise self._error(f"the TTL is longer than {MAX_TTL} s (RFC 2181 8)")
@@ -278,25 +353,31 @@ class Reader:
                     raise self._error(f"the class is {token.value}, but only IN is supported")
                 seen_class = True
             else:
-                return ttl, self._type(token.value)
+                return ttl, read_type(token.value)
             token = self.tok.get()
         raise self._error("the line has no record type")
-
-    def _type(self, word: str) -> int:
-        return read_type(word)
 
     def _record(self, token: dns.tokenizer.Token) -> None:
         if self.owner is None:
             raise self._error("the first record has no owner")
         ttl, rdtype = self._head(token)
-        self._add(self.owner, ttl, rdtype, self._rdata(rdtype, self.tok))
+        self.tok.rdata_line = self.line
+        rdata = self._rdata(rdtype, self.tok)
+        self.tok.rdata_line = 0
+        self._add(self.owner, ttl, rdtype, rdata)
 
     def _rdata(self, rdtype: int, tok: dns.tokenizer.Tokenizer) -> bytes:
         try:
-            rdata = parse_rdata(rdtype, tok, self.origin).to_wire()
+            parsed = _parse_rdata(rdtype, tok, self.origin)
+            rdata = parsed.to_wire()
         except (dns.exception.DNSException, ValueError) as error:
             cause = str(error) or type(error).__name__
             raise self._error(f"invalid {type_text(rdtype)} rdata: {cause}") from error
+        if feature := _PROVIDER_FEATURE.search(parsed.rdcomment or ""):
+            raise self._error(
+                f"the comment {feature[0]} asks for a DNS provider's proxy or routing policy; "
+                "delete the comment to serve the record as it is"
+            )
         assert rdata is not None, "rdata written to no file is returned"
         return rdata
 

@@ -30,6 +30,14 @@ ALL_GATEWAYS: Final = b"all"
 PREFER_OWNER: Final = b"owner"
 GATEWAY_MODES: Final = (ALL_GATEWAYS, PREFER_OWNER)
 """The valid rdata of a GATEWAYS record."""
+DNSSEC_TYPES: Final = frozenset(
+    map(
+        dns.rdatatype.from_text,
+        ("CDNSKEY", "CDS", "DNSKEY", "NSEC", "NSEC3", "NSEC3PARAM", "RRSIG"),
+    )
+)
+"""The types that only a signed zone has."""
+_PROVIDER_ALIASES: Final = frozenset(("ALIAS", "ANAME", "AWS", "AZURE"))
 _GENERIC: Final = r"\#"
 _ESCAPE: Final = re.compile(r"\\.", re.DOTALL)
 _SPECIAL_CHARS: Final = re.compile('[";]')
@@ -157,6 +165,10 @@ def read_type(text: object) -> int:
         raise RecordRefused("type", "the type must be a string such as A or TYPE65280")
     if text.upper() == type_text(GATEWAYS):
         return GATEWAYS
+    if text.upper() in _PROVIDER_ALIASES:
+        raise RecordRefused(
+            "type", f"{text} is specific to a DNS provider; write A and AAAA records, or a CNAME"
+        )
     try:
         rdtype = dns.rdatatype.from_text(text)
     except (dns.exception.DNSException, ValueError) as error:
@@ -164,6 +176,13 @@ def read_type(text: object) -> int:
     if rdtype in (0, 65_535) or dns.rdatatype.is_metatype(rdtype):
         raise RecordRefused(
             "type", f"{text[:64]} is a query or meta type and cannot be stored in a zone"
+        )
+    if rdtype in DNSSEC_TYPES:
+        raise RecordRefused(
+            "type",
+            f"{type_text(rdtype)} records belong to a signed zone, and DNSSEC is not supported; "
+            "keep the signed zone at its provider, and delegate a subdomain to the gateways with "
+            "NS records and no DS record",
         )
     return int(rdtype)
 

@@ -76,32 +76,6 @@ def order(key: bytes) -> tuple[bytes, ...]:
     return tuple(key[at + 1 : at + 1 + key[at]] for at in reversed(label_offsets(key)))
 
 
-def rank(key: bytes) -> bytes:
-    """Return a sort key equivalent to `order`, as bytes that take a third of the memory.
-
-    A name's rank starts with its parent's rank.
-    """
-    ranked, at = b"", 0
-    while length := key[at]:
-        ranked = label_rank(key[at + 1 : at + 1 + length]) + ranked
-        at += length + 1
-    return b"\0" + ranked
-
-
-def label_rank(label: bytes) -> bytes:
-    """Encode one label of a rank. Byte 0 terminates it, so bytes 0 and 1 are escaped."""
-    return label.replace(b"\1", b"\1\3").replace(b"\0", b"\1\2") + b"\0"
-
-
-def key_of_rank(ranked: bytes) -> bytes:
-    """Return the name that has this rank."""
-    key = b""
-    for part in ranked[:-1].split(b"\0"):
-        label = part.replace(b"\1\2", b"\0").replace(b"\1\3", b"\1")
-        key = len(label).to_bytes() + label + key
-    return key
-
-
 V = TypeVar("V")
 
 # When the average shard exceeds this many entries, the number of shards is quadrupled.
@@ -182,7 +156,6 @@ _RUN_LENGTH = 4_096
 # As plain integers, which compare faster than the members of an IntEnum.
 NS, SOA = int(dns.rdatatype.NS), int(dns.rdatatype.SOA)
 CNAME, DNAME = int(dns.rdatatype.CNAME), int(dns.rdatatype.DNAME)
-RRSIG, NSEC, DNSKEY = int(dns.rdatatype.RRSIG), int(dns.rdatatype.NSEC), int(dns.rdatatype.DNSKEY)
 LEADING = frozenset({CNAME, DNAME, NS})
 """The record types that redirect a lookup to another name."""
 GATEWAYS = 65_367
@@ -336,20 +309,6 @@ class Zone:
         soa = self.apex.get(SOA)
         assert soa is not None, "a zone has an SOA"
         return soa
-
-    @property
-    def expire(self) -> int:
-        """Seconds for which a secondary keeps serving the zone without reaching its primary."""
-        return int.from_bytes(self.soa.rdatas[0][-8:-4], "big")
-
-    def rrset(self, match: Match, rdtype: int) -> RRset | None:
-        """Return the rrset that answers for a type at a matching entry, or None."""
-        return match.entry.get(rdtype)
-
-    def published(self, key: bytes) -> Iterator[RRset]:
-        """Yield the rrsets of a name for a transfer or a file."""
-        entry = self.entries.get(key)
-        yield from entry.rrsets if entry else ()
 
     def match(self, key: bytes) -> Match:
         """Return the entry that matches a name's key. The name must be inside the zone."""

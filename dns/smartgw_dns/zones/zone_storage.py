@@ -104,14 +104,6 @@ def repack(
     return Packed(lead, contents, before.count, size)
 
 
-def with_serial(lead: bytes, serial: int) -> bytes:
-    """Return a zone's lead value with a new SOA serial. Raises ValueError."""
-    return b"".join(
-        packed[:-20] + serial.to_bytes(4, "big") + packed[-16:] if rdtype == SOA else packed
-        for (_, rdtype), packed in parts(lead).items()
-    )
-
-
 def shard_of(key: bytes, count: int) -> int:
     """Return the number of the shard that holds a name's RRsets."""
     return int.from_bytes(blake2b(key, digest_size=4).digest(), "big") % count

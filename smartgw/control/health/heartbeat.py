@@ -168,12 +168,10 @@ class DnsReport(ReportModel):
     """The DNS section of a gateway's report.
 
     Attributes:
-        notifies: The secondaries that the gateway notifies.
         addresses: Its public IP addresses.
         status: `ready`, `draining` or `unready`. Empty without public addresses.
     """
 
-    notifies: Annotated[tuple[Name, ...], Field(max_length=1024)] = ()
     addresses: Annotated[tuple[Name, ...], Field(max_length=MAX_PUBLIC_ADDRESSES)] = ()
     status: Name = ""
 

@@ -1,1 +1,1 @@
-"""Authoritative DNS: zones, DNSSEC and DNS over HTTPS."""
+"""Authoritative DNS: zones, failover and DNS over HTTPS."""

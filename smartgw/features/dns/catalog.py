@@ -13,12 +13,10 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Final
 
-from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.base.os import memory
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.features.dns.records import ZoneHead, ZonePart, head_key, part_key
 from smartgw.state.config_state import ConfigState, Skipped, Stored
-from smartgw_dns.dnssec.signed_zone import SignedZone, sign
 from smartgw_dns.zones.catalog import ZoneCatalog
 from smartgw_dns.zones.edits import Change, apply, build
 from smartgw_dns.zones.zone import Zone, text_of
@@ -49,20 +47,11 @@ Contents = tuple[tuple[bytes, ...], ...]
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A version of a zone, with the head and contents that it was built from.
-
-    `zone` contains the user's records. `signed` adds keys and signatures if the zone is signed.
-    """
+    """A version of a zone, with the head and contents that it was built from."""
 
     zone: Zone
     head: Stored
     contents: Contents
-    signed: SignedZone | None = None
-
-    @property
-    def served(self) -> Zone:
-        """The zone used for answers and transfers."""
-        return self.signed or self.zone
 
     @property
     def record(self) -> ZoneHead:
@@ -97,20 +86,19 @@ class _LargeBuild:
     record: ZoneHead
     contents: Contents
 
-    def run(self, encryptor: Encryptor | None) -> Version:
+    def run(self) -> Version:
         """Build the zone. Raises ValueError."""
         zone = None
         if self.before is not None and len(self.before.contents) == len(self.contents):
             zone = _build_incrementally(self.before, self.record, self.contents)
         zone = zone or _build_full(self.record, self.contents)
-        signed = _sign_zone(zone, self.record, self.before, encryptor)
-        return Version(zone, self.head, self.contents, signed)
+        return Version(zone, self.head, self.contents)
 
 
 class Zones:
     """Builds zones from the shared state in the background. Create it on its event loop.
 
-    `on_change(catalog)` is called with each new catalog. `encryptor` decrypts DNSSEC keys.
+    `on_change(catalog)` is called with each new catalog.
 
     Attributes:
         catalog: The active zones. Zones with no valid version are included as unknown.
@@ -125,7 +113,6 @@ class Zones:
         self,
         on_change: Callable[[ZoneCatalog], None],
         executor: BackgroundExecutor,
-        encryptor: Encryptor | None = None,
     ) -> None:
         self.catalog = ZoneCatalog()
         self.known = False
@@ -134,7 +121,6 @@ class Zones:
         self.on_undone: Callable[[bytes], None] = lambda _: None
         self._on_change = on_change
         self._executor = executor
-        self._encryptor = encryptor
         self._versions: dict[bytes, Version] = {}
         self._state = ConfigState()
         self._due: dict[bytes, None] = {}
@@ -243,7 +229,7 @@ class Zones:
     async def _build_large(self, origin: bytes, large: _LargeBuild) -> None:
         """Build a large zone in a thread, so that other zones are not delayed."""
         try:
-            self._built[origin] = await self._executor.run(large.run, self._encryptor)
+            self._built[origin] = await self._executor.run(large.run)
             self.errors.pop(origin, None)
         except Exception as error:
             self._record_failure(origin, _describe_error(error))
@@ -270,7 +256,7 @@ class Zones:
                 removed.append(origin)
                 del self._versions[origin]
             else:
-                changed.append(version.served)
+                changed.append(version.zone)
                 self._versions[origin] = version
                 self.records += version.zone.records
         unknown = self.errors.keys() - self._versions.keys()
@@ -304,9 +290,7 @@ class Zones:
             return before
         if before is not None and before.is_rolled_back_by(stored):
             self.on_undone(origin)
-            raise ValueError(
-                "it was restored from a backup and is waiting for the current serial and keys"
-            )
+            raise ValueError("it was restored from a backup and is waiting for a new serial")
         head = stored.record
         contents = _contents(state, head)
         same_layout = before is not None and len(before.contents) == len(contents)
@@ -315,11 +299,9 @@ class Zones:
             zone = _build_incrementally(before, head, contents)
         if zone is None and _fits_inline(before=None, head=head, contents=contents):
             zone = _build_full(head, contents)
-        # The names of a zone are sorted when it is first signed.
-        needs_sort = head.signing is not None and (before is None or before.signed is None)
-        if zone is None or (needs_sort and zone.records > MAX_INLINE_RECORDS):
+        if zone is None:
             return _LargeBuild(before, stored, head, contents)
-        return Version(zone, stored, contents, _sign_zone(zone, head, before, self._encryptor))
+        return Version(zone, stored, contents)
 
     def _record_failure(self, origin: bytes, reason: str) -> None:
         self.errors[origin] = reason
@@ -338,24 +320,6 @@ def _describe_error(error: Exception) -> str:
     if isinstance(error, ValueError):
         return str(error)
     return f"internal error: {type(error).__name__}: {error}"
-
-
-def _sign_zone(
-    zone: Zone, head: ZoneHead, before: Version | None, encryptor: Encryptor | None
-) -> SignedZone | None:
-    """Sign a zone if its head has keys. Raises ValueError if it would not validate."""
-
-    def unseal(sealed: str) -> bytes:
-        if encryptor is None:
-            raise ValueError("it is signed, but this gateway has no encryption.key_file")
-        try:
-            return encryptor.open(head_key(head.origin), sealed)
-        except DecryptionError as error:
-            raise ValueError(f"its private key is {error}") from None
-
-    if head.signing is None:
-        return None
-    return sign(zone, head.signing, unseal, None if before is None else before.signed)
 
 
 def _contents(state: ConfigState, head: ZoneHead) -> Contents:

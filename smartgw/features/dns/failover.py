@@ -37,7 +37,7 @@ from smartgw_hosts.tasks import cancel_and_wait
 WITHDRAW_SECONDS: Final = LEASE_TTL_SECONDS + 5.0
 """How long a draining gateway waits to be removed from DNS. The lease may have to expire first."""
 PROPAGATION_SECONDS: Final = 2.0
-"""Time allowed for a change to reach the other gateways and the secondaries."""
+"""Time allowed for a change to reach the other gateways."""
 STALLED_SECONDS: Final = 60.0
 """How long an address may wait for its removal before this is reported as a problem."""
 

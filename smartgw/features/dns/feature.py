@@ -6,16 +6,13 @@ from typing import Any
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
+from smartgw.control.health.heartbeat import DnsReport
 from smartgw.features.dns.api.resolve import Resolve
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.failover import DnsFailover
 from smartgw.features.dns.problems import (
     DNS_FAILOVER_STALLED,
-    DS_MISMATCH,
-    GATEWAY_CLOCK_SKEW,
     HOSTNAME_SHADOWED,
-    SECONDARY_LAGGING,
-    SIGNATURES_EXPIRING,
     ZONE_REJECTED,
     ZONES_LOADING,
 )
@@ -31,7 +28,7 @@ from smartgw.telemetry.problem import Finding
 
 
 class DnsFeature(Feature):
-    """Authoritative DNS: zones, DNSSEC and DNS over HTTPS."""
+    """Authoritative DNS: zones, failover and DNS over HTTPS."""
 
     api_tags = (
         Tag("dns", "DNS queries over HTTP."),
@@ -61,11 +58,7 @@ class DnsFeature(Feature):
 
     problems = (
         DNS_FAILOVER_STALLED,
-        DS_MISMATCH,
-        GATEWAY_CLOCK_SKEW,
         HOSTNAME_SHADOWED,
-        SECONDARY_LAGGING,
-        SIGNATURES_EXPIRING,
         ZONES_LOADING,
         ZONE_REJECTED,
     )
@@ -89,7 +82,7 @@ class DnsFeature(Feature):
         context.heartbeat.reporters.append(self._report)
 
     def _report(self) -> Mapping[str, Any]:
-        return {"dns": self.nameserver.report().model_copy(update=self._failover.report())}
+        return {"dns": DnsReport(**self._failover.report())}
 
     @classmethod
     def addresses(cls, settings: Settings) -> Sequence[str]:
@@ -105,9 +98,6 @@ class DnsFeature(Feature):
 
     def configure(self) -> None:
         self.nameserver.configure(self.context.settings)
-
-    async def reload(self) -> None:
-        await self.nameserver.reload_secondaries(self.context.applier.active_state)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self.nameserver.apply(state, changed_zones(changed))
@@ -133,9 +123,6 @@ class DnsFeature(Feature):
         context = self.context
         self._failover.check(now)
         await self._shadows.scan(self.nameserver.zones.catalog, context.settings.base_domains)
-        self.nameserver.update_peers(
-            report for report, recent in context.heartbeat.reports.last(now) if recent
-        )
         return list(self._shadows.faults(context.apps.holder))
 
     async def status(self) -> Mapping[str, Any]:

@@ -2,34 +2,28 @@
 
 import base64
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Annotated, Final
 
 from pydantic import Field
 
-from smartgw.base.codec import OPTIONAL, Codec, stored_as
+from smartgw.base.codec import stored_as
 from smartgw.control.api.models import checked_by
 from smartgw.state.config_state import Draft, Entry, LinkedKind, StateDiff, record_of
-from smartgw.state.kinds import SecretMapper, kind_of
 from smartgw.state.parts import (
     PartContent,
     PartName,
     base32hex,
     check_unique,
 )
-from smartgw_dns.dnssec.signing import Signing, ZoneKey
 from smartgw_dns.zones.records import read_name
-from smartgw_dns.zones.zone import ROOT, text_of
+from smartgw_dns.zones.zone import text_of
 from smartgw_dns.zones.zone_storage import MAX_SHARDS
 
 HEADS: Final = "zones"
 PARTS: Final = "zoneparts"
-CATALOG_OFFSET_KEY: Final = "catalog_zones.offset"
 _ORIGINS: Final = "origins"
-
-_DNSKEY_BYTES: Final = 68
-"""The size of a DNSKEY record for ECDSA P-256."""
 
 
 def _parse_origin(text: str) -> bytes:
@@ -47,30 +41,6 @@ def _check_shards(shards: Sequence[Sequence[str]]) -> None:
 
 _Origin = Annotated[bytes, stored_as(str, load=_parse_origin, dump=text_of)]
 _Uint32 = Annotated[int, Field(ge=0, lt=1 << 32)]
-_ZONE_KEY: Final = Codec(
-    ZoneKey,
-    types={
-        "dnskey": Annotated[
-            bytes,
-            stored_as(str, load=bytes.fromhex, dump=bytes.hex),
-            Field(min_length=_DNSKEY_BYTES, max_length=_DNSKEY_BYTES),
-        ],
-        "serial": _Uint32,
-        "known_at": _Uint32 | None,
-        "ds_until": _Uint32,
-    },
-)
-_SIGNING: Final = Codec(
-    Signing,
-    types={
-        "keys": Annotated[
-            tuple[Annotated[ZoneKey, _ZONE_KEY], ...], Field(min_length=1, max_length=2)
-        ],
-        "renewed": _Uint32,
-        "ttl": _Uint32,
-        "ds_ttl": _Uint32,
-    },
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +53,6 @@ class ZoneHead:
         size: The size of the content in bytes.
         content: The SOA record, or the entire zone if it is small.
         shards: The ordered part names of each shard.
-        signing: The DNSSEC keys, or None if the zone is unsigned.
     """
 
     origin: _Origin
@@ -94,7 +63,6 @@ class ZoneHead:
     shards: Annotated[
         tuple[tuple[PartName, ...], ...], Field(max_length=MAX_SHARDS), checked_by(_check_shards)
     ] = ()
-    signing: Annotated[Signing | None, _SIGNING, OPTIONAL] = None
 
     @property
     def parts(self) -> frozenset[str]:
@@ -109,13 +77,6 @@ class ZonePart:
     origin: _Origin
     name: PartName
     content: PartContent
-
-
-@dataclass(frozen=True, slots=True)
-class CatalogOffset:
-    """The difference between the catalog zones' serial and the state revision."""
-
-    offset: Annotated[int, Field(ge=0)]
 
 
 @lru_cache(65_536)
@@ -147,14 +108,6 @@ def _encode_origin(origin: bytes) -> str:
     return base32hex(text_of(origin).encode())
 
 
-def _map_signing_keys(head: ZoneHead, mapper: SecretMapper) -> ZoneHead:
-    if head.signing is None:
-        return head
-    name = head_key(head.origin)
-    keys = tuple(replace(key, sealed=mapper(name, key.sealed)) for key in head.signing.keys)
-    return replace(head, signing=replace(head.signing, keys=keys))
-
-
 def _describe(name: str) -> str:
     if (origin := origin_of_key(f"{HEADS}.{name}")) is None:
         raise ValueError("not a zone record key")
@@ -183,7 +136,6 @@ KINDS: Final = (
         prefix=HEADS,
         model=ZoneHead,
         key=lambda head: head_key(head.origin),
-        map_secrets=_map_signing_keys,
         describe=_describe,
         index=_index_zone,
         path=_path,
@@ -196,13 +148,5 @@ KINDS: Final = (
         is_part=True,
         index=_index_zone,
         path=_path,
-    ),
-    LinkedKind(
-        prefix=kind_of(CATALOG_OFFSET_KEY),
-        model=CatalogOffset,
-        key=lambda _: CATALOG_OFFSET_KEY,
-        is_part=True,
-        # Marking any origin as changed makes the DNS service look at the new state.
-        index=lambda draft, *_: draft.mark(_ORIGINS, ROOT.hex()),
     ),
 )

@@ -6,33 +6,25 @@ existing name. With several workers, it runs in the control process.
 
 import asyncio
 import logging
-import math
 import secrets
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from functools import cached_property
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.os import descriptors
 from smartgw.base.os.executor import BackgroundExecutor
-from smartgw.control.health.heartbeat import DnsReport, GatewayReport
 from smartgw.features.dns.catalog import Zones
-from smartgw.features.dns.problems import GATEWAY_CLOCK_SKEW, ZONE_REJECTED, ZONES_LOADING
-from smartgw.features.dns.records import changed_zones
+from smartgw.features.dns.problems import ZONE_REJECTED, ZONES_LOADING
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.store import ZoneStore
 from smartgw.settings.core import Settings
-from smartgw.settings.keys import load_encryptor
 from smartgw.settings.values import Networks, split_host_port
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import StateStore
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.telemetry.problem import Finding
 from smartgw.transport.listeners import DNS_TCP, DNS_UDP, ListeningSocket
-from smartgw_dns.dns_answer import DnsAnswer
-from smartgw_dns.dnssec.signed_zone import SignedZone
-from smartgw_dns.dnssec.signing import CLOCK_TOLERANCE
 from smartgw_dns.forwarder import MAX_CONCURRENT_QUERIES, Forwarder
 from smartgw_dns.respond import Responder
 from smartgw_dns.server import MAX_TCP_CONNECTIONS, Server
@@ -42,9 +34,6 @@ from smartgw_hosts.protocol import addresses
 from smartgw_hosts.protocol.identity import Identity
 
 if TYPE_CHECKING:
-    # Imported lazily, because most gateways have no secondaries or signed zones.
-    from smartgw.features.dns.keys import SigningScheduler, ZoneKeys
-    from smartgw.features.dns.secondaries import Secondaries
     from smartgw_dns.authority import NameServerClient
 
 MAX_ZONES_LISTED: Final = 3
@@ -68,7 +57,6 @@ class Nameserver:
         store: Writes zones. None if there is no state store.
         declaring: The origins of the zones that have GATEWAYS records.
         responder: Answers DNS packets.
-        secondaries: Serves and notifies secondaries. None if none are configured.
         forwarder: Forwards queries to other resolvers. None if forwarding is off.
         resolved: The number of queries answered through the API, by caller role.
     """
@@ -83,8 +71,7 @@ class Nameserver:
         dns = settings.section(DnsConfig)
         self.executor = BackgroundExecutor()
         self._settings = settings
-        self._encryptor = load_encryptor(settings)
-        self.zones = Zones(self._changed, self.executor, self._encryptor)
+        self.zones = Zones(self._changed, self.executor)
         self.declaring: set[bytes] = set()
         self.store = None if store is None else ZoneStore(store, self.zones, self.executor)
         self.responder = Responder(_cookie_secret(identity), dns.response_rate_limit, time.time)
@@ -106,10 +93,6 @@ class Nameserver:
             )
         self._serving: asyncio.Task[None] | None = None
         self._released = False
-        self._peer_keys: dict[str, Sequence[str]] = {}
-        self._signing_scheduler: SigningScheduler | None = None
-        self.secondaries: Secondaries | None = None
-        self._secondary_settings: object = ((), [])
 
     def configure(self, settings: Settings) -> None:
         """Apply the rate limit and the resolvers."""
@@ -119,28 +102,6 @@ class Nameserver:
         self.responder.rates.rate = dns.response_rate_limit
         if dns.resolvers != before.resolvers:
             self.forwarder = _forwarder(dns)
-
-    async def reload_secondaries(self, state: ConfigState) -> None:
-        """Replace the secondaries if their settings or keys have changed."""
-        dns = self._settings.section(DnsConfig)
-        keys = [self._settings.secret(item.key) for item in dns.secondary]
-        if self._released or (dns.secondary, keys) == self._secondary_settings:
-            return
-        self._secondary_settings = dns.secondary, keys
-        previous = self.secondaries
-        self.secondaries = None
-        self.responder.signed = None
-        if dns.secondary:
-            from smartgw.features.dns.secondaries import Secondaries
-
-            self.secondaries = Secondaries(dns, keys, self.responder, self.store)
-            self.secondaries.apply_state(state, changed_zones(state.full_diff()))
-            for origin in self.responder.catalog.zones.differing(ZoneCatalog().zones):
-                self.secondaries.zone_changed(origin)
-            if self._serving is not None and self._serving.done():
-                self.secondaries.start()
-        if previous is not None:
-            await previous.stop()
 
     def configure_lookups(self, resolvers: Sequence[str], private_networks: Networks) -> None:
         """Set how the clients from `new_client` find other name servers, and where those may be."""
@@ -166,8 +127,6 @@ class Nameserver:
     def apply(self, state: ConfigState, origins: Collection[bytes]) -> None:
         """Apply a shared state change that affects these zones."""
         self.zones.apply(state, origins)
-        if self.secondaries is not None:
-            self.secondaries.apply_state(state, origins)
 
     async def release(self) -> None:
         """Stop serving the sockets, so that the next generation can take over."""
@@ -175,9 +134,6 @@ class Nameserver:
         if not released and self._serving is not None and self._server is not None:
             await asyncio.gather(self._serving, return_exceptions=True)
             await self._server.stop()
-        for part in (self.secondaries, self._signing_scheduler):
-            if part is not None:
-                await part.stop()
 
     async def stop(self) -> None:
         """Stop the server. Safe to call more than once."""
@@ -189,85 +145,18 @@ class Nameserver:
     def _changed(self, catalog: ZoneCatalog) -> None:
         before, self.responder.catalog = self.responder.catalog, catalog
         for origin in catalog.zones.differing(before.zones):
-            if self.secondaries is not None:
-                self.secondaries.zone_changed(origin)
             version = self.zones.version(origin)
             if version is not None and version.zone.declared:
                 self.declaring.add(origin)
             else:
                 self.declaring.discard(origin)
-            zone = catalog.zones.get(origin)
-            needed = isinstance(zone, SignedZone) and self.store is not None and not self._released
-            if needed and self._signing_scheduler is None:
-                from smartgw.features.dns.keys import SigningScheduler
-
-                self._signing_scheduler = SigningScheduler(self.keys)
-            if self._signing_scheduler is not None:
-                self._signing_scheduler.update(origin, zone)
         if self._serving is None and self._server is not None and not self._released:
             self._serving = asyncio.create_task(self._serve(self._server), name="dns")
 
     async def _serve(self, server: Server) -> None:
         await server.start()
-        if self.secondaries is not None:
-            self.secondaries.start()
         listen_text = ", ".join(f"{host} port {port}" for host, port in server.addresses)
         _log.info("DNS: serving %d zones at %s", self.zones.count, listen_text)
-
-    # ---- secondaries and signed zones ----
-
-    @cached_property
-    def keys(self) -> "ZoneKeys":
-        """The DNSSEC key manager. Requires a state store."""
-        from smartgw.features.dns import keys, survey
-
-        assert self.store is not None, "a state bucket must be configured"
-        zone_survey = survey.ZoneSurvey(
-            lambda: self.zones.catalog, self.new_client(), self.query_secondaries
-        )
-        return keys.ZoneKeys(
-            self.store,
-            zone_survey,
-            self.executor,
-            self._encryptor,
-            lambda: self._peer_keys,
-            time.time,
-        )
-
-    def check_soon(self, origin: bytes) -> None:
-        """Schedule a prompt check of a signed zone's parent."""
-        if self._signing_scheduler is not None:
-            self._signing_scheduler.check_soon(origin)
-
-    async def query_secondaries(
-        self, origin: bytes, name: str, rdtype: str
-    ) -> dict[str, DnsAnswer]:
-        """Query each secondary of a zone, and return the answers by address."""
-        return (
-            {} if self.secondaries is None else await self.secondaries.query(origin, name, rdtype)
-        )
-
-    def report(self) -> DnsReport:
-        """Return the DNS section of this gateway's heartbeat."""
-        return DnsReport(notifies=() if self.secondaries is None else self.secondaries.notified)
-
-    def update_peers(self, reports: Iterable[GatewayReport]) -> None:
-        """Process the other gateways' heartbeats.
-
-        The gateway with the lowest name is the first to notify secondaries.
-        """
-        # A tenant's remote gateway has no zones.
-        reports = [item for item in reports if not item.tenants]
-        peers = {item.name: item.dns for item in reports if item.dns}
-        self._peer_keys = {item.name: item.encryption_keys for item in reports}
-        if self.secondaries is not None:
-            local_name = f"{self._settings.cluster}/{self._settings.gateway}"
-            self.secondaries.notified_by_peers = {
-                address
-                for name, item in peers.items()
-                if name < local_name
-                for address in item.notifies
-            }
 
     # ---- status ----
 
@@ -277,7 +166,7 @@ class Nameserver:
         return self.zones.known or self.store is None
 
     def errors(self) -> Iterator[Finding]:
-        """Yield the current findings for zones, secondaries and DNSSEC."""
+        """Yield the current findings for the zones."""
         errors = self.zones.errors
         if not self.known and self.zones.waiting:
             yield Finding(ZONES_LOADING, {"waiting": self.zones.waiting})
@@ -290,16 +179,6 @@ class Nameserver:
             )
             facts = {"count": len(errors), "zones": names + suffix, "why": errors[min(errors)]}
             yield Finding(ZONE_REJECTED, facts)
-        parts = [part for part in (self.secondaries, self._signing_scheduler) if part is not None]
-        for part in parts:
-            yield from part.faults()
-        nats_time = self.store.state_store.nats_time if parts and self.store is not None else None
-        if nats_time is not None and abs(skew := time.time() - nats_time) > CLOCK_TOLERANCE:
-            facts = {
-                "minutes": round(abs(skew) / 60),
-                "side": "behind" if skew < 0 else "ahead of",
-            }
-            yield Finding(GATEWAY_CLOCK_SKEW, facts)
 
     def status(self) -> dict[str, Any]:
         """Return the DNS section of the gateway status."""
@@ -329,17 +208,6 @@ class Nameserver:
             "DNS zones whose latest version is invalid.",
             len(zones.errors),
         )
-        signed = () if self._signing_scheduler is None else self._signing_scheduler.zones.values()
-        yield gauge(
-            "smartgw_dns_signed_zones", "Active DNS zones that are signed with DNSSEC.", len(signed)
-        )
-        yield gauge(
-            "smartgw_dns_signature_expiry_seconds",
-            "Seconds until the earliest DNSSEC signature expiration, or +Inf if no zone is signed.",
-            min((zone.signer.validity[1] for zone in signed), default=math.inf) - time.time(),
-        )
-        if self.secondaries is not None:
-            yield from self.secondaries.families()
         if self._server is not None:
             yield from _wire_families(self._server)
             limited = self.responder.rates.limited

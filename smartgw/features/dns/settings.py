@@ -1,42 +1,26 @@
 """DNS server settings."""
 
-import base64
-import re
 from collections.abc import Mapping
 from ipaddress import ip_address
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
-from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from smartgw.settings.values import (
     AddressPort,
     FeatureSection,
     NeedsRestart,
     PerMachine,
-    Section,
     refuse,
-    reveal_secret,
     shown,
     unique,
 )
-
-_NAME = re.compile(r"[a-z0-9_/-]{1,63}(\.[a-z0-9_/-]{1,63})*")
-_MAX_NAME_LENGTH = 200
-"""Shorter than the DNS limit, to leave room for the member labels in a catalog zone."""
-_MIN_SECRET_BYTES = 16
 
 
 def _rate(value: object) -> object:
     if isinstance(value, bool) or not isinstance(value, int):
         refuse(f"{shown(value)} is not a whole number", "write 200, or 0 for no limit")
     return value
-
-
-def _name(value: str) -> str:
-    name = value.lower().removesuffix(".")
-    if not _NAME.fullmatch(name) or len(name) > _MAX_NAME_LENGTH:
-        refuse(f"{shown(value)} is not a DNS name", "write ASCII labels with dots between them")
-    return name
 
 
 def _public_address(value: str) -> str:
@@ -47,78 +31,6 @@ def _public_address(value: str) -> str:
     if address.is_unspecified or address.is_multicast or "%" in value:
         refuse(f"{shown(value)} cannot be published in DNS", "write the address that clients use")
     return str(address)
-
-
-def _zones(value: str) -> str:
-    return f"*.{_name(value[2:])}" if value.startswith("*.") else _name(value)
-
-
-def tsig_secret(text: bytes) -> bytes:
-    """Decode a TSIG secret from base64. Raises ValueError."""
-    secret = base64.b64decode(b"".join(text.split()), validate=True)
-    if len(secret) < _MIN_SECRET_BYTES:
-        raise ValueError("too short")
-    return secret
-
-
-def _tsig_key(reference: str, info: ValidationInfo) -> str:
-    if (text := reveal_secret(reference, info)) is not None:
-        try:
-            tsig_secret(text.encode())
-        except ValueError:
-            refuse(
-                f"{reference} is not a base64-encoded key of 16 bytes or more",
-                "store only the line that `openssl rand -base64 32` prints",
-            )
-    return reference
-
-
-class SecondaryConfig(Section):
-    """Secondary name servers that share one TSIG key."""
-
-    addresses: Annotated[tuple[AddressPort, ...], AfterValidator(unique)] = Field(
-        max_length=16,
-        examples=[["198.51.100.53:53"]],
-        description=(
-            "IP addresses and ports of the secondaries, used to send NOTIFY messages and check "
-            "serials. The key authorizes transfers from any address."
-        ),
-    )
-    key_name: Annotated[str, AfterValidator(_name)] = Field(
-        examples=["ns2"],
-        description="Name of the TSIG key. It must match the name configured on the secondary.",
-    )
-    key: Annotated[str, AfterValidator(_tsig_key)] = Field(
-        examples=["secret:ns2"],
-        description="The secret with the TSIG key. Generate one with `openssl rand -base64 32`.",
-    )
-    algorithm: Literal["hmac-sha256", "hmac-sha384", "hmac-sha512"] = Field(
-        default="hmac-sha256", description="The TSIG key's algorithm."
-    )
-    zones: tuple[Annotated[str, AfterValidator(_zones)], ...] | None = Field(
-        default=None,
-        examples=[["example.com", "*.example.com"]],
-        description=(
-            "Zones that these secondaries may transfer; defaults to all zones. `*.example.com` "
-            "matches every zone under that name."
-        ),
-    )
-    catalog: Annotated[str, AfterValidator(_name)] | None = Field(
-        default=None,
-        examples=["catalog.invalid"],
-        description=(
-            "Name of a catalog zone (RFC 9432) from which the secondaries add and remove zones "
-            "automatically."
-        ),
-    )
-
-
-def _check_unique_key_names(
-    secondaries: tuple[SecondaryConfig, ...],
-) -> tuple[SecondaryConfig, ...]:
-    if len({one.key_name for one in secondaries}) < len(secondaries):
-        refuse("has two tables with the same key_name", "list all addresses of a key in one table")
-    return secondaries
 
 
 class DnsConfig(FeatureSection):
@@ -170,13 +82,17 @@ class DnsConfig(FeatureSection):
         "zones. If unset, such queries are refused. Sessions and the DNS server never "
         "use them.",
     )
-    secondary: Annotated[tuple[SecondaryConfig, ...], AfterValidator(_check_unique_key_names)] = (
-        Field(
-            default=(),
-            max_length=64,
-            description=("Secondary name servers, one `[[dns.secondary]]` table each."),
-        )
-    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_secondaries(cls, values: Any) -> Any:
+        if isinstance(values, Mapping) and "secondary" in values:
+            refuse(
+                "is not supported, because the gateways do not transfer zones",
+                "remove it, and set dns.listen on several gateways for redundancy",
+                "secondary",
+            )
+        return values
 
     @classmethod
     def check(cls, name: str, valid: Mapping[str, Any]) -> None:

@@ -10,20 +10,17 @@ import logging
 import secrets
 import time
 from collections.abc import Collection, Iterable
-from dataclasses import replace
 from typing import Final
 
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.features.dns.catalog import Version, Zones, stored_zone
 from smartgw.features.dns.records import (
-    CATALOG_OFFSET_KEY,
-    CatalogOffset,
     ZoneHead,
     ZonePart,
     head_key,
     part_key,
 )
-from smartgw.state.config_state import ConfigState, Skipped, Stored
+from smartgw.state.config_state import Skipped, Stored
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 from smartgw.state.jetstream import MAX_MESSAGE_BYTES
 from smartgw.state.kinds import encode
@@ -33,11 +30,9 @@ from smartgw.state.parts import (
     part_name,
     split_content,
 )
-from smartgw_dns.dnssec.signed_zone import check_signable, keep_delegations
-from smartgw_dns.dnssec.signing import Signing
 from smartgw_dns.zones.edits import EditRefused, ZoneRule, edit_serial, next_serial
 from smartgw_dns.zones.zone import Zone, text_of
-from smartgw_dns.zones.zone_storage import Packed, pack, repack, with_serial
+from smartgw_dns.zones.zone_storage import Packed, pack, repack
 from smartgw_hosts.backoff import Backoff
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -91,21 +86,12 @@ class ZoneStore:
         Raises:
             Conflict: The zone has changed.
             StateUnavailable: The change may not have been stored.
-            EditRefused: The zone is larger than about 80 MB or cannot be signed.
+            EditRefused: The zone is larger than about 80 MB.
         """
         stored_head = over or (None if before is None else before.head)
         old = _head(stored_head)
         if over is not None or (old is not None and not self._is_intact(old)):
             touched = None
-        signing = None if old is None else old.signing
-        if before is not None and (old is None or before.is_rolled_back_by(stored_head)):
-            signing = before.record.signing  # the parent's DS record refers to these keys
-        if signing is not None:
-            if touched is None and zone.records > MAX_INLINE_RECORDS:
-                ttl = await self._executor.run(check_signable, zone)
-            else:
-                ttl = check_signable(zone, touched)
-            signing = replace(signing, ttl=max(ttl, signing.ttl))
         packed = await self._pack(before, zone, touched)
         same_layout = packed.count and old is not None and len(old.shards) == packed.count
         names = dict(enumerate(old.shards)) if same_layout and old is not None else {}
@@ -123,7 +109,6 @@ class ZoneStore:
             packed.size,
             content=packed.lead,
             shards=tuple(names[number] for number in range(packed.count)),
-            signing=signing,
         )
         if len(encode(head)) > MAX_MESSAGE_BYTES:
             raise EditRefused(ZoneRule.ZONE_TOO_LARGE, zone.origin)
@@ -147,50 +132,6 @@ class ZoneStore:
     def head(self, origin: bytes) -> ZoneHead | None:
         """Return a zone's stored head, whether or not it has been applied."""
         return _head(self.state_store.state.stored(head_key(origin)))
-
-    async def put_signing(
-        self, origin: bytes, before: Signing | None, after: Signing | None, at: int | None = None
-    ) -> None:
-        """Replace a zone's keys, incrementing the serial if the signed zone changes.
-
-        Raises:
-            Conflict: The zone's keys no longer match `before`, or its serial no longer matches
-                `at`.
-            StateUnavailable: The change may not have been stored.
-        """
-        stored_head = self.state_store.state.stored(head_key(origin))
-        head = _head(stored_head)
-        if (
-            stored_head is None
-            or head is None
-            or head.signing != before
-            or at not in (None, head.serial)
-        ):
-            raise Conflict(0 if stored_head is None else stored_head.revision)
-        if (version := self.zones.version(origin)) is not None and version.is_rolled_back_by(
-            stored_head
-        ):
-            raise Conflict(stored_head.revision)
-        if after == before:
-            return
-        if (before and before.published) != (after and after.published):
-            serial = next_serial(head.serial)
-            head = replace(head, serial=serial, content=with_serial(head.content, serial))
-        stored = await self.state_store.write(replace(head, signing=after), stored_head.revision)
-        await self._wait_applied(origin, stored.revision)
-
-    async def raise_catalog_serial(self, minimum: int) -> None:
-        """Raise `catalog_offset` so that the catalog serial is at least `minimum`.
-
-        Raises Conflict or StateUnavailable.
-        """
-        await self.state_store.sync()
-        state = self.state_store.state
-        offset = max(catalog_offset(state) + 1, minimum - state.revision)
-        stored = state.records.get(CATALOG_OFFSET_KEY)
-        await self.state_store.write(
-            CatalogOffset(offset), 0 if stored is None else stored.revision
-        )
 
     async def delete(self, origin: bytes, stored_head: Stored | Skipped) -> None:
         """Delete the zone with the given stored head. Raises Conflict or StateUnavailable."""
@@ -225,8 +166,7 @@ class ZoneStore:
     async def _reapply(self, origin: bytes) -> None:
         """Store a restored zone's records as the next version of the active zone.
 
-        The current serial, keys and delegations are preserved, because secondaries ignore a lower
-        serial, and resolvers reject an old key or an undelegated zone.
+        The serial keeps increasing, so that it never identifies two different versions.
         """
         await self.zones.wait_for_revision(origin, 0)
         state, before = self.state_store.state, self.zones.version(origin)
@@ -235,9 +175,6 @@ class ZoneStore:
         if before is None or head is None or not before.is_rolled_back_by(stored_head):
             return
         zone = await self._executor.run(stored_zone, state, head)
-        zone = await self._executor.run(
-            keep_delegations, before.zone, zone, lambda child: head_key(child) in state.records
-        )
         await self.put(before, edit_serial(zone, next_serial(before.zone.serial)), over=stored_head)
 
     # ---- steps ----
@@ -334,12 +271,6 @@ class ZoneStore:
                 "zones: a stored change has not been applied on this gateway after %g s",
                 APPLY_TIMEOUT,
             )
-
-
-def catalog_offset(state: ConfigState) -> int:
-    """Return the difference between the catalog zones' serial and the state revision."""
-    record = state.get(CATALOG_OFFSET_KEY, CatalogOffset)
-    return 0 if record is None else record.offset
 
 
 def _head(stored_head: Stored | Skipped | None) -> ZoneHead | None:

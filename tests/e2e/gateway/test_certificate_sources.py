@@ -184,8 +184,6 @@ def test_every_kind_of_secret_is_converted_once_all_gateways_have_switched() -> 
         wait_for_order(old)
         certificates = [served(old, SHOP), upload(old, FILED, body_for(FILED))]
         secret = old.call_ok("PUT", "secrets/stripe", {"value": "hush"})
-        old.call_ok("PUT", "dns/zones/signed.test", {"nameservers": ["ns1.example.net."]})
-        old.call_ok("PUT", "dns/zones/signed.test/dnssec")
         new_key = {"key_file": str(seed_file(old.folder / "new.seed", "new"))}
         both = new_key | {"secondary_key_file": old.encryption["key_file"]}
 

@@ -12,9 +12,7 @@ import pytest
 
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver
-from tests.support.dns.secondaries import NsdSecondary, primaries
 from tests.support.dns.servers import KEY_NAME, SECRET, DynamicKnot
-from tests.support.dns.zones import NS, SOA
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
 from tests.support.servers import Nats, free_port
 from tests.support.shared_state import SecretReference
@@ -149,37 +147,3 @@ def _order(gateways: Sequence[Gateway], pebble: Pebble) -> None:
     for name in NAMES:
         assert f"cannot obtain a certificate for {name}:" not in logs
     assert pebble.orders() == 1 + len(NAMES) * ORDERS_PER_NAME  # one is for BASE_DOMAIN
-
-
-def test_validation_waits_for_a_slow_secondary() -> None:
-    """Order certificates while Pebble queries only NSD, which reloads at most every 6 s."""
-    port = free_port()
-
-    class SlowNsd(NsdSecondary):
-        def __init__(self, ports: Sequence[int], listed: Sequence[str]) -> None:
-            super().__init__(ports, listed)
-            self.port = port
-            self.text += "server:\n  xfrd-reload-timeout: 6\n"
-
-    names = [f"b{number}.example.com" for number in range(3)]
-    with (
-        Pebble(dns_port=port) as pebble,
-        primaries(
-            2,
-            {"example.com.": f"$TTL 300\n{SOA}{NS}* A 192.0.2.1\n"},
-            [SlowNsd],
-            base_domains=[BASE_DOMAIN, *names],
-            listen={"https": ["127.0.0.1:0"]},
-            acme={"directories": [pebble.directory], "tls_ca": pebble.ca_file.read_text()},
-        ) as rig,
-    ):
-
-        def valid() -> int:
-            listed = json.loads(rig.gateways[0].internal("/api/v3/certificates")[1])["certificates"]
-            return sum(
-                certificate["name"] in names and certificate["state"] == "valid"
-                for certificate in listed
-            )
-
-        wait_until(lambda: valid() == len(names), ORDER_TIMEOUT, rig.gateways[0].log)
-        assert pebble.orders() == len(names)

@@ -15,21 +15,15 @@ from typing import Any
 
 import dns.flags
 import dns.message
+import dns.query
 import pytest
 
 from smartgw.cli.main import main
 from smartgw_dns.zones.declarations import DEFAULT_TTL
-from tests.support.dns.secondaries import (
-    SECONDARY_SERVERS,
-    Primaries,
-    query_server,
-    secondary_table,
-    serial_at,
-)
-from tests.support.dns.validators import Validator, dnssec_verify_errors, query_raw
+from tests.support.dns.servers import CachingResolver
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
-from tests.support.servers import Nats, free_port
+from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 
 ZONE = f"{BASE_DOMAIN}."
 ANY_APP = f"anything.{ZONE}"
@@ -38,22 +32,22 @@ EAST_V6 = "2001:db8::1"
 TIMEOUT = 120.0
 
 
+def query_server(port: int, name: str, rdtype: str) -> dns.message.Message:
+    return dns.query.udp(dns.message.make_query(name, rdtype), "127.0.0.1", WAIT_TIMEOUT, port)
+
+
+def serial_at(port: int, zone: str) -> int:
+    return int(query_server(port, zone, "SOA").answer[0][0].serial)
+
+
 def addresses_in(response: dns.message.Message) -> set[str]:
     rrsets = (rrset for rrset in response.answer if rrset.rdtype == response.question[0].rdtype)
     return {rdata.to_text() for rrset in rrsets for rdata in rrset}
 
 
 def served(port: int, name: str = ANY_APP, rdtype: str = "A") -> set[str]:
-    """Return the addresses that an authoritative server answers with."""
+    """Return the addresses that a server answers with."""
     return addresses_in(query_server(port, name, rdtype))
-
-
-def validated(resolver: Validator) -> set[str]:
-    """Return the addresses that a resolver answers with, which must be authenticated."""
-    response = dns.message.from_wire(query_raw(resolver.port, ANY_APP, "A", 1_232))
-    assert response.flags & dns.flags.AD, resolver.log()[-2000:]
-    assert response.answer
-    return addresses_in(response)
 
 
 def zones(gateway: Gateway, *arguments: str) -> int:
@@ -67,7 +61,7 @@ def accepts_connections(gateway: Gateway) -> bool:
     return False
 
 
-def two_clusters(folder: Path, ports: list[int], **dns_settings: Any) -> Federation:
+def two_clusters(folder: Path, ports: list[int]) -> Federation:
     """Start the clusters `east` and `west`, with one gateway each that serves DNS."""
     settings: dict[str, Any] = {
         "state": {"bucket": "smartgw"},
@@ -78,7 +72,7 @@ def two_clusters(folder: Path, ports: list[int], **dns_settings: Any) -> Federat
         ("east", "west"), ports, ([EAST, EAST_V6], [WEST]), strict=True
     ):
         listen = {"listen": [f"127.0.0.1:{port}"], "response_rate_limit": 0}
-        settings[cluster] = {"dns": {**listen, "public_addresses": public, **dns_settings}}
+        settings[cluster] = {"dns": {**listen, "public_addresses": public}}
     federation = Federation(folder, ("east", "west"), settings=settings)
     del settings["east"], settings["west"]  # further gateways have their own addresses
     return federation
@@ -170,28 +164,19 @@ def measure(event: str, expected: set[str], views: dict[str, Callable[[], set[st
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_validating_resolver_avoids_a_dead_cluster(tmp_path: Path) -> None:
+def test_a_caching_resolver_avoids_a_dead_cluster(tmp_path: Path) -> None:
     ports = [free_port(), free_port()]
     with contextlib.ExitStack() as stack:
-        knot = SECONDARY_SERVERS[0](ports[1:], [ZONE])
-        stack.callback(knot.stop)
-        table = secondary_table(
-            knot.name, f"{knot.notified}:{knot.port}", catalog="catalog.invalid"
-        )
-        federation = stack.enter_context(two_clusters(tmp_path, ports, secondary=[table]))
+        federation = stack.enter_context(two_clusters(tmp_path, ports))
         east, west = federation.gateways.values()
         east_2 = federation.start("east", dns={"public_addresses": [EAST_2]})
         handover = {"handover_socket": str(federation.nats.folder / "handover.sock")}
         west_2 = federation.start("west", dns={"public_addresses": [WEST_2]}, processes=handover)
         assert zones(west, "wildcard") == 0
-        api = Primaries([west], ports[1:], [])
-        anchor = api.call("PUT", f"{ZONE}/dnssec")["keys"][0]["ds"]
-        knot.start()
-        resolver = stack.enter_context(Validator(ports[1], {ZONE: anchor}))
+        resolver = stack.enter_context(CachingResolver(ports[1], ZONE))
         views: dict[str, Callable[[], set[str]]] = {
             "gateway": partial(served, ports[1]),
-            "secondary": partial(served, knot.port),
-            "resolver": partial(validated, resolver),
+            "resolver": partial(served, resolver.port),
         }
         everything = {EAST, EAST_2, WEST, WEST_2}
         measure("start", everything, views)
@@ -218,9 +203,6 @@ def test_a_validating_resolver_avoids_a_dead_cluster(tmp_path: Path) -> None:
         east.kill()
         east_2.kill()
         measure("cluster killed", {WEST, WEST_2}, views)
-        signed = api.call("GET", f"{ZONE}/file?signed=true").decode()
-        assert dnssec_verify_errors(ZONE, signed) == ""
-        assert api.transfers("ixfr") > 0
 
         west.cluster.speed_up_heartbeats()
         east.spawn()
@@ -232,7 +214,7 @@ def test_a_validating_resolver_avoids_a_dead_cluster(tmp_path: Path) -> None:
         # The resolver must forget a stopping gateway before that gateway refuses connections.
         def listed_only_while_accepting() -> set[str]:
             accepting = accepts_connections(successor)
-            addresses = validated(resolver)
+            addresses = served(resolver.port)
             assert accepting or WEST_2 not in addresses
             return addresses
 

@@ -27,15 +27,13 @@ from tests.support.wall_clock.clock import WallClock
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
-    pytest.mark.needs("gcc", "curl", "delv"),
+    pytest.mark.needs("gcc", "curl"),
     pytest.mark.skipif(platform.machine() != "x86_64", reason="the clock for NATS needs x86-64"),
 ]
 
-ZONE = "signed.test"
-
 
 def output_of(*command: str) -> str:
-    """Run a client, which validates certificates and signatures against the moved clock."""
+    """Run a client, which validates certificates against the moved clock."""
     result = subprocess.run(command, input="", capture_output=True, text=True, check=False)
     return result.stdout + result.stderr
 
@@ -62,7 +60,7 @@ def cli(machine: InstalledMachine, *args: str) -> Any:
 
 
 class Site:
-    """Three machines in two clusters, with a signed zone and each kind of host."""
+    """Three machines in two clusters, with each kind of host."""
 
     def __init__(self, folder: Path, clock: WallClock, stack: ExitStack) -> None:
         self.clock = clock
@@ -72,14 +70,11 @@ class Site:
         self._app = stack.enter_context(closing(Upstream(serve)))
         self._hosts: dict[str, list[str]] = {}
         self._app_ids = (f"app{number}" for number in count())
-        self._dns_port = free_port()
 
         self.first = self._new_machine()
         self.first.init("--cluster", "east", "--app", f"local={self._app.address}")
         self._root = folder / "root.pem"
         eventually(self._save_root)
-        self._anchor = folder / "anchor.conf"
-        self._sign_zone()
         self.join("--cluster", "east")
         self.join("--cluster", "west", "--pin")
         self._running_hosts = stack.enter_context(ExitStack())
@@ -95,16 +90,6 @@ class Site:
     def _save_root(self) -> None:
         """Save the root certificate, which is created with the first certificate."""
         self._root.write_text(cli(self.first, "certs", "root")["roots"][DOMAIN])
-
-    def _sign_zone(self) -> None:
-        config = self.first.directory.config
-        listen = f'\n[dns]\nlisten = ["127.0.0.1:{self._dns_port}"]'
-        config.write_text(config.read_text().replace("\n[dns]", listen))
-        cli(self.first, "upgrade")
-        cli(self.first, "zones", "create", ZONE, "--nameserver", "ns1.example.net.")
-        signed = json.dumps(cli(self.first, "zones", "sign", ZONE, "--force"))
-        tag, digest = re.findall(r"(\d+) 13 2 (\w{64})", signed)[0]
-        self._anchor.write_text(f'trust-anchors {{ {ZONE}. static-ds {tag} 13 2 "{digest}"; }};')
 
     def join(self, *options: str) -> None:
         self._new_machine().set_up("join", self.first.invite(), *options)
@@ -131,7 +116,6 @@ class Site:
         for machine in self.machines:
             eventually(partial(self._check_nats_certificate, machine))
             eventually(partial(self._check_apps, machine))
-        eventually(self._check_signatures)
         eventually(self._check_new_rate_limit)
         eventually(self._check_status)
 
@@ -149,11 +133,6 @@ class Site:
         for app_id in ("local", *self._hosts):
             response = self._post(machine, app_id)
             assert response.startswith("HTTP/2 200"), f"{app_id} on {machine.id}: {response}"
-
-    def _check_signatures(self) -> None:
-        server = ("@127.0.0.1", "-p", str(self._dns_port))
-        answer = output_of("delv", *server, "-a", str(self._anchor), f"+root={ZONE}", ZONE, "SOA")
-        assert "; fully validated" in answer, answer
 
     def _check_new_rate_limit(self) -> None:
         """Check that a change reaches the gateways, and that they share a Valkey server."""

@@ -290,7 +290,7 @@ def test_report_affects_only_the_reporting_gateway(platform: Platform) -> None:
     token = platform.call_ok("PUT", "gateways/liar", {"tenants": ["evil"]})["token"]
     report = {"gateway": own, "cluster": "c2", "version": "0", "revision": 1, "mode": "live"}
     report |= {"leaving": False, "problems": [], "reads": {}}
-    report["dns"] = {"notifies": ["192.0.2.1:53"]}
+    report["dns"] = {"addresses": ["192.0.2.1"], "status": "ready"}
     sanitized_report = GatewayReport.model_validate(report).as_remote(
         BundleScope("c1", "liar", ("evil",)), ""
     )

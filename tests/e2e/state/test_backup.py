@@ -162,7 +162,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
             site.call(DOMAIN, "PUT", {})
             site.call(ZONE, "PUT", {"nameservers": ["ns.example.com."]})
             site.call(RECORD, "PUT", {"ttl": 60, "rdata": ["192.0.2.1"]})
-            site.call(f"{ZONE}/dnssec", "PUT")
             site.cluster.host(per_request(model), "shop")
             wait_until(site.certificate, description=site.gateway.log)
             wait_until(site.accounts)

@@ -1,24 +1,16 @@
 """Tests that periodic tasks fire on their own. Their logic is tested elsewhere."""
 
-import time
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 from aiohttp import web
-from dns.rdatatype import SOA
 
 from smartgw.control.api import authentication
 from smartgw.control.api.authentication import IssuerKeys
-from smartgw.features.dns import keys
-from smartgw_dns.dnssec.signed_zone import SignedZone
-from smartgw_dns.dnssec.signing import WEEK
 from smartgw_hosts.sidecar.http import HEAD_TIMEOUT
 from smartgw_hosts.tunnel import connection
 from tests.support.api import issuer
 from tests.support.api.server import serving
-from tests.support.api.zone_stores import with_encryption, with_zones
-from tests.support.dns.zones import wire, zone
 from tests.support.hosts.sidecars import sidecar
 from tests.support.hosts.tunnels import FakeTunnelGateway, run_tunnel_host
 from tests.support.state_stores import until
@@ -67,37 +59,6 @@ async def test_a_failed_jwks_fetch_is_retried(monkeypatch: pytest.MonkeyPatch) -
             await until(lambda: set(source.keys.named) == {"k1"} and not source.error)
         finally:
             await source.stop()
-
-
-async def test_a_signed_zone_is_signed_again_every_week(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Re-signing happens even if the zone is never modified."""
-    monkeypatch.setattr(keys, "_TICK_SECONDS", 0.01)
-    _, nameserver = with_zones(with_encryption(tmp_path))
-    origin = wire("a.z.")
-    now = time.time()
-    nameserver.keys.clock = lambda: now
-
-    def signatures_expire_at() -> int:
-        served = nameserver.zones.catalog.find(origin, SOA)
-        return served.signer.validity[1] if isinstance(served, SignedZone) else 0
-
-    try:
-        assert nameserver.store is not None
-        # The parent zone is ours, so checking for the DS record needs no network.
-        for unsigned in (zone("a NS ns.z.\n"), zone("", "a.z.")):
-            await nameserver.store.put(None, unsigned)
-        await until(lambda: nameserver.zones.version(origin))
-        await nameserver.keys.sign(origin, force=False)
-        await until(signatures_expire_at)
-        first_expiry = signatures_expire_at()
-        now += WEEK
-        await until(lambda: signatures_expire_at() == first_expiry + WEEK)
-        now += WEEK
-        await until(lambda: signatures_expire_at() == first_expiry + 2 * WEEK)
-    finally:
-        await nameserver.stop()
 
 
 def test_the_sidecar_times_out_an_incomplete_request() -> None:

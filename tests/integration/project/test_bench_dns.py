@@ -19,7 +19,7 @@ from tests.support.children import ProcessGuard
 
 pytestmark = pytest.mark.extended
 
-REPEATED, FRESH, _, SIGNED = CASES
+REPEATED, FRESH = CASES
 DNSPERF = """\
 Statistics:
 
@@ -120,10 +120,10 @@ def test_the_smartgw_server_is_measured(tmp_path: Path) -> None:
     cores, pace = Cores.of_this_process(), Pace(1, 1, 0.0)
     deadline = time.monotonic() + 60
     rows, skipped = dns_stage.measure_dns(
-        tmp_path, cores, (REPEATED, SIGNED), [smartgw_server], pace, deadline
+        tmp_path, cores, (REPEATED, FRESH), [smartgw_server], pace, deadline
     )
     assert skipped == {}
     assert [(row.case, row.proxy, row.errors) for row in rows] == [
-        (case.name, "smartgw", 0) for case in (REPEATED, SIGNED)
+        (case.name, "smartgw", 0) for case in (REPEATED, FRESH)
     ]
     assert all(row.cpu_us is not None and row.cpu_us > 0 for row in rows)

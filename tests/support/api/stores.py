@@ -29,7 +29,6 @@ class MemoryStore:
     def __init__(self) -> None:
         self.state = ConfigState()
         self.age: float | None = 0.0
-        self.nats_time: float | None = None
         self.unavailable = False
         self.checks: list[ChangeCheck] = []
         self.prerequisites: list[Prerequisite] = []

@@ -1,15 +1,11 @@
 """An in-memory store that activates DNS zones the way the real store does."""
 
-from pathlib import Path
-
 from smartgw.features.dns.records import ZoneHead, changed_zones
 from smartgw.features.dns.service import Nameserver
-from smartgw.settings.core import EncryptionConfig, Settings
 from smartgw.state.config_state import Stored
 from smartgw.state.kinds import Record
 from tests.support.api.fakes import SETTINGS
 from tests.support.api.stores import MemoryStore
-from tests.support.gateway import seed_file
 
 
 class Store(MemoryStore):
@@ -34,23 +30,10 @@ class Store(MemoryStore):
         )
 
 
-def with_encryption(folder: Path, first: str = "vault", second: str | None = None) -> Settings:
-    """Return settings with encryption keys of these names."""
-    encryption = EncryptionConfig(
-        key_file=seed_file(folder / f"{first}.first", first),
-        secondary_key_file=None
-        if second is None
-        else seed_file(folder / f"{second}.second", second),
-    )
-    return SETTINGS.model_copy(update={"encryption": encryption})
-
-
-def with_zones(
-    settings: Settings = SETTINGS, store: Store | None = None
-) -> tuple[Store, Nameserver]:
+def with_zones() -> tuple[Store, Nameserver]:
     """Return a store and a nameserver that serves its zones. The caller must stop the server."""
-    store = store or Store()
-    dns = store.dns = Nameserver(settings, (), store, None)
+    store = Store()
+    dns = store.dns = Nameserver(SETTINGS, (), store, None)
     dns.zones.start()
     dns.zones.apply(store.state, changed_zones(store.state.full_diff()))
     return store, dns

@@ -401,7 +401,7 @@ EXPECTED_DIFFERENCES = (
         lambda difference: _has_arguments(difference, "ANY", "+tcp"),
     ),
     ExpectedDifference(
-        "Transfer without a key",
+        "Zone transfer",
         lambda difference: (
             any(word in difference.words for word in ("AXFR", "IXFR=1"))
             and difference.part != "tsig"

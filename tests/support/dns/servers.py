@@ -76,6 +76,28 @@ controls {{ }};
         return [find_daemon("named"), "-g", "-n", "1", "-c", conf]
 
 
+class CachingResolver(Server):
+    """BIND as a resolver that knows only `zone`, whose server is on the local port `upstream`."""
+
+    def __init__(self, upstream: int, zone: str) -> None:
+        super().__init__()
+        (self.folder / "named.conf").write_text(
+            f"""options {{ directory "{self.folder}"; pid-file none; session-keyfile none;
+port {upstream}; listen-on port {self.port} {{ 127.0.0.1; }}; listen-on-v6 {{ none; }};
+blackhole {{ !127.0.0.1; any; }}; dnssec-validation no; qname-minimization off;
+empty-zones-enable no; }};
+controls {{ }};
+zone "{zone}" {{ type static-stub; server-addresses {{ 127.0.0.1; }}; }};
+"""
+        )
+
+    def command(self) -> list[str]:
+        return [find_daemon("named"), "-4", "-g", "-n", "1", "-c", str(self.folder / "named.conf")]
+
+    def ready(self) -> bool:
+        return " running\n" in self.log()
+
+
 class Nsd(Authoritative):
     """NSD."""
 

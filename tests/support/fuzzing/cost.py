@@ -25,7 +25,6 @@ from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import encode
 from smartgw.transport.headers import request_names
 from smartgw_dns.respond import Responder
-from smartgw_dns.transfers.primary import Primary, Secondary
 from smartgw_dns.zones import master
 from smartgw_hosts.http.heads import HeadLimits, parse_request
 from smartgw_hosts.http.syntax import MessageRefused
@@ -34,7 +33,6 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import encode64
 from smartgw_hosts.registry.pool import Pool
 from tests.bench import proc
-from tests.support.dns.signed_zones import signed
 from tests.support.fuzzing import costly_inputs as work_inputs
 from tests.support.fuzzing.costly_inputs import APP, GATEWAY_HOSTNAME, Input, request
 from tests.support.fuzzing.dns import make_responder
@@ -192,15 +190,12 @@ class ResponseMeter(RequestMeter):
 
 def packets(*, tcp: bool) -> FunctionMeter:
     """Return a meter for DNS packets sent to a responder with an empty cache."""
-    catalog = make_responder().catalog.changed([signed(master.read(work_inputs.LARGE_ANSWERS))])
+    catalog = make_responder().catalog.changed([master.read(work_inputs.LARGE_ANSWERS)])
     handle = Responder.tcp if tcp else Responder.udp
 
     def work(packet: bytes) -> None:
         responder = Responder(bytes(32), 0, lambda: 1e9)
-        responder.catalog, responder.signed = (
-            catalog,
-            Primary(responder, [Secondary("k", b"s")], lambda: 1e9),
-        )
+        responder.catalog = catalog
         handle(responder, packet, "192.0.2.7")
 
     return FunctionMeter(work)

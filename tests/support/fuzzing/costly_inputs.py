@@ -334,23 +334,13 @@ def _labels(end: bytes, rdtype: int, label: bytes = b"\1a") -> Input:
     return Input(f"DNS, labels of {label[0]} below {end!r}, type {rdtype}", make, 270)
 
 
-def _dnssec_query(label: bytes, rdtype: int) -> Input:
-    def make(size: int) -> bytes:
-        name = filled(b"\1a", size - 40) + b"\1x\2" + label + b"\5large\4test\0"
-        with_do = b"\0\0\x29\4\xd0\0\0\x80\0\0\0"
-        return _packet(1, 0, 0, 1, name + struct.pack("!HH", rdtype, 1) + with_do)
-
-    return Input(f"DNS, a signed answer below {label!r}, type {rdtype}", make, 270)
-
-
-def _wrong_mac(size: int) -> bytes:
+def _long_mac(size: int) -> bytes:
     rdata = b"\x0bhmac-sha256\0" + bytes(8) + struct.pack("!H", size) + bytes(size + 6)
     return _packet(1, 0, 0, 1, _QUESTION + _record(b"\1k\0", 250, rdata, 255))
 
 
 PACKETS = (
-    *(_dnssec_query(b"as", 1), _dnssec_query(b"ms", 15), _dnssec_query(b"no", 1)),
-    Input("DNS, the key of a secondary with a wrong MAC", _wrong_mac, 1_100),
+    Input("DNS, a TSIG record with a long MAC", _long_mac, 1_100),
     _labels(b"\1a\5large\4test\0", 1),
     _labels(b"\2as\5large\4test\0", 1),
     _labels(b"\2ms\5large\4test\0", 15),

@@ -3,14 +3,13 @@
 import dns.zone
 import pytest
 
-from smartgw_dns.zones import master, provider_files
+from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import AAAA, A
 from smartgw_dns.zones.declarations import addresses_of, implied_changes, with_address_deletions
 from smartgw_dns.zones.edits import Change, EditRefused, ZoneRule, apply, difference, edit
 from smartgw_dns.zones.lint import lint
 from smartgw_dns.zones.records import read_rrset
 from smartgw_dns.zones.zone import GATEWAYS, Zone
-from tests.support.dns.signed_zones import signed
 from tests.support.dns.zones import NS, SOA, wire
 
 WWW = wire("www.z.")
@@ -18,7 +17,7 @@ READY = {A: (bytes((192, 0, 2, 1)),), AAAA: ()}
 
 
 def parse(records: str) -> Zone:
-    return provider_files.read(f"$TTL 300\n{SOA}{NS}{records}\n", wire("z."))
+    return master.read(f"$TTL 300\n{SOA}{NS}{records}\n", wire("z."))
 
 
 def write(before: Zone, *changes: Change) -> Zone:
@@ -52,16 +51,11 @@ def test_managed_addresses_cannot_be_written(change: Change) -> None:
     assert refused.value.rule is ZoneRule.MANAGED_ADDRESSES
 
 
-def test_a_signed_zone_lists_the_declaration_in_its_nsec_record() -> None:
-    loaded = dns.zone.from_text("".join(master.write(signed(declared()))))
-    assert f"TYPE{GATEWAYS}" in str(loaded.get_rrset("www", "NSEC"))
-
-
 def test_an_export_round_trips_and_other_software_can_load_it() -> None:
     zone = declared()
     text = "".join(master.write(zone))
     assert "; GATEWAYS all" in text
-    assert not difference(zone, provider_files.read(text, zone.origin))
+    assert not difference(zone, master.read(text, zone.origin))
     assert dns.zone.from_text(text).get_rrset("www", f"TYPE{GATEWAYS}")
 
 

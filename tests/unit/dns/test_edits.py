@@ -56,7 +56,6 @@ def test_a_change_makes_a_new_version() -> None:
         ("d.z.", SERVER, ZoneRule.DNAME_AND_NS),
         ("s.z.", DNAME, ZoneRule.DNAME_AND_NS),
         ("a.z.", RRset(6, 300, (b"\0\0" + bytes(20),)), ZoneRule.SOA_ELSEWHERE),
-        ("n.z.", RRset(47, 300, (b"\0\0\1\x40", b"\0\0\1\x20")), ZoneRule.SEVERAL),
         ("z.", RRset(6, 300, (b"\0\0" + bytes(20), b"\0\0" + bytes(19) + b"\1")), ZoneRule.SEVERAL),
         ("other.", ADDRESS, ZoneRule.OUT_OF_ZONE),
         ("az.", ADDRESS, ZoneRule.OUT_OF_ZONE),
@@ -102,12 +101,6 @@ def test_changes_are_validated_together() -> None:
     after = edit(before, [Change(wire("a.z."), CNAME, ALIAS), Change(wire("a.z."), A, None)])
     assert after.serial == 2
     assert [c.rdtype for c in difference(before, after)] == [6, A, CNAME]
-
-
-def test_dnssec_records_can_coexist_with_a_cname() -> None:
-    """RRSIG and NSEC are exempt (RFC 4034 2.5)."""
-    after = zone("c CNAME y.\nc NSEC d.z. CNAME\n")
-    assert after.records == 4
 
 
 def test_no_op_edit_keeps_the_version() -> None:

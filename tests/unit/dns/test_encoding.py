@@ -60,15 +60,15 @@ def test_long_answers_are_complete(kind: str, rdata: str) -> None:
 
 
 def test_signatures_of_several_types_share_an_answer() -> None:
-    """RRSIG and SIG records form one RRset each (RFC 4034 3)."""
+    """dnspython keeps SIG records for different types in separate RRsets."""
     signed = "8 2 300 20300101000000 20200101000000 1 z. AAAA"
-    text = "".join(f"a RRSIG {kind} {signed}\n" for kind in ("A", "MX", "TXT"))
+    text = "".join(f"a SIG {kind} {signed}\n" for kind in ("A", "MX", "TXT"))
     zone = master.read(f"$ORIGIN z.\n$TTL 300\n{SOA}{NS}a A 192.0.2.1\n{text}", b"\x01z\0")
     qname = b"\x01a\x01z\0"
-    answer = ZoneCatalog.of([zone]).lookup_wire(qname, int(dns.rdatatype.RRSIG))
+    answer = ZoneCatalog.of([zone]).lookup_wire(qname, int(dns.rdatatype.SIG))
     found = write(answer, qname, "account")
     assert found.counts == (3, 1, 0)
-    question = dns.message.make_query("a.z.", "RRSIG").to_wire()
+    question = dns.message.make_query("a.z.", "SIG").to_wire()
     header = question[:2] + b"\x80\0\0\1" + b"".join(n.to_bytes(2, "big") for n in found.counts)
     parsed = dns.message.from_wire(header + question[12:] + found.body)
     covered = {rdata.covers() for rrset in parsed.answer for rdata in rrset}

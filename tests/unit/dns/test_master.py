@@ -19,6 +19,7 @@ from smartgw_dns.zones.edits import (
     difference,
 )
 from smartgw_dns.zones.master import MAX_GENERATED_RECORDS, MasterRefused, rdata_text
+from smartgw_dns.zones.records import DNSSEC_TYPES
 from smartgw_dns.zones.zone import RRset, Zone
 from tests.support.dns.zones import ORIGIN, apex, wire, zones
 
@@ -232,10 +233,8 @@ APL 1:192.0.2.0/24 !2:2001:db8::/32
 AVC "app-name:x"
 CAA 0 issue "ca.example; account=1"
 CERT 1 2 8 aGVsbG8=
-CDS 1 13 2 abababababababababababababababababababababababababababababababab
 CSYNC 66 3 A NS AAAA
 DHCID AAIBY2/AuCccgoJbsaxcQc9TUapptP69lOjxfNuVAA2kjEA=
-DNSKEY 257 3 13 aGVsbG8gd29ybGQ=
 DS 1 13 2 abababababababababababababababababababababababababababababababab
 EUI48 00-00-5e-00-53-2a
 EUI64 00-00-5e-ef-10-00-00-2a
@@ -251,7 +250,6 @@ LP 10 l64.z.
 MX 10 mail.z.
 NAPTR 100 10 "S" "SIP+D2U" "!^.*$!sip:x@z!" _sip._udp.z.
 NID 10 0014:4fff:ff20:ee64
-NSEC3PARAM 1 0 12 aabbccdd
 OPENPGPKEY aGVsbG8=
 PTR a\.b\032c.z.
 PX 10 a.z. b.z.
@@ -285,7 +283,7 @@ def test_a_record_of_each_type_survives(sample: str) -> None:
 TYPES = [
     code
     for code in dns.rdatatype.RdataType
-    if not dns.rdatatype.is_metatype(code) and code not in (0, 5, 6, 39)
+    if not dns.rdatatype.is_metatype(code) and code not in (0, 5, 6, 39, *DNSSEC_TYPES)
 ]
 
 
@@ -355,3 +353,42 @@ def test_unrepresentable_rdata_uses_the_generic_format() -> None:
     """RFC 3597 syntax is used when text would not round-trip."""
     assert rdata_text(65_280, b"\1\2") == r"\# 2 0102"
     assert rdata_text(1, b"\xc0\0\2\1") == "192.0.2.1"
+
+
+EXAMPLE = "$ORIGIN example.org.\n@ 60 SOA ns root 1 2 3 4 5\n@ NS ns\n* A 192.0.2.1\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "alternative"),
+    [
+        ("@ RRSIG A 13 2 60 20300101000000 20200101000000 1 @ AAAA", "keep the signed zone at its"),
+        ("@ DNSKEY 257 3 13 AAAA", "NS records and no DS record"),
+        ("@ NSEC a A", "DNSSEC is not supported"),
+        (r"@ TYPE51 \# 5 0100000000", "NSEC3PARAM records belong to a signed zone"),
+        ("$INCLUDE more.zone", "replace this line with the file's records"),
+        ("@ ALIAS site.example.net.", "write A and AAAA records"),
+        ("api 60 AWS ALIAS A lb.example.net. Z3AADJGX6KTTL2 true", "write A and AAAA records"),
+        ('a A 192.0.2.2 ; AWS routing="WEIGHTED" weight=1', "delete the comment"),
+        (r"\052.a A 192.0.2.2", "write * or 4"),
+        ("a 1 A 192.0.2.2 ; cf_tags=cf-proxied:false", "write 300 or 1s"),
+        ("a 60 A 192.0.2.2 ; cf_tags=cf-proxied:true", "delete the comment"),
+        ("www.example.org A 192.0.2.2", "write www.example.org. or"),
+        ("$ORIGIN example.org", "write example.org. or"),
+        ("@ MX 10 mail.example.net", "write mail.example.net. or"),
+        ("@ TXT v=spf1 mx -all", "in quotes"),
+        ("_dmarc TXT v=DMARC1; p=none", "in quotes"),
+    ],
+)
+def test_unsupported_lines_are_refused_with_the_alternative(line: str, alternative: str) -> None:
+    with pytest.raises(MasterRefused) as refused:
+        master.read(f"{EXAMPLE}{line}\n")
+    assert refused.value.line == 5
+    assert alternative in refused.value.detail
+
+
+@pytest.mark.parametrize(
+    "lines",
+    ["a 1 A 192.0.2.2", "a CNAME www.eu\nwww.eu A 192.0.2.2", "a TXT two words", "a TXT k=v ; why"],
+)
+def test_standard_lines_that_resemble_a_dialect_are_accepted(lines: str) -> None:
+    assert master.read(f"{EXAMPLE}{lines}\n").entries.get(b"\1a\7example\3org\0")

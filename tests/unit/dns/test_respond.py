@@ -331,8 +331,32 @@ def test_out_of_zone_query_is_refused() -> None:
             assert len(got.options) == len(expected_codes) + len(options)
 
 
-def test_transfer_requires_a_known_key() -> None:
-    """AXFR and IXFR need TSIG; unknown keys get BADKEY (RFC 8945 5.2.1)."""
+@pytest.mark.parametrize("rdtype", ["DNSKEY", "RRSIG", "NSEC", "NSEC3PARAM", "CDS", "DS"])
+def test_dnssec_types_have_no_data(rdtype: str) -> None:
+    query = dns.message.make_query("smart-app.test", rdtype, want_dnssec=True)
+    got = dns.message.from_wire(responder(EDGE_CASE_ZONE).udp(query.to_wire(), CLIENT) or b"")
+    assert (got.rcode(), got.answer) == (dns.rcode.NOERROR, [])
+    assert got.flags & dns.flags.AA
+    assert [rrset.rdtype for rrset in got.authority] == [dns.rdatatype.SOA]
+
+
+@pytest.mark.parametrize("label", ["mail", "wildcard", "nx.explicit", "a.sub"])
+def test_the_do_bit_is_echoed_and_changes_no_records(label: str) -> None:
+    server = responder(EDGE_CASE_ZONE)
+
+    def resolve(*, dnssec: bool) -> dns.message.Message:
+        query = dns.message.make_query(
+            f"{label}.smart-app.test", "A", use_edns=0, want_dnssec=dnssec
+        )
+        return dns.message.from_wire(server.udp(query.to_wire(), CLIENT) or b"")
+
+    plain, with_do = resolve(dnssec=False), resolve(dnssec=True)
+    assert (with_do.flags, with_do.sections) == (plain.flags, plain.sections)
+    assert (plain.ednsflags, with_do.ednsflags) == (0, dns.flags.DO)
+
+
+def test_transfers_are_refused() -> None:
+    """AXFR and IXFR get REFUSED, and every TSIG key is unknown (RFC 8945 5.2.1)."""
     for rdtype in ("AXFR", "IXFR"):
         query = dns.message.make_query("smart-app.test", rdtype)
         if rdtype == "IXFR":

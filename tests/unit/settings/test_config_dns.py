@@ -8,6 +8,7 @@ from pydantic import ValidationError
 
 from smartgw.cli.config import load_config
 from smartgw.features.dns.settings import DnsConfig
+from smartgw.settings.load import ConfigError
 
 BASE = """\
 cluster = "eu"
@@ -50,3 +51,10 @@ def test_a_dns_listener_needs_no_other_settings(tmp_path: Path) -> None:
     served = '[dns]\nlisten = ["127.0.0.1:53"]\n'
     path.write_text(BASE + served)
     assert load_config(path, {}).section(DnsConfig).listen == ("127.0.0.1:53",)
+
+
+def test_secondaries_are_refused_with_the_line_and_the_alternative(tmp_path: Path) -> None:
+    path = tmp_path / "smartgw.toml"
+    path.write_text(f'{BASE}[[dns.secondary]]\naddresses = ["198.51.100.53:53"]\n')
+    with pytest.raises(ConfigError, match=r"(?s):4\b.*dns\.secondary.*dns\.listen on several"):
+        load_config(path, {})

@@ -5,7 +5,7 @@ DNS provider's API.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from smartgw.base.reserved_names import PROOF_LABEL
@@ -17,7 +17,6 @@ from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.dns_provider import ProviderFailed
 from smartgw_dns.authority import NameServerClient
-from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.update import UpdatedZone, UpdateRefused, put_txt
 from smartgw_dns.zones.edits import Change, edit
 from smartgw_dns.zones.records import read_name
@@ -139,20 +138,17 @@ class DnsChallengePublisher:
     async def wait_until_visible(self, name: str, values: Collection[str]) -> None:
         """Wait until all name servers return these values. Raises PreflightFailed on timeout."""
         has_provider = self._has_provider(name)
-        is_managed = not has_provider and self._external_zone(name) is None
-        if is_managed:
+        if not has_provider and self._external_zone(name) is None:
+            # The gateways are the name servers, and they apply a change within this time.
             await asyncio.sleep(PROPAGATION_SECONDS)
+            return
         expected = {value.encode() for value in values}
         for _ in range(_MAX_PROVIDER_POLLS if has_provider else _MAX_POLLS):
-            servers: Mapping[str, DnsAnswer] = {}
-            if not is_managed:
-                servers = (await self._resolver.query(name, "TXT", registered_domain(name))).servers
-            elif (origin := self._origin(name)) is not None:
-                servers = await self._nameserver().query_secondaries(origin, name, "TXT")
+            servers = (await self._resolver.query(name, "TXT", registered_domain(name))).servers
             lagging = [
                 server for server, response in servers.items() if not expected <= {*response.texts}
             ]
-            if (servers or is_managed) and not lagging:
+            if servers and not lagging:
                 return
             await asyncio.sleep(PROPAGATION_SECONDS)
         raise PreflightFailed(

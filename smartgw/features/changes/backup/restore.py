@@ -140,7 +140,7 @@ def with_later_revocations(backup: BucketSnapshot, current: Records) -> BucketSn
 def with_later_zones(backup: BucketSnapshot, current: Records) -> BucketSnapshot:
     """Return a backup of the state together with the DNS zones that it lacks.
 
-    Their parents still delegate to the gateways, and deleted DNSSEC keys cannot be recovered.
+    Their parents still delegate to the gateways.
     """
     later = {
         key: entry

@@ -1,1 +1,1 @@
-"""API operations for zones, DNSSEC and DNS queries."""
+"""API operations for zones and DNS queries."""

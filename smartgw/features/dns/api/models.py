@@ -1,4 +1,4 @@
-"""API models for zones, records, secondaries and DNSSEC.
+"""API models for zones and records.
 
 Validation errors identify the invalid field or parameter.
 """
@@ -8,11 +8,11 @@ import heapq
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import accumulate, islice
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, TypeVar
 
 from pydantic import Field
 
-from smartgw.control.api.models import Flag, Model, NextCursor, Page, StoredObject, Time
+from smartgw.control.api.models import Flag, Model, NextCursor, Page, StoredObject
 from smartgw.control.api.operations import ApiRequest
 from smartgw.control.api.resources import etag_of, updated_at
 from smartgw.control.api.responses import (
@@ -24,9 +24,7 @@ from smartgw.control.api.responses import (
     parameter,
 )
 from smartgw.features.dns.catalog import Version
-from smartgw.features.dns.service import Nameserver
-from smartgw_dns.dnssec.signing import AtParent, SigningState
-from smartgw_dns.zones import master, provider_files
+from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import AAAA, A
 from smartgw_dns.zones.changes import Effect
 from smartgw_dns.zones.edits import Change, difference, edit_serial, is_higher, next_serial
@@ -54,120 +52,6 @@ from smartgw_dns.zones.zone import (
     within,
 )
 
-_DIGEST = "b4c8c1fe2e7477127b27115656ad6256f424625bf5c1e2770ce6d6e37df61d17"
-_KEY = "GojIhhXUN/u4v54ZQqGSnyhWJwaubCvTmeexv7bR6edbkrSqQpF64cYbcB7wNcP+e+MAnLr+Wi9xMWyQLc8NAA=="
-
-
-class TransferSummary(Model):
-    """A completed zone transfer."""
-
-    kind: Literal["axfr", "ixfr"] = Field(examples=["ixfr"])
-    serial: int = Field(examples=[1_800_000_000])
-    address: str = Field(
-        examples=["198.51.100.53"], description="The IP address of the transfer client."
-    )
-    age_seconds: float = Field(examples=[12.5])
-
-
-class SecondaryStatus(Model):
-    """A zone's replication status on one secondary, as seen by this gateway."""
-
-    name: str = Field(examples=["ns2"], description="The name of the secondary's TSIG key.")
-    address: str = Field(examples=["198.51.100.53:53"])
-    serial: int | None = Field(
-        examples=[1_800_000_000], description="The last serial that the secondary reported."
-    )
-    behind_seconds: float | None = Field(
-        examples=[None],
-        description=(
-            "Seconds since the oldest change that the secondary lacks, or null if it is up to date."
-        ),
-    )
-    error: str | None = Field(examples=[None], description="Why the secondary is behind, if known.")
-    last_transfer: TransferSummary | None = Field(
-        examples=[None], description="The last transfer from this gateway that used this key."
-    )
-
-
-class SigningKey(Model):
-    """A zone's DNSSEC key, in the formats that registrars ask for."""
-
-    key_tag: int = Field(examples=[55_648])
-    algorithm: int = Field(examples=[13], description="13 is ECDSA P-256 with SHA-256.")
-    digest_type: int = Field(examples=[2], description="2 is SHA-256.")
-    digest: str = Field(examples=[_DIGEST])
-    flags: int = Field(examples=[257])
-    public_key: str = Field(examples=[_KEY])
-    ds: str = Field(
-        examples=[f"55648 13 2 {_DIGEST}"], description="The data of the key's DS record."
-    )
-    ds_required: bool = Field(
-        description="Whether the parent zone should publish this DS record now."
-    )
-    at_parent: AtParent = Field(
-        examples=["all"],
-        description="How many of the parent zone's name servers return this DS record.",
-    )
-
-
-class SigningResource(Model):
-    """Whether and how a zone is signed."""
-
-    zone: str = Field(examples=["example.net."])
-    state: SigningState = Field(examples=["anchored"])
-    keys: list[SigningKey] = Field(
-        description="The zone's key, or the old and new keys during a rollover."
-    )
-    parent_managed: bool = Field(
-        examples=[False],
-        description=(
-            "Whether the gateways host the parent zone and manage the DS record automatically."
-        ),
-    )
-    renews_at: Time | None = Field(
-        examples=[None], description="When the signatures will be renewed."
-    )
-    expires_at: Time | None = Field(
-        examples=[None], description="When the current signatures expire."
-    )
-    next_step: str | None = Field(
-        examples=["Nothing to do."],
-        description="The next automatic step, or the action that you need to take.",
-    )
-
-
-class ServerCheck(Model):
-    """The check result for one of a zone's name servers."""
-
-    server: str = Field(examples=["ns1.example.net"])
-    serial: int | None = Field(examples=[1_800_000_000])
-    error: str | None = Field(examples=[None])
-
-
-class ParentCheck(Model):
-    """The check result for one of the parent zone's name servers."""
-
-    server: str = Field(examples=["a.gtld-servers.net"])
-    key_tags: list[int] = Field(
-        examples=[[55_648]], description="The key tags of the DS records that the server returned."
-    )
-    error: str | None = Field(examples=[None])
-
-
-class ZoneCheck(Model):
-    """The result of checking a zone's name servers."""
-
-    serial: int = Field(examples=[1_800_000_000], description="The zone's serial on this gateway.")
-    dnssec: SigningResource
-    servers: list[ServerCheck]
-    parent: list[ParentCheck] = Field(
-        description=(
-            "The results from the parent zone's name servers. Empty if they cannot be found."
-        )
-    )
-    problems: list[str] = Field(examples=[[]], description="The problems found, if any.")
-
-
 MAX_RRSET_RECORDS = 1_000
 MAX_CHANGES = 1_000
 
@@ -189,34 +73,12 @@ class DryRun(Model):
     )
 
 
-class ZoneDeletion(DryRun):
-    """Options for deleting a zone."""
-
-    force: Flag = Field(
-        default=False,
-        description=(
-            "If `true`, delete a signed zone even if resolvers may have cached its DS record."
-        ),
-    )
-
-
-class ZoneExport(Model):
-    """Options for exporting a zone file."""
-
-    signed: Flag = Field(
-        default=False,
-        description="If `true`, include the keys, signatures and NSEC records of a signed zone.",
-    )
-
-
 class ZoneSummary(StoredObject):
     """A summary of a zone."""
 
     zone: str = Field(examples=["example.com."])
     serial: int = Field(ge=0, examples=[1_800_000_000])
     records: int = Field(ge=0, examples=[42])
-    dnssec: SigningState = Field(examples=["unsigned"])
-    secondaries: list[SecondaryStatus]
 
 
 class ZoneWrite(Model):
@@ -241,14 +103,12 @@ class ZoneWrite(Model):
         default=3_600, description="The TTL of the SOA and NS records, in seconds."
     )
     refresh: Seconds = Field(
-        default=7_200, description="How often secondaries check for changes, in seconds."
+        default=7_200, description="The SOA record's REFRESH field, in seconds."
     )
-    retry: Seconds = Field(
-        default=900, description="Seconds before a secondary retries a failed refresh."
-    )
+    retry: Seconds = Field(default=900, description="The SOA record's RETRY field, in seconds.")
     expire: Seconds = Field(
         default=1_209_600,
-        description="Seconds for which secondaries serve the zone without a refresh.",
+        description="The SOA record's EXPIRE field, in seconds.",
     )
     minimum: Seconds = Field(
         default=300, description="How long resolvers may cache negative answers, in seconds."
@@ -559,13 +419,10 @@ def apex_records(
     ]
 
 
-def parse_zone_file(text: str, origin: bytes, current: Zone | None) -> tuple[Zone, list[Finding]]:
-    """Parse a zone file, and return the zone with any warnings. Raises ApiError.
-
-    `current` is the zone that the file replaces, if any.
-    """
+def parse_zone_file(text: str, origin: bytes) -> tuple[Zone, list[Finding]]:
+    """Parse a zone file, and return the zone with any warnings. Raises ApiError."""
     try:
-        zone = provider_files.read(text, origin, current)
+        zone = master.read(text, origin)
     except MasterRefused as error:
         details: dict[str, object] = {"line": error.line}
         if error.rule is not None:
@@ -594,21 +451,19 @@ def master_file(zone: Zone) -> bytes:
 # ---- responses ----
 
 
-def zone_summary(version: Version, dns: Nameserver) -> dict[str, Any]:
+def zone_summary(version: Version) -> dict[str, Any]:
     """Return a zone's summary for list responses."""
     zone = version.zone
     return {
         "zone": text_of(zone.origin),
         "serial": zone.serial,
         "records": zone.records,
-        "dnssec": version.signed.signing.state if version.signed else SigningState.UNSIGNED,
-        "secondaries": [*dns.secondaries.zone_status(zone.origin)] if dns.secondaries else [],
         "etag": etag_of(version.head),
         "updated_at": updated_at(version.head),
     }
 
 
-def zone_json(version: Version, dns: Nameserver) -> dict[str, Any]:
+def zone_json(version: Version) -> dict[str, Any]:
     """Return a zone's full JSON representation."""
     apex = version.zone.apex
     soa, servers = apex.get(SOA), apex.get(NS)
@@ -616,7 +471,7 @@ def zone_json(version: Version, dns: Nameserver) -> dict[str, Any]:
     assert servers is not None
     words = rdata_text(SOA, soa.rdatas[0]).split(" ")
     return {
-        **zone_summary(version, dns),
+        **zone_summary(version),
         "nameservers": [rdata_text(NS, rdata) for rdata in servers.rdatas],
         "contact": words[1],
         "ttl": soa.ttl,

@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 from collections.abc import (
     AsyncIterator,
-    Awaitable,
     Callable,
     Collection,
     Iterator,
@@ -36,21 +35,13 @@ from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.store import ZoneStore
 from smartgw.state.config_state import Skipped, Stored, is_newer
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw_dns.dnssec.signed_zone import (
-    SignedZone,
-    check_children,
-    check_delegation,
-    check_signable,
-    local_parent_zone,
-)
-from smartgw_dns.dnssec.signing import UnsafeStep
 from smartgw_dns.doh_json import difference_size, differences_json
-from smartgw_dns.zones.catalog import DS, ZoneCatalog
+from smartgw_dns.zones.catalog import ZoneCatalog
 from smartgw_dns.zones.changes import Differences, compare, compare_zone_presence
 from smartgw_dns.zones.declarations import implied_changes, with_address_deletions
 from smartgw_dns.zones.edits import Change, EditRefused, apply, difference, edit
 from smartgw_dns.zones.lint import Finding
-from smartgw_dns.zones.zone import DNAME, NS, Zone, text_of
+from smartgw_dns.zones.zone import Zone, text_of
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -108,7 +99,6 @@ class ZoneChange:
         exists: Returns whether the changed object exists. By default that is the zone.
         large: The request is large, so it is processed in a thread.
         whole: The new zone replaces all of the old one.
-        force: Delete a signed zone even if its parent still has a DS record.
     """
 
     origin: bytes
@@ -119,7 +109,6 @@ class ZoneChange:
     exists: Callable[[Version | None], bool] = lambda before: before is not None
     large: bool = False
     whole: bool = False
-    force: bool = False
 
 
 @dataclass(slots=True)
@@ -129,8 +118,7 @@ class _Attempt:
     Attributes:
         over: The stored head, if it differs from the head of `before`.
         large: Whether work on the zone runs in a thread.
-        ends_signing: Whether the plan deletes a signed zone. Set by `_check`.
-        effects: The answers that change. Set by `_check`.
+        effects: The answers that change. Set by `_find_effects`.
     """
 
     change: ZoneChange
@@ -139,7 +127,6 @@ class _Attempt:
     over: Stored | Skipped | None
     plan: Plan
     large: bool
-    ends_signing: bool = False
     effects: Differences = _NO_CHANGES
 
 
@@ -168,7 +155,7 @@ class ZoneWrites:
         return self.loaded()
 
     async def change(self, call: ApiRequest, change: ZoneChange) -> Reply:
-        """Plan, check and commit a change if the request's conditions hold. Raises ApiError."""
+        """Plan and commit a change if the request's conditions hold. Raises ApiError."""
         async with contextlib.nullcontext() if change.dry_run else self._zone_lock(change.origin):
             match = conditional_tags(call, "If-Match")
             none_match = conditional_tags(call, "If-None-Match")
@@ -177,7 +164,7 @@ class ZoneWrites:
                 before = attempt.before
                 if before is not None and attempt.plan.zone is before.zone and attempt.over is None:
                     return _reply(attempt, before)
-                await self._check(attempt)
+                await self._find_effects(attempt)
                 if change.dry_run:
                     return await self._work(attempt.large, _reply, attempt, before)
                 with contextlib.suppress(Conflict):
@@ -214,22 +201,15 @@ class ZoneWrites:
         changes = None if plan.changes is None else [*plan.changes, *implied]
         return Plan(apply(plan.zone, implied), changes, plan.advice)
 
-    async def _check(self, attempt: _Attempt) -> None:
-        """Refuse a plan that would break DNSSEC, and find the answers that it changes."""
-        dns, origin = attempt.dns, attempt.change.origin
-        await self._work(attempt.large, _check_signed, dns.zones.catalog, attempt)
-        attempt.ends_signing = attempt.plan.zone is None and dns.keys.signing(origin) is not None
-        if attempt.ends_signing and not attempt.change.force:
-            dns.check_soon(origin)
-            with _as_api_errors():
-                await dns.keys.check_end(origin, store=False)
+    async def _find_effects(self, attempt: _Attempt) -> None:
+        """Find the answers that a plan changes."""
         attempt.effects = await self._work(
-            attempt.large, _changed_answers, dns.zones.catalog, attempt
+            attempt.large, _changed_answers, attempt.dns.zones.catalog, attempt
         )
         attempt.large = attempt.large or _has_large_effects(attempt.effects)
 
     async def _commit(self, call: ApiRequest, attempt: _Attempt) -> Reply:
-        """Store a checked plan and write the audit log. Raises Conflict."""
+        """Store a plan and write the audit log. Raises Conflict."""
         change = attempt.change
         with _as_api_errors():
             after = await _store(attempt)
@@ -240,18 +220,6 @@ class ZoneWrites:
         await self._audit.record(call, change.action, subject, *states)
         status = 200 if after is None or change.exists(attempt.before) else 201
         return await self._work(attempt.large, _reply, attempt, after, status)
-
-    async def run_key_step(
-        self, origin: bytes, step: Callable[[Nameserver], Awaitable[None]]
-    ) -> None:
-        """Run a DNSSEC key operation, retrying after conflicts. Raises ApiError."""
-        async with self._zone_lock(origin):
-            for _ in range(_MAX_ATTEMPTS):
-                dns = self._writable()
-                await self._newest(dns, origin, dry_run=False)
-                with contextlib.suppress(Conflict), _as_api_errors():
-                    return await step(dns)
-            raise ApiError(409, "conflict", _CONTENDED)
 
     def is_stored(self, origin: bytes) -> bool:
         """Return whether the store has a record of this zone, even an unreadable one."""
@@ -334,24 +302,8 @@ def _as_api_errors() -> Iterator[None]:
     except EditRefused as error:
         details = {"rule": error.rule.value, "name": text_of(error.owner)}
         raise ApiError(409, "zone_rule_violation", str(error), extra_fields=details) from None
-    except UnsafeStep as error:
-        raise ApiError(409, error.reason, str(error)) from None
     except StateUnavailable as error:
         raise not_stored(error) from None
-
-
-def _check_signed(catalog: ZoneCatalog, attempt: _Attempt) -> None:
-    """Check that a plan leaves signed zones valid. Raises EditRefused, UnsafeStep."""
-    before, zone, changes = attempt.before, attempt.plan.zone, attempt.plan.changes
-    if zone is None:
-        return
-    if before is None and catalog.zones.get(zone.origin) is None:
-        if isinstance(parent := local_parent_zone(catalog, zone.origin), SignedZone):
-            check_delegation(parent, zone)
-    elif before is not None and before.signed is not None:
-        if changes is None or any(change.rdtype in (NS, DS, DNAME) for change in changes):
-            check_children(catalog, zone)
-        check_signable(zone, None if changes is None else [item.owner.lower() for item in changes])
 
 
 def plan_edit(before: Version | None, changes: Sequence[Change]) -> Plan:
@@ -403,8 +355,6 @@ async def _store(attempt: _Attempt) -> Version | None:
     """Store a plan, and return the new version of its zone."""
     store, before, plan = attempt.dns.store, attempt.before, attempt.plan
     assert store is not None
-    if attempt.ends_signing:
-        await attempt.dns.keys.set_ds(attempt.change.origin, None)
     if plan.zone is None:
         stored = attempt.over or (None if before is None else before.head)
         assert stored is not None, "the zone to delete must exist"

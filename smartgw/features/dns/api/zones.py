@@ -14,7 +14,6 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.models import page_of
 from smartgw.control.api.operations import (
     ApiRequest,
-    BoundOperation,
     Endpoints,
     F,
     Reply,
@@ -24,7 +23,6 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import conditional_tags, etag_of
 from smartgw.control.api.responses import ApiError, BodyErrors, parameter, unchanged
 from smartgw.features.dns.api import models as zone_forms
-from smartgw.features.dns.api.dnssec import DnssecApi
 from smartgw.features.dns.api.models import (
     SOA_TIMES,
     apex_records,
@@ -59,7 +57,6 @@ from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.failover import DnsFailover
 from smartgw.features.dns.records import HEADS, head_key
 from smartgw.features.dns.service import Nameserver
-from smartgw_dns.dnssec.signed_zone import keep_ds
 from smartgw_dns.zones.declarations import DEFAULT_TTL, Addresses
 from smartgw_dns.zones.edits import Change, build
 from smartgw_dns.zones.lint import Finding
@@ -122,10 +119,6 @@ class ZonesApi(Endpoints, tag="zones"):
         self._failover = failover
         self._writes = ZoneWrites(dns, audit, failover)
         self._base_domains = base_domains
-        self._dnssec = DnssecApi(self._writes, audit)
-
-    def routes(self) -> tuple[BoundOperation, ...]:
-        return (*super().routes(), *self._dnssec.routes())
 
     # ---- zones ----
 
@@ -145,9 +138,7 @@ class ZonesApi(Endpoints, tag="zones"):
         versions = (dns.zones.version(origin) for _, origin in items[: query.limit])
         return Reply(
             {
-                "zones": [
-                    zone_summary(version, dns) for version in versions if version is not None
-                ],
+                "zones": [zone_summary(version) for version in versions if version is not None],
                 "next_cursor": items[query.limit - 1][0].partition(".")[2] if has_more else None,
                 "age_seconds": round(store.age or 0.0, 3),
             },
@@ -164,7 +155,7 @@ class ZonesApi(Endpoints, tag="zones"):
         etag = etag_of(version.head)
         if unchanged(conditional_tags(call, "If-None-Match"), etag):
             return Reply(body=None, status=304, etag=etag)
-        return Reply(zone_json(version, self._writes.loaded()), 200, etag)
+        return Reply(zone_json(version), 200, etag)
 
     @_zone_write("PUT", _ZONE, _CREATED, body=zone_forms.ZoneWrite)
     async def put_zone(self, call: ApiRequest) -> Reply:
@@ -211,23 +202,20 @@ class ZonesApi(Endpoints, tag="zones"):
         errors.raise_if_any()
         return await self._edit(call, origin, changes, action="zone.change", subject={})
 
-    @_zone_write("DELETE", _ZONE, query=zone_forms.ZoneDeletion)
+    @_zone_write("DELETE", _ZONE)
     async def delete_zone(self, call: ApiRequest) -> Reply:
         """Delete a zone with all its records.
 
         Queries for its names are then answered from the parent zone if the gateway hosts it, and
         refused otherwise.
         """
-        force = call.query.force
-        return await self.delete(call, path_origin(call), dry_run=call.query.dry_run, force=force)
+        return await self.delete(call, path_origin(call), dry_run=call.query.dry_run)
 
     def exists(self, origin: bytes) -> bool:
         """Return whether a zone is stored."""
         return self._writes.is_stored(origin)
 
-    async def delete(
-        self, call: ApiRequest, origin: bytes, *, dry_run: bool, force: bool = False
-    ) -> Reply:
+    async def delete(self, call: ApiRequest, origin: bytes, *, dry_run: bool) -> Reply:
         """Delete a zone for an authorized caller. Raises ApiError."""
 
         def make(before: Version | None) -> Plan:
@@ -241,7 +229,6 @@ class ZonesApi(Endpoints, tag="zones"):
             action="zone.delete",
             dry_run=dry_run,
             whole=True,
-            force=force,
         )
         return await self._writes.change(call, change)
 
@@ -382,9 +369,7 @@ class ZonesApi(Endpoints, tag="zones"):
         versioned=True,
         media_type=MASTER,
     )
-    async def export_zone(
-        self, call: ApiRequest, query: zone_forms.ZoneExport
-    ) -> Reply | web.Response:
+    async def export_zone(self, call: ApiRequest) -> Reply | web.Response:
         """Export a zone file.
 
         The file is in master file format (RFC 1035 5). Importing it produces the same zone.
@@ -393,9 +378,9 @@ class ZonesApi(Endpoints, tag="zones"):
         etag = etag_of(version.head)
         if unchanged(conditional_tags(call, "If-None-Match"), etag):
             return Reply(body=None, status=304, etag=etag)
-        zone = version.served if query.signed else version.zone
+        zone = version.zone
         # A zone that is split into parts is large in bytes, even if it has few records.
-        if zone.records > LARGE_ZONE_RECORDS or version.contents or zone is version.signed:
+        if zone.records > LARGE_ZONE_RECORDS or version.contents:
             text = await self._writes.loaded().executor.run(master_file, zone)
         else:
             text = master_file(zone)
@@ -407,7 +392,8 @@ class ZonesApi(Endpoints, tag="zones"):
         """Create or replace a zone from a zone file.
 
         The import is atomic, and errors include the line number. The file's serial is used if it is
-        higher than the current serial. `$INCLUDE` is rejected, and `$GENERATE` is limited in size.
+        higher than the current serial. `$GENERATE` is limited in size. `$INCLUDE`, DNSSEC records
+        and providers' extensions are rejected.
         """
         origin, data = path_origin(call), call.body.removeprefix(BOM_UTF8)
         try:
@@ -427,12 +413,9 @@ class ZonesApi(Endpoints, tag="zones"):
 
         def make(before: Version | None) -> Plan:
             if not parsed:
-                parsed.append(
-                    parse_zone_file(text, origin, None if before is None else before.zone)
-                )
+                parsed.append(parse_zone_file(text, origin))
             zone, advice = parsed[0]
             if before is not None:
-                zone = keep_ds(self._writes.loaded().zones.catalog, before.zone, zone)
                 # Compare with the addresses in place, so that an unchanged file changes nothing.
                 zone = self._writes.with_addresses(before, Plan(zone, None)).zone or zone
                 zone = next_version(before.zone, zone)

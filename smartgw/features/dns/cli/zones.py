@@ -14,8 +14,6 @@ from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
 from smartgw.client.output import (
     MAX_ROWS,
-    duration,
-    listing,
     print_lines,
     print_result,
     sanitize,
@@ -23,7 +21,6 @@ from smartgw.client.output import (
 )
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource, already_exists
-from smartgw.features.dns.cli import dnssec
 from smartgw.features.dns.cli.zone_files import ZoneFile
 from smartgw_dns.zones.declarations import DEFAULT_TTL
 
@@ -46,8 +43,6 @@ examples:
   smartgw zones wildcard 192.0.2.10 2001:db8::10
   smartgw zones set example.com @ GATEWAYS all
   smartgw zones delete example.com www A
-  smartgw zones sign example.com
-  smartgw zones check example.com
 """
 ZONES = Resource(
     noun="zone",
@@ -58,9 +53,7 @@ ZONES = Resource(
         "SERIAL": "serial",
         "RECORDS": "records",
         "CHANGED": "updated_at",
-        "DNSSEC": lambda zone: None if zone["dnssec"] == "unsigned" else zone["dnssec"],
     },
-    optional=("DNSSEC",),
     create_hint="smartgw zones create ZONE --nameserver NAME",
 )
 MASTER = "text/dns"
@@ -75,8 +68,6 @@ _DRY_RUN = argument(
 
 def run(args: argparse.Namespace) -> int:
     api = connect(args)
-    if args.action in dnssec.ACTIONS:
-        return dnssec.run(api, _dotted(args.zone), _path(args.zone), args)
     written = api.result(_write(api, args), name=_dotted(args.zone))
     return print_result(args, written, _effects([written]))
 
@@ -104,9 +95,7 @@ def _write(api: ApiClient, args: argparse.Namespace) -> ApiResponse:
             body = {"ttl": default_ttl if args.ttl is None else args.ttl, "rdata": args.rdata}
             return api.request("PUT", f"{_rrset_path(args)}{query}", body)
         case "delete" if args.all and args.name is None:
-            if args.force:
-                query += "&force=true" if query else "?force=true"
-            return dnssec.check_unsign_response(api.request("DELETE", f"{path}{query}"), args.zone)
+            return api.request("DELETE", f"{path}{query}")
         case "delete":
             if args.all or args.type is None:
                 raise CommandError(
@@ -121,24 +110,6 @@ def _write(api: ApiClient, args: argparse.Namespace) -> ApiResponse:
 
 
 # ---- reading ----
-
-
-def _table(zones: Sequence[Item]) -> Iterator[str]:
-    yield from ZONES.table(zones)
-    copies = [(zone["zone"], item) for zone in zones for item in zone.get("secondaries", ())]
-    if copies:
-        copies.sort(key=lambda copy: copy[1]["behind_seconds"] is None)
-        rows = [
-            [zone, item["address"], str(item["serial"] or "-"), _lag(item)] for zone, item in copies
-        ]
-        yield from ("", *listing(("ZONE", "SECONDARY", "SERIAL", "STATE"), rows, ""))
-
-
-def _lag(secondary: Item) -> str:
-    behind, last = secondary["behind_seconds"], secondary["last_transfer"]
-    state = "current" if behind is None else f"behind for {duration(behind)}"
-    transfer = last and f"{last['kind'].upper()} {duration(last['age_seconds'])} ago"
-    return "; ".join(filter(None, (state, secondary["error"], transfer)))
 
 
 def _show(args: argparse.Namespace) -> int:
@@ -170,7 +141,7 @@ def _show(args: argparse.Namespace) -> int:
 
 def _export(args: argparse.Namespace) -> int:
     api = connect(args)
-    path = f"{_path(args.zone)}/file{'?signed=true' if args.signed else ''}"
+    path = f"{_path(args.zone)}/file"
     text: bytes = api.get(path, headers={"Accept": MASTER}, name=_dotted(args.zone))
     try:
         if args.output is not None:
@@ -188,7 +159,10 @@ def _export(args: argparse.Namespace) -> int:
 def _import(args: argparse.Namespace) -> int:
     """Import zone files, reporting rejected files and continuing with the rest."""
     api = connect(args)
-    files = list(_zone_files(list(_files(args.files)), args.zone))
+    paths = list(_files(args.files))
+    if args.zone is not None and len(paths) != 1:
+        raise CommandError("--zone can be used only with a single file")
+    files = [ZoneFile(path, args.zone) for path in paths]
     results: list[dict[str, Any]] = []
     rejected = 0
     last_progress = time.monotonic()
@@ -221,19 +195,6 @@ def _import(args: argparse.Namespace) -> int:
     elif results:
         print_result(args, results[0] if len(files) == 1 else {"zones": results}, _effects(results))
     return 1 if rejected else 0
-
-
-def _zone_files(paths: Sequence[Path], zone: str | None) -> Iterator[ZoneFile]:
-    """Read zone files. Skip those that another includes, because a part would replace its zone."""
-    if zone is not None and len(paths) != 1:
-        raise CommandError("--zone can be used only with a single file")
-    files = [ZoneFile(path, zone) for path in paths]
-    parents = {included: file.path for file in files for included in file.included}
-    for file in files:
-        if parent := parents.get(file.path.resolve()):
-            print(sanitize(f"{file.path}: skipped, because {parent} includes it"), file=sys.stderr)
-        else:
-            yield file
 
 
 def _files(paths: Iterable[Path]) -> Iterator[Path]:
@@ -337,7 +298,7 @@ COMMAND = Command(
     epilog=EXAMPLES,
     run=run,
     actions={
-        "list": ZONES.list_action(lines=_table),
+        "list": ZONES.list_action(),
         "show": action(
             "show a zone's records",
             _ZONE,
@@ -367,11 +328,6 @@ COMMAND = Command(
             argument("name", metavar="NAME", nargs="?", help="record name"),
             argument("type", metavar="TYPE", nargs="?", help="record type (required with NAME)"),
             argument("--all", action="store_true", help="permanently delete the entire zone"),
-            argument(
-                "--force",
-                action="store_true",
-                help="delete a signed zone even if its parent still has a DS record",
-            ),
         ),
         "import": action(
             "create or replace zones from zone files",
@@ -402,11 +358,6 @@ COMMAND = Command(
                 type=Path,
                 help="write to this file instead of stdout",
             ),
-            argument(
-                "--signed",
-                action="store_true",
-                help="include DNSSEC keys, signatures and NSEC records",
-            ),
             run=_export,
         ),
         "diff": action(
@@ -425,6 +376,5 @@ COMMAND = Command(
             ),
             run=_wildcard,
         ),
-        **dnssec.ACTIONS,
     },
 )

@@ -13,12 +13,10 @@ from smartgw.base.encryption import Encryptor
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS
 from smartgw.features.certificates.feature import CertificatesFeature
-from smartgw.features.dns.feature import DnsFeature
-from smartgw.features.dns.records import ZoneHead
 from smartgw.features.gateways.problems import SECONDARY_KEY
 from smartgw.features.gateways.records import INSTALLATION_KEY, Rotation
 from smartgw.settings.keys import load_encryptor
-from smartgw.state.config_state import ENCRYPTED, ConfigState, Stored
+from smartgw.state.config_state import ENCRYPTED, ConfigState
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
 from smartgw.state.kinds import map_secrets
 from smartgw.state.store import JetStreamStore
@@ -127,17 +125,10 @@ class Reencryption:
     async def _convert(self, store: JetStreamStore, encryptor: Encryptor, key: str) -> None:
         if (stored := store.state.stored(key)) is not None:
             record = map_secrets(stored.record, encryptor.reseal)
-            if record != stored.record and not self._is_restored_zone(stored):
+            if record != stored.record:
                 await store.write(record, stored.revision)
         elif self._certificates.service is not None:
             await self._certificates.service.reencrypt(key)
-
-    def _is_restored_zone(self, stored: Stored) -> bool:
-        """Return whether a write would hide that a zone's serial still has to be raised."""
-        if not isinstance(stored.record, ZoneHead):
-            return False
-        version = self._context.feature(DnsFeature).nameserver.zones.version(stored.record.origin)
-        return version is not None and version.is_rolled_back_by(stored)
 
 
 def _unconverted(state: ConfigState, encryptor: Encryptor) -> Iterator[str]:

@@ -217,12 +217,20 @@ async def test_servers_that_share_an_address_are_queried_once() -> None:
         questions.append(query)
         return respond_nxdomain(query)
 
-    resolver, server = Resolver(_resolve_to_loopback), Resolver(count)
+    names = [f"ns{number}.example.com" for number in range(13)]
+
+    def resolve(query: dns.message.Message) -> dns.message.Message:
+        answer = _resolve_to_loopback(query)
+        if query.question[0].rdtype == dns.rdatatype.NS:
+            servers = (f"{name}." for name in names)
+            answer.answer = [dns.rrset.from_text("example.com.", 60, "IN", "NS", *servers)]
+        return answer
+
+    resolver, server = Resolver(resolve), Resolver(count)
     authority = NameServerClient(
         ZoneCatalog, [resolver.address], lambda _: None, port=server.address[1]
     )
-    names = [f"ns{number}.example.com" for number in range(13)]
-    answers = await authority.query_servers(names, "example.com", "TXT")
+    answers = (await authority.query("example.com", "TXT", "example.com")).servers
     resolver.close()
     server.close()
     assert {name: server_answer.rcode for name, server_answer in answers.items()} == dict.fromkeys(

@@ -12,11 +12,9 @@ from smartgw.features.dns.cli.zone_files import infer_origin
 from smartgw.settings.core import RateLimitsConfig
 from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
 from tests.support.api.fakes import FakeGateway
-from tests.support.paths import DATA_DIR
 
 Run = Callable[..., Any]
 
-PROVIDERS = DATA_DIR / "dns/providers"
 FILE = """\
 $ORIGIN example.com.
 $TTL 300
@@ -60,7 +58,7 @@ async def test_a_zone_is_created_edited_shown_and_deleted(run: Run) -> None:
     assert out == "no such records\n"
     assert (await run("zones", "delete", "example.com", "a.www", "TXT"))[0] == 0
     assert (await run("zones", "list"))[1].splitlines()[1].split()[:1] == ["example.com."]
-    for ambiguous in ((), ("--force",), ("*", "A", "--all")):
+    for ambiguous in ((), ("www",), ("*", "A", "--all")):
         code, _, err = await run("zones", "delete", "example.com", *ambiguous)
         assert code == 1
         assert "--all" in err
@@ -107,12 +105,12 @@ async def test_files_are_imported_compared_and_exported(run: Run, tmp_path: Path
     assert (code, err) == (1, f"smartgw zones: {tmp_path}/none: No such file or directory\n")
 
 
-async def test_the_export_of_a_provider_is_imported(run: Run, tmp_path: Path) -> None:
-    """The export imports unchanged, and the suggested command works verbatim."""
+async def test_an_import_warns_about_a_providers_name_servers(run: Run, tmp_path: Path) -> None:
+    """The suggested command works verbatim."""
     path = tmp_path / "export.txt"
-    path.write_text((PROVIDERS / "cloudflare.txt").read_text())
+    path.write_text("example.org. 60 SOA ns root 7 2 3 4 5\n@ NS amos.ns.cloudflare.com.\n")
     code, out, _ = await run("zones", "import", str(path))
-    assert (code, out.splitlines()[0]) == (0, "example.org. is at serial 2045960243, 11 records")
+    assert (code, out.splitlines()[0]) == (0, "example.org. is at serial 7, 2 records")
     advice_lines = [" ".join(part.split()) for part in out.split("advice: ")]
     (advice,) = [line for line in advice_lines if "DNS provider" in line]
     command = advice.partition("smartgw ")[2].replace("NAME", "ns1.example.net")
@@ -120,19 +118,6 @@ async def test_the_export_of_a_provider_is_imported(run: Run, tmp_path: Path) ->
     code, out, _ = await run("zones", "show", "example.org", "--type", "NS")
     assert out.split()[-1] == "ns1.example.net."
     assert len(out.splitlines()) == 1
-
-
-async def test_an_export_with_only_records_is_imported(run: Run, tmp_path: Path) -> None:
-    """Importing a records-only export fails with a hint, and works once it is followed."""
-    path = tmp_path / "example.org.txt"
-    path.write_text((PROVIDERS / "cloudflare-records.txt").read_text())
-    code, _, err = await run("zones", "import", str(path))
-    assert code == 1
-    command = err.partition("smartgw ")[2].partition(",")[0].replace("NAME", "ns1.example.net")
-    assert (await run(*command.split()))[0] == 0
-    code, out, _ = await run("zones", "import", str(path))
-    assert code == 0
-    assert '  + _dmarc.example.org. 300 TXT "v=DMARC1; p=none"' in out.splitlines()
 
 
 async def test_a_txt_value_with_spaces_is_one_string(run: Run) -> None:
@@ -208,7 +193,7 @@ async def test_an_import_respects_the_service_rate_limit(
         ("x", "; a comment\n$TTL 5\n$origin Example.com.\n@ SOA\n", "Example.com."),
         ("example.com", "\n", "example.com"),
         ("a.db", "", "a"),
-        # The format that BIND uses for secondary zones and named-compilezone for all zones.
+        # The format that named-compilezone writes.
         (
             "db.x",
             "$ORIGIN .\n$TTL 5\nExample.com IN SOA ns. root. (\n 1 2 3 4 5)\n",

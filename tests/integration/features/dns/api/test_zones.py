@@ -142,8 +142,6 @@ async def test_a_zone_is_created_read_and_deleted(api: Api) -> None:
     )
     parsed_body = await api.expect_success("GET", f"{ZONES}/example.com")
     assert parsed_body == {
-        "dnssec": "unsigned",
-        "secondaries": [],
         **{"zone": "example.com.", "serial": response_data["serial"], "records": 3},
         **{"etag": response_data["etag"], "updated_at": parsed_body["updated_at"]},
         **{"nameservers": payload["nameservers"], "contact": "hostmaster.example.com."},
@@ -329,6 +327,7 @@ async def test_batched_changes_are_atomic(example: Api) -> None:
         ("www.example.com/A", {"ttl": 1.0, "rdata": ["192.0.2.1"]}, 400, {"pointer": "/ttl"}),
         ("www.example.com/A", {"ttl": "60", "rdata": ["192.0.2.1"]}, 400, {"pointer": "/ttl"}),
         ("www.example.com/A", {"ttl": -1, "rdata": ["192.0.2.1"]}, 400, {"pointer": "/ttl"}),
+        ("example.com/DNSKEY", {"ttl": 1, "rdata": ["257 3 13 AAAA"]}, 400, {"parameter": "type"}),
         ("www.example.com/AXFR", {"ttl": 1, "rdata": ["x"]}, 400, {"parameter": "type"}),
         ("www.example.com/NOPE", {"ttl": 1, "rdata": ["x"]}, 400, {"parameter": "type"}),
         ("w..example.com/A", {"ttl": 1, "rdata": ["192.0.2.1"]}, 400, {"parameter": "name"}),
@@ -600,6 +599,9 @@ async def test_an_import_replaces_the_zone_and_reports_the_changes(example: Api)
         ("alias A 192.0.2.1", "cname_and_other_data"),
         ("www.example.net. A 192.0.2.1", "out_of_zone"),
         ("$INCLUDE /etc/passwd", None),
+        ("@ DNSKEY 257 3 13 aGVsbG8=", None),
+        ("@ ALIAS site.example.net.", None),
+        ("@ MX 10 mail.example.net", None),
         ("x A 192.0.2.256", None),
         ("$GENERATE 1-70000 h$ A 192.0.2.1", None),
         ('x TXT "a', None),

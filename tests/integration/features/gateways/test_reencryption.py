@@ -1,7 +1,5 @@
 """Converting secrets to a new encryption key, one scan at a time."""
 
-import time
-from collections.abc import AsyncIterator
 from copy import copy
 from dataclasses import replace
 from pathlib import Path
@@ -10,39 +8,40 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.base.encryption import Encryptor, sealed_by
+from smartgw.base.encryption import Encryptor
 from smartgw.base.secrets import Secret, secret_key
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS, GatewayReport, Listening, Presence
-from smartgw.features.dns.records import ZoneHead, head_key
 from smartgw.features.gateways.records import Rotation
 from smartgw.features.gateways.rotation.reencryption import Reencryption
+from smartgw.settings.core import EncryptionConfig
 from smartgw.settings.keys import key_files
-from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
-from smartgw.state.kinds import encode
+from smartgw.state.config_state import ConfigState
 from smartgw_hosts import keyfile
-from tests.support.api.fakes import FakeGateway
-from tests.support.api.zone_stores import Store, with_encryption, with_zones
-from tests.support.dns.zones import wire
-from tests.support.state_stores import until
+from tests.support.api.fakes import SETTINGS
+from tests.support.api.stores import MemoryStore
+from tests.support.gateway import seed_file
 
 KEY = secret_key(None, "stripe")
 
 
-class LiveStore(Store):
+class LiveStore(MemoryStore):
     live = True
 
 
 class Gateway:
-    """The context of a gateway whose primary key is "new", and whose zones still use "old"."""
+    """The context of a gateway whose primary key is "new", and whose secondary key is "old"."""
 
     def __init__(self, folder: Path) -> None:
-        self.settings = with_encryption(folder, "new", "old")
+        encryption = EncryptionConfig(
+            key_file=seed_file(folder / "new.seed", "new"),
+            secondary_key_file=seed_file(folder / "old.seed", "old"),
+        )
+        self.settings = SETTINGS.model_copy(update={"encryption": encryption})
         self.new_key, self.old_key = map(keyfile.load, key_files(self.settings))
         self.new = Encryptor([self.new_key])
         self.old = Encryptor([self.old_key])
         self.store = LiveStore()
-        _, self.nameserver = with_zones(with_encryption(folder, "old", "new"), self.store)
         self.certificate_keys: list[str] | None = []
         self.others: list[Presence] = []
         self.heartbeat = SimpleNamespace(
@@ -59,7 +58,6 @@ class Gateway:
 
     def feature(self, _: type) -> object:
         return SimpleNamespace(
-            nameserver=self.nameserver,
             service=None,
             encrypted_with=lambda _: copy(self.certificate_keys),
         )
@@ -80,17 +78,10 @@ class Gateway:
 
 
 @pytest.fixture
-async def own(tmp_path: Path) -> AsyncIterator[Gateway]:
+async def own(tmp_path: Path) -> Gateway:
     instance = Gateway(tmp_path)
     await instance.store_old_secret()
-    yield instance
-    await instance.nameserver.stop()
-
-
-@pytest.fixture
-def gateway(own: Gateway) -> FakeGateway:
-    """The API behind the `run` fixture."""
-    return FakeGateway(store=own.store, dns=own.nameserver)
+    return instance
 
 
 async def test_a_restored_secret_needs_the_old_key_even_before_the_next_scan(own: Gateway) -> None:
@@ -146,34 +137,3 @@ async def test_a_corrupt_secret_is_kept_and_blocks_nothing(own: Gateway) -> None
     await own.store.write(corrupt)
     assert await own.scan()
     assert own.state.record(corrupt.key) == corrupt
-
-
-async def test_a_restored_zone_gets_its_serial_before_it_is_converted(
-    own: Gateway, run: Any
-) -> None:
-    key = head_key(wire("z."))
-
-    def head() -> ZoneHead:
-        return cast(ZoneHead, own.state.record(key))
-
-    assert await own.scan()
-    assert (await run("zones", "create", "z", "-n", "ns.example.net"))[0] == 0
-    assert (await run("zones", "sign", "z"))[0] == 0
-    backup = head()
-    assert (await run("zones", "set", "z", "www", "A", "192.0.2.1"))[0] == 0
-    served_serial = head().serial
-
-    draft = Draft(own.state)
-    revision = own.state.revision + 1
-    draft.apply_entry(KeyValueEntry(key, encode(backup), revision, time.time() - 3600))
-    own.store.state, _ = draft.build(revision, "b")
-    assert not await own.scan()
-    assert head() == backup
-
-    own.nameserver.zones.apply(own.state, {backup.origin})
-    await until(lambda: head().serial > served_serial)
-    assert await own.scan()
-    signing = head().signing
-    assert signing is not None
-    assert [sealed_by(item.sealed) for item in signing.keys] == [own.new.key_id]
-    assert own.new.open(key, signing.keys[0].sealed)

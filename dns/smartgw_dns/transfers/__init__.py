@@ -1,1 +1,0 @@
-"""Support for secondary servers: zone transfers, NOTIFY and catalog zones."""
