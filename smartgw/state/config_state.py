@@ -358,7 +358,6 @@ class Draft:
         self._changed: defaultdict[str, set[str]] = defaultdict(set)
         self._deferred: defaultdict[tuple[str, Affected], set[str]] = defaultdict(set)
         self._written: dict[int, list[str]] = {}
-        self.revision = base.revision
         self.generation_offset = base.generation_offset
 
     def apply_entry(

@@ -10,11 +10,6 @@ class BodyMemory:
         self.limit = limit
         self._share = FairShare()
 
-    @property
-    def buffered_bytes(self) -> int:
-        """The number of bytes currently buffered."""
-        return self._share.total
-
     def reserve(self, client: str, size: int, tenant: str = "") -> bool:
         """Reserve `size` bytes. Return False if the client or its tenant has used its share."""
         if not self._share.allows(self.limit, tenant, client):

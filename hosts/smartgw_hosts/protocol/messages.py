@@ -288,12 +288,6 @@ def read_message(
     return message
 
 
-def raw(signed: SignedMessage) -> tuple[str, bytes]:
-    """Return the subject and the payload of a decoded message, byte for byte."""
-    subject, _, body = signed.signed.partition(b"\n")
-    return subject.decode(), _MAGIC + encode64(signed.signature).encode() + b"\n" + body
-
-
 def _read_subject(subject: str, cluster: str) -> tuple[str, MessageKind]:
     tokens = subject.split(".")
     if len(tokens) != 5 or tokens[0] != "smartgw" or tokens[2] != "host":

@@ -27,8 +27,8 @@ class CheckIds:
 
     __slots__ = ("last",)
 
-    def __init__(self, last: int = 0) -> None:
-        self.last = last
+    def __init__(self) -> None:
+        self.last = 0
 
     def take(self) -> int:
         """Return the next number."""

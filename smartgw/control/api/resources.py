@@ -187,21 +187,12 @@ class Records:
         self._keys_version = version
         return self._sorted_keys
 
-    async def put(
-        self,
-        call: ApiRequest,
-        record: Record,
-        subject: dict[str, str],
-        pointer_of: PointerLookup = str,
-    ) -> Reply:
+    async def put(self, call: ApiRequest, record: Record, subject: dict[str, str]) -> Reply:
         """Create or replace a record. Writing an identical record is a no-op.
 
         An unreadable record is replaced, unless a newer version of the gateway wrote it.
-        `pointer_of` returns the JSON pointer of a name in the request body.
         """
-        return await self.change(
-            call, key_of(record), lambda _: record, subject, pointer_of=pointer_of
-        )
+        return await self.change(call, key_of(record), lambda _: record, subject)
 
     async def change(
         self,
@@ -562,14 +553,13 @@ async def top_rows(
     predicate: Callable[[T], bool],
     *,
     largest: bool = False,
-    name: Callable[[T], str] = lambda _: "",
 ) -> tuple[list[T], int, int]:
     """Return the top rows sorted by a column, the number of matches, and the total row count.
 
     Yields to the event loop regularly. `largest` sorts in descending order. None sorts last, and
-    ties are ordered by `name`.
+    ties keep their order.
     """
-    first, seen, remaining = _TopRows(column, name, limit, largest=largest), 0, iter(rows)
+    first, seen, remaining = _TopRows(column, limit, largest=largest), 0, iter(rows)
     until = time.perf_counter() + _SLICE_SECONDS
     while batch := [*islice(remaining, _ROWS_PER_BATCH)]:
         seen += len(batch)
@@ -580,13 +570,6 @@ async def top_rows(
     return first.rows(), first.seen, seen
 
 
-class _ReversedStr(str):
-    """A string that sorts in reverse order."""
-
-    __slots__ = ()
-    __lt__, __gt__ = str.__gt__, str.__lt__
-
-
 class _TopRows(Generic[T]):
     """Keeps the top `limit` rows by a column's value, with None last.
 
@@ -594,15 +577,12 @@ class _TopRows(Generic[T]):
     because a final sort would block the event loop.
     """
 
-    def __init__(
-        self, column: Callable[[T], Any], name: Callable[[T], str], limit: int, *, largest: bool
-    ) -> None:
+    def __init__(self, column: Callable[[T], Any], limit: int, *, largest: bool) -> None:
         self.seen = 0
         self._column = column
-        self._name = name
         self._limit = limit
         self._largest = largest
-        self._entries: list[tuple[tuple[bool, Any, str], int, T]] = []
+        self._entries: list[tuple[tuple[bool, Any], int, T]] = []
 
     def add(self, rows: Iterable[T]) -> None:
         """Add rows, keeping only those within the limit."""
@@ -610,9 +590,8 @@ class _TopRows(Generic[T]):
         last = 0 if largest else -1
         for row in rows:
             self.seen += 1
-            value, name = self._column(row), self._name(row)
-            tie = _ReversedStr(name) if largest else name
-            key = (value is None) != largest, 0 if value is None else value, tie
+            value = self._column(row)
+            key = (value is None) != largest, 0 if value is None else value
             entry = key, -self.seen if largest else self.seen, row
             if len(entries) < self._limit:
                 insort(entries, entry)

@@ -6,7 +6,6 @@ from typing import Final
 
 from smartgw.features.domains.proofs import DomainProof, ProofVerdict
 
-MINUTE: Final = 60
 HOUR: Final = 3_600
 DAY: Final = 86_400
 FIRST_BACKOFF_SECONDS: Final = 60

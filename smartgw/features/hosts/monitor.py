@@ -96,11 +96,6 @@ class HostMonitor:
         return len(self._hosts) - len(self._unhealthy)
 
     @property
-    def total(self) -> int:
-        """The total number of hosts."""
-        return len(self._hosts)
-
-    @property
     def apps(self) -> Sequence[str]:
         """The apps that verified hosts announce."""
         return tuple(self._known)

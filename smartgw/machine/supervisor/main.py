@@ -87,7 +87,7 @@ class Supervisor:
         CommandError: The directory has no machine, or another supervisor is using it.
     """
 
-    def __init__(self, directory: MachineDirectory, steps: Sequence[Step] | None = None) -> None:
+    def __init__(self, directory: MachineDirectory) -> None:
         self._directory = directory
         self._inherited = upgrade.take_inherited()
         saved = load_machine(directory)
@@ -102,7 +102,7 @@ class Supervisor:
         self._lock: int = lock
         self._version = own_release()
         self._sync = MembershipSync(directory, *saved)
-        self._steps = [create() for create in STEPS] if steps is None else steps
+        self._steps = [create() for create in STEPS]
         self._services = MachineServices(directory)
         self._addresses = AddressFollower(self._sync.membership, self._sync.record)
         self._progress = dict(self._sync.record.progress)
