@@ -75,10 +75,7 @@ def check_permissions(platform: Platform, file: Path) -> Iterator[Outcome]:
                 platform.call_ok("PUT", f"gateways/{name}", {"tenants": [tenant]})
                 manifest = platform.call("POST", f"gateways/{name}/rotate", token=token)
             case "gateways":
-                # No gateway belongs to the platform, so use a tenant that no token is limited to.
-                path, body = f"gateways/{name}", {"tenants": [name]}
-                platform.call_ok("PUT", path, body)
-                manifest = platform.call("PUT", path, body, token)
+                continue  # Every remote gateway belongs to tenants, so there is no such operation.
             case act:
                 apps, plugins = (
                     {name: {"tenant": tenant}},
