@@ -96,8 +96,6 @@ class KeyValue:
         kind: Determines the bucket's retention if it has to be created.
         timeout: Seconds to wait for each response.
         guard: Given a request's subject, returns a context manager that may translate errors.
-
-    Attributes:
     """
 
     def __init__(

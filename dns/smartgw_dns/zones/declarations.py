@@ -1,7 +1,7 @@
 """GATEWAYS records, which declare that a name's addresses are those of the gateways.
 
 A declaration is an ordinary record of a private-use type. The A and AAAA records next to it are
-ordinary too, so they are signed and transferred like any others, but users cannot write them.
+ordinary too, but users cannot write them.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

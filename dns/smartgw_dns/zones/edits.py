@@ -27,7 +27,7 @@ from smartgw_dns.zones.zone import (
 ALLOWED_WITH_CNAME = frozenset({CNAME, 24, 25, 30})  # SIG, KEY, NXT
 # Types limited to one record per name: RFC 2181 10.1, RFC 6672 2.4, RFC 1035 5.2, RFC 2535 5.1.
 SINGLETON_TYPES = frozenset({CNAME, DNAME, SOA, 30})
-# Bytes left for one RRset in a 65,535-byte message after the header, question, OPT and TSIG.
+# Bytes left for one RRset in a 65,535-byte message after the header, question and OPT.
 MAX_RRSET_BYTES = 64_000
 # A name's types are searched linearly. BIND has the same limit (max-types-per-name).
 MAX_TYPES_PER_NAME = 100
