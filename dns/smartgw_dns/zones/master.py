@@ -76,7 +76,8 @@ _COUNTER = re.compile(
 )
 _TOP_LEVEL_DOMAIN = re.compile(r"\.(?:[a-z]{2}|com|net|org|info|biz|app|dev|cloud)\Z")
 _NEXT_TAG = re.compile(r"\s?[a-z]{1,6}=")  # what follows a `;` in DKIM and DMARC records
-_PROVIDER_FEATURE = re.compile(r"cf-proxied:true|AWS routing=")  # in a comment
+# In a comment. Cloudflare lists its tags after `cf_tags=`, separated by commas.
+_PROVIDER_FEATURE = re.compile(r"(?<=[=,])cf-proxied:true|AWS routing=")
 _CLOUDFLARE_MARKERS = ("\n;; Domain:", "; cf_tags=")
 _PROGRESS_INTERVAL = 10_000
 _SMALL_RRSET = 8  # RRsets up to this many records are summed again on each addition
@@ -224,7 +225,7 @@ class _Tokenizer(dns.tokenizer.Tokenizer):
     ) -> dns.name.Name:
         name = super().as_name(token, origin, relativize, relativize_to)
         text = token.value.lower()
-        if text.startswith("\\052."):
+        if text.partition(".")[0] == "\\052":
             raise ValueError('\\052 means "4" in a zone file, not "*" as in Route 53; write * or 4')
         if "." not in text or text.endswith(".") or origin in (None, dns.name.root):
             return name

@@ -370,6 +370,8 @@ EXAMPLE = "$ORIGIN example.org.\n@ 60 SOA ns root 1 2 3 4 5\n@ NS ns\n* A 192.0.
         ("api 60 AWS ALIAS A lb.example.net. Z3AADJGX6KTTL2 true", "write A and AAAA records"),
         ('a A 192.0.2.2 ; AWS routing="WEIGHTED" weight=1', "delete the comment"),
         (r"\052.a A 192.0.2.2", "write * or 4"),
+        (r"\052 A 192.0.2.2", "write * or 4"),
+        ("a 60 A 192.0.2.2 ; web cf_tags=team:a,cf-proxied:true", "delete the comment"),
         ("a 1 A 192.0.2.2 ; cf_tags=cf-proxied:false", "write 300 or 1s"),
         ("a 60 A 192.0.2.2 ; cf_tags=cf-proxied:true", "delete the comment"),
         ("www.example.org A 192.0.2.2", "write www.example.org. or"),
@@ -388,7 +390,13 @@ def test_unsupported_lines_are_refused_with_the_alternative(line: str, alternati
 
 @pytest.mark.parametrize(
     "lines",
-    ["a 1 A 192.0.2.2", "a CNAME www.eu\nwww.eu A 192.0.2.2", "a TXT two words", "a TXT k=v ; why"],
+    [
+        "a 1 A 192.0.2.2",
+        "a CNAME www.eu\nwww.eu A 192.0.2.2",
+        "a TXT two words",
+        "a TXT k=v ; why",
+        "a A 192.0.2.2 ; was cf-proxied:true",
+    ],
 )
 def test_standard_lines_that_resemble_a_dialect_are_accepted(lines: str) -> None:
     assert master.read(f"{EXAMPLE}{lines}\n").entries.get(b"\1a\7example\3org\0")
