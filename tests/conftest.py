@@ -1,6 +1,8 @@
 """Suite-wide pytest configuration: parallelism, Hypothesis profiles and coverage."""
 
+import functools
 import gc
+import gettext
 import os
 import sys
 import tempfile
@@ -17,6 +19,7 @@ pytest_plugins = [
     "tests.support.tiers",
     "tests.support.fixtures",
     "tests.support.missing_programs",
+    "tests.support.shared_collection",
     "tests.support.tracebacks",
 ]
 
@@ -43,6 +46,11 @@ os.environ["https://acme-v02.api.letsencrypt.org_proxy"] = "http://127.0.0.1:1" 
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # Each command under test builds a hundred argparse parsers, which search the disk for
+    # translations three times each.
+    patch = pytest.MonkeyPatch()
+    patch.setattr("argparse._", functools.cache(gettext.gettext))
+    config.add_cleanup(patch.undo)
     if config.getoption("cov_source"):
         # Coverage cannot trace compiled modules.
         nursery.disable_compiled_modules()
