@@ -20,9 +20,10 @@ import sysconfig
 import tempfile
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import BinaryIO, Self
 
 from smartgw.base.os.programs import find_valkey
 from tests.support.nursery import ForkedProcess, can_fork, measuring_coverage, nursery
@@ -39,6 +40,7 @@ PR_SET_PDEATHSIG = 1
 
 # Loaded before any fork, because a child must not load anything between fork and exec.
 _libc = ctypes.CDLL(None) if sys.platform == "linux" else None
+_SETPRIV = shutil.which("setpriv")
 
 
 def _ports() -> Iterator[int]:
@@ -126,6 +128,26 @@ def command(pid: int) -> str:
     return ""
 
 
+def _start_child(command: list[str], log: BinaryIO) -> subprocess.Popen[bytes]:
+    """Start a program that is killed when the calling thread exits."""
+    before_exec = None
+    # With `preexec_fn`, Python must fork the large test process instead of using vfork, which costs
+    # more than starting NATS. A program that is missing or has no path is left to Popen to check.
+    if _SETPRIV and os.path.isabs(command[0]) and os.access(command[0], os.X_OK):
+        check_allowed(os.path.basename(command[0]))
+        command = [_SETPRIV, "--pdeathsig", "KILL", *command]
+    else:
+        before_exec = partial(die_with, os.getpid())
+    return subprocess.Popen(
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=log,
+        stderr=log,
+        start_new_session=True,  # Leave Ctrl-C handling to the parent.
+        preexec_fn=before_exec,
+    )
+
+
 class Server(abc.ABC):
     """A server process. Subclasses define its command line and readiness check."""
 
@@ -161,20 +183,12 @@ class Server(abc.ABC):
     def spawn(self) -> None:
         """Start the process without waiting for it to be ready."""
         assert not self.running, "already running"
-        parent = os.getpid()
         command = self.command()
         with open(self.folder / "log", "ab") as log:
             if can_fork(command):
                 self._process = ForkedProcess(nursery().start(command, log.fileno(), log.fileno()))
                 return
-            self._process = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,  # Leave Ctrl-C handling to the parent.
-                preexec_fn=lambda: die_with(parent),
-            )
+            self._process = _start_child(command, log)
 
     def _pending(self, deadline: float) -> bool:
         """Return whether to keep waiting. Raises RuntimeError on exit or timeout."""

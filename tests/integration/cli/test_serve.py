@@ -4,13 +4,14 @@ import json
 import os
 import signal
 import socket
-import subprocess
-import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from tests.support.gateway import wait_until
+from tests.support.programs import SMARTGW, Program
 from tests.support.servers import WAIT_TIMEOUT, free_port
 
 
@@ -26,40 +27,28 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def serve(file: Path, *options: str) -> subprocess.Popen[str]:
-    """Start a gateway with this configuration."""
-    return subprocess.Popen(
-        [sys.executable, "-m", "smartgw", "serve", "--config", str(file), *options],
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-        text=True,
-        env={k: v for k, v in os.environ.items() if not k.startswith("SMARTGW_")},
-    )
-
-
-def lines_until(process: subprocess.Popen[str], word: str) -> Iterator[str]:
-    """Read stderr up to the first line that contains `word`."""
-    assert process.stderr is not None
-    for line in process.stderr:
-        yield line
-        if word in line:
-            return
-    pytest.fail(f"ended without {word}")
+@contextmanager
+def serve(file: Path, *options: str) -> Iterator[Program]:
+    """Run a gateway with this configuration."""
+    env = {name: value for name, value in os.environ.items() if not name.startswith("SMARTGW_")}
+    gateway = Program([*SMARTGW, "serve", "--config", str(file), *options], env=env)
+    try:
+        yield gateway
+    finally:
+        gateway.kill()
+        gateway.communicate()
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_triggers_a_graceful_shutdown(file: Path, number: signal.Signals) -> None:
     """SIGTERM and Ctrl-C exit with code 0."""
     with serve(file, "--json") as process:
-        try:
-            lines = [json.loads(line) for line in lines_until(process, "serving on")]
-            assert "serving on" in lines[-1]["message"]
-            process.send_signal(number)
-            assert process.wait(WAIT_TIMEOUT) == 0
-            assert process.stderr is not None
-            assert "Traceback" not in process.stderr.read()
-        finally:
-            process.kill()
+        wait_until(lambda: "serving on" in process.errors or process.poll() is not None)
+        process.send_signal(number)
+        _, stderr = process.communicate(WAIT_TIMEOUT)
+    assert process.returncode == 0, stderr
+    assert any("serving on" in json.loads(line)["message"] for line in stderr.splitlines())
+    assert "Traceback" not in stderr
 
 
 def test_a_port_in_use_prints_one_line(file: Path) -> None:
@@ -71,8 +60,8 @@ def test_a_port_in_use_prints_one_line(file: Path) -> None:
         text = file.read_text()
         begin = text.index('http = ["') + len('http = ["')
         file.write_text(text[:begin] + address + text[text.index('"', begin) :])
-        process = serve(file)
-        _, stderr = process.communicate(timeout=WAIT_TIMEOUT)
+        with serve(file) as process:
+            _, stderr = process.communicate(timeout=WAIT_TIMEOUT)
     assert process.returncode == 1
     assert "Traceback" not in stderr
     last = stderr.splitlines()[-1]

@@ -375,9 +375,15 @@ def _secret(rest: Object) -> Object:
     }
 
 
+@cache
+def _rsa_key() -> rsa.RSAPrivateKey:
+    """Return the key that all certificates share, because generating one is slow."""
+    return rsa.generate_private_key(public_exponent=65_537, key_size=2_048)
+
+
 def _self_signed(hostnames: Sequence[str]) -> dict[str, str]:
     """Return a certificate like the official suite's: RSA in PKCS #1, with `*` as a URI."""
-    key = rsa.generate_private_key(public_exponent=65_537, key_size=2_048)
+    key = _rsa_key()
     names = [
         x509.UniformResourceIdentifier(name) if name == "*" else x509.DNSName(name)
         for name in hostnames
