@@ -36,8 +36,6 @@ PROGRESS_SECONDS: Final = 5.0
 """Seconds between progress messages during a long load."""
 GC_FREEZE_RECORDS: Final = 20_000
 """The number of new records after which existing objects are excluded from garbage collection."""
-_MAX_CLOCK_SKEW: Final = 60.0
-"""Seconds by which the clocks of two NATS servers may differ."""
 
 _log = logging.getLogger(__name__)
 
@@ -59,22 +57,6 @@ class Version:
         record = self.head.record
         assert isinstance(record, ZoneHead)
         return record
-
-    def is_rolled_back_by(self, head: Stored | Skipped | None) -> bool:
-        """Return whether the stored head is older than this version, e.g. after a restore."""
-        current = self.head
-        if head is None or head.time >= current.time:
-            return False
-        if head.revision < current.revision or current.time - head.time > _MAX_CLOCK_SKEW:
-            return True
-        # `smartgw backup restore` gives a record a new revision but keeps its timestamp. A slightly
-        # earlier timestamp is not proof of a restore, because a new NATS leader's clock may be
-        # behind.
-        record = head.record if isinstance(head, Stored) else None
-        return (
-            isinstance(record, ZoneHead)
-            and 0 < (self.record.serial - record.serial) % 2**32 < 2**31
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,8 +87,6 @@ class Zones:
         known: Whether the initial load is complete, so that the catalog lists every zone.
         errors: Why the latest version of a zone could not be applied, by origin.
         records: The number of records in all zones.
-        on_undone: Called for each zone that a restored backup has rolled back. The current
-            version stays active until the zone is written again.
     """
 
     def __init__(
@@ -118,7 +98,6 @@ class Zones:
         self.known = False
         self.errors: dict[bytes, str] = {}
         self.records = 0
-        self.on_undone: Callable[[bytes], None] = lambda _: None
         self._on_change = on_change
         self._executor = executor
         self._versions: dict[bytes, Version] = {}
@@ -288,9 +267,6 @@ class Zones:
             raise ValueError(f"its record cannot be read: {reason}")
         if before is not None and before.head is stored:
             return before
-        if before is not None and before.is_rolled_back_by(stored):
-            self.on_undone(origin)
-            raise ValueError("it was restored from a backup and is waiting for a new serial")
         head = stored.record
         contents = _contents(state, head)
         same_layout = before is not None and len(before.contents) == len(contents)
@@ -308,11 +284,6 @@ class Zones:
         name = text_of(origin)
         text = f"zones: the latest version of {name} could not be applied: {reason}"
         self._log(logging.WARNING, f"{name} {reason}", text)
-
-
-def stored_zone(state: ConfigState, head: ZoneHead) -> Zone:
-    """Build the zone that a head describes, whether or not it is active. Raises ValueError."""
-    return _build_full(head, _contents(state, head))
 
 
 def _describe_error(error: Exception) -> str:

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from smartgw.base.os.executor import BackgroundExecutor
-from smartgw.features.dns.catalog import Version, Zones, stored_zone
+from smartgw.features.dns.catalog import Version, Zones
 from smartgw.features.dns.records import (
     ZoneHead,
     ZonePart,
@@ -21,7 +21,7 @@ from smartgw.features.dns.records import (
     part_key,
 )
 from smartgw.state.config_state import Skipped, Stored
-from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
+from smartgw.state.interface import Conflict, StateStore, StateUnavailable
 from smartgw.state.jetstream import MAX_MESSAGE_BYTES
 from smartgw.state.kinds import encode
 from smartgw.state.parts import (
@@ -30,8 +30,8 @@ from smartgw.state.parts import (
     part_name,
     split_content,
 )
-from smartgw_dns.zones.edits import EditRefused, ZoneRule, edit_serial, next_serial
-from smartgw_dns.zones.zone import Zone, text_of
+from smartgw_dns.zones.edits import EditRefused, ZoneRule
+from smartgw_dns.zones.zone import Zone
 from smartgw_dns.zones.zone_storage import Packed, pack, repack
 from smartgw_hosts.backoff import Backoff
 from smartgw_hosts.tasks import cancel_and_wait
@@ -63,9 +63,6 @@ class ZoneStore:
         self.state_store = state_store
         self._executor = executor
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
-        self._rolled_back: set[bytes] = set()
-        self._reapply_task: asyncio.Task[None] | None = None
-        zones.on_undone = self._schedule_reapply
 
     async def put(
         self,
@@ -143,39 +140,7 @@ class ZoneStore:
 
     async def stop(self) -> None:
         """Stop background cleanup. A later full write of a zone deletes its leftover parts."""
-        await cancel_and_wait(*self._cleanup_tasks, self._reapply_task)
-
-    # ---- after the restore of a backup ----
-
-    def _schedule_reapply(self, origin: bytes) -> None:
-        self._rolled_back.add(origin)
-        if self._reapply_task is None or self._reapply_task.done():
-            self._reapply_task = asyncio.create_task(self._reapply_all(), name="restored zones")
-
-    async def _reapply_all(self) -> None:
-        while self._rolled_back:
-            origin = self._rolled_back.pop()
-            try:
-                await self._reapply(origin)
-            except (Conflict, StateUnavailable):
-                self._rolled_back.add(origin)
-                await asyncio.sleep(_RETRY_SECONDS)
-            except (ValueError, ChangeRefused) as error:
-                _log.warning("zones: %s cannot be restored: %s", text_of(origin), error)
-
-    async def _reapply(self, origin: bytes) -> None:
-        """Store a restored zone's records as the next version of the active zone.
-
-        The serial keeps increasing, so that it never identifies two different versions.
-        """
-        await self.zones.wait_for_revision(origin, 0)
-        state, before = self.state_store.state, self.zones.version(origin)
-        stored_head = state.stored(head_key(origin))
-        head = _head(stored_head)
-        if before is None or head is None or not before.is_rolled_back_by(stored_head):
-            return
-        zone = await self._executor.run(stored_zone, state, head)
-        await self.put(before, edit_serial(zone, next_serial(before.zone.serial)), over=stored_head)
+        await cancel_and_wait(*self._cleanup_tasks)
 
     # ---- steps ----
 

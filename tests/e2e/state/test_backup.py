@@ -242,7 +242,7 @@ def test_lost_buckets_are_critical_and_can_be_refilled_from_the_gateway(
     assert site.accounts() == accounts
 
 
-def test_restoring_older_backup_needs_force_and_keeps_serials_rising(
+def test_restoring_older_backup_needs_force(
     site: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "monday.backup"
@@ -251,7 +251,7 @@ def test_restoring_older_backup_needs_force_and_keeps_serials_rising(
     assert site.run("backup", "verify", file) == 0
     register(site.gateway, "mistake")
     site.call(RECORD, "PUT", {"ttl": 60, "rdata": ["192.0.2.66"]})
-    changed, serial = site.data(), site.call(ZONE)["serial"]
+    changed = site.data()
 
     assert site.run("backup", "restore", file) == 1
     capsys.readouterr()
@@ -260,7 +260,6 @@ def test_restoring_older_backup_needs_force_and_keeps_serials_rising(
     assert site.data() == changed
     assert site.run("backup", "restore", "--force", file) == 0
     wait_until(lambda: site.data() == data, description=site.data)
-    assert site.call(ZONE)["serial"] > serial
     site.wait_writable()
     assert site.gateway.internal("/api/v3/changes")[0] == 200
 
