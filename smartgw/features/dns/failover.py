@@ -1,7 +1,7 @@
 """Keeps the addresses of GATEWAYS records in line with the gateways' health.
 
 The gateway that holds a lease stores each change as an ordinary zone write. All name servers
-therefore agree on the records, the serial and the signatures, and nothing changes while the shared
+therefore agree on the records and the serial, and nothing changes while the shared
 state is unavailable.
 """
 

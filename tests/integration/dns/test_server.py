@@ -117,9 +117,7 @@ async def test_expensive_messages_are_deferred_but_answered(
     options: list[dns.edns.Option] = [dns.edns.GenericOption(dns.edns.NSID, b"")]
     async with serving() as dns_server, connected(dns_server) as (reader, writer):
         time_available = iter([True, False, False, *[True] * 9, False])
-        monkeypatch.setattr(
-            dns_server.responder, "_has_time", lambda: next(time_available, True)
-        )
+        monkeypatch.setattr(dns_server.responder, "_has_time", lambda: next(time_available, True))
         for ident in range(40):
             query = dns.message.make_query(f"n{ident}.z.", "A", id=ident, options=options).to_wire()
             writer.write(len(query).to_bytes(2, "big") + query)
