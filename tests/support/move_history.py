@@ -1,7 +1,7 @@
 """Checks the history of an app that moved between clusters while it served requests.
 
 All times are seconds on one monotonic clock. The test that records a history is
-tests/e2e/peers/test_moves_under_faults.py.
+tests/e2e/features/apps/test_moves_under_faults.py.
 """
 
 import math

@@ -110,8 +110,9 @@ def tunnel_trust(gateway: Mapping[str, Any]) -> TunnelTrust:
 def retries(file: Path) -> Iterator[Outcome]:
     """Whether a request is retried when its tunnel fails.
 
-    This checks only the retry rules. tests/e2e/gateway/test_tunnel_retries.py runs many of the
-    cases against a real gateway, including `goaway_higher`, which never reaches these rules.
+    This checks only the retry rules. tests/e2e/features/hosts/tunnels/test_tunnel_retries.py runs
+    many of the cases against a real gateway, including `goaway_higher`, which never reaches these
+    rules.
     """
     for request, event, body, began, left, attempt, others, budget, then, description in rows(file):
         if event == "goaway_higher":

@@ -1,7 +1,7 @@
 """A catalog of untrusted inputs that could cost disproportionate CPU time for their size.
 
 Add an entry here whenever the code starts to parse a new header, field or option.
-tests/support/fuzzing/cost.py measures the inputs, and tests/e2e/gateway/test_parsing_cost.py and
+tests/support/fuzzing/cost.py measures the inputs, and tests/e2e/transport/test_parsing_cost.py and
 `./run bench parsing-cost` use the results.
 """
 

@@ -16,7 +16,7 @@ from smartgw.cli.host import service
 from smartgw.cli.main import main
 from smartgw.client import systemd
 from smartgw_hosts.joining.token import JoinToken
-from tests.e2e.cli.test_host_tunnel import TunnelSetup, join_string, smartgw, tunnel_setup
+from tests.e2e.cli.host.test_host_tunnel import TunnelSetup, join_string, smartgw, tunnel_setup
 from tests.support.container_agent import listing_engine
 from tests.support.gateway import BASE_DOMAIN, wait_until
 from tests.support.upstreams import Upstream

@@ -1,4 +1,4 @@
-"""Gateway fixtures shared by the proxy tests."""
+"""Fixtures shared by the end-to-end tests."""
 
 from __future__ import annotations
 
@@ -10,6 +10,12 @@ import pytest
 from tests.support.gateway import Cluster, Gateway, MakeHost
 from tests.support.tunnel_hosts import MakeAnyHost, TunneledHost, invited_host
 from tests.support.upstreams import Script, serve
+
+
+@pytest.fixture
+def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory whose path is short enough for the Unix sockets of a machine."""
+    return tmp_path_factory.mktemp("m")
 
 
 @pytest.fixture(params=["direct", pytest.param("tunneled", marks=pytest.mark.extended)])

@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE
-from tests.e2e.installation.test_membership import Load, apps, machines, post
+from tests.e2e.machine.test_membership import Load, apps, machines, post
 from tests.support.cli.host import host
 from tests.support.gateway import wait_until
 from tests.support.installation import InstalledMachine

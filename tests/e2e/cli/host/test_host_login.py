@@ -15,7 +15,7 @@ import pytest
 
 from smartgw.cli.host import service
 from smartgw.cli.main import main
-from tests.e2e.cli.test_host_service import calls, command_of
+from tests.e2e.cli.host.test_host_service import calls, command_of
 from tests.support.api.issuer import token
 from tests.support.cli.host import host
 from tests.support.gateway import wait_until

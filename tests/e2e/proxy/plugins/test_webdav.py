@@ -15,7 +15,7 @@ from tests.support.servers import Nats, Server, find_binary
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[3] / "docs/features/plugins.md"
+PAGE = Path(__file__).parents[4] / "docs/features/plugins.md"
 
 
 class Apache(Server):

@@ -15,7 +15,7 @@ from tests.support.tenant_gateways import Platform, run_platform
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-CLIENTS = Path(__file__).parents[2] / "data/clients"
+CLIENTS = Path(__file__).parents[3] / "data/clients"
 
 
 @pytest.fixture(scope="module")
