@@ -7,11 +7,12 @@ lists. Parts are immutable, so writing the head applies the change atomically.
 Neither a rejected earlier change nor a rollout delays them.
 """
 
+import dataclasses
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from operator import lt
+from operator import attrgetter, lt
 from typing import Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field
@@ -403,19 +404,17 @@ class App:
 
     @property
     def routing_policy(self) -> AppPolicy:
-        """The routing policy of the app."""
-        response, idle = self.timeouts.response_headers, self.timeouts.idle
-        has_overrides = self.origins or self.cors_passthrough or self.limit or response or idle
-        has_options = self.sticky is not None or self.plain_http or self.access is not None
-        is_site = self.app_id.startswith(SITE_PREFIX)
+        """The routing policy of the app. Apps with the default policy share one object."""
         in_kubernetes = is_controller_app(self.app_id)
-        has_options = has_options or self.has_placement or in_kubernetes or self.policy is not None
-        if self.state is AppState.ACTIVE and not has_overrides and not has_options:
+        # Most apps set nothing, and building a policy for each would slow down loading.
+        if not in_kubernetes and _settings_of(self) == _DEFAULT_SETTINGS:
             return DEFAULT_POLICY
+        is_site = self.app_id.startswith(SITE_PREFIX)
+        response, idle = self.timeouts.response_headers, self.timeouts.idle
         origins = frozenset(origin.encode() for origin in self.origins)
         if self.access is not None and self.access.llm is not None:
             response, idle = response or LLM_RESPONSE_TIMEOUT, idle or LLM_IDLE_TIMEOUT
-        return AppPolicy(
+        policy = AppPolicy(
             self.state,
             origins,
             self.cors_passthrough,
@@ -435,7 +434,15 @@ class App:
             # Backends need it too, because a forwarded request names only its backend.
             wide_cookies=in_kubernetes and self.effective_tenant == DEFAULT_TENANT,
         )
+        return DEFAULT_POLICY if policy == DEFAULT_POLICY else policy
 
+
+_IDENTITY_FIELDS: Final = ("app_id", "label", "hostnames", "labels", "tenant")
+"""The fields that say which app this is. Any other field may affect the routing policy."""
+_settings_of: Final = attrgetter(
+    *(field.name for field in dataclasses.fields(App) if field.name not in _IDENTITY_FIELDS)
+)
+_DEFAULT_SETTINGS: Final = _settings_of(App("default"))
 
 APP_CODEC: Final = Codec(App, exclude=("access",))
 

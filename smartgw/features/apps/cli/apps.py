@@ -13,7 +13,7 @@ from smartgw.client.resource import Item, Resource
 from smartgw.client.tables import status_cell
 from smartgw.client.wait import WAIT_OPTIONS, print_write_result
 from smartgw.features.apps.cli.move import MOVE
-from smartgw.features.apps.cli.options import OPTIONS, STATES
+from smartgw.features.apps.cli.options import DEFAULTS, OPTIONS, STATES
 
 EXAMPLES = """\
 After `create`, connect the app's server with `smartgw invite host`. `set` changes only the settings
@@ -122,13 +122,12 @@ def _show(args: argparse.Namespace) -> int:
 
 def _changed_settings(app: Item) -> dict[str, Any]:
     """Return the settings that differ from the defaults and are not part of the summary."""
-    defaults = {"label": app["app_id"], "acme": "yes", "exposure": "auto", "protocol": "http"}
-    defaults |= {"cors_passthrough": "no", "plain_http": "no"}
+    defaults = {**DEFAULTS, "label": app["app_id"]}
     return {
         name: app[name]
         for name in (*(option.field for option in OPTIONS), "llm")
         if name not in ("callers", "hostnames", "owner", "state")
-        and cell_text(app[name]) not in ("-", defaults.get(name))
+        and cell_text(app[name]) not in ("-", cell_text(defaults.get(name, False)))
     }
 
 

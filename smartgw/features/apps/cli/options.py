@@ -146,3 +146,5 @@ OPTIONS: Final = (
     Option("state", "", "lifecycle state of the app", choices=STATES),
 )
 """The options of `smartgw apps set`, in the order shown by `--help`."""
+DEFAULTS: Final = {"acme": True, "exposure": "auto", "protocol": "http"}
+"""The defaults that are neither false nor empty, which `smartgw apps show` also omits."""
