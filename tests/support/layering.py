@@ -54,6 +54,7 @@ DOES_IO = _patterns("""
         ownership redundancy rotation
     smartgw.features.gateways.clusters: directory monitor
     smartgw.features.hosts: cache expiry known_hosts registration siblings status trust
+    smartgw.features.hosts.registry: discovery
     smartgw.features.hosts.tunnels: inventories joining
     smartgw.features.models: balances_api remote_api spending uploader
     smartgw.features.remote: authentication client source
@@ -84,7 +85,6 @@ DOES_IO = _patterns("""
     smartgw_hosts.http: budgeted_reader http2_scheduler http2_session relay tls tls_client writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
-    smartgw_hosts.registry: discovery
     smartgw_hosts.sidecar: deployments http provider raw replies server upstream
     smartgw_hosts.tunnel: agent connection dial http2_app known_gateways pins race
 """)

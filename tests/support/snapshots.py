@@ -1,7 +1,7 @@
 """A sample host for snapshot tests."""
 
+from smartgw.features.hosts.registry.records import KnownHost
 from smartgw_hosts.protocol.messages import Description
-from smartgw_hosts.registry.records import KnownHost
 from tests.support.gateway import identity_of
 
 HOST = KnownHost(

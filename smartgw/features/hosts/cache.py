@@ -10,6 +10,9 @@ from typing import Any, Final
 
 from smartgw.control.health.problems import GATEWAY_OVERLOADED
 from smartgw.features.hosts.problems import HOSTS_FROM_CACHE
+from smartgw.features.hosts.registry.discovery import Discovery
+from smartgw.features.hosts.registry.pool import Pool
+from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
 from smartgw.settings.core import Settings
 from smartgw.state.disk.bundle import SAFE_INTEGERS, SignedFormat, malformed
 from smartgw.state.disk.folder import (
@@ -28,9 +31,6 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.messages import Description, description_to_json, read_description
 from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.registry.discovery import Discovery
-from smartgw_hosts.registry.pool import Pool
-from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
 from smartgw_hosts.resolver import CachingResolver
 
 _log = logging.getLogger(__name__)

@@ -12,10 +12,10 @@ from itertools import takewhile
 from typing import Final
 
 from smartgw.features.hosts.container_table import ContainerTable
+from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.routing.rules.document import path_group
 from smartgw_hosts.protocol.enrollment import allows
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, APP_UNRESPONSIVE
-from smartgw_hosts.registry.records import HostRecord, HostState
 from smartgw_hosts.tunnel.inventory import (
     BACKEND_PREFIX,
     MAX_CONTAINERS,

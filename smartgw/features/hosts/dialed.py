@@ -11,11 +11,11 @@ from typing import Final
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.hosts.container_table import ContainerTable
 from smartgw.features.hosts.containers import AgentContainers
+from smartgw.features.hosts.registry.grants import Grant, partition_apps
+from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
 from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, MessageKind, RejectionReason
-from smartgw_hosts.registry.grants import Grant, partition_apps
-from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
 from smartgw_hosts.tunnel.handshake import TunnelHandshake
 from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem, split_host_id
 

@@ -42,6 +42,8 @@ from smartgw.features.hosts.problems import (
 )
 from smartgw.features.hosts.records import DRAINS, HostDrain
 from smartgw.features.hosts.registration import Registrar
+from smartgw.features.hosts.registry.discovery import Discovery
+from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost
 from smartgw.features.hosts.siblings import SiblingRoutes
 from smartgw.features.hosts.status import (
     discovery_families,
@@ -62,8 +64,6 @@ from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.protocol.placement import MAX_NOTICE_HEADER_BYTES
-from smartgw_hosts.registry.discovery import Discovery
-from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.inventory import HOST_ID_PATTERN
 from smartgw_hosts.version import own_release

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
+from smartgw.features.hosts.registry.discovery import Discovery
+from smartgw.features.hosts.registry.records import HostRecord, HostState, PoolSettings
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import TUNNEL
 from smartgw.settings.core import Settings
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE, RejectionReason
-from smartgw_hosts.registry.discovery import Discovery
-from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tunnel.inventory import split_host_id
 

@@ -18,6 +18,7 @@ from smartgw.features.hosts.problems import (
     HOST_UNVERIFIED,
     HOSTS_UNREACHABLE,
 )
+from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
 from smartgw.telemetry.sharded_dict import ShardedDict
 from smartgw.telemetry.traffic_counts import adjust_count
@@ -29,7 +30,6 @@ from smartgw_hosts.protocol.messages import (
     APP_UNRESPONSIVE,
     RejectionReason,
 )
-from smartgw_hosts.registry.records import HostRecord, HostState
 from smartgw_hosts.tunnel.inventory import split_host_id
 
 _REVOKED_SECONDS: Final = 60.0

@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Iterator, Set
 
 from smartgw.control.context import Context
+from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.state.placements import PLACEMENTS
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.protocol.placement import Notice
-from smartgw_hosts.registry.records import HostRecord
 
 
 def notice_for(

@@ -46,6 +46,7 @@ from smartgw.features.hosts.api.pin import PinApi
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.notices import hosts_of
 from smartgw.features.hosts.policies import RequiredPolicy
+from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.routing.grants import HostGrant, host_grant
@@ -63,7 +64,6 @@ from smartgw.state.interface import (
 )
 from smartgw.state.service import reserved_names
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
-from smartgw_hosts.registry.records import HostRecord, HostState
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX, split_host_id
 

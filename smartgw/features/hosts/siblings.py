@@ -11,14 +11,14 @@ from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts, with_drain_state
 from smartgw.features.hosts.problems import SIBLING_LIST_FULL
+from smartgw.features.hosts.registry.records import HostState
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.proxy.worker import topics
-from smartgw.routing.clusters.siblings import SiblingTable, TunneledApps, summarize
+from smartgw.routing.clusters.siblings import LabeledApps, SiblingTable, TunneledApps, summarize
 from smartgw.settings.core import Settings
 from smartgw.settings.values import split_host_port
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.ownership.clusters import Cluster
-from smartgw_hosts.registry.records import HostRecord, HostState
 
 
 def own_url(settings: Settings, cluster: Cluster) -> str:
@@ -67,11 +67,11 @@ class SiblingRoutes:
         if self._omitted:
             yield Finding(SIBLING_LIST_FULL, {"apps": summarize_names(sorted(self._omitted))})
 
-    def _serving_hosts(self) -> Iterator[HostRecord]:
+    def _serving_hosts(self) -> Iterator[LabeledApps]:
         for record in self._tunneled.records():
             host = with_drain_state(self._known.with_served_apps(record), self._known.drained)
             if host.state is HostState.HEALTHY and self._tunneled.tunnels(host.host_id):
-                yield host
+                yield (host.version, host.region, host.deployment), host.apps
 
     def _report(self) -> Mapping[str, Any]:
         return {"peer_url": self._url, "tunneled_apps": self._apps}

@@ -8,11 +8,11 @@ from typing import Any, Final
 
 from smartgw.control.health.events import summarize_names
 from smartgw.features.hosts.problems import HOSTS_OUTDATED
+from smartgw.features.hosts.registry.discovery import Discovery
+from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw_hosts.protocol.release import is_outdated
-from smartgw_hosts.registry.discovery import Discovery
-from smartgw_hosts.registry.records import HostRecord, HostState
 
 MAX_APPS_IN_STATUS: Final = 1000
 HOST_BATCH_SIZE: Final = 256

@@ -8,6 +8,7 @@ from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.queries import apps_of_keys
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import token_tenant
+from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.tenants.admission import TenantAdmission
@@ -21,7 +22,6 @@ from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 from smartgw.state.interface import ChangeCheck, authorship
 from smartgw.state.kinds import HasFile, Record, kind_at
-from smartgw_hosts.registry.records import HostRecord
 
 
 class TenantsFeature(Feature):

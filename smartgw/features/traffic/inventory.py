@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from smartgw.features.hosts.api.hosts import HostRow
-from smartgw_hosts.registry.records import HostState
+from smartgw.features.hosts.registry.records import HostState
 
 STATE_RANKS: Final[Mapping[str, int]] = {
     HostState.UNHEALTHY: 0,

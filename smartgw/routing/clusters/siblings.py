@@ -9,7 +9,6 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from smartgw.routing.rules.document import HostSubset, glob_matches
-from smartgw_hosts.registry.records import HostRecord
 
 MAX_BYTES: Final = 24_000
 """The share of a gateway's report for its tunneled apps, which is enough for almost 3,000 apps."""
@@ -18,6 +17,8 @@ _MAX_CACHED: Final = 4_096
 
 _Labels = tuple[str, str, str]
 """A host's version, region and deployment."""
+LabeledApps = tuple[_Labels, Sequence[str]]
+"""A host's labels and the IDs of its apps."""
 
 
 class TunneledApps(NamedTuple):
@@ -44,15 +45,14 @@ def _digest(app_id: str) -> str:
     return base64.b64encode(hashlib.blake2b(app_id.encode(), digest_size=6).digest()).decode()
 
 
-def summarize(hosts: Iterable[HostRecord], tenant_of: Callable[[str], str]) -> Summary:
+def summarize(hosts: Iterable[LabeledApps], tenant_of: Callable[[str], str]) -> Summary:
     """Group the apps of these hosts for a report, omitting those beyond `MAX_BYTES`.
 
     The smallest tenants go first, so that one with many apps or versions crowds out only itself.
     """
     by_tenant: dict[str, dict[tuple[_Labels, str], None]] = {}
-    for host in hosts:
-        labels = host.version, host.region, host.deployment
-        for app_id in host.apps:
+    for labels, app_ids in hosts:
+        for app_id in app_ids:
             by_tenant.setdefault(tenant_of(app_id), {})[labels, app_id] = None
     groups: dict[_Labels, set[str]] = {}
     omitted = set()

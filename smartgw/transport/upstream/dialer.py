@@ -31,6 +31,7 @@ from smartgw.transport.headers import (
 )
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.http1_client import ForwardSigner, Handshake, UpstreamConnection
+from smartgw.transport.upstream.issue_clock import IssueClock
 from smartgw_hosts.http.heads import HeaderClassifier, HeadLimits
 from smartgw_hosts.http.tls_client import TlsClient
 from smartgw_hosts.ownership.clusters import Gateway
@@ -53,7 +54,6 @@ from smartgw_hosts.protocol.challenge import (
     verify_response,
 )
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.registry.clock import IssueClock
 from smartgw_hosts.resolver import MAX_LOOKUP_THREADS, CachingResolver
 
 if TYPE_CHECKING:

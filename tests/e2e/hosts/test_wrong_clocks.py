@@ -7,14 +7,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from smartgw_hosts.protocol.messages import MessageKind
-from smartgw_hosts.registry.anomalies import (
+from smartgw.features.hosts.registry.anomalies import (
     MAX_SKEWED_HOSTS,
     SKEW_REMINDER_INTERVAL,
     SKEW_TTL,
     ClockSkewTracker,
 )
-from smartgw_hosts.registry.records import HostRecord, HostState
+from smartgw.features.hosts.registry.records import HostRecord, HostState
+from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.gateway import Cluster, Gateway, Sidecar, wait_until
 from tests.support.hosts.bus_messages import SimulatedHost
 from tests.support.upstreams import Upstream, serve

@@ -37,6 +37,8 @@ from smartgw.features.changes.cli.config import parse_value
 from smartgw.features.changes.cli.files import read_references
 from smartgw.features.hosts import cache as host_cache
 from smartgw.features.hosts import dialed
+from smartgw.features.hosts.registry import pool
+from smartgw.features.hosts.registry.records import HostState
 from smartgw.proxy import app_rules
 from smartgw.proxy.log_line import Formatter
 from smartgw.routing.clusters import view
@@ -56,8 +58,6 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof
-from smartgw_hosts.registry import pool
-from smartgw_hosts.registry.records import HostState
 from tests.support import dashboard_help
 from tests.support.generate_docs import PARTS, exposition, regenerate_page, tracked_files
 from tests.support.markdown import blocks

@@ -16,6 +16,7 @@ from smartgw.control.feature import Feature
 from smartgw.features.apps.records import register
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.registry.discovery import Discovery
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.worker import topics
 from smartgw.settings.core import Settings
@@ -26,7 +27,6 @@ from smartgw.state.kinds import key_of
 from smartgw.state.service import SharedState
 from smartgw.transport.listeners import Listeners
 from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.registry.discovery import Discovery
 from tests.support.gateway import identity_of
 
 

@@ -23,10 +23,10 @@ from smartgw.features.hosts.cache import (
     encode,
     encode_host,
 )
+from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.state.disk.bundle import FileRejectReason
 from smartgw.state.disk.folder import retired_key_file
 from smartgw_hosts import keyfile
-from smartgw_hosts.registry.records import HostRecord, HostState
 from smartgw_hosts.resolver import CachingResolver
 from tests.support.gateway import identity_of, seed_file
 from tests.support.hosts.bus_messages import SimulatedHost

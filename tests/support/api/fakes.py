@@ -33,6 +33,7 @@ from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.features.gateways.feature import GatewaysFeature
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.features.hosts.status import host_sections, hosts_by_state
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.limits.filter import Meter
@@ -44,7 +45,6 @@ from smartgw.state.interface import StateStore
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.metrics import Family, counter
 from smartgw.telemetry.readiness import Phase
-from smartgw_hosts.registry.records import HostRecord, HostState
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ from typing import Any
 from smartgw.app import load_kinds
 from smartgw.base.jwks import KeySet
 from smartgw.features.apps.records import register
+from smartgw.features.hosts.registry.pool import Pool
 from smartgw.proxy.auth.jwt import Issuer, Role, extract_bearer_token, verify_token
 from smartgw.proxy.sticky import StickySessions, strip_gateway_cookies
 from smartgw.routing.policy import AppPolicy, Sticky, StickyBy
@@ -31,7 +32,6 @@ from smartgw_hosts.http.syntax import MessageRefused
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import encode64
-from smartgw_hosts.registry.pool import Pool
 from tests.bench import proc
 from tests.support.fuzzing import costly_inputs as work_inputs
 from tests.support.fuzzing.costly_inputs import APP, GATEWAY_HOSTNAME, Input, request

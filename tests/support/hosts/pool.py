@@ -2,11 +2,8 @@
 
 from collections.abc import Iterable
 
-from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.messages import MessageKind, RejectionReason, SignedMessage
-from smartgw_hosts.registry.pool import Pool
-from smartgw_hosts.registry.records import (
+from smartgw.features.hosts.registry.pool import Pool
+from smartgw.features.hosts.registry.records import (
     Action,
     HostRecord,
     HostState,
@@ -15,6 +12,9 @@ from smartgw_hosts.registry.records import (
     Update,
     Verify,
 )
+from smartgw_hosts.protocol.challenge import Proof, Verdict
+from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.protocol.messages import MessageKind, RejectionReason, SignedMessage
 from tests.support.hosts.bus_messages import CLUSTER, WALL_CLOCK_START, SimulatedHost, identity_of
 
 OK = Verdict(Proof.OK)

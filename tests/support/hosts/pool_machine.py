@@ -13,11 +13,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.messages import MessageKind, SignedMessage
-from smartgw_hosts.registry.pool import Pool
-from smartgw_hosts.registry.records import (
+from smartgw.features.hosts.registry.pool import Pool
+from smartgw.features.hosts.registry.records import (
     Action,
     HostRecord,
     HostState,
@@ -27,6 +24,9 @@ from smartgw_hosts.registry.records import (
     Update,
     Verify,
 )
+from smartgw_hosts.protocol.challenge import Proof, Verdict
+from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.protocol.messages import MessageKind, SignedMessage
 from tests.support.hosts.bus_messages import (
     CLUSTER,
     WALL_CLOCK_START,

@@ -2,9 +2,9 @@
 
 from smartgw.control.health.history import root_causes
 from smartgw.features.hosts.monitor import HostMonitor
+from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.telemetry.problem import Problem
 from smartgw_hosts.protocol.identity import Identity
-from smartgw_hosts.registry.records import HostRecord, HostState
 from tests.support.reported_errors import GATEWAY
 
 KEY = Identity.from_seed(bytes(32)).public_key

@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 from smartgw.features.hosts.dialed import TunneledHosts
+from smartgw.features.hosts.registry.grants import Grant
+from smartgw.features.hosts.registry.records import HostState
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, RejectionReason
-from smartgw_hosts.registry.grants import Grant
-from smartgw_hosts.registry.records import HostState
 from smartgw_hosts.tunnel.handshake import TunnelHandshake
 
 KEY = Identity.from_seed(b"7" * 32).public_key

@@ -11,8 +11,8 @@ from smartgw.control.context import Context
 from smartgw.features.hosts.api.models import HostDetail
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
+from smartgw.features.hosts.registry.records import HostRecord
 from smartgw_hosts.protocol.release import is_outdated
-from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.tunnel.inventory import MAX_PROBLEMS, split_host_id
 from smartgw_hosts.version import own_release
 

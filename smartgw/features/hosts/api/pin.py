@@ -29,12 +29,12 @@ from smartgw.features.apps.records import App, app_key
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.records import TOKENS
+from smartgw.features.hosts.registry.records import HostState
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, NameTaken, StateUnavailable
 from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.registry.records import HostState
 from smartgw_hosts.tunnel.inventory import split_host_id
 
 

@@ -12,7 +12,7 @@ from smartgw.client.parser import Command, argument
 from smartgw.client.tables import hosts_table
 from smartgw.client.traffic import failed_requests, failed_requests_table, warn_about_coverage
 from smartgw.features.hosts.cli.drain import HOST_ACTIONS
-from smartgw_hosts.registry.records import HostState
+from smartgw.features.hosts.registry.records import HostState
 
 EXAMPLES = """\
 Shows the hosts of all clusters, each in the best state that a gateway reports.

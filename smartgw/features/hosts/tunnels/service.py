@@ -41,6 +41,8 @@ from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.notices import hosts_of, notice_for
 from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.features.hosts.records import token_key
+from smartgw.features.hosts.registry.grants import Grant
+from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.tunnels.admission import (
@@ -91,8 +93,6 @@ from smartgw_hosts.protocol.messages import (
 )
 from smartgw_hosts.protocol.placement import MAX_TUNNEL_NOTICE_BYTES
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.registry.grants import Grant
-from smartgw_hosts.registry.records import HostRecord, HostState, KnownHost
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import next_tick
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused, TunnelHandshake

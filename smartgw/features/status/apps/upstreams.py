@@ -23,11 +23,11 @@ from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import GatewayReport, UpstreamGroup, UpstreamsPage
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.features.status.apps.decide import HEALTHY
 from smartgw.features.status.apps.routes import url_key
 from smartgw.proxy.worker import topics
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, APP_UNRESPONSIVE
-from smartgw_hosts.registry.records import HostRecord, HostState
 
 _NAMES_PER_GROUP: Final = 16
 _REPORTED_BYTES: Final = 8_000

@@ -11,6 +11,7 @@ from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.traffic import messages, models
 from smartgw.features.traffic.history import HANDLED, TIERS, SeriesKey
 from smartgw.features.traffic.messages import MAX_RANKED
@@ -18,7 +19,6 @@ from smartgw.features.traffic.peers import Peers
 from smartgw.features.traffic.recorder import Recorder, Table, part_key
 from smartgw.features.traffic.tally import Tally
 from smartgw.telemetry.failed_requests import MESSAGES, FailedRequest
-from smartgw_hosts.registry.records import HostRecord
 
 _HOSTS_MAX_AGE_SECONDS = 60
 """Hosts are listed again at least this often, because clock skew is shown without a change."""

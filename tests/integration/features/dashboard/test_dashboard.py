@@ -23,9 +23,9 @@ from smartgw.control.api.authentication import (
 from smartgw.control.api.openapi import document
 from smartgw.features.dashboard import pages
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.traffic.feature import TrafficFeature
 from smartgw.telemetry.traffic_counts import TrafficCounts
-from smartgw_hosts.registry.records import HostRecord
 from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
 from tests.support.api.server import serving
 from tests.support.gateway import identity_of

@@ -1,15 +1,13 @@
 """Which siblings a request may be forwarded to."""
 
 import json
-from types import SimpleNamespace
-from typing import Any
 
-from smartgw.routing.clusters.siblings import MAX_BYTES, SiblingTable, summarize
+from smartgw.routing.clusters.siblings import MAX_BYTES, LabeledApps, SiblingTable, summarize
 from smartgw.routing.rules.document import HostSubset
 
 
-def host(app_id: str, version: str = "", deployment: str = "") -> Any:
-    return SimpleNamespace(apps=(app_id,), version=version, region="", deployment=deployment)
+def host(app_id: str, version: str = "", deployment: str = "") -> LabeledApps:
+    return (version, "", deployment), (app_id,)
 
 
 def tenant_of(app_id: str) -> str:

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from smartgw.features.hosts import cache
 from smartgw.features.hosts.cache import HostSnapshot, decode, encode, encode_host
+from smartgw.features.hosts.registry.records import KnownHost
 from smartgw.state.disk.bundle import FileRejectReason, SnapshotRefused
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES
-from smartgw_hosts.registry.records import KnownHost
 from tests.support.gateway import identity_of
 from tests.support.snapshots import HOST
 

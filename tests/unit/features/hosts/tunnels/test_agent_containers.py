@@ -10,12 +10,12 @@ import pytest
 
 from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.dialed import TunneledHosts, TunnelId
+from smartgw.features.hosts.registry.grants import Grant
 from smartgw.features.hosts.tunnels import inventories
 from smartgw.features.hosts.tunnels.inventories import InventoryPoller
 from smartgw.routing.tunnels import PollCommand, PollResult
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, RejectionReason
-from smartgw_hosts.registry.grants import Grant
 from smartgw_hosts.tunnel.handshake import TunnelHandshake
 from smartgw_hosts.tunnel.inventory import (
     MAX_CONTAINERS,

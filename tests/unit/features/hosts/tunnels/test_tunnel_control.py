@@ -18,6 +18,7 @@ from smartgw.features.apps.records import App, register
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import pool_settings
+from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken, digest_of
 from smartgw.features.hosts.tunnels import service
@@ -40,7 +41,6 @@ from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
-from smartgw_hosts.registry.records import HostRecord
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tunnel.handshake import (
     Greeting,

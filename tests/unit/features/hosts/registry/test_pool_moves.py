@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
+from smartgw.features.hosts.registry.records import Verify
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.messages import MessageKind
-from smartgw_hosts.registry.records import Verify
 from tests.support.hosts.bus_messages import SimulatedHost
 from tests.support.hosts.pool import (
     ANNOUNCE,

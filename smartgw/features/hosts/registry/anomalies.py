@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
+from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw_hosts.protocol.messages import Message, RejectionReason
-from smartgw_hosts.registry.records import HostRecord, HostState
 
 MAX_DUPLICATES: Final = 1000
 MIN_OVERLAP_SECONDS: Final = 9.0

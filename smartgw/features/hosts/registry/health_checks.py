@@ -4,8 +4,8 @@ Checks are rate-limited, back off after failures, and are spread out with jitter
 identified by a ticket, and its verdict is accepted only while that ticket is valid.
 """
 
+from smartgw.features.hosts.registry.timers import Timers, spread
 from smartgw_hosts.backoff import backoff_delay
-from smartgw_hosts.registry.timers import Timers, spread
 
 MIN_CHECK_INTERVAL = 1.0
 """Minimum time between two challenges to an address."""

@@ -12,6 +12,17 @@ from signal import SIGCONT, SIGKILL, SIGSTOP
 
 import pytest
 
+from smartgw.features.hosts.registry import discovery as listener_module
+from smartgw.features.hosts.registry.anomalies import DUPLICATE_TTL, MIN_OVERLAP_SECONDS
+from smartgw.features.hosts.registry.discovery import (
+    MANY_APPS,
+    MAX_HOSTS_PER_BATCH,
+    SLOW_PING_SECONDS,
+    Discovery,
+    EnrollmentSource,
+)
+from smartgw.features.hosts.registry.pool import Pool
+from smartgw.features.hosts.registry.records import HostRecord, HostState, PoolSettings, Update
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol import messages
@@ -19,17 +30,6 @@ from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import MessageKind
-from smartgw_hosts.registry import discovery as listener_module
-from smartgw_hosts.registry.anomalies import DUPLICATE_TTL, MIN_OVERLAP_SECONDS
-from smartgw_hosts.registry.discovery import (
-    MANY_APPS,
-    MAX_HOSTS_PER_BATCH,
-    SLOW_PING_SECONDS,
-    Discovery,
-    EnrollmentSource,
-)
-from smartgw_hosts.registry.pool import Pool
-from smartgw_hosts.registry.records import HostRecord, HostState, PoolSettings, Update
 from tests.support.hosts.bus_messages import CLUSTER, SimulatedHost, identity_of
 from tests.support.paths import REPO
 from tests.support.servers import WAIT_TIMEOUT, Nats
@@ -340,11 +340,11 @@ async def test_a_proof_that_fails_in_a_stall_is_repeated() -> None:
 
 STALLED_PROGRAM = """
 import asyncio, sys
-from tests.integration.hosts.test_discovery import FakeProber, FixedTrust
+from tests.integration.features.hosts.registry.test_discovery import FakeProber, FixedTrust
 from smartgw_hosts.nats_client.client import NatsClient
-from smartgw_hosts.registry.discovery import Discovery
-from smartgw_hosts.registry.pool import Pool
-from smartgw_hosts.registry.records import PoolSettings
+from smartgw.features.hosts.registry.discovery import Discovery
+from smartgw.features.hosts.registry.pool import Pool
+from smartgw.features.hosts.registry.records import PoolSettings
 
 SETTINGS = PoolSettings(heartbeat=0.5, missed=3)
 

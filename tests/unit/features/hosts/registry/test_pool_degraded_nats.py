@@ -2,8 +2,8 @@
 
 import pytest
 
-from smartgw_hosts.registry.anomalies import ClockSkewTracker
-from smartgw_hosts.registry.records import Action, Verify
+from smartgw.features.hosts.registry.anomalies import ClockSkewTracker
+from smartgw.features.hosts.registry.records import Action, Verify
 from tests.support.hosts.bus_messages import SimulatedHost
 from tests.support.hosts.pool import (
     BAD,

@@ -11,6 +11,15 @@ from dataclasses import replace
 
 import pytest
 
+from smartgw.features.hosts.registry.pool import Pool
+from smartgw.features.hosts.registry.records import (
+    Action,
+    HostRecord,
+    HostState,
+    Ignored,
+    Update,
+    Verify,
+)
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import (
@@ -20,8 +29,6 @@ from smartgw_hosts.protocol.messages import (
     decode,
     encode,
 )
-from smartgw_hosts.registry.pool import Pool
-from smartgw_hosts.registry.records import Action, HostRecord, HostState, Ignored, Update, Verify
 from tests.support.hosts.bus_messages import (
     CLUSTER,
     WALL_CLOCK_START,

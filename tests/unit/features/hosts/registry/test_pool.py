@@ -5,8 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw_hosts.protocol.messages import MessageKind, RejectionReason
-from smartgw_hosts.registry.records import (
+from smartgw.features.hosts.registry.records import (
     TRANSITIONS,
     Action,
     Event,
@@ -16,6 +15,7 @@ from smartgw_hosts.registry.records import (
     Remove,
     Verify,
 )
+from smartgw_hosts.protocol.messages import MessageKind, RejectionReason
 from tests.support.hosts.bus_messages import (
     WALL_CLOCK_START,
     SimulatedHost,

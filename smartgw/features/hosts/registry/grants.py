@@ -6,6 +6,9 @@ host trusted.
 
 from collections.abc import Iterable, Mapping
 
+from smartgw.features.hosts.registry.clock import WallClock
+from smartgw.features.hosts.registry.records import HostRecord, HostState
+from smartgw.features.hosts.registry.timers import Timers
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import (
@@ -15,9 +18,6 @@ from smartgw_hosts.protocol.messages import (
     RejectionReason,
     SignedMessage,
 )
-from smartgw_hosts.registry.clock import WallClock
-from smartgw_hosts.registry.records import HostRecord, HostState
-from smartgw_hosts.registry.timers import Timers
 
 
 class Host:

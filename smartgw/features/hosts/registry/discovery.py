@@ -13,18 +13,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
-from smartgw_hosts.nats_client.queue import Delivery, Job
-from smartgw_hosts.protocol import messages
-from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.messages import Message, RejectionReason, SignedMessage
-from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.registry.anomalies import ClockSkewTracker, Duplicates
-from smartgw_hosts.registry.loop_lag import Lag
-from smartgw_hosts.registry.pool import Pool
-from smartgw_hosts.registry.records import (
+from smartgw.features.hosts.registry.anomalies import ClockSkewTracker, Duplicates
+from smartgw.features.hosts.registry.loop_lag import Lag
+from smartgw.features.hosts.registry.pool import Pool
+from smartgw.features.hosts.registry.records import (
     Action,
     HostRecord,
     Ignored,
@@ -34,6 +26,14 @@ from smartgw_hosts.registry.records import (
     Update,
     Verify,
 )
+from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
+from smartgw_hosts.nats_client.queue import Delivery, Job
+from smartgw_hosts.protocol import messages
+from smartgw_hosts.protocol.challenge import Proof, Verdict
+from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.messages import Message, RejectionReason, SignedMessage
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import until_tick
 from smartgw_hosts.token_bucket import TokenBucket

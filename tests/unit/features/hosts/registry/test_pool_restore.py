@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from smartgw.features.hosts.registry.records import HostState, KnownHost, PingNats, Remove
 from smartgw_hosts.protocol.messages import MessageKind, RejectionReason
-from smartgw_hosts.registry.records import HostState, KnownHost, PingNats, Remove
 from tests.support.hosts.bus_messages import WALL_CLOCK_START, SimulatedHost
 from tests.support.hosts.pool import BAD, OK, PoolDriver, enrollment, only_verify_action
 

@@ -7,23 +7,18 @@ enrollments and times. It returns actions.
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from smartgw_hosts.protocol.challenge import Verdict
-from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.protocol.messages import (
-    UNREADY_REASONS,
-    Description,
-    HostMessageRefused,
-    Message,
-    MessageKind,
-    RejectionReason,
-    SignedMessage,
+from smartgw.features.hosts.registry.clock import WallClock
+from smartgw.features.hosts.registry.grants import (
+    Grant,
+    Grants,
+    Host,
+    authenticate,
+    partition_apps,
+    signer,
 )
-from smartgw_hosts.registry.clock import WallClock
-from smartgw_hosts.registry.grants import Grant, Grants, Host, authenticate, partition_apps, signer
-from smartgw_hosts.registry.health_checks import CheckIds, HealthCheckSchedule
-from smartgw_hosts.registry.leases import Leases
-from smartgw_hosts.registry.records import (
+from smartgw.features.hosts.registry.health_checks import CheckIds, HealthCheckSchedule
+from smartgw.features.hosts.registry.leases import Leases
+from smartgw.features.hosts.registry.records import (
     TRANSITIONS,
     Action,
     Event,
@@ -37,7 +32,19 @@ from smartgw_hosts.registry.records import (
     Update,
     Verify,
 )
-from smartgw_hosts.registry.timers import Timers
+from smartgw.features.hosts.registry.timers import Timers
+from smartgw_hosts.protocol.challenge import Verdict
+from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.messages import (
+    UNREADY_REASONS,
+    Description,
+    HostMessageRefused,
+    Message,
+    MessageKind,
+    RejectionReason,
+    SignedMessage,
+)
 
 _PROVISIONAL, _HEALTHY, _UNHEALTHY = HostState.PROVISIONAL, HostState.HEALTHY, HostState.UNHEALTHY
 

@@ -4,7 +4,7 @@ A lease is due after missed heartbeats, but it expires only after NATS has answe
 NATS outage or a stall of this process renews every lease.
 """
 
-from smartgw_hosts.registry.timers import Timers
+from smartgw.features.hosts.registry.timers import Timers
 
 PING_RETRY_SECONDS = 2.0
 """Delay before another PING if there is no answer."""

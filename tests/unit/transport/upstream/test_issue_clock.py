@@ -1,7 +1,7 @@
 """Tests challenge timestamps when the gateway's wall clock jumps."""
 
+from smartgw.transport.upstream.issue_clock import IssueClock
 from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_stale
-from smartgw_hosts.registry.clock import IssueClock
 
 
 def test_clock_step_does_not_invalidate_challenges() -> None:

@@ -1,12 +1,12 @@
 """Tests detecting two processes with the same host ID."""
 
-from smartgw_hosts.protocol.messages import MessageKind
-from smartgw_hosts.registry.anomalies import (
+from smartgw.features.hosts.registry.anomalies import (
     DUPLICATE_TTL,
     MAX_DUPLICATES,
     MIN_OVERLAP_SECONDS,
     Duplicates,
 )
+from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.hosts.bus_messages import SimulatedHost
 
 
