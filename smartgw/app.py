@@ -5,12 +5,37 @@ processes.
 """
 
 import logging
-import pkgutil
 from collections.abc import Sequence
+from functools import partial
 
 from smartgw.control.core import Core
 from smartgw.control.feature import Feature
 from smartgw.control.handover import Takeover, open_listeners
+from smartgw.control.wiring import check_dependencies, create_features, wire
+from smartgw.features.apps.feature import AppsFeature
+from smartgw.features.apps.moves.feature import MovesFeature
+from smartgw.features.certificates.feature import CertificatesFeature
+from smartgw.features.certificates.probes.feature import ProbesFeature
+from smartgw.features.changes.feature import ChangesFeature
+from smartgw.features.credentials.feature import CredentialsFeature
+from smartgw.features.dashboard.feature import DashboardFeature
+from smartgw.features.distribution.feature import DistributionFeature
+from smartgw.features.dns.feature import DnsFeature
+from smartgw.features.domains.feature import DomainsFeature
+from smartgw.features.gateways.clusters.feature import ClustersFeature
+from smartgw.features.gateways.feature import GatewaysFeature
+from smartgw.features.gateways.listeners.feature import ListenersFeature
+from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.labels.feature import LabelsFeature
+from smartgw.features.hosts.tunnels.feature import TunnelsFeature
+from smartgw.features.models.feature import ModelsFeature
+from smartgw.features.remote.feature import RemoteFeature
+from smartgw.features.rollouts.feature import RolloutsFeature
+from smartgw.features.sign_in.feature import SignInFeature
+from smartgw.features.status.feature import StatusFeature
+from smartgw.features.tenants.feature import TenantsFeature
+from smartgw.features.traffic.feature import TrafficFeature
+from smartgw.features.webhooks.feature import WebhooksFeature
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.settings.core import Settings
 from smartgw.state import predecessor
@@ -19,40 +44,46 @@ from smartgw.state.kinds import register_kinds
 from smartgw.transport.listeners import ListeningSocket
 
 FEATURES = (
-    "smartgw.features.gateways.clusters.feature.ClustersFeature",
+    wire(ClustersFeature),
     # Keys come before the apps that require them, and apps before the hosts that serve them.
-    "smartgw.features.distribution.feature.DistributionFeature",
-    "smartgw.features.credentials.feature.CredentialsFeature",
-    "smartgw.features.apps.feature.AppsFeature",
-    "smartgw.features.hosts.feature.HostsFeature",
-    "smartgw.features.hosts.tunnels.feature.TunnelsFeature",
-    "smartgw.features.hosts.labels.feature.LabelsFeature",
-    "smartgw.features.dns.feature.DnsFeature",
-    "smartgw.features.domains.feature.DomainsFeature",
-    "smartgw.features.tenants.feature.TenantsFeature",
-    "smartgw.features.remote.feature.RemoteFeature",
-    "smartgw.features.apps.moves.feature.MovesFeature",
-    "smartgw.features.certificates.feature.CertificatesFeature",
-    "smartgw.features.gateways.listeners.feature.ListenersFeature",
-    "smartgw.features.rollouts.feature.RolloutsFeature",
-    "smartgw.features.changes.feature.ChangesFeature",
-    "smartgw.features.certificates.probes.feature.ProbesFeature",
-    "smartgw.features.models.feature.ModelsFeature",
-    "smartgw.features.status.feature.StatusFeature",
-    "smartgw.features.gateways.feature.GatewaysFeature",
-    "smartgw.features.traffic.feature.TrafficFeature",
-    "smartgw.features.webhooks.feature.WebhooksFeature",
-    "smartgw.features.sign_in.feature.SignInFeature",
-    "smartgw.features.dashboard.feature.DashboardFeature",
+    wire(DistributionFeature, TunnelsFeature),
+    wire(CredentialsFeature, TunnelsFeature, DistributionFeature),
+    wire(AppsFeature),
+    wire(HostsFeature),
+    wire(TunnelsFeature, HostsFeature),
+    wire(LabelsFeature, HostsFeature, TunnelsFeature),
+    wire(DnsFeature),
+    wire(DomainsFeature, DnsFeature),
+    wire(TenantsFeature, HostsFeature),
+    wire(RemoteFeature),
+    wire(MovesFeature),
+    wire(CertificatesFeature, DnsFeature),
+    wire(ListenersFeature),
+    wire(RolloutsFeature),
+    wire(ChangesFeature, DnsFeature, DomainsFeature, RolloutsFeature),
+    wire(ProbesFeature),
+    wire(ModelsFeature),
+    wire(StatusFeature, HostsFeature, DomainsFeature, CertificatesFeature, ProbesFeature),
+    wire(GatewaysFeature, TunnelsFeature, CertificatesFeature),
+    wire(TrafficFeature, HostsFeature, DomainsFeature),
+    wire(WebhooksFeature),
+    wire(SignInFeature, CredentialsFeature),
+    wire(DashboardFeature),
 )
-"""The features, in the order in which their hooks are called."""
+"""Each feature and the features that it receives, in the order in which their hooks are called.
+
+`control/context.py` lists what features provide in the other direction.
+"""
+
+_REQUIRED = (ClustersFeature, AppsFeature, HostsFeature, ChangesFeature)
+"""The core cannot work without clusters, apps, hosts and the shared settings."""
 
 _log = logging.getLogger(__name__)
 
 
 def feature_classes() -> list[type[Feature]]:
-    """Import the classes of all features. Nothing is created or started."""
-    return [pkgutil.resolve_name(name) for name in FEATURES]
+    """Return the classes of all features."""
+    return [wiring.feature for wiring in FEATURES]
 
 
 def load_kinds() -> None:
@@ -68,6 +99,9 @@ class SmartGateway:
         as_json: Whether workers log in JSON.
         require_ready: Whether a handover fails if it would replace a ready gateway with one that
             is not ready.
+
+    Raises:
+        MissingFeature: `FEATURES` lacks a feature that is needed.
     """
 
     def __init__(
@@ -78,6 +112,8 @@ class SmartGateway:
         as_json: bool = False,
         require_ready: bool = False,
     ) -> None:
+        remote = (RemoteFeature,) if settings.state.sources else ()
+        check_dependencies(FEATURES, (*_REQUIRED, *remote))
         load_kinds()
         self._settings = settings
         self._activated = activated
@@ -105,7 +141,9 @@ class SmartGateway:
         addresses = [address for cls in classes for address in cls.addresses(self._settings)]
         listeners, takeover = await open_listeners(self._settings, self._activated, addresses)
         try:
-            core = self._core = Core(self._settings, listeners, classes, as_json=self._as_json)
+            core = self._core = Core(
+                self._settings, listeners, partial(create_features, FEATURES), as_json=self._as_json
+            )
             if takeover is not None:
                 with predecessor.running():
                     await self._start_components(takeover)

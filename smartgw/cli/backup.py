@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, TypeVar
 
-from smartgw.app import load_kinds
 from smartgw.base.encryption import Encryptor
 from smartgw.client.errors import CommandError
 from smartgw.client.local_gateway import CONFIG_NAME, CONFIG_VARIABLE, selected_directory
@@ -68,6 +67,8 @@ T = TypeVar("T")
 
 
 def _create(args: argparse.Namespace) -> int:
+    from smartgw.app import load_kinds  # imports all features, which is slow
+
     load_kinds()
     settings = load_settings(args)
     keys = local_keys(settings)
@@ -84,6 +85,8 @@ def _create(args: argparse.Namespace) -> int:
 
 
 def _verify(args: argparse.Namespace) -> int:
+    from smartgw.app import load_kinds  # imports all features, which is slow
+
     load_kinds()
     backup = open_backup(args)
     return _describe(args, "Verified", backup, _key_lines(backup, None))

@@ -8,7 +8,6 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from smartgw.app import load_kinds
 from smartgw.cli.backup import (
     BACKUP_KEY,
     CONFIG_OPTIONS,
@@ -68,6 +67,8 @@ examples:
 
 
 def run(args: argparse.Namespace) -> int:
+    from smartgw.app import load_kinds  # imports all features, which is slow
+
     load_kinds()
     if [args.file is not None, args.from_gateway, args.empty].count(True) != 1:
         args.usage_error("give exactly one of FILE, --from-gateway and --empty")

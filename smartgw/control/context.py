@@ -1,39 +1,77 @@
-"""The core services and other features that are available to a feature."""
+"""The core services that are available to a feature, and what features provide through them."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING
 
 from smartgw.control.api.services import ApiServices
+from smartgw.control.live_status import Statuses
+from smartgw.control.providers import AppDeletions, Tenancy
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 
     from smartgw.control.api.application import Api
     from smartgw.control.credential_use import CredentialUse
     from smartgw.control.event_source import EventSource
     from smartgw.control.handover import Handover
-    from smartgw.control.live_status import Statuses
-
-F = TypeVar("F")
+    from smartgw.control.providers import EnrollingToken, HostAccess, PendingChanges, RecentTraffic
+    from smartgw.proxy.auth.jwt import Caller
+    from smartgw.state.config_state import ConfigState
 
 
 class Context(ApiServices):
-    """The core services of a gateway. `control/core.py` creates, starts and stops them."""
+    """The core services of a gateway. `control/core.py` creates, starts and stops them.
+
+    The members that `__init__` sets are how a feature serves the features below it. The providing
+    feature replaces the default in its constructor, so read them only after all features exist.
+    """
 
     api: Api
     credential_use: CredentialUse
     handover: Handover
-    statuses: Statuses
-    """Set by the status feature. Available once `Feature.load` is called."""
-    event_sources: tuple[EventSource, ...] = ()
-    """What webhooks report. A feature adds its sources in its constructor."""
 
     def __init__(self) -> None:
-        self._instances: dict[object, object] = {}
+        self.event_sources: tuple[EventSource, ...] = ()
+        """What webhooks report. Any feature can add sources."""
 
-    def feature(self, cls: Callable[[Context], F]) -> F:
-        """Return the gateway's instance of a feature, creating it on first use."""
-        if cls not in self._instances:
-            self._instances[cls] = cls(self)
-        return cast("F", self._instances[cls])
+        # The changes feature
+        self.app_deletions = AppDeletions()
+
+        # The clusters feature
+        self.directory_age: Callable[[], float | None] = lambda: None
+        """Returns the seconds since the list of clusters was confirmed."""
+
+        # The gateways feature
+        self.host_access: HostAccess | None = None
+
+        # The probes feature
+        self.reaches_gateways: Callable[[str], Awaitable[bool]] | None = None
+        """Returns whether requests for a domain arrive at the gateways. Set in `load`."""
+
+        # The remote feature
+        self.remote_gateways: Callable[[], Mapping[str, Collection[str]]] = dict
+        """Returns the tenants of each registered remote gateway, by its name."""
+        self.gateway_tenants: Callable[[Caller], Collection[str]] = lambda caller: ()
+        """Returns the tenants of the remote gateway that makes an API call."""
+
+        # The rollouts feature
+        self.pending_changes: PendingChanges = lambda state, tenant: ()
+        self.count_rollouts: Callable[[ConfigState, str], int] = lambda state, tenant: 0
+        """Returns the number of a tenant's rollouts in progress."""
+
+        # The status feature
+        self.statuses = Statuses()
+
+        # The tenants feature
+        self.tenancy: Callable[[ConfigState], Tenancy] = lambda state: Tenancy()
+
+        # The traffic feature
+        self.recent_traffic: RecentTraffic = lambda apps, seconds: (0, 0)
+        self.apps_without_hosts: Callable[[], Iterable[str]] = tuple
+        """Returns the apps for which a recent request found no host."""
+
+        # The tunnels feature
+        self.token_of: Callable[[str], EnrollingToken | None] = lambda host_id: None
+        self.has_tunnels: Callable[[], bool] = lambda: False
+        """Returns whether a tunneled host can serve requests."""

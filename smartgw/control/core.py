@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from smartgw.base.secrets import SECRETS
@@ -48,7 +48,7 @@ class Core(Context):
 
     Args:
         listeners: The listening sockets, which `stop` closes.
-        classes: The features to create, in the order in which their hooks are called.
+        create_features: Returns the features, in the order in which their hooks are called.
         as_json: Whether workers log in JSON.
     """
 
@@ -58,7 +58,7 @@ class Core(Context):
         self,
         settings: Settings,
         listeners: Listeners,
-        classes: Iterable[type[Feature]],
+        create_features: Callable[[Context], Sequence[Feature]],
         *,
         as_json: bool,
     ) -> None:
@@ -118,7 +118,7 @@ class Core(Context):
             timeouts=settings.timeouts,
         )
         self.handover = Handover(self, self.api_listeners, lambda: self.features)
-        self.features = [self.feature(cls) for cls in classes]
+        self.features = create_features(self)
         self.api.collect_routes()
 
     async def load(self, takeover: Takeover | None) -> None:

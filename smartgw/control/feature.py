@@ -27,8 +27,9 @@ class Feature:
     Every member has a default, so a feature defines only what it needs. The gateway calls each
     hook on all features in the order of `app.FEATURES`, and `stop` in reverse order.
 
-    The constructor creates objects and registers callbacks. It must not start anything, because
-    the data plane does not exist until `load`.
+    The constructor receives the context, followed by the features that its entry in `app.FEATURES`
+    names. It creates objects and registers callbacks. It must not start anything, because the data
+    plane does not exist until `load`.
     """
 
     kinds: ClassVar[Sequence[Kind[Any]]] = ()

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
 from pydantic import Field
 
@@ -85,23 +85,35 @@ class Transition:
     after: Status | None
 
 
-class Statuses(Protocol):
-    """The status feature, as seen by the features below it."""
+_UNKNOWN = Status(
+    state=LiveState.PENDING,
+    reason="status_unknown",
+    message="The status is unknown, because this gateway runs without the status feature.",
+    since=0,
+)
+
+
+class Statuses:
+    """The status feature, as seen by the features below it. This base class knows no status."""
 
     def hostname(self, hostname: str, app_id: str | None) -> Status | None:
         """Return the status of an app's hostname or domain, or None if it has no such name.
 
         Several apps can claim one domain. `app_id` is None for the gateways' own hostnames.
         """
+        return None
 
     def app(self, app_id: str) -> Status:
         """Return the status of an app, which is pending if the app is not registered."""
+        return _UNKNOWN
 
     def deployment(self, app_id: str, deployment: Deployment) -> Status:
         """Return whether calls can reach a deployment of a catalog. `since` is not tracked."""
+        return _UNKNOWN
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         """Call `listener` on every transition. Return a function that unsubscribes it."""
+        return lambda: None
 
     async def recheck(self, hostname: str) -> None:
         """Probe a hostname now, and retry its certificate. The caller limits the rate."""

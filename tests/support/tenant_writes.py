@@ -90,9 +90,6 @@ class TenantWrites:
             store=self.store,
             settings=self._proxy.settings,
             audit=Audit("off", "gw", "c1"),
-            feature=lambda _: SimpleNamespace(
-                known=SimpleNamespace(all=tuple), watcher=lambda: None
-            ),
             heartbeat=SimpleNamespace(report_now=lambda: None),
         )
         rollouts: Any = SimpleNamespace(tracker=_SingleGatewayReports(GATEWAY, 0.0), lease=None)
@@ -100,6 +97,7 @@ class TenantWrites:
             view,
             Deletions(),
             zones=cast("Any", None),
+            domains=cast("Any", SimpleNamespace(watcher=lambda: None)),
             rollouts=RolloutsApi(view, lambda: rollouts),
         )
         self._apply = api.apply_change

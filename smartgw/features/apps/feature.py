@@ -8,7 +8,7 @@ from functools import partial
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
-from smartgw.features.apps.api.apps import AppDeletions, AppsApi
+from smartgw.features.apps.api.apps import AppsApi
 from smartgw.features.apps.api.policies import PoliciesApi
 from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.catalog_checks import check_catalogs
@@ -52,12 +52,9 @@ class AppsFeature(Feature):
 
     problems = (APP_NOT_SERVED, CATALOG_BYPASSED, ROUTES_DIFFER)
 
-    deletions: AppDeletions
-    """Set by the changes feature."""
-
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        context.apps = self.lookup = RegisteredApps(context)
+        context.apps = RegisteredApps(context)
         self._monitor = BypassMonitor(context)
 
     async def load(self) -> None:
@@ -77,7 +74,7 @@ class AppsFeature(Feature):
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context
-        yield from AppsApi(context, self.deletions).routes()
+        yield from AppsApi(context).routes()
         yield from RulesApi(context).routes()
         yield from PoliciesApi(context).routes()
 

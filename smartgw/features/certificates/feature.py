@@ -68,8 +68,9 @@ class CertificatesFeature(Feature):
     service: "CertificateService | None" = None
     """None unless both an ACME directory and an HTTPS listener are configured."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, dns: DnsFeature) -> None:
         super().__init__(context)
+        self._dns = dns
         self._receiver: CertificateReceiver | None = None
         self._receiver_error = ""
         self.on_change: list[Callable[[str], None]] = []
@@ -231,7 +232,7 @@ class CertificatesFeature(Feature):
             settings=lambda: context.settings,
             encryptor=encryptor,
             make_nats=partial(context.connect, "certificates"),
-            nameserver=lambda: context.feature(DnsFeature).nameserver,
+            nameserver=lambda: self._dns.nameserver,
             state=lambda: shared.source.state,
             uploaded=lambda: server_certificates.from_files,
             serve=self._serve,

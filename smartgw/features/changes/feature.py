@@ -6,7 +6,6 @@ from functools import partial
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
-from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.history import ChangesApi
@@ -14,6 +13,7 @@ from smartgw.features.changes.api.settings import SettingsApi, check_settings
 from smartgw.features.changes.history import ChangeLog
 from smartgw.features.changes.managers import INVENTORY_KIND, Inventories
 from smartgw.features.dns.feature import DnsFeature
+from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.rollouts.feature import RolloutsFeature
 from smartgw.state.settings import SETTINGS_KIND
 
@@ -32,26 +32,22 @@ class ChangesFeature(Feature):
         ),
     )
 
-    def __init__(self, context: Context) -> None:
+    def __init__(
+        self, context: Context, dns: DnsFeature, domains: DomainsFeature, rollouts: RolloutsFeature
+    ) -> None:
         super().__init__(context)
         self.history = ChangeLog()
         context.changes.retain = self.history.append
-        self._deletions = Deletions()
+        deletions = context.app_deletions = Deletions()
+        self._apply = ApplyApi(context, deletions, dns.zones_api, domains, rollouts.api)
         if context.store is not None:
             context.store.checks.append(partial(check_settings, context.resolver))
             context.store.prerequisites.append(Inventories().disown)
-        context.feature(AppsFeature).deletions = self._deletions
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context
-        apply = ApplyApi(
-            context,
-            self._deletions,
-            zones=context.feature(DnsFeature).zones_api,
-            rollouts=context.feature(RolloutsFeature).api,
-        )
         return (
             *ChangesApi(context, self.history).routes(),
-            *apply.routes(),
+            *self._apply.routes(),
             *SettingsApi(context).routes(),
         )

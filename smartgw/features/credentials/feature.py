@@ -56,8 +56,11 @@ class CredentialsFeature(Feature):
         ),
     )
 
-    def __init__(self, context: Context) -> None:
+    def __init__(
+        self, context: Context, tunnels: TunnelsFeature, distribution: DistributionFeature
+    ) -> None:
         super().__init__(context)
+        self._join_tokens = JoinTokensApi(context, tunnels.service, distribution.api)
         self.provider: Provider | None = None
         self._grant_ids: frozenset[str] = frozenset()
         self._published: dict[str, tuple[str, ...]] = {}
@@ -66,12 +69,10 @@ class CredentialsFeature(Feature):
 
     def routes(self) -> Iterable[BoundOperation]:
         sessions = SessionsApi(self.context, lambda: self.provider)
-        tunnels = self.context.feature(TunnelsFeature).service
-        distribution = self.context.feature(DistributionFeature).api
         return (
             *KeysApi(self.context).routes(),
             *BudgetGroupsApi(self.context).routes(),
-            *JoinTokensApi(self.context, tunnels, distribution).routes(),
+            *self._join_tokens.routes(),
             *TokensApi(self.context).routes(),
             *sessions.routes(),
         )

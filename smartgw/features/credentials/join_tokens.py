@@ -35,6 +35,7 @@ from smartgw.control.api.responses import (
     bad_parameter,
     require_permission,
     rfc3339,
+    unavailable,
     unknown,
 )
 from smartgw.control.context import Context
@@ -358,9 +359,10 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
     ) -> dict[str, object]:
         """Return the fields of `CreatedJoinToken` that are shown only once."""
         if token.role == "gateway":
-            assert self._tunnels.access is not None, "the gateways feature sets it"
-            text = self._tunnels.access.gateway_invitation(secret)
-            own_urls = self._tunnels.access.own_urls()
+            if (access := self._context.host_access) is None:
+                raise unavailable("gateways cannot be invited without the gateways feature")
+            text = access.gateway_invitation(secret)
+            own_urls = access.own_urls()
             installer = await self._distribution.command(own_urls, compiled=True)
             return {
                 "join": text,

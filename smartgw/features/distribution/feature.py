@@ -1,22 +1,23 @@
 """Connects the distribution feature to the gateway."""
 
 from collections.abc import Iterable
-from functools import cached_property
 
 from aiohttp import web
 
 from smartgw.control.api.operations import AccessGuard, BoundOperation
+from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.distribution.api import DistributionApi
+from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.routing.wellknown import DOWNLOAD_PATH
 
 
 class DistributionFeature(Feature):
     """The installer that invitations download."""
 
-    @cached_property
-    def api(self) -> DistributionApi:
-        return DistributionApi(self.context)
+    def __init__(self, context: Context, tunnels: TunnelsFeature) -> None:
+        super().__init__(context)
+        self.api = DistributionApi(context, tunnels.service)
 
     def routes(self) -> Iterable[BoundOperation]:
         return self.api.routes()

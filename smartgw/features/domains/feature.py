@@ -1,6 +1,6 @@
 """Connects the domains feature to the gateway."""
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -37,19 +37,18 @@ class DomainsFeature(Feature):
     )
     kinds = (*KINDS, SHARED_TARGET_KIND)
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, dns: DnsFeature) -> None:
         super().__init__(context)
+        self._dns = dns
         self.running_watcher: DomainWatcher | None = None
         self.api = Domains(context, self.watcher, GatewayAddresses(self._resolve_targets))
-        self.probe: Callable[[str], Awaitable[bool]] | None = None
-        """Returns whether a domain reaches the gateways. The probes feature sets it."""
 
     def routes(self) -> Iterable[BoundOperation]:
         return (*self.api.routes(), *SharedTargetApi(self.context).routes())
 
     def configure(self) -> None:
         config = self.context.settings.section(DomainsConfig)
-        nameserver = self.context.feature(DnsFeature).nameserver
+        nameserver = self._dns.nameserver
         nameserver.configure_lookups(config.resolvers, config.private_networks)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
@@ -63,17 +62,18 @@ class DomainsFeature(Feature):
 
     @cached_property
     def _resolver(self) -> "NameServerClient":
-        return self.context.feature(DnsFeature).nameserver.new_client()
+        return self._dns.nameserver.new_client()
 
     async def _resolve_targets(self) -> list[str]:
         """Return the addresses of the CNAME targets, which one wildcard record provides."""
         name = cname_target("any", self.context.settings.base_domain)
         # With split-horizon DNS, the gateways may see addresses that are useless to visitors.
-        check_address = self.context.feature(DnsFeature).nameserver.check_address
+        check_address = self._dns.nameserver.check_address
         return [ip for ip in await self._resolver.addresses(name) if check_address(ip) is None]
 
     async def _reaches_gateways(self, domain: str) -> bool:
-        return self.probe is not None and await self.probe(domain)
+        probe = self.context.reaches_gateways
+        return probe is not None and await probe(domain)
 
     def _shared_token(self, domain: str, app_id: str) -> str:
         claim = get_claim(self.context.state, domain, app_id)
@@ -88,7 +88,7 @@ class DomainsFeature(Feature):
             from smartgw.features.domains.service import DomainWatcher
 
             settings = context.settings
-            nameserver = context.feature(DnsFeature).nameserver
+            nameserver = self._dns.nameserver
             prober = ProofProber(
                 self._resolver,
                 nameserver.check_address,

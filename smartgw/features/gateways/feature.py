@@ -13,6 +13,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, Tag
 from smartgw.control.health.heartbeat import gateway_subject
+from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.gateways import redundancy
 from smartgw.features.gateways.api import MembershipApi
 from smartgw.features.gateways.gateways_api import GatewaysApi
@@ -38,7 +39,6 @@ from smartgw.features.gateways.records import KINDS
 from smartgw.features.gateways.rotation.api import RotationApi
 from smartgw.features.gateways.rotation.service import RotationService, stalled_rotations
 from smartgw.features.gateways.service import check_installation_names, membership_of
-from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.worker import topics
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -64,19 +64,19 @@ class GatewaysFeature(Feature):
     )
     api_tags = (Tag("gateways", "The gateways of an installation, and their keys and bundles."),)
 
-    def __init__(self, context: Context) -> None:
+    def __init__(
+        self, context: Context, tunnels: TunnelsFeature, certificates: CertificatesFeature
+    ) -> None:
         super().__init__(context)
         # The supervisor sets this variable for the gateway that it runs.
         root = os.environ.get(DIRECTORY_VARIABLE)
         self._directory = MachineDirectory(Path(root)) if root else None
-        access = InstallationAccess(context, self._directory)
-        context.feature(TunnelsFeature).service.access = access
-        context.feature(HostsFeature).siblings.machine_url = access.peer_url
+        context.host_access = InstallationAccess(context, self._directory)
         self._gateways = GatewaysApi(context)
         self._nats_health = NatsHealth()
         self._membership_of = lru_cache(maxsize=1)(membership_of)
         self._lifecycle = MachineLifecycle(context)
-        self._rotations = RotationService(context)
+        self._rotations = RotationService(context, tunnels.service, certificates)
         if context.store is not None:
             context.store.checks.append(check_installation_names)
             context.store.is_disk_full = lambda: bool(self._disk_fault())

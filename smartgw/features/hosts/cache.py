@@ -339,9 +339,14 @@ LAG_THRESHOLD_SECONDS = 0.25
 class DiscoveryState:
     """Owns the host pool and its files on disk. Create it before `Discovery`, which uses `pool`."""
 
-    def __init__(self, settings: Settings, pool: PoolSettings) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        pool: PoolSettings,
+        has_tunnels: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._routed: set[str] = set()
-        self.has_tunnels: Callable[[], bool] = lambda: False
+        self._has_tunnels = has_tunnels
         self.pool = Pool(settings.cluster, pool)
         self._snapshot: HostSnapshotWriter | None = None
         if settings.state.dir is not None:
@@ -408,7 +413,7 @@ class DiscoveryState:
         """Return whether enough hosts were restored for the gateway to start without NATS."""
         if self._snapshot is None:
             return False
-        return self._snapshot.can_serve(self.pool.record, has_tunnels=self.has_tunnels())
+        return self._snapshot.can_serve(self.pool.record, has_tunnels=self._has_tunnels())
 
     def missing(self) -> Sequence[str]:
         """Return the reasons why the gateway cannot start without NATS.

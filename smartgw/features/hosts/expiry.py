@@ -11,7 +11,7 @@ from typing import Final
 
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
-from smartgw.features.apps.api.apps import AppDeletions
+from smartgw.control.providers import AppDeletions
 from smartgw.features.apps.deleted import was_deleted, without_markers
 from smartgw.features.apps.queries import is_unconfigured
 from smartgw.features.apps.records import App, app_key, rules_key

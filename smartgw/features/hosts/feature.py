@@ -3,7 +3,7 @@
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -13,7 +13,6 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.capacity import CounterWindow
 from smartgw.control.health.events import summarize_names
-from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.queries import POLICY_CHANGED, REASSIGNED, changed_apps, is_closed_app
 from smartgw.features.apps.records import POLICIES
 from smartgw.features.hosts.api.drain import DrainApi
@@ -109,13 +108,12 @@ class HostsFeature(Feature):
         SIBLING_LIST_FULL,
     )
 
-    apps_without_hosts: Callable[[], Iterable[str]]
-    """Returns the apps for which a recent request found no host. Set by the traffic feature."""
-
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         settings = context.settings
-        self.state = DiscoveryState(settings, pool_settings(settings))
+        self.state = DiscoveryState(
+            settings, pool_settings(settings), lambda: context.has_tunnels()
+        )
         self.dialed = TunneledHosts(
             reconnect_timeout=RECONNECT_SECONDS,
             retention=settings.discovery.unhealthy_ttl,
@@ -178,6 +176,7 @@ class HostsFeature(Feature):
         self.dialed.configure(settings.discovery.unhealthy_ttl, settings.discovery.max_hosts)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        self.dialed.table.tenancy = self.context.tenancy(state)
         if changed_apps(changed) or changed.of(POLICIES):
             self.registrar.on_apps(changed.of(REASSIGNED) | changed.of(POLICY_CHANGED))
         if changed.of(DRAINS):
@@ -261,7 +260,7 @@ class HostsFeature(Feature):
         assert discovery is not None, "not loaded"
         self.registrar.tick(now)
         self.siblings.tick()
-        self._expiry.tick(context.feature(AppsFeature).deletions, now)
+        self._expiry.tick(context.app_deletions, now)
         self._send_notices()
         if self._refusing and (self._confirmation is None or self._confirmation.done()):
             self._confirmation = asyncio.create_task(self._correct_guards(), name="write guards")

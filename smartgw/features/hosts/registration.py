@@ -10,7 +10,7 @@ import logging
 import shlex
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -160,16 +160,11 @@ def _claims(host: HostRecord) -> tuple[object, ...]:
 
 
 class Registrar:
-    """Registers the apps that hosts announce, and knows why the others are not served.
-
-    Attributes:
-        token_of: Returns the join token that enrolled a host. Set by the tunnels feature.
-    """
+    """Registers the apps that hosts announce, and knows why the others are not served."""
 
     def __init__(
         self, context: Context, pins: PinApi, dialed: TunneledHosts, trust: EnrollmentRegistry
     ) -> None:
-        self.token_of: Callable[[str], EnrollmentToken | None] = lambda _: None
         self._context = context
         self._pins = pins
         self._dialed = dialed
@@ -447,7 +442,7 @@ class Registrar:
 
     def _grantor(self, host_id: str) -> str:
         enrolled_id = split_host_id(host_id)[0]
-        token = self.token_of(enrolled_id)
+        token = self._context.token_of(enrolled_id)
         return enrolled_id if token is None else token.token_id
 
     async def _records(self, batch: Mapping[str, HostRecord]) -> list[App]:
@@ -456,7 +451,7 @@ class Registrar:
         outage: StateUnavailable | None = None
         for app_id, host in batch.items():
             is_container = bool(split_host_id(host.host_id)[1])
-            token = self.token_of(host.host_id)
+            token = self._context.token_of(host.host_id)
             joined = self._dialed.agents if is_container else token and dict(token.hosts)
             owner = None
             if joined and outage is None:

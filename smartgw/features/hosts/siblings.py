@@ -1,7 +1,7 @@
 """Tells the gateways of a cluster which apps they can reach through each other's tunnels."""
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -38,8 +38,6 @@ class SiblingRoutes:
 
     def __init__(self, context: Context, known: KnownHosts, tunneled: TunneledHosts) -> None:
         self.table = SiblingTable({})
-        self.machine_url: Callable[[], str] = lambda: ""
-        """Returns the directory URL of a gateway that has joined. Set by the gateways feature."""
         self._context = context
         self._known = known
         self._tunneled = tunneled
@@ -54,7 +52,8 @@ class SiblingRoutes:
         cluster = self._context.view.own_cluster
         url = ""
         if cluster is not None and len(cluster.gateways) > 1:
-            url = self.machine_url() or own_url(self._context.settings, cluster)
+            access = self._context.host_access
+            url = (access and access.peer_url()) or own_url(self._context.settings, cluster)
         hosts = self._serving_hosts() if url else ()
         apps, self._omitted = summarize(hosts, self._context.apps.tenant_of)
         if (url, apps) != (self._url, self._apps):

@@ -5,7 +5,6 @@ from collections.abc import Collection, Iterable, Sequence
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.records import APPS, App
 from smartgw.features.credentials.keys.budget_groups import GROUPS
 from smartgw.features.credentials.keys.records import KEYS, api_key_record_key
@@ -80,7 +79,7 @@ class ModelsFeature(Feature):
 
     def _record(self, traffic: TrafficCounts) -> None:
         # Workers report the tenant only when there are several tenants, but every row needs one.
-        apps = self.context.feature(AppsFeature).lookup
+        apps = self.context.apps
         tenants = {
             app_id: traffic.tenants.get(app_id) or apps.tenant_of(app_id)
             for app_id, *_ in traffic.calls

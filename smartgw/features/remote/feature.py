@@ -8,11 +8,9 @@ from aiohttp import web
 from smartgw.control.api.operations import BoundOperation, Operation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter
-from smartgw.features.apps.moves.feature import MovesFeature
 from smartgw.features.credentials.tokens.records import ApiToken, TokenRole, gateway_key, tokens_in
 from smartgw.features.remote.api import BundlesApi, RegistrationsApi
 from smartgw.features.remote.authentication import calling_gateway
-from smartgw.features.tenants.feature import TenantsFeature
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.telemetry.problem import Finding
 
@@ -38,8 +36,8 @@ class RemoteFeature(Feature):
         super().__init__(context)
         self._state: RemoteState | None = None
         context.api.authenticate_gateway = self._authenticate
-        context.feature(TenantsFeature).admission.gateway_tenants = self._tenants_of
-        context.feature(MovesFeature).remote_gateways = self._registered
+        context.gateway_tenants = self._tenants_of
+        context.remote_gateways = self._registered
         if context.settings.state.sources:
             # Imported late, because few gateways are remote.
             from smartgw.features.remote import service

@@ -8,9 +8,8 @@ from smartgw.control.feature import Feature, PathParameter
 from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.records import KINDS
-from smartgw.features.rollouts.service import RecentTraffic, Rollouts
+from smartgw.features.rollouts.service import Rollouts
 from smartgw.features.rollouts.writes import count_rollouts, pending_changes
-from smartgw.features.tenants.feature import TenantsFeature
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
@@ -28,17 +27,13 @@ class RolloutsFeature(Feature):
 
     stops_first = True
 
-    recent_traffic: RecentTraffic
-    """Set by the traffic feature."""
-
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.service: Rollouts | None = None
         """The rollout service, or None before `load`."""
         self.api = RolloutsApi(context, lambda: self.service)
-        tenants = context.feature(TenantsFeature)
-        tenants.pending_changes = pending_changes
-        tenants.count_rollouts = count_rollouts
+        context.pending_changes = pending_changes
+        context.count_rollouts = count_rollouts
 
     def routes(self) -> Iterable[BoundOperation]:
         return self.api.routes()
@@ -46,7 +41,7 @@ class RolloutsFeature(Feature):
     async def load(self) -> None:
         context = self.context
         self.service = Rollouts(
-            context, context.data_plane, context.store, context.audit.event, self.recent_traffic
+            context, context.data_plane, context.store, context.audit.event, context.recent_traffic
         )
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
 from smartgw.control.health.events import EventKind, summarize_names
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRollout
+from smartgw.control.providers import RecentTraffic
 from smartgw.control.sync.applier import ChangeApplier
 from smartgw.control.sync.nacks import NackReason
 from smartgw.control.workers.data_plane import DataPlane
@@ -80,8 +81,6 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
 
 _BASELINE_SECONDS: Final = 600.0
-RecentTraffic = Callable[[Collection[str] | None, float], tuple[int, int]]
-"""Returns the total and failed requests of some apps (None for all) in the last seconds."""
 
 
 class Participant:

@@ -34,8 +34,9 @@ class SignInFeature(Feature):
     data = "smartgw.features.sign_in.data.extension"
     problems = (SIGN_IN_FAILING,)
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, credentials: CredentialsFeature) -> None:
         super().__init__(context)
+        self._credentials = credentials
         self._pages: SignInPages | None = None
         self._used_codes: dict[str, None] = {}
 
@@ -58,7 +59,7 @@ class SignInFeature(Feature):
 
     def configure(self) -> None:
         context = self.context
-        provider = context.feature(CredentialsFeature).provider
+        provider = self._credentials.provider
         self._pages = None
         if provider is not None and (encryptor := load_encryptor(context.settings)) is not None:
             self._pages = SignInPages(context, provider, Tickets(encryptor, provider.config))

@@ -5,8 +5,11 @@ from collections.abc import Callable, Iterable, Sequence
 
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.control.live_status import Status, Transition
+from smartgw.control.live_status import Status, Statuses, Transition
 from smartgw.features.certificates.feature import CertificatesFeature
+from smartgw.features.certificates.probes.feature import ProbesFeature
+from smartgw.features.domains.feature import DomainsFeature
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.status.apps.tracker import AppStatuses
 from smartgw.features.status.hostname_problems import HOSTNAME_PROBLEMS
 from smartgw.features.status.hostnames import HostnameStatuses
@@ -16,18 +19,32 @@ from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
 
 
-class StatusFeature(Feature):
-    """The status of apps and hostnames. Implements `Statuses`."""
+class StatusFeature(Feature, Statuses):
+    """The status of apps and hostnames."""
 
     problems = HOSTNAME_PROBLEMS
 
-    def __init__(self, context: Context) -> None:
+    def __init__(
+        self,
+        context: Context,
+        hosts: HostsFeature,
+        domains: DomainsFeature,
+        certificates: CertificatesFeature,
+        probes: ProbesFeature,
+    ) -> None:
         super().__init__(context)
+        self._certificates = certificates
         self._listeners: list[Callable[[Transition], None]] = []
-        self.apps = AppStatuses(context, self._publish)
-        self.hostnames = HostnameStatuses(context, self.apps.serving, self._publish)
-        self.apps.reachability = self.hostnames.reachability
-        self.apps.on_change = self.hostnames.app_changed
+        self.apps = AppStatuses(
+            context,
+            hosts,
+            self._publish,
+            reachability=lambda app_id: self.hostnames.reachability(app_id),
+            on_change=lambda app_id: self.hostnames.app_changed(app_id),
+        )
+        self.hostnames: HostnameStatuses = HostnameStatuses(
+            context, domains, certificates, probes, self.apps.serving, self._publish
+        )
         self.hostnames.on_change.append(self.apps.invalidate)
         context.statuses = self
 
@@ -67,7 +84,7 @@ class StatusFeature(Feature):
         return lambda: self._listeners.remove(listener)
 
     async def recheck(self, hostname: str) -> None:
-        if (orders := self.context.feature(CertificatesFeature).service) is not None:
+        if (orders := self._certificates.service) is not None:
             await orders.runner.recheck(hostname)
         await self.hostnames.recheck(hostname)
 

@@ -79,6 +79,9 @@ class HostnameStatuses:
     def __init__(
         self,
         context: Context,
+        domains: DomainsFeature,
+        certificates: CertificatesFeature,
+        probes: ProbesFeature,
         serving: Callable[[str], Status | None],
         publish: Callable[[Transition], None],
     ) -> None:
@@ -87,7 +90,9 @@ class HostnameStatuses:
         self._context = context
         self._serving = serving
         self._publish = publish
-        self._certificates = context.feature(CertificatesFeature)
+        self._certificates = certificates
+        self._domains = domains
+        self._probes_feature = probes
         self._entries: dict[str, dict[str, _Entry]] = {}
         """By app ID, and then by hostname."""
         self._apps_by_hostname: dict[str, tuple[str, ...]] = {}
@@ -101,7 +106,7 @@ class HostnameStatuses:
 
     @property
     def _probes(self) -> ProbeMonitor:
-        monitor = self._context.feature(ProbesFeature).monitor
+        monitor = self._probes_feature.monitor
         assert monitor is not None, "the probes feature loads first"
         return monitor
 
@@ -354,7 +359,7 @@ class HostnameStatuses:
         return verdict.combine(*checks)
 
     def _ownership(self, claim: DomainClaim) -> Status:
-        watcher = self._context.feature(DomainsFeature).running_watcher
+        watcher = self._domains.running_watcher
         holder = name_holder(self._context.state, claim.domain)
         return verdict.check_ownership(
             claim,

@@ -53,15 +53,16 @@ class TenantAdmission(Admission):
     Args:
         store: Returns the state store with the tenant records, or None if there is none.
         listener_requests: In-flight requests per listener, if shared with another instance.
+        gateway_tenants: Returns the tenants that a remote gateway serves.
     """
 
     def __init__(
         self,
         durable: Callable[[], StateStore | None],
         listener_requests: Counter[bool] | None = None,
+        gateway_tenants: Callable[[Caller], Collection[str]] = lambda caller: (),
     ) -> None:
-        self.gateway_tenants: Callable[[Caller], Collection[str]] = lambda caller: ()
-        """Returns the tenants that a remote gateway serves."""
+        self._gateway_tenants = gateway_tenants
         self._durable = durable
         self._windows = Table(_MINUTE, _MAX_WINDOWS)
         self._in_progress: Counter[str] = Counter()
@@ -113,7 +114,7 @@ class TenantAdmission(Admission):
         self, request: web.Request, operation: Operation, caller: Caller | None, *, internal: bool
     ) -> AsyncIterator[OnBytes]:
         if caller is not None and operation.access is Access.GATEWAY:
-            served = frozenset(self.gateway_tenants(caller))
+            served = frozenset(self._gateway_tenants(caller))
             if served and DEFAULT_TENANT not in served:
                 set_account(request, served)
                 # Remote gateways are counted separately, because a write by any tenant makes them

@@ -8,7 +8,7 @@ Lowering a limit affects only later writes and never removes existing records.
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from hashlib import blake2b
@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from smartgw.base.creator import OPERATOR
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import MAX_REVEALED_BYTES, Secret, find_secret_references, secret_key
+from smartgw.control.providers import PendingChanges
 from smartgw.features.apps.expansion import UnusablePolicy
 from smartgw.features.apps.queries import (
     app_secrets,
@@ -384,9 +385,6 @@ class QuotaExceeded(ChangeRefused):
             exceeded_message(tenant.tenant, quota, limit=limit, usage=usage, needed=needed),
             {"tenant": tenant.tenant, "quota": quota, "limit": limit, "usage": usage},
         )
-
-
-PendingChanges = Callable[[ConfigState, str], Iterable[StateChange]]
 
 
 class Entitlements:

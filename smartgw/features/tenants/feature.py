@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
+from smartgw.control.providers import PendingChanges
 from smartgw.features.apps.queries import apps_of_keys
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import token_tenant
@@ -15,11 +16,11 @@ from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.api import SecretsApi, TenantsApi
 from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
 from smartgw.features.tenants.deletion import check_tenant_deletion, check_tenant_reuse
-from smartgw.features.tenants.entitlements import Entitlements, PendingChanges
+from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.host_quota import StoredTenancy
 from smartgw.features.tenants.records import KINDS, is_tenant_deleted
 from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.state.config_state import ConfigState, StateChange, StateDiff
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeCheck, authorship
 from smartgw.state.kinds import HasFile, Record, kind_at
 
@@ -39,14 +40,13 @@ class TenantsFeature(Feature):
     )
     kinds = KINDS
 
-    count_rollouts: Callable[[ConfigState, str], int]
-    """Returns the number of a tenant's rollouts in progress. Set by the rollouts feature."""
-    pending_changes: PendingChanges
-    """Returns the uncommitted changes in a tenant's rollouts. Set by the rollouts feature."""
-
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, hosts: HostsFeature) -> None:
         super().__init__(context)
-        self.admission = context.api.admission = TenantAdmission(lambda: context.store)
+        self._hosts = hosts
+        context.tenancy = StoredTenancy
+        self.admission = context.api.admission = TenantAdmission(
+            lambda: context.store, gateway_tenants=lambda caller: context.gateway_tenants(caller)
+        )
         context.credentials.is_tenant_deleted = lambda name: is_tenant_deleted(context.state, name)
 
     def routes(self) -> Iterable[BoundOperation]:
@@ -54,21 +54,20 @@ class TenantsFeature(Feature):
         tenants = TenantsApi(
             context,
             self.admission,
-            self.pending_changes,
-            self.count_rollouts,
-            context.feature(HostsFeature).dialed.table.active,
+            context.pending_changes,
+            context.count_rollouts,
+            self._hosts.dialed.table.active,
         )
         return (*tenants.routes(), *SecretsApi(context).routes())
-
-    def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        self.context.feature(HostsFeature).dialed.table.tenancy = StoredTenancy(state)
 
     async def load(self) -> None:
         context = self.context
         if context.store is not None:
-            hosts = context.feature(HostsFeature)
             checks = tenant_checks(
-                hosts.known.announced, hosts.trust, context.applier.has_file, self.pending_changes
+                self._hosts.known.announced,
+                self._hosts.trust,
+                context.applier.has_file,
+                context.pending_changes,
             )
             # These run first, so that a forbidden change is refused before it is examined further.
             context.store.checks[:0] = checks

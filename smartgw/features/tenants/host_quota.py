@@ -4,8 +4,8 @@ from collections import Counter
 from functools import cached_property
 
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.control.providers import Tenancy
 from smartgw.features.apps.queries import app_tenant
-from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.records import app_tokens, token_tenant
 from smartgw.features.tenants.entitlements import tenant_in
 from smartgw.features.tenants.quotas import Quota

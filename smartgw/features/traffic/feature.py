@@ -12,7 +12,6 @@ from smartgw.control.health.problems import HOST_FAILING
 from smartgw.features.apps.queries import get_app
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.rollouts.feature import RolloutsFeature
 from smartgw.features.traffic.api.answers import LocalAnswers
 from smartgw.features.traffic.api.endpoints import TrafficApi
 from smartgw.features.traffic.api.explain import ExplainApi
@@ -35,8 +34,10 @@ class TrafficFeature(Feature):
 
     stops_first = True
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, hosts: HostsFeature, domains: DomainsFeature) -> None:
         super().__init__(context)
+        self._hosts = hosts
+        self._domains = domains
         self._recording = TrafficRecording(context, self._on_recorded)
         self.recorder = self._recording.recorder
         self._results = SharedResults()
@@ -48,16 +49,16 @@ class TrafficFeature(Feature):
             cause_of=context.monitor.requests.last_cause,
         )
         context.monitor.on_traffic.append(self._on_traffic)
-        context.feature(HostsFeature).apps_without_hosts = self._apps_without_hosts
-        context.feature(RolloutsFeature).recent_traffic = self._recent_traffic
+        context.apps_without_hosts = self._apps_without_hosts
+        context.recent_traffic = self._recent_traffic
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context
         peers = Peers(context.api.relay, self._results)
-        LocalAnswers(context, self.recorder).serve(peers)
+        LocalAnswers(context, self._hosts, self.recorder).serve(peers)
         yield from TrafficApi(context, peers, Collector(context, peers, self._results)).routes()
         yield from AppMetricsApi(self._counts).routes()
-        yield from ExplainApi(context, context.feature(DomainsFeature).api.explain).routes()
+        yield from ExplainApi(context, self._hosts, self._domains.api.explain).routes()
 
     async def start(self) -> None:
         self._recording.start()
@@ -76,7 +77,7 @@ class TrafficFeature(Feature):
         """Return whether a finding blames an app for requests that were lost with its tunnels."""
         if finding.type is not HOST_FAILING:
             return False
-        host = self.context.feature(HostsFeature).dialed.record(str(finding.facts["host"]))
+        host = self._hosts.dialed.record(str(finding.facts["host"]))
         return host is not None and host.reason == "tunnels_lost"
 
     def _on_traffic(self, traffic: TrafficCounts) -> None:

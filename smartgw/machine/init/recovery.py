@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from smartgw.app import load_kinds
 from smartgw.client.errors import CommandError
 from smartgw.features.changes.backup.archive import Backup, load_backup_key, read_backup
 from smartgw.features.changes.backup.revived import Revived, describe_revived, revived_credentials
@@ -50,6 +49,8 @@ class Source:
 
 def read(path: Path, key_file: Path) -> Source:
     """Verify a backup and decrypt its keys. Raises CommandError."""
+    from smartgw.app import load_kinds  # imports all features, which is slow
+
     load_kinds()
     key = load_backup_key(key_file)
     backup = read_backup(path, key)

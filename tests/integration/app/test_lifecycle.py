@@ -2,6 +2,7 @@
 
 import socket
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 from unittest.mock import AsyncMock, Mock, call
@@ -13,6 +14,7 @@ from smartgw import app
 from smartgw.control.context import Context
 from smartgw.control.core import Core
 from smartgw.control.feature import Feature
+from smartgw.control.wiring import create_features, wire
 from smartgw.features.apps.records import register
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.hosts.feature import HostsFeature
@@ -27,6 +29,7 @@ from smartgw.state.kinds import key_of
 from smartgw.state.service import SharedState
 from smartgw.transport.listeners import Listeners
 from smartgw_hosts.protocol.enrollment import Enrollment
+from tests.support.features import find_feature
 from tests.support.gateway import identity_of
 
 
@@ -69,9 +72,11 @@ async def test_keys_are_applied_before_apps_and_apps_before_enrollments(
     Otherwise an app would reject a key from the same change, or a host would serve too early.
     """
     listeners = Mock(Listeners, dns=())
-    core = Core(settings_in(tmp_path), listeners, app.feature_classes(), as_json=False)
+    core = Core(
+        settings_in(tmp_path), listeners, partial(create_features, app.FEATURES), as_json=False
+    )
     plane = core.data_plane = Mock()
-    await core.feature(HostsFeature).load()
+    await find_feature(core.features, HostsFeature).load()
     plane.reset_mock()
     monkeypatch.setattr(HostsFeature, "apply", plane.apply_enrollments)
 
@@ -99,7 +104,7 @@ async def test_the_cached_state_is_applied_before_hosts_are_discovered(
         return sample_state()
 
     async def start(self: Discovery, *args: Any) -> None:
-        trust = gateway.core.feature(HostsFeature).trust
+        trust = find_feature(gateway.core.features, HostsFeature).trust
         enrolled.extend(enrollment.host_id for enrollment in trust.current)
         await start_discovery(self, *args)
 
@@ -154,7 +159,7 @@ class BrokenFeature(Feature):
 async def test_all_features_can_stop_without_having_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(app, "FEATURES", (f"{__name__}.BrokenFeature", *app.FEATURES))
+    monkeypatch.setattr(app, "FEATURES", (wire(BrokenFeature), *app.FEATURES))
     gateway = app.SmartGateway(settings_in(tmp_path))
     with pytest.raises(OSError, match="cannot load"):
         await gateway.start()
@@ -207,7 +212,7 @@ async def test_hooks_run_on_all_features_in_order_and_stop_in_reverse(
 ) -> None:
     names = ("First", "Second", "Third")
     monkeypatch.setattr(RecordingFeature, "calls", [], raising=False)
-    monkeypatch.setattr(app, "FEATURES", (*app.FEATURES, *(f"{__name__}.{n}" for n in names)))
+    monkeypatch.setattr(app, "FEATURES", (*app.FEATURES, wire(First), wire(Second), wire(Third)))
     settings = settings_in(tmp_path)
     gateway = app.SmartGateway(settings)
     try:
@@ -233,7 +238,7 @@ class UnbuildableFeature(Feature):
 async def test_the_addresses_are_freed_if_a_feature_cannot_be_created(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(app, "FEATURES", (*app.FEATURES, f"{__name__}.UnbuildableFeature"))
+    monkeypatch.setattr(app, "FEATURES", (*app.FEATURES, wire(UnbuildableFeature)))
     settings = settings_in(tmp_path)
     gateway = app.SmartGateway(settings)
     # The traceback keeps the garbage collector from closing the sockets.
@@ -254,7 +259,9 @@ async def test_a_handover_closes_the_internal_api_before_it_waits_for_features(
     steps = AsyncMock()
     steps.close_internal.side_effect = core.api_listeners.close_internal
     monkeypatch.setattr(core.api_listeners, "close_internal", steps.close_internal)
-    monkeypatch.setattr(core.feature(DnsFeature), "release_sockets", steps.release_dns)
+    monkeypatch.setattr(
+        find_feature(core.features, DnsFeature), "release_sockets", steps.release_dns
+    )
     try:
         await core.handover.release_sockets()
     finally:

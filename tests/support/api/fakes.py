@@ -7,11 +7,11 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
 
-from smartgw.app import feature_classes
+from smartgw.app import FEATURES
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
-from smartgw.control.context import Context, F
+from smartgw.control.context import Context
 from smartgw.control.credential_use import CredentialUse
 from smartgw.control.health.changes import ChangeFeed
 from smartgw.control.health.heartbeat import (
@@ -26,6 +26,7 @@ from smartgw.control.health.queries import GatewayQueries
 from smartgw.control.monitor import HealthMonitor
 from smartgw.control.settings import SettingsResolver
 from smartgw.control.sync.acks import AckResults
+from smartgw.control.wiring import create_features
 from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.dns.service import Nameserver
@@ -45,6 +46,7 @@ from smartgw.state.interface import StateStore
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.metrics import Family, counter
 from smartgw.telemetry.readiness import Phase
+from tests.support.features import F, find_feature
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +181,6 @@ class FakeGateway:
 
     changes: ChangeFeed = field(default_factory=ChangeFeed)
     drain: FakeDrain = field(default_factory=FakeDrain)
-    event_sources: tuple[object, ...] = ()
     refreshed: int = 0
     all_hosts: list[FakeHost] = field(default_factory=list)
     current_readiness: FakeReadiness = field(default_factory=FakeReadiness)
@@ -210,7 +211,7 @@ class FakeGateway:
         return ConfigState() if self.store is None else self.store.state
 
     def feature(self, cls: type[F]) -> F:
-        return Context.feature(cast(Context, self), cls)
+        return find_feature(self.features, cls)
 
     def make_api(self, credentials: Credentials, audit: Audit) -> Api:
         """Create the features, and return their API."""
@@ -235,7 +236,7 @@ class FakeGateway:
         self.reloaded = asyncio.Event()
         self.reloaded.set()
         self.api = Api(context)
-        self.features = [self.feature(cls) for cls in feature_classes()]
+        self.features = create_features(FEATURES, context)
         self.feature(HostsFeature).known = cast(Any, FakeKnownHosts(self))
         self.feature(DnsFeature).nameserver = self.dns
         self.feature(DomainsFeature).running_watcher = self.domains

@@ -3,13 +3,14 @@
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
-from smartgw.app import feature_classes, load_kinds
+from smartgw.app import FEATURES, load_kinds
 from smartgw.control.api.openapi import document
 from smartgw.control.core import Core
 from smartgw.control.handover import open_listeners
+from smartgw.control.wiring import create_features
 from smartgw.settings.model import settings_model
 from tests.support.reference import rules_schema
 from tests.support.reference.formatting import block, literal, paragraphs, prose, table
@@ -55,7 +56,7 @@ def openapi(*, undocumented: bool = False) -> Json:
         settings = settings_model().model_validate(_SETTINGS)
         listeners, _ = await open_listeners(settings, (), ())
         try:
-            core = Core(settings, listeners, feature_classes(), as_json=False)
+            core = Core(settings, listeners, partial(create_features, FEATURES), as_json=False)
             core.api.collect_routes()
             served = [
                 operation

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
 from pydantic import Field
 
@@ -49,7 +49,7 @@ from smartgw.features.apps.records import (
     app_key,
     register,
 )
-from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import warn
 from smartgw.state.kinds import Record
 
@@ -132,22 +132,11 @@ _CONFLICT_RESPONSE = ResponseSpec(
 )
 
 
-class AppDeletions(Protocol):
-    """Finds the records that depend on an app."""
-
-    async def prepare(self, desired: ConfigState) -> None:
-        """Build the index that `cascade` needs."""
-
-    def cascade(self, app_id: str, desired: ConfigState) -> StateChange:
-        """Return the records to delete with an app. Raises ApiError if it must stay."""
-
-
 class AppsApi(Endpoints, tag="apps"):
     """Endpoints for registered apps."""
 
-    def __init__(self, context: Context, deletions: AppDeletions) -> None:
+    def __init__(self, context: Context) -> None:
         self._context = context
-        self._deletions = deletions
         self._apps = Records(context, kind=APPS, name="app", shown=self._app_json)
 
     @endpoint(
@@ -241,8 +230,8 @@ class AppsApi(Endpoints, tag="apps"):
         still announce the app do not bring it back.
         """
         app_id = call.path["app_id"]
-        await self._deletions.prepare(self._context.state)
-        cascade = partial(self._deletions.cascade, app_id)
+        await self._context.app_deletions.prepare(self._context.state)
+        cascade = partial(self._context.app_deletions.cascade, app_id)
         return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, cascade=cascade)
 
     def _app_json(self, desired: ConfigState, app: App) -> dict[str, Any]:

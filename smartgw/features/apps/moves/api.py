@@ -7,7 +7,7 @@ compare-and-swap that requires the ownership epoch which the step was decided on
 import asyncio
 import shlex
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import count
 from typing import Any, Final, Literal
@@ -114,15 +114,10 @@ class Move(Model):
 _MOVE: Final = ResponseSpec(200, "The progress of the move.", Move)
 
 
-RemoteGateways = Callable[[], Mapping[str, Collection[str]]]
-"""Returns the tenants of each registered remote gateway, by its name."""
-
-
 class MovesApi(Endpoints, tag="apps"):
     """Starts, continues and aborts moves."""
 
-    def __init__(self, context: Context, remote_gateways: RemoteGateways) -> None:
-        self._remote_gateways = remote_gateways
+    def __init__(self, context: Context) -> None:
         self._context = context
         self._apps = Records(context, kind=APPS, name="app", shown=lambda _, app: _placement(app))
         context.api.relay.register(_COUNT_HOSTS, self._count_hosts)
@@ -275,7 +270,7 @@ class MovesApi(Endpoints, tag="apps"):
         generation = stored.revision + state.generation_offset
         remote = {
             name: app.effective_tenant in tenants
-            for name, tenants in self._remote_gateways().items()
+            for name, tenants in self._context.remote_gateways().items()
         }
         deadline = time.monotonic() + CONFIRM_SECONDS
         # While this task waits, gateways report the generation as soon as they have applied it.
@@ -340,7 +335,7 @@ class MovesApi(Endpoints, tag="apps"):
         }
         visible.update(
             f"remote/{name}"
-            for name, tenants in self._remote_gateways().items()
+            for name, tenants in self._context.remote_gateways().items()
             if all(map(call.can_access, tenants))
         )
         numbers = count(1)

@@ -10,7 +10,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.handover import Takeover
-from smartgw.features.apps.moves.api import MovesApi, RemoteGateways
+from smartgw.features.apps.moves.api import MovesApi
 from smartgw.features.apps.moves.problems import MOVE_UNFINISHED
 from smartgw.features.apps.moves.service import DrainReporter
 from smartgw.features.apps.queries import MOVING, get_app
@@ -32,9 +32,6 @@ class MovesFeature(Feature):
     problems = (MOVE_UNFINISHED,)
     stops_first = True
 
-    remote_gateways: RemoteGateways
-    """Set by the remote feature."""
-
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._reporter = DrainReporter(context)
@@ -42,7 +39,7 @@ class MovesFeature(Feature):
         self._marker: Path | None = None
 
     def routes(self) -> Iterable[BoundOperation]:
-        return MovesApi(self.context, self.remote_gateways).routes()
+        return MovesApi(self.context).routes()
 
     async def load(self) -> None:
         handlers = self.context.data_plane.handlers

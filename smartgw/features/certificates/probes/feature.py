@@ -7,7 +7,6 @@ from smartgw.control.feature import Feature
 from smartgw.features.certificates.probes.api import ProbesApi
 from smartgw.features.certificates.probes.monitor import ProbeMonitor
 from smartgw.features.certificates.probes.service import Probes
-from smartgw.features.domains.feature import DomainsFeature
 
 
 class ProbesFeature(Feature):
@@ -25,7 +24,7 @@ class ProbesFeature(Feature):
 
     async def load(self) -> None:
         self.service = Probes(self.context, self.context.data_plane)
-        self.context.feature(DomainsFeature).probe = self.service.reaches_gateways
+        self.context.reaches_gateways = self.service.reaches_gateways
         self.monitor = ProbeMonitor(self.context, self.service)
 
     async def stop(self) -> None:

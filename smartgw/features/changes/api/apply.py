@@ -327,12 +327,18 @@ class ApplyApi(Endpoints, tag="changes"):
     """Applies and rolls back multi-record changes."""
 
     def __init__(
-        self, gateway: Context, deletions: Deletions, zones: ZonesApi, rollouts: RolloutsApi
+        self,
+        gateway: Context,
+        deletions: Deletions,
+        zones: ZonesApi,
+        domains: DomainsFeature,
+        rollouts: RolloutsApi,
     ) -> None:
         self._gateway = gateway
         self._audit = gateway.audit
         self._deletions = deletions
         self._zones = zones
+        self._domains = domains
         self._executor = TenantExecutor()
         self._rollouts = rollouts
         self._inventories = Inventories()
@@ -622,7 +628,7 @@ class ApplyApi(Endpoints, tag="changes"):
         advice = []
         for key, claim in committed.change.items():
             if isinstance(claim, DomainClaim) and is_live(claim) and not claim.served:
-                if (watcher := self._gateway.feature(DomainsFeature).watcher()) is not None:
+                if (watcher := self._domains.watcher()) is not None:
                     watcher.check_soon(key)
                 advice.append(
                     f"{path_of(key)} is not served until it is verified; for the DNS records to "

@@ -8,6 +8,7 @@ from typing import Final
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
 from smartgw.control.health.events import summarize_names
+from smartgw.control.providers import AppDeletions
 from smartgw.features.apps.queries import referenced_apps
 from smartgw.features.apps.records import (
     MAX_PARTS,
@@ -159,7 +160,7 @@ _MAX_USES_IN_MESSAGE: Final = 5
 _MAX_USES_IN_DETAILS: Final = 1_000
 
 
-class Deletions:
+class Deletions(AppDeletions):
     """Checks deletions of apps. Await `prepare` before the other methods."""
 
     def __init__(self) -> None:

@@ -17,7 +17,6 @@ from smartgw.features.gateways.clusters.problems import (
     DIRECTORY_MISMATCH,
     OWNER_UNLISTED,
 )
-from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.settings.keys import load_cluster_identity
@@ -40,6 +39,7 @@ class ClustersFeature(Feature):
         key = None if identity is None else identity.public_key
         self.directory = DirectoryFollower(settings.cluster, key, settings.peers, self._publish)
         context.view = self.directory.view
+        context.directory_age = lambda: self.directory.confirmed_ago
         self._monitor = ClusterMonitor(context)
         self._probing: asyncio.Task[None] | None = None
 
@@ -47,8 +47,6 @@ class ClustersFeature(Feature):
         return ClustersApi(self.directory, self.context).routes()
 
     async def load(self) -> None:
-        tunnels = self.context.feature(TunnelsFeature).service
-        tunnels.directory_age = lambda: self.directory.confirmed_ago
         handlers = self.context.data_plane.handlers
         handlers.subscribe(topics.CLUSTERS_STALE, lambda _: self.directory.refresh())
         self._publish(self.directory.view)

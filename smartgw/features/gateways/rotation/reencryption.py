@@ -40,11 +40,11 @@ class Reencryption:
         encryptor, key_ids: The encryption keys that this process started with.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, certificates: CertificatesFeature) -> None:
         self.encryptor = load_encryptor(context.settings)
         self.key_ids = () if self.encryptor is None else self.encryptor.key_ids
         self._context = context
-        self._certificates = context.feature(CertificatesFeature)
+        self._certificates = certificates
         self._remaining: int | None = None
         self._pause = _SCAN_SECONDS
         self._task: asyncio.Task[None] | None = None

@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Any, Final
 
 from smartgw.control.context import Context
+from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.problems import ROTATION_STALLED
 from smartgw.features.gateways.records import INSTALLATION_KEY, ROTATIONS, Rotation
@@ -15,8 +16,7 @@ from smartgw.features.gateways.rotation import plan
 from smartgw.features.gateways.rotation.reencryption import Reencryption
 from smartgw.features.gateways.service import membership_of
 from smartgw.features.hosts.cache import HostsFolder
-from smartgw.features.hosts.tunnels.feature import TunnelsFeature
-from smartgw.features.hosts.tunnels.service import PinState
+from smartgw.features.hosts.tunnels.service import HostTunnels, PinState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.disk.folder import BundleFolder
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
@@ -44,10 +44,12 @@ def stalled_rotations(membership: Membership, now: float) -> Iterator[Finding]:
 class RotationService:
     """Runs on every gateway while a rotation is unfinished. Compare-and-swap resolves races."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(
+        self, context: Context, tunnels: HostTunnels, certificates: CertificatesFeature
+    ) -> None:
         self._context = context
-        self._tunnels = context.feature(TunnelsFeature).service
-        self.reencryption = Reencryption(context)
+        self._tunnels = tunnels
+        self.reencryption = Reencryption(context, certificates)
         self._task: asyncio.Task[None] | None = None
 
     def wake(self) -> None:

@@ -72,13 +72,13 @@ class LabelsFeature(Feature):
     kinds = (KIND,)
     problems = (CONTAINER_LABEL,)
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, hosts: HostsFeature, tunnels: TunnelsFeature) -> None:
         super().__init__(context)
         self.unused: Sequence[LabeledHostname] = ()
         """The hostnames that this gateway is ready to release."""
-        self._hosts = context.feature(HostsFeature).dialed
-        self._tunnels = context.feature(TunnelsFeature).service
-        self._registrar = context.feature(HostsFeature).registrar
+        self._hosts = hosts.dialed
+        self._tunnels = tunnels.service
+        self._registrar = hosts.registrar
         self._inputs: tuple[Sequence[Agent], Policy] | None = None
         self._state: ConfigState | None = None
         self._plan = Plan()

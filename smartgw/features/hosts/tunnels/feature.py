@@ -30,17 +30,18 @@ class TunnelsFeature(Feature):
 
     stops_first = True
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, hosts: HostsFeature) -> None:
         super().__init__(context)
-        self._hosts = context.feature(HostsFeature)
+        self._hosts = hosts
         self._successors: Sequence[TunnelReplica] = ()
         self.service = HostTunnels(
             context,
-            self._hosts.state,
-            self._hosts.dialed,
-            on_hosts=self._hosts.known.apply_tunneled,
+            hosts.state,
+            hosts.dialed,
+            hosts.registrar,
+            on_hosts=hosts.known.apply_tunneled,
         )
-        self._hosts.registrar.token_of = self.service.token_of
+        context.token_of = self.service.token_of
         self._reported_replicas: tuple[tuple[str, str], ...] = ()
         context.heartbeat.reporters.append(self._report)
         context.handover.on_sync = self._sync

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from ipaddress import ip_address
-from typing import Final, NamedTuple, Protocol, cast
+from typing import Final, NamedTuple, cast
 
 from smartgw.base.client_ip import client_ip_key
 from smartgw.base.fair_share import can_acquire_share
@@ -37,10 +37,10 @@ from smartgw.features.hosts.data.extension import (
     ROUND_TRIPS,
 )
 from smartgw.features.hosts.dialed import TunneledHosts
-from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.notices import hosts_of, notice_for
 from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.features.hosts.records import token_key
+from smartgw.features.hosts.registration import Registrar
 from smartgw.features.hosts.registry.grants import Grant
 from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost
 from smartgw.features.hosts.settings import TunnelsConfig
@@ -81,7 +81,7 @@ from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.telemetry.labels import TunnelEnd
 from smartgw.telemetry.problem import Finding
 from smartgw.telemetry.readiness import Phase
-from smartgw_hosts.joining.messages import CheckInResponse, NatsAccess
+from smartgw_hosts.joining.messages import CheckInResponse
 from smartgw_hosts.joining.token import MAX_URLS
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
@@ -102,29 +102,6 @@ from smartgw_hosts.tunnel.inventory import (
     read_inventory,
     split_host_id,
 )
-
-
-class HostAccess(Protocol):
-    """What an installation that `smartgw init` created offers to its hosts."""
-
-    def gateway_urls(self, cluster_id: str) -> Sequence[str]:
-        """Return the URLs of a cluster's gateways, in order of preference."""
-
-    def alternate_urls(self) -> Mapping[str, tuple[str, ...]]:
-        """Return the other URLs of this cluster's gateways, by their `tunnels.url`."""
-
-    def own_urls(self) -> Sequence[str]:
-        """Return the URLs that lead to this gateway and to no other."""
-
-    def gateway_invitation(self, secret: str) -> str:
-        """Return the text with which a machine joins. Raises ApiError."""
-
-    @property
-    def issues_credentials(self) -> bool:
-        """Whether this gateway can sign NATS credentials."""
-
-    async def issue_credentials(self, host_id: str, key: PublicKey, nats_user: str) -> NatsAccess:
-        """Return the credentials of an authenticated host. Raises HandshakeRefused."""
 
 
 class Siblings:
@@ -256,29 +233,27 @@ class HostTunnels:
     Args:
         state: the discovery state, whose pool holds the enrollments.
         hosts: the table of tunneled hosts, which this object maintains.
+        registrar: knows why an app is not served.
         on_hosts: called with the changed hosts and the IDs of removed hosts.
     """
-
-    access: HostAccess | None = None
-    """Set by the gateways feature."""
 
     def __init__(
         self,
         gateway: Context,
         state: DiscoveryState,
         hosts: TunneledHosts,
+        registrar: Registrar,
         on_hosts: Callable[[Sequence[HostRecord], Sequence[str]], None],
     ) -> None:
         settings = gateway.settings
         self._gateway = gateway
         self._state = state
-        state.has_tunnels = self._can_serve
+        gateway.has_tunnels = self._can_serve
         self._pool = state.pool
         self.hosts = hosts
         self.siblings = Siblings(gateway)
         self._on_hosts = on_hosts
-        self.directory_age: Callable[[], float | None] = lambda: None
-        """Returns the seconds since the cluster list was confirmed. Set by the clusters feature."""
+        self._registrar = registrar
         self._anonymous_limit = HandshakeLimiter()
         self.configure()
         self._open_rate_limit = HandshakeLimiter(handshakes=_MAX_OPENS_PER_MINUTE, failures=0)
@@ -700,7 +675,7 @@ class HostTunnels:
             return RefusedTunnel(HandshakeReason.NOT_READY, "internal gateway error; try again")
 
     async def _check_in(self, pending: HandshakeRequest) -> bytes | RefusedTunnel:
-        handshake, access = pending.opening, self.access
+        handshake, access = pending.opening, self._gateway.host_access
         host_id, nats_user = handshake.claims.host_id, handshake.nats_user
         # Checked first, so that the attempt does not use up the token.
         if nats_user is not None and not (access and access.issues_credentials):
@@ -732,7 +707,7 @@ class HostTunnels:
             )
             self._remember_pins(host_id, reported)
         clusters = self._gateway.view.clusters
-        age = self.directory_age()
+        age = self._gateway.directory_age()
         response = CheckInResponse(
             app_url=self._app_url(host_id, admission.apps),
             app_refusal=self._app_refusal(host_id, admission.apps),
@@ -780,9 +755,8 @@ class HostTunnels:
         enrollment = self._grant_of(host_id)
         grant = host_grant(enrollment.apps if isinstance(enrollment, Enrollment) else ())
         required = RequiredPolicy(enrollment.policy if isinstance(enrollment, Enrollment) else "")
-        registrar = self._gateway.feature(HostsFeature).registrar
         for app_id in apps:
-            if refusal := registrar.refusal(grant, app_id, required):
+            if refusal := self._registrar.refusal(grant, app_id, required):
                 return refusal.message(app_id)
         return ""
 
@@ -846,8 +820,8 @@ class HostTunnels:
             urls, pins = self._own_address()
         else:
             urls, pins = self._peer_address(cluster_id)
-        if self.access is not None and pins:
-            urls = self.access.gateway_urls(cluster_id) or urls
+        if self._gateway.host_access is not None and pins:
+            urls = self._gateway.host_access.gateway_urls(cluster_id) or urls
         return tuple(dict.fromkeys(urls))[:MAX_URLS], pins
 
     def _peer_address(self, cluster_id: str) -> tuple[Sequence[str], tuple[str, ...]]:
@@ -978,7 +952,9 @@ class HostTunnels:
         )
         # Successors are advertised only briefly, or hosts would keep dialing them after they exit.
         successors = self._successors if time.monotonic() < self._successors_until else ()
-        alternates = {} if self.access is None else self.access.alternate_urls()
+        alternates = (
+            {} if self._gateway.host_access is None else self._gateway.host_access.alternate_urls()
+        )
         replicas = tuple(
             TunnelReplica(entry.replica_id, entry.url, alternates.get(entry.url, ()))
             for entry in (*local, *successors, *others, *self.siblings.unknown_replicas())

@@ -8,7 +8,7 @@ from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
 from smartgw.control.live_status import Status
-from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.problems import APP_DOWN
 from smartgw.features.status.apps.decide import HOST_REASONS
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
@@ -27,21 +27,24 @@ _REPORTED: Final = (
 
 
 async def down_findings(
-    context: Context, down: Mapping[str, Status], serving: Mapping[str, Status], now: float
+    context: Context,
+    monitor: HostMonitor,
+    down: Mapping[str, Status],
+    serving: Mapping[str, Status],
+    now: float,
 ) -> list[Finding]:
     """Return the findings for the apps that no other cluster owns. `now` is in Unix seconds.
 
     An app that is still being set up is reported only while its requests fail.
     """
-    hosts = context.feature(HostsFeature)
-    requested = {app: serving[app] for app in hosts.apps_without_hosts() if app in serving}
+    requested = {app: serving[app] for app in context.apps_without_hosts() if app in serving}
     statuses = {**down, **requested}
     by_reason: dict[str, list[str]] = {}
     async for app_id, status in slices.sliced(statuses.items()):
         if (
             status.reason in _REPORTED
             and now - status.since >= RESTART_SECONDS
-            and app_id not in hosts.monitor.explained
+            and app_id not in monitor.explained
             and context.apps.expects_hosts(app_id)
             and context.apps.owner(app_id) not in context.view.peers
         ):
@@ -51,7 +54,7 @@ async def down_findings(
         apps = await slices.sort(unsorted, key=str)
         first = apps[0]
         facts = {"why": statuses[first].message, "next": statuses[first].next_step}
-        if reason.startswith("no_hosts") and (advice := hosts.monitor.restart_advice(first)):
+        if reason.startswith("no_hosts") and (advice := monitor.restart_advice(first)):
             facts = {"why": f"{facts['why']} {advice[0]}", "next": advice[1]}
         effect = f"Requests to {summarize_names(apps)} fail."
         if all(map(context.apps.is_catalog_only, apps)):

@@ -17,6 +17,7 @@ from smartgw.features.apps.queries import (
     get_app,
 )
 from smartgw.features.apps.records import POLICIES, App, rules_key
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.problems import APP_DOWN
 from smartgw.features.status.apps import decide
 from smartgw.features.status.apps.findings import down_findings
@@ -68,15 +69,23 @@ class AppStatuses:
         findings: The problems of the apps that cannot serve requests.
     """
 
-    reachability: Callable[[str], Mapping[str, Status]]
-    on_change: Callable[[str], None]
-
-    def __init__(self, context: Context, publish: Callable[[Transition], None]) -> None:
+    def __init__(
+        self,
+        context: Context,
+        hosts: HostsFeature,
+        publish: Callable[[Transition], None],
+        *,
+        reachability: Callable[[str], Mapping[str, Status]],
+        on_change: Callable[[str], None],
+    ) -> None:
+        self.reachability = reachability
+        self.on_change = on_change
+        self._hosts = hosts
         self.findings: list[Finding] = []
         self._down: dict[str, Status] = {}
         self._context = context
         self._publish = publish
-        self._upstreams = Upstreams(context, self.invalidate)
+        self._upstreams = Upstreams(context, hosts, self.invalidate)
         self._serving: dict[str, Status] = {}
         self._statuses: dict[str, Status] = {}
         self._routing: dict[str, _Routing] = {}
@@ -176,7 +185,9 @@ class AppStatuses:
             self._stale.discard(app_id)
             self._update(app_id)
         if context.readiness.complete:
-            self.findings = await down_findings(context, self._down, self._serving, time.time())
+            self.findings = await down_findings(
+                context, self._hosts.monitor, self._down, self._serving, time.time()
+            )
 
     def _update(self, app_id: str) -> None:
         served_before = self._serving.get(app_id)

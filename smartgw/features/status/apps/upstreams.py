@@ -72,11 +72,13 @@ class Upstreams:
         reported: The clusters whose hosts are known.
     """
 
-    def __init__(self, context: Context, on_change: Callable[[str], None]) -> None:
+    def __init__(
+        self, context: Context, hosts: HostsFeature, on_change: Callable[[str], None]
+    ) -> None:
         self.reported = {context.settings.cluster}
         self._context = context
         self._on_change = on_change
-        self._hosts = context.feature(HostsFeature)
+        self._hosts = hosts
         self._inputs: object = None
         self._own: tuple[UpstreamGroup, ...] = ()
         self._first_page = UpstreamsPage()

@@ -27,10 +27,10 @@ _HOSTS_MAX_AGE_SECONDS = 60
 class LocalAnswers:
     """The handlers of all queries in `messages`."""
 
-    def __init__(self, context: Context, recorder: Recorder) -> None:
+    def __init__(self, context: Context, hosts: HostsFeature, recorder: Recorder) -> None:
         self._context = context
         self._recorder = recorder
-        self._hosts = context.feature(HostsFeature)
+        self._hosts = hosts
         self._listed_version = ""
         self._listed_hosts: Sequence[HostRecord] = ()
 

@@ -267,7 +267,8 @@ ClaimSteps = Callable[[str, AppFilter], list[dict[str, str]]]
 class ExplainApi(Endpoints, tag="gateway"):
     """The `explain` endpoint. `claimed` returns the domain claims for an unknown hostname."""
 
-    def __init__(self, gateway: Context, claimed: ClaimSteps) -> None:
+    def __init__(self, gateway: Context, hosts: HostsFeature, claimed: ClaimSteps) -> None:
+        self._hosts = hosts
         self._gateway = gateway
         self._claimed = claimed
 
@@ -311,7 +312,7 @@ class ExplainApi(Endpoints, tag="gateway"):
             return app_id is not None and call.can_access(self._gateway.apps.tenant(app_id))
 
         def is_own_host(host_id: str) -> bool:
-            host = self._gateway.feature(HostsFeature).known.find(host_id)
+            host = self._hosts.known.find(host_id)
             return host is not None and any(map(is_own, host.apps))
 
         query = call.query.model_copy(update={"client": _client("", call)})
@@ -389,7 +390,7 @@ class ExplainApi(Endpoints, tag="gateway"):
     async def _unrouted(self, app_id: str) -> list[dict[str, Any]]:
         """Return the hosts that announce the app but get no requests, with the reasons."""
         unrouted: list[dict[str, Any]] = []
-        for number, host in enumerate(self._gateway.feature(HostsFeature).known.all()):
+        for number, host in enumerate(self._hosts.known.all()):
             rejected_apps = dict(host.refused_apps)
             healthy = host.state == "healthy" and app_id not in rejected_apps
             if not healthy and (app_id in host.apps or app_id in rejected_apps):

@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -50,17 +51,12 @@ class Gateway:
             presence=lambda: self.others,
             listening=lambda _: Listening(0.0, HEARTBEAT_SECONDS),
         )
-        self.reencryption = Reencryption(cast(Context, self))
+        certificates = Mock(service=None, encrypted_with=lambda _: copy(self.certificate_keys))
+        self.reencryption = Reencryption(cast(Context, self), certificates)
 
     @property
     def state(self) -> ConfigState:
         return self.store.state
-
-    def feature(self, _: type) -> object:
-        return SimpleNamespace(
-            service=None,
-            encrypted_with=lambda _: copy(self.certificate_keys),
-        )
 
     async def scan(self) -> bool:
         """Convert what can be converted, and return whether the old key may then be removed."""

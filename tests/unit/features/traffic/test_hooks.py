@@ -1,21 +1,21 @@
 """Tests what the traffic feature tells rollouts and the host monitor."""
 
 import time
+from typing import cast
 
 from smartgw.base.errors import Reason
-from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.rollouts.feature import RolloutsFeature
+from smartgw.control.context import Context
 from smartgw.features.traffic.feature import TrafficFeature
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.api.fakes import FakeGateway, make_fake_api
 
 
-def gateway_with(counts: TrafficCounts, *seconds_ago: int) -> FakeGateway:
+def gateway_with(counts: TrafficCounts, *seconds_ago: int) -> Context:
     gateway = FakeGateway()
     make_fake_api(gateway)
     for seconds in seconds_ago:
         list(gateway.feature(TrafficFeature).recorder.add(counts, time.time() - seconds))
-    return gateway
+    return cast(Context, gateway)
 
 
 async def test_a_rollouts_baseline_counts_routing_errors_but_no_other_client_errors() -> None:
@@ -26,13 +26,13 @@ async def test_a_rollouts_baseline_counts_routing_errors_but_no_other_client_err
     for status, reason in ((404, Reason.NO_ROUTE), (401, Reason.UNAUTHORIZED)):
         counts.count("shop", "", status, 0.1, answered=False)
         counts.count_error("shop", reason)
-    rollouts = gateway_with(counts, 900, 300, 20, 0).feature(RolloutsFeature)
-    assert rollouts.recent_traffic({"shop"}, 600) == (12, 6)
-    assert rollouts.recent_traffic(None, 600) == (18, 9)
+    context = gateway_with(counts, 900, 300, 20, 0)
+    assert context.recent_traffic({"shop"}, 600) == (12, 6)
+    assert context.recent_traffic(None, 600) == (18, 9)
 
 
 async def test_only_no_upstream_means_that_an_app_has_no_host() -> None:
     counts = TrafficCounts()
     counts.count_error("shop", Reason.NO_UPSTREAM)
     counts.count_error("blog", Reason.RATE_LIMITED)
-    assert list(gateway_with(counts, 0).feature(HostsFeature).apps_without_hosts()) == ["shop"]
+    assert list(gateway_with(counts, 0).apps_without_hosts()) == ["shop"]

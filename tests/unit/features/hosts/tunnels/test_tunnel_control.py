@@ -72,11 +72,13 @@ class Gateway:
         self.siblings: list[GatewayReport] = []
         self.heartbeat = Mock()
         registrar = Mock(refusal=Mock(return_value=None))
-        self.feature = Mock(return_value=Mock(registrar=registrar))
+        Context.__init__(cast(Context, self))
         self.broken = False
         self.discovery = DiscoveryState(self.settings, pool_settings(self.settings))
         hosts = TunneledHosts(RECONNECT_SECONDS, self.settings.discovery.unhealthy_ttl)
-        self.tunnels = HostTunnels(cast(Context, self), self.discovery, hosts, self.dialed)
+        self.tunnels = HostTunnels(
+            cast(Context, self), self.discovery, hosts, registrar, self.dialed
+        )
         self.others = Mock(reports=lambda: self.siblings, all_reporting=True, unknown_replicas=list)
         self.tunnels.siblings = self.others
         self.store.on_write.append(self.apply_state)
@@ -157,7 +159,7 @@ async def test_an_apps_join_token_gives_no_access_to_nats(
 ) -> None:
     """On NATS, a tenant's host could announce any address for the gateways to dial."""
     gateway = Gateway(tmp_path)
-    access = gateway.tunnels.access = Mock(gateway_urls=lambda _: ())
+    access = cast(Context, gateway).host_access = Mock(gateway_urls=lambda _: ())
     access.issue_credentials = AsyncMock(return_value=None)
     token = EnrollmentToken(
         token_id,
