@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import Cluster, Gateway, MakeHost
-from tests.support.tunnel_hosts import MakeAnyHost, TunneledHost, invited_host
+from tests.support.gateway import Cluster, Gateway
+from tests.support.tunnel_hosts import (
+    AnyHost,
+    MakeAnyHost,
+    StartAnyHost,
+    TunneledHost,
+    invited_host,
+)
 from tests.support.upstreams import Script, serve
 
 
@@ -19,20 +26,34 @@ def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(params=["direct", pytest.param("tunneled", marks=pytest.mark.extended)])
-def make_any_host(
-    request: pytest.FixtureRequest, gateway: Gateway, make_host: MakeHost
-) -> Iterator[MakeAnyHost]:
+def host_kind(request: pytest.FixtureRequest) -> str:
     """Runs a test twice: with hosts that announce themselves on NATS, and with tunneled hosts."""
-    tunneled: list[TunneledHost] = []
+    return str(request.param)
 
-    def make_tunneled(script: Script = serve, app: str = "") -> TunneledHost:
-        tunneled.append(invited_host(gateway, script, app))
-        return tunneled[-1]
 
-    yield make_host if request.param == "direct" else make_tunneled
-    for host in tunneled:
+@pytest.fixture
+def start_any_host(host_kind: str) -> Iterator[StartAnyHost]:
+    """Starts hosts of `host_kind` for a given gateway, and stops them when the test ends."""
+    hosts: list[AnyHost] = []
+
+    def start(gateway: Gateway, script: Script = serve, app: str | Sequence[str] = "") -> AnyHost:
+        if host_kind == "direct":
+            hosts.append(gateway.cluster.host(script, app))
+        else:
+            hosts.append(invited_host(gateway, script, app))
+        return hosts[-1]
+
+    yield start
+    for host in hosts:
         host.stop()
+    tunneled = [host for host in hosts if isinstance(host, TunneledHost)]
     assert [error for host in tunneled for error in host.loop_errors] == []
+
+
+@pytest.fixture
+def make_any_host(start_any_host: StartAnyHost, gateway: Gateway) -> MakeAnyHost:
+    """Like `make_host`, but the test runs with both kinds of host."""
+    return partial(start_any_host, gateway)
 
 
 @pytest.fixture(scope="module")

@@ -117,6 +117,8 @@ class TunneledHost:
         self.app = app
         self.host_id = host_id
         self.hostname = f"{app}.{BASE_DOMAIN}"
+        self.token_id = ""
+        """Set by `invited_host`."""
         self.upstream = Upstream(script)
         self.loop_errors: list[object] = []
         self._urls = urls
@@ -153,26 +155,34 @@ class TunneledHost:
 
 AnyHost = Host | TunneledHost
 MakeAnyHost = Callable[..., AnyHost]
+"""Takes an optional script, and an app or several."""
+StartAnyHost = Callable[..., AnyHost]
+"""Takes a gateway, and then the arguments of `MakeAnyHost`."""
 
 
-def invited_host(gateway: Gateway, script: Script = serve, app: str = "") -> TunneledHost:
+def invited_host(
+    gateway: Gateway, script: Script = serve, app: str | Sequence[str] = ""
+) -> TunneledHost:
     """Start a host with a token from `smartgw invite host`, and wait until it is healthy."""
-    app = app or gateway.cluster.new_app()
+    apps = [app or gateway.cluster.new_app()] if isinstance(app, str) else list(app)
+    options = [f"--app={name}" for name in apps]
     endpoint = f"127.0.0.1:{gateway.internal_port}"
     with contextlib.redirect_stdout(io.StringIO()) as output:
-        assert main(["invite", "host", "--app", app, "--json", "--endpoint", endpoint]) == 0
+        assert main(["invite", "host", *options, "--json", "--endpoint", endpoint]) == 0
     token = JoinToken.parse(json.loads(output.getvalue())["join"])
     host_id = f"host-{token.token_id}"
     host = TunneledHost(
         gateway.cluster,
-        app,
+        apps[0],
         host_id,
         script,
         token.urls,
+        apps=apps,
         token=token.secret,
         pin=token.pins,
         pin_file=gateway.folder / f"{host_id}.pins",
     )
+    host.token_id = token.token_id
     try:
         wait_until(lambda: gateway.state(host_id) == "healthy", description=gateway.log)
     except BaseException:
@@ -180,6 +190,16 @@ def invited_host(gateway: Gateway, script: Script = serve, app: str = "") -> Tun
         raise
     gateway.wait_for_routing_table()
     return host
+
+
+def revoke(gateway: Gateway, host: AnyHost) -> None:
+    """Revoke a host the way `smartgw hosts revoke` does, whether it was enrolled or invited."""
+    if isinstance(host, TunneledHost) and host.token_id:
+        path = f"/api/v3/join-tokens/{host.token_id}/hosts/{host.host_id}"
+        status, body = gateway.internal(path, "DELETE")
+        assert status < 300, body
+    else:
+        gateway.cluster.unenroll(host.host_id)
 
 
 @contextmanager

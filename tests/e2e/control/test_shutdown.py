@@ -29,6 +29,7 @@ from tests.support.generations import (
 )
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT
+from tests.support.tunnel_hosts import AnyHost, StartAnyHost
 from tests.support.upstreams import (
     HANDSHAKE,
     Connection,
@@ -72,14 +73,18 @@ def connect() -> Iterator[Connect]:
         yield lambda gateway: clients.enter_context(gateway.downstream())
 
 
-def start_host(cluster: Cluster, gateway: Gateway, script: Script = serve) -> str:
-    """Start a healthy host for this gateway and return the hostname of its app."""
-    cluster.gateways = [gateway]
-    try:
-        host = cluster.host(script)
-    finally:
-        cluster.gateways = []
-    return host.hostname
+@pytest.fixture
+def start_host(start_any_host: StartAnyHost) -> StartAnyHost:
+    """Starts a host of either kind for a gateway that the cluster does not track."""
+
+    def start(gateway: Gateway, script: Script = serve) -> AnyHost:
+        gateway.cluster.gateways = [gateway]
+        try:
+            return start_any_host(gateway, script)
+        finally:
+            gateway.cluster.gateways = []
+
+    return start
 
 
 def assert_quiet_until(gateway: Gateway, step: DrainStep, client: Downstream) -> None:
@@ -95,7 +100,7 @@ def refuses_connections(gateway: Gateway) -> bool:
 
 
 def test_sigterm_shutdown_sequence(
-    shutdown_cluster: Cluster, workers: int, connect: Connect
+    shutdown_cluster: Cluster, workers: int, connect: Connect, start_host: StartAnyHost
 ) -> None:
     """On SIGTERM the gateway reports not ready, waits, stops accepting, finishes in-flight
     requests and exits with 0.
@@ -109,7 +114,7 @@ def test_sigterm_shutdown_sequence(
                 release.wait(WAIT_TIMEOUT)
             connection.reply(b"done")
 
-        hostname = start_host(shutdown_cluster, gateway, per_request(respond_when_released))
+        hostname = start_host(gateway, per_request(respond_when_released)).hostname
         idle, slow = connect(gateway), connect(gateway)
         request = f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode()
         idle.send(request)
@@ -138,14 +143,14 @@ def test_sigterm_shutdown_sequence(
 
 
 def test_idle_connections_are_closed_at_the_end(
-    shutdown_cluster: Cluster, connect: Connect
+    shutdown_cluster: Cluster, connect: Connect, start_host: StartAnyHost
 ) -> None:
     """An idle keep-alive connection stays open until the drain ends."""
     gateway = start_gateway(
         shutdown_cluster, {"processes": {"shutdown_delay": 0, "drain_timeout": 1.0}}
     )
     try:
-        hostname = start_host(shutdown_cluster, gateway)
+        hostname = start_host(gateway).hostname
         client = connect(gateway)
         client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
         assert client.read_response().status == 200
@@ -172,7 +177,7 @@ def test_second_signal_exits_immediately(shutdown_cluster: Cluster, workers: int
 
 
 def test_drain_timeout_aborts_remaining_requests(
-    shutdown_cluster: Cluster, connect: Connect
+    shutdown_cluster: Cluster, connect: Connect, start_host: StartAnyHost
 ) -> None:
     """The drain timeout limits the shutdown, regardless of in-flight requests."""
     gateway = start_gateway(shutdown_cluster, FAST_SHUTDOWN)
@@ -181,10 +186,10 @@ def test_drain_timeout_aborts_remaining_requests(
         def never_respond(connection: Connection, request: Request) -> None:
             connection.wait_closed()
 
-        hostname = start_host(shutdown_cluster, gateway, per_request(never_respond))
+        host = start_host(gateway, per_request(never_respond))
         client = connect(gateway)
-        client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
-        wait_until(lambda: shutdown_cluster.hosts[-1].upstream.requests)
+        client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
+        wait_until(lambda: host.upstream.requests)
         start_time = time.monotonic()
         assert signal_and_wait(gateway) == 0
         assert time.monotonic() - start_time > 1.8
@@ -193,7 +198,7 @@ def test_drain_timeout_aborts_remaining_requests(
 
 
 def test_websockets_get_going_away_close(
-    shutdown_cluster: Cluster, workers: int, connect: Connect
+    shutdown_cluster: Cluster, workers: int, connect: Connect, start_host: StartAnyHost
 ) -> None:
     """After the grace period, WebSockets get a going-away close (1001) at a
     frame boundary.
@@ -212,7 +217,7 @@ def test_websockets_get_going_away_close(
             connection.send(b"def\x82\x01x")
             seen.append(connection.read_exactly(8))
 
-        hostname = start_host(shutdown_cluster, gateway, per_request(app))
+        hostname = start_host(gateway, per_request(app)).hostname
         client = connect(gateway)
         client.send(HANDSHAKE.format(hostname=hostname).encode())
         assert client.read_response().status == 101
@@ -231,11 +236,11 @@ def test_websockets_get_going_away_close(
         clean_up_gateways(gateway)
 
 
-def test_drain_and_undo(shutdown_cluster: Cluster, workers: int) -> None:
+def test_drain_and_undo(shutdown_cluster: Cluster, workers: int, start_host: StartAnyHost) -> None:
     """`drain` acts like SIGTERM without exiting, and can be undone."""
     gateway = start_gateway(shutdown_cluster, FAST_SHUTDOWN, workers)
     try:
-        hostname = start_host(shutdown_cluster, gateway)
+        hostname = start_host(gateway).hostname
         code, output = drain(gateway)
         assert code == 0, output
         assert gateway.internal("/readyz")[0] == 503
@@ -254,7 +259,9 @@ def test_drain_and_undo(shutdown_cluster: Cluster, workers: int) -> None:
         clean_up_gateways(gateway)
 
 
-def test_draining_a_host(shutdown_cluster: Cluster, connect: Connect) -> None:
+def test_draining_a_host(
+    shutdown_cluster: Cluster, connect: Connect, start_host: StartAnyHost
+) -> None:
     """A drained host gets no new requests, but finishes its in-flight requests."""
     gateway = start_gateway(shutdown_cluster, FAST_SHUTDOWN, 2)
     release = threading.Event()
@@ -265,14 +272,13 @@ def test_draining_a_host(shutdown_cluster: Cluster, connect: Connect) -> None:
                 release.wait(WAIT_TIMEOUT)
             connection.reply(b"done")
 
-        hostname = start_host(shutdown_cluster, gateway, per_request(respond_when_released))
-        host = shutdown_cluster.hosts[-1]
+        host = start_host(gateway, per_request(respond_when_released))
         slow = connect(gateway)
-        slow.send(f"GET /slow HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
+        slow.send(f"GET /slow HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         wait_until(lambda: len(host.upstream.requests) == 1)
         code, output = drain(gateway, host.host_id)
         assert code == 0, output
-        wait_until(lambda: gateway.request(hostname).status == 503)
+        wait_until(lambda: gateway.request(host.hostname).status == 503)
         assert status(gateway)["gateway"]["drained_hosts"] == [host.host_id]
         release.set()
         assert slow.read_response().body == b"done"
@@ -288,7 +294,7 @@ def test_draining_a_host(shutdown_cluster: Cluster, connect: Connect) -> None:
         assert any(line.startswith(f"drained   {host.host_id}") for line in output_lines)
         wait_until(lambda: b"hosts_drained" in gateway.internal(f"/api/v3/apps/{host.app}")[1])
         assert drain(gateway, host.host_id, undo=True)[0] == 0
-        wait_until(lambda: gateway.request(hostname).status == 200)
+        wait_until(lambda: gateway.request(host.hostname).status == 200)
         code, output = drain(gateway, "nobody")
         assert code == 1
         assert "nobody" in output

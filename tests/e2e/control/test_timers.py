@@ -3,22 +3,21 @@
 import time
 from contextlib import closing
 
-from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
+from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.generations import metric
-from tests.support.tunnel_hosts import TunnelHostProcess
+from tests.support.tunnel_hosts import MakeAnyHost, TunnelHostProcess
 from tests.support.upstreams import Upstream, serve
 
 
 def test_a_host_loses_its_traffic_when_its_enrollment_expires(
-    cluster: Cluster, gateway: Gateway, make_host: MakeHost
+    cluster: Cluster, gateway: Gateway, make_any_host: MakeAnyHost
 ) -> None:
     """An enrollment expires on time, even if heartbeats continue and nothing changes."""
-    expires = time.time() + 20
-    cluster.enroll("temporary", ["*"], expires=expires)
-    host = make_host(host_id="temporary")
+    host = make_any_host()
     assert gateway.request(host.hostname).status == 200
+    cluster.enroll(host.host_id, [host.app], expires=time.time() + 8)
 
-    wait_until(lambda: gateway.reason("temporary") == "expired_enrollment")
+    wait_until(lambda: gateway.reason(host.host_id) == "expired_enrollment")
     wait_until(lambda: gateway.request(host.hostname).status != 200)
 
 

@@ -15,6 +15,7 @@ import pytest
 from smartgw.proxy.load_balancer import FAILURE_THRESHOLD
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, Sidecar, wait_until
 from tests.support.servers import free_port
+from tests.support.tunnel_hosts import MakeAnyHost
 from tests.support.upstreams import Connection, Request, Upstream, per_request, serve
 
 REFUSED_HEADERS = ("Connection: close", "X-Smartgw-Answer: failed=upstream_refused; sent=none")
@@ -164,7 +165,7 @@ def test_app_response_is_never_treated_as_sidecar_report(
 
 @pytest.mark.parametrize("failure_mode", ["answers 503", "resets"])
 def test_fast_failing_host_does_not_attract_traffic(
-    gateway: Gateway, make_host: MakeHost, failure_mode: str
+    gateway: Gateway, make_any_host: MakeAnyHost, failure_mode: str
 ) -> None:
     """A host that fails instantly gets little traffic next to a slow, healthy host."""
 
@@ -178,8 +179,8 @@ def test_fast_failing_host_does_not_attract_traffic(
             raise EOFError
         connection.reply(b"busy", "503 Busy")
 
-    failing = make_host(per_request(fail))
-    make_host(per_request(slow), app=failing.app)
+    failing = make_any_host(per_request(fail))
+    make_any_host(per_request(slow), app=failing.app)
     status_counts = statuses(gateway, failing.hostname, 200)
     assert status_counts.total() == 200
     assert status_counts[200] > 140

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
 from tests.support.servers import WAIT_TIMEOUT
+from tests.support.tunnel_hosts import MakeAnyHost
 from tests.support.upstreams import Connection, Request, blackhole, per_request, respond_raw
 
 pytestmark = pytest.mark.smoke
@@ -186,7 +187,7 @@ def test_r18_refused_connection_is_retried_on_next_host(
         assert request.body == body
 
 
-def test_r19_write_is_not_retried(gateway: Gateway, make_host: MakeHost) -> None:
+def test_r19_write_is_not_retried(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
     """R19, 5, 5.5: if the host dies after receiving a POST, the client gets a 502 that says so, and
     the other host gets nothing.
     """
@@ -195,8 +196,8 @@ def test_r19_write_is_not_retried(gateway: Gateway, make_host: MakeHost) -> None
         connection.read_body(request)
         connection.reset()
 
-    first = make_host(per_request(die))
-    second = make_host(per_request(die), app=first.app)
+    first = make_any_host(per_request(die))
+    second = make_any_host(per_request(die), app=first.app)
     answer = gateway.request(first.hostname, "/r19", "POST", body=b"once")
     assert answer.status == 502
     assert answer.header("x-smartgw-request-sent") == "full"

@@ -10,7 +10,7 @@ import pytest
 from tests.support.container_agent import container, scripted_agent
 from tests.support.federation import Federation
 from tests.support.gateway import wait_until
-from tests.support.tunnel_hosts import tunneled_host
+from tests.support.tunnel_hosts import StartAnyHost, revoke, tunneled_host
 from tests.support.upstreams import Upstream, serve
 
 WAITS = "smartgw_restart_waits_total"
@@ -118,11 +118,16 @@ def test_a_model_call_waits_only_without_a_fallback(clusters: Federation, entry:
         clusters.host("c1", primary)
 
 
-def test_revoking_the_host_ends_the_wait(clusters: Federation) -> None:
-    host = clusters.host("c1", clusters.app("c1"))
-    clusters.remove_host(host)
+def test_revoking_the_host_ends_the_wait(
+    clusters: Federation, start_any_host: StartAnyHost
+) -> None:
+    gateway = clusters.gateways["c1"]
+    host = start_any_host(gateway, app=clusters.app("c1"))
+    host.stop()
+    wait_until(lambda: gateway.reason(host.host_id) == "left")
+    gateway.wait_for_routing_table()
     with waiting_request(clusters, host.app, status=503):
-        host.cluster.unenroll(host.host_id)
+        revoke(gateway, host)
 
 
 def test_the_wait_ends_when_the_client_leaves(clusters: Federation) -> None:

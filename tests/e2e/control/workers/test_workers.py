@@ -27,6 +27,7 @@ from tests.support.generations import (
     workers,
 )
 from tests.support.servers import alive, command
+from tests.support.tunnel_hosts import StartAnyHost, revoke
 from tests.support.upstreams import Upstream, serve
 
 TWO_WORKERS: Config = {"processes": {"workers": 2, "shutdown_delay": 0, "drain_timeout": 2.0}}
@@ -245,13 +246,13 @@ def test_a_change_reaches_every_worker(
 
 
 def test_a_request_that_waited_does_not_reach_a_revoked_host(
-    workers_cluster: Cluster, two_worker_gateway: Gateway
+    workers_cluster: Cluster, two_worker_gateway: Gateway, start_any_host: StartAnyHost
 ) -> None:
     """The host is chosen after the filters, from the hosts that are still enrolled."""
-    host = workers_cluster.host()
+    host = start_any_host(two_worker_gateway)
 
     def revoke_and_approve(connection: Any) -> None:
-        workers_cluster.unenroll(host.host_id)
+        revoke(two_worker_gateway, host)
         wait_until(lambda: two_worker_gateway.state(host.host_id) != "healthy")
         two_worker_gateway.wait_for_routing_table()
         # A write returns only when every worker has applied all earlier changes.

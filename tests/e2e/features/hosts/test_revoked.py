@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 
 import pytest
 
@@ -12,6 +13,7 @@ from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT
+from tests.support.tunnel_hosts import AnyHost, MakeAnyHost, revoke
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
 
@@ -38,8 +40,15 @@ def open_both(gateway: Gateway, hostname: str) -> list[Downstream]:
     return [socket, download]
 
 
-def no_change(gateway: Gateway, host: Host) -> None:
+def no_change(gateway: Gateway, host: AnyHost) -> None:
     """Do nothing between opening the streams and revoking the host."""
+
+
+def drain(gateway: Gateway, host: AnyHost) -> None:
+    """Drain the host. Its open streams continue."""
+    assert gateway.internal("/api/v3/drain", "POST", {"host": host.host_id})[0] == 200
+    wait_until(lambda: gateway.state(host.host_id) == "drained")
+    gateway.wait_for_routing_table()
 
 
 def change_weight(gateway: Gateway, host: Host) -> None:
@@ -60,21 +69,27 @@ def leave_routing_table(gateway: Gateway, host: Host) -> None:
     assert gateway.request(host.hostname).status == 503
 
 
-@pytest.mark.parametrize("before_revoking", [no_change, change_weight, leave_routing_table])
+# Only direct hosts announce changes on NATS.
+HISTORIES = [
+    *product(["direct", "tunneled"], [no_change, drain]),
+    *product(["direct"], [change_weight, leave_routing_table]),
+]
+
+
+@pytest.mark.parametrize(("host_kind", "before_revoking"), HISTORIES)
 def test_revoked_host_loses_its_streams(
     gateway: Gateway,
-    cluster: Cluster,
-    make_host: MakeHost,
-    before_revoking: Callable[[Gateway, Host], None],
+    make_any_host: MakeAnyHost,
+    before_revoking: Callable[..., None],
 ) -> None:
     """A revoked host loses its WebSocket and its download, even after its weight has changed
     or it has left the routing table.
     """
-    host = make_host(per_request(serve_endless_streams))
+    host = make_any_host(per_request(serve_endless_streams))
     streams = open_both(gateway, host.hostname)
     before_revoking(gateway, host)
     assert not any(stream.readable(0.0) for stream in streams)
-    cluster.unenroll(host.host_id)
+    revoke(gateway, host)
     assert [stream.closed() for stream in streams] == [True, True]
     for stream in streams:
         stream.close()
@@ -89,19 +104,19 @@ def announce_first_app_only(gateway: Gateway, host: Host) -> None:
 
 
 @pytest.mark.parametrize(
-    "before_revoking", [no_change, change_weight, announce_first_app_only, leave_routing_table]
+    ("host_kind", "before_revoking"), [*HISTORIES, ("direct", announce_first_app_only)]
 )
 def test_revoked_app_loses_its_streams(
     gateway: Gateway,
     cluster: Cluster,
-    make_host: MakeHost,
-    before_revoking: Callable[[Gateway, Host], None],
+    make_any_host: MakeAnyHost,
+    before_revoking: Callable[..., None],
 ) -> None:
     """When an enrollment no longer allows an app, that app's streams to the host close
     within 2 s, regardless of what the host announces. The other app's streams continue.
     """
     apps = cluster.new_app(), cluster.new_app()
-    host = make_host(per_request(serve_endless_streams), app=apps)
+    host = make_any_host(per_request(serve_endless_streams), app=apps)
     retained, revoked = (open_both(gateway, f"{app}.{BASE_DOMAIN}") for app in apps)
     before_revoking(gateway, host)
     assert not any(stream.readable(0.0) for stream in (*retained, *revoked))
@@ -113,7 +128,7 @@ def test_revoked_app_loses_its_streams(
 
 
 def test_in_flight_write_to_revoked_host_gets_502(
-    gateway: Gateway, cluster: Cluster, make_host: MakeHost
+    gateway: Gateway, make_any_host: MakeAnyHost
 ) -> None:
     """A write that was fully sent before the host was revoked gets a 502 that
     reports `full`.
@@ -126,15 +141,68 @@ def test_in_flight_write_to_revoked_host_gets_502(
         connection.wait_closed()
         raise EOFError
 
-    host = make_host(per_request(never_respond))
+    host = make_any_host(per_request(never_respond))
     with gateway.downstream() as client:
         client.send(
             f"POST /pay HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: 3\r\n\r\nabc".encode()
         )
         assert received.wait(WAIT_TIMEOUT)
-        cluster.unenroll(host.host_id)
+        revoke(gateway, host)
         answer = client.read_response("POST")
     assert (answer.status, answer.header("x-smartgw-request-sent")) == (502, "full")
+
+
+def test_revoked_host_gets_no_new_requests(gateway: Gateway, make_any_host: MakeAnyHost) -> None:
+    host = make_any_host()
+    assert gateway.request(host.hostname).status == 200
+    revoke(gateway, host)
+    wait_until(lambda: gateway.reason(host.host_id) == "not_enrolled")
+    gateway.wait_for_routing_table()
+    assert gateway.request(host.hostname).status == 503
+    assert len(host.upstream.requests) == 1
+
+
+RETRIES_ON_THE_SAME_HOST = pytest.mark.xfail(
+    strict=True,
+    raises=AssertionError,
+    reason="The router takes the aborted stream for a lost tunnel, and sends the read to the "
+    "same host again without checking that the host may still serve the app",
+)
+
+
+@pytest.mark.parametrize(
+    ("host_kind", "revoked"),
+    [
+        *product(["direct", "tunneled"], ["host"]),
+        ("direct", "app"),
+        pytest.param("tunneled", "app", marks=RETRIES_ON_THE_SAME_HOST),
+    ],
+)
+def test_aborted_read_is_not_sent_to_the_revoked_host_again(
+    gateway: Gateway, cluster: Cluster, make_any_host: MakeAnyHost, revoked: str
+) -> None:
+    """This holds whether the host loses its whole enrollment or only the app."""
+    received = threading.Event()
+
+    def respond_only_to_retries(connection: Connection, request: Request) -> None:
+        if received.is_set():
+            connection.reply()
+            return
+        received.set()
+        connection.wait_closed()
+        raise EOFError
+
+    apps = cluster.new_app(), cluster.new_app()
+    host = make_any_host(per_request(respond_only_to_retries), app=apps)
+    with ThreadPoolExecutor(1) as pool:
+        answer = pool.submit(gateway.request, host.hostname)
+        assert received.wait(WAIT_TIMEOUT)
+        if revoked == "host":
+            revoke(gateway, host)
+        else:
+            cluster.enroll(host.host_id, apps[1:])
+        assert answer.result().status in (502, 503)
+    assert len(host.upstream.requests) == 1
 
 
 def test_revoked_host_gets_no_queued_requests(

@@ -17,6 +17,7 @@ import pytest
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
 from tests.support.http2 import Http2Client
+from tests.support.tunnel_hosts import StartAnyHost
 from tests.support.upstreams import Connection, Request, accept_websocket, per_request
 
 
@@ -390,7 +391,9 @@ def _unsent_bytes(gateway: Gateway) -> int:
     return sum(int(row[4][:8], 16) for row in rows if row[1].endswith(f":{gateway.port:04X}"))
 
 
-def test_drain_closes_connections_gracefully(cluster: Cluster, make_host: MakeHost) -> None:
+def test_drain_closes_connections_gracefully(
+    cluster: Cluster, start_any_host: StartAnyHost
+) -> None:
     """The gateway sends GOAWAY, completes in-flight streams and then closes
     the connection.
     """
@@ -401,7 +404,7 @@ def test_drain_closes_connections_gracefully(cluster: Cluster, make_host: MakeHo
         release.wait(30)
         connection.reply()
 
-    host = make_host(per_request(behavior))
+    host = start_any_host(gateway, per_request(behavior))
     try:
         with Http2Client(gateway, host.hostname) as client:
             number = client.request("/")
