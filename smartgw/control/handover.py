@@ -355,7 +355,7 @@ class Handover:
             await self._wait_until_ready()
         for feature in self._features():
             await feature.take_over(takeover)
-        context.data_plane.local.proxy.limits.take_over()
+        context.data_plane.local.proxy.limits.selector.take_over()
         await context.data_plane.run_drain_step(DrainStep.RESUME)
         await self._api_listeners.open_internal(context.listeners.internal.socket)
         await takeover.take()

@@ -86,7 +86,7 @@ class Filters:
         self._counters = handler.counters
         self.limits = Limits(settings, handler)
         self.callers = Authenticator(handler, lambda: targets.snapshot, issuers)
-        self.plugins = PluginRunner(handler, targets.pools.dialer, lambda: self.limits.store)
+        self.plugins = PluginRunner(handler, targets.pools.dialer, lambda: self.limits.meter.store)
         self.receive_deployment: Callable[[Exchange, ForwardToken, bytes], None] | None = None
         self.platform: tuple[PluginEntry, ...] | None = ()
         self.select_variant: Callable[[Exchange], RolloutVariant | None] | None = None

@@ -53,13 +53,13 @@ BUGS = {
     ),
     "count-limits-locally": Bug(
         path="smartgw/proxy/limits/filter.py",
-        correct="self._charge_in_redis(self.store, exchange,",
-        wrong="self._charge_locally(exchange,",
+        correct="self.selector.select(charge, now).charge(",
+        wrong="self.selector.local.charge(",
         step="move",
         check="limits",
     ),
     "refund-whole-budget": Bug(
-        path="smartgw/proxy/limits/filter.py",
+        path="smartgw/proxy/limits/meter.py",
         correct="budget.with_units(change)",
         wrong="budget.with_units(change - 100)",
         step="freeze-host:sdk-1",

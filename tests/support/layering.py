@@ -67,8 +67,8 @@ DOES_IO = _patterns("""
     smartgw.proxy: access_log api_responses app_rules explain filters hooks https local_reply proxy
         router selection targets tracer upstreams worker write_fence
     smartgw.proxy.auth: filter token_cache
-    smartgw.proxy.limits: budget_counters deferred filter redis_connection redis_discovery
-        shared_counters shared_table
+    smartgw.proxy.limits: budget_counters counter deferred filter meter redis_connection
+        redis_counter redis_discovery selector shared_counters shared_table table_counter
     smartgw.proxy.plugins: basic_auth login_services rate_limit runner
     smartgw.proxy.plugins.python: interpreter process
     smartgw.settings: core keys load values

@@ -23,7 +23,7 @@ from smartgw.control.api.responses import (
 )
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.budgets import METERED_PATHS, Budget, BudgetBalance, Charged, Refused
-from smartgw.proxy.limits.filter import Meter
+from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import NEVER

@@ -15,14 +15,13 @@ Times are monotonic microseconds unless noted otherwise.
 
 import asyncio
 import secrets
-import time
 from collections.abc import Sequence
 from hashlib import sha1
 from typing import Final
 
 from smartgw.base.clock import SECOND
-from smartgw.proxy.limits.shared_counters import SharedCounters
-from smartgw.proxy.limits.span import Span
+from smartgw.proxy.limits.counter import CallerKey, Charge, Counter, Outcome, monotonic_us
+from smartgw.proxy.limits.redis_counter import RedisCounter
 from smartgw.proxy.limits.window import CHECK_FAILED, Window
 from smartgw.telemetry.counters import Counters
 
@@ -39,8 +38,6 @@ _FRESHNESS: Final = SECOND - _REPORT_INTERVAL
 _REPORT_BATCH: Final = 128
 """Reports are sent early when this many wait, so that they never hold up a synchronous check."""
 _MAX_CALLERS: Final = 16_384
-
-CallerKey = tuple[str, str, str]
 
 
 class CallerUsage:
@@ -77,16 +74,16 @@ class _Report:
         self.last_at = 0
 
 
-class DeferredCounter:
+class DeferredCounter(Counter):
     """Counts the requests of callers that are far below their limit. It is idle without traffic.
 
-    Attributes:
-        span: the window length.
+    All other requests go to the exact counter.
     """
 
-    def __init__(self, store: SharedCounters, span: Span, counters: Counters) -> None:
-        self.span = span
-        self._store = store
+    def __init__(self, exact: RedisCounter, counters: Counters) -> None:
+        self._exact = exact
+        self._local = exact.local
+        self._store = exact.store
         self._counters = counters
         self._id = secrets.randbits(48)
         self._callers: dict[CallerKey, CallerUsage] = {}
@@ -98,7 +95,34 @@ class DeferredCounter:
         self._lease_requested_at = 0
         self._clock_offset = 0
         self._timer: asyncio.TimerHandle | None = None
-        store.on_failure = self._drop_lease
+        exact.store.on_failure = self._drop_lease
+        exact.on_usage = self.observe
+
+    def charge(self, charge: Charge, now: int) -> Outcome:
+        exact = self._exact
+        return (
+            exact.reject_if_full(charge, now)
+            or self._defer(charge, now)
+            or exact.submit(charge, now)
+        )
+
+    def record(self, charge: Charge, now: int) -> None:
+        self._exact.record(charge, now)
+
+    def peek(self, charge: Charge, now: int) -> tuple[int, int]:
+        return self._exact.peek(charge, now)
+
+    def _defer(self, charge: Charge, now: int) -> Outcome | None:
+        table = self._local.table_of(charge)
+        window = table.find(charge.key, now)
+        if table.overflows and table.exclusive(charge.key) is None:
+            # An overflow window would put other callers' requests into the headers.
+            return None
+        usage = self.admit(charge.key, charge.store_tenant, charge.limit, window, charge.units, now)
+        if usage is None:
+            return None
+        used = usage.confirmed + usage.unconfirmed
+        return charge.admit(used, max(1, usage.reset_at - now) if used else 0)
 
     def admit(
         self, key: CallerKey, tenant: str, limit: int, window: Window, units: int, now: int
@@ -108,7 +132,7 @@ class DeferredCounter:
         `window` holds the caller's requests to this process.
 
         Returns:
-            The caller's usage, or None if Redis must decide. Pass its reply to `observe`.
+            The caller's usage, or None if Redis must decide.
         """
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(
@@ -126,7 +150,7 @@ class DeferredCounter:
             now >= self._leased_until
             or caller.unconfirmed >= allowance
             or not self._is_far_below(caller, limit, now)
-            or window.charge(now, units, limit, self.span)
+            or window.charge(now, units, limit, self._local.span)
         ):
             if caller.report is not None:
                 # Redis must count the earlier requests before it decides on this one.
@@ -164,14 +188,14 @@ class DeferredCounter:
 
     def _update(self, caller: CallerUsage, limit: int, results: Sequence[int], now: int) -> None:
         caller.confirmed = results[0]
-        caller.reset_at = now + (results[1] or self.span.length)
+        caller.reset_at = now + (results[1] or self._local.span.length)
         caller.fresh_until = now + _FRESHNESS
         if caller.confirmed > limit // _TOLERANCE_DIVISOR:
             self._heavy[caller.bit // 8] |= 1 << caller.bit % 8
 
     def _on_timer(self) -> None:
         self._timer = None
-        now = _now()
+        now = monotonic_us()
         self._callers = {
             key: caller
             for key, caller in self._callers.items()
@@ -184,7 +208,7 @@ class DeferredCounter:
     def _add_to_report(self, caller: CallerUsage, limit: int, units: int, now: int) -> _Report:
         # Requests keep their own time, so that a late report does not make them count for longer.
         redis_time = now + self._clock_offset
-        cell = redis_time // self.span.cell
+        cell = redis_time // self._local.span.cell
         report = caller.report
         if report is None or report.cell != cell:
             report = caller.report = _Report(caller, limit, cell)
@@ -197,10 +221,11 @@ class DeferredCounter:
 
     def _send_reports(self) -> None:
         reports, self._reports = self._reports, []
+        length = self._local.span.length
         for report in reports:
             caller = report.caller
             caller.report = None
-            check = (caller.redis_key, report.limit, self.span.length, report.units, report.last_at)
+            check = (caller.redis_key, report.limit, length, report.units, report.last_at)
             if not self._store.submit_in_background(
                 check, self._on_reported, report, caller.tenant
             ):
@@ -212,7 +237,7 @@ class DeferredCounter:
             # A retry could count the requests twice. They remain in this process's window.
             self._counters.rate_limit_local_fallbacks += report.units
         else:
-            self._update(report.caller, report.limit, results, _now())
+            self._update(report.caller, report.limit, results, monotonic_us())
 
     # ---- the lease ----
 
@@ -223,8 +248,8 @@ class DeferredCounter:
             self._is_renewing = self._store.after_pending(self._request_lease)
 
     def _request_lease(self) -> None:
-        self._lease_requested_at = _now()
-        arguments = (self._id, self._share, _ALL_SHARES, self.span.length)
+        self._lease_requested_at = monotonic_us()
+        arguments = (self._id, self._share, _ALL_SHARES, self._local.span.length)
         self._store.lease(arguments, self._on_lease)
 
     def _on_lease(self, redis_time: int, share: int, heavy: bytes) -> None:
@@ -244,7 +269,3 @@ class DeferredCounter:
         self._share = self._leased_until = 0
         # Without a connection, this records the unsent reports as lost.
         self._send_reports()
-
-
-def _now() -> int:
-    return time.monotonic_ns() // 1000

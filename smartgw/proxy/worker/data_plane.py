@@ -110,7 +110,7 @@ class ClientListeners:
         if server.accepting:
             return
         # Otherwise the first requests would be counted locally while Redis is being connected.
-        await self._limits.wait_for_first_connect()
+        await self._limits.selector.wait_for_first_connect()
         for name, protocol in self._protocols.items():
             factory = partial(self.new_protocol, name.encode(), protocol)
             await server.listen(self._sockets_named(name), factory)
@@ -280,7 +280,7 @@ class LocalDataPlane:
             topics.API_TOKEN_DIGESTS, partial(topics.merge_into, self.proxy.limits.api_tokens)
         )
         self.handlers.subscribe(topics.ACCESS_STALE, self._set_access_stale)
-        self.handlers.subscribe(topics.HAS_SIBLINGS, self.proxy.limits.set_has_siblings)
+        self.handlers.subscribe(topics.HAS_SIBLINGS, self.proxy.limits.selector.set_has_siblings)
         self.handlers.handle(topics.EXPLAIN, self._explain)
         self.handlers.handle(topics.DRAINED_APPS, self._drained_apps)
         self.handlers.handle(topics.FAILING_URLS, self.routes.urls.failing)
@@ -311,8 +311,8 @@ class LocalDataPlane:
         if self.process.limit_table is not None:
             table = SharedTable(self.process.limit_table, Span.of(settings.rate_limits.window))
             is_control_process = isinstance(self.control, topics.Handlers)
-            self.proxy.limits.share(table, reports_callers=is_control_process)
-        self.proxy.limits.start(store)
+            self.proxy.limits.selector.share(table, reports_callers=is_control_process)
+        self.proxy.limits.selector.start(store)
         for extension in self.extensions:
             extension.start()
         self._configure_tracing()
@@ -349,7 +349,7 @@ class LocalDataPlane:
         self._deadlines.stop()
         await self.proxy.filters.plugins.stop()
         await self.proxy.filters.callers.stop()
-        await self.proxy.limits.stop()
+        await self.proxy.limits.selector.stop()
         await self.log.stop()
 
     def faults(self) -> Iterator[Finding]:

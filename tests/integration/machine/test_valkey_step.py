@@ -27,7 +27,7 @@ from smartgw.machine.supervisor.valkey import step
 from smartgw.machine.supervisor.valkey.links import Links
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, Charged
-from smartgw.proxy.limits.filter import Meter
+from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.proxy.limits.shared_counters import SharedCounters
 from smartgw.proxy.limits.span import Span

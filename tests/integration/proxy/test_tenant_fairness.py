@@ -174,7 +174,7 @@ async def test_overflow_windows_refuse_only_if_redis_cannot_decide(
     with Valkey() as server:
         async with counters_client(direct_endpoints(server)) as client, running() as gateway:
             client.shared._tenant_keys = tenant_keys
-            gateway.proxy.limits.store = gateway.proxy.limits._redis = client.shared
+            gateway.proxy.limits.selector.use_redis(client.shared)
             gateway.put_app("shop", "acme", plugin(rate_limit={"requests": 1, "window": 300}))
             gateway.put_app("blog", "beta")
             outcomes = [
@@ -192,8 +192,8 @@ async def test_overflow_windows_and_single_gateways_always_ask_redis() -> None:
             gateway.put_app("shop", "acme")
             for number in range(1_000):
                 await gateway.send("shop", client=address(number))
-            limits.set_has_siblings(True)
-            limits.start(CountersClient(direct_endpoints(server), WAIT_TIMEOUT).shared)
+            limits.selector.set_has_siblings(True)
+            limits.selector.start(CountersClient(direct_endpoints(server), WAIT_TIMEOUT).shared)
 
             def is_deferred(number: int) -> bool:
                 before = counters.rate_limit_deferred_requests
@@ -202,9 +202,9 @@ async def test_overflow_windows_and_single_gateways_always_ask_redis() -> None:
 
             await until(lambda: is_deferred(0))
             assert not is_deferred(2_000)
-            limits.set_has_siblings(False)
+            limits.selector.set_has_siblings(False)
             assert not is_deferred(0)
-            await limits.stop()
+            await limits.selector.stop()
 
 
 async def test_a_password_flood_neither_refuses_nor_starves_another_tenant(

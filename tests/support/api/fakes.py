@@ -37,7 +37,7 @@ from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.features.hosts.status import host_sections, hosts_by_state
 from smartgw.proxy.explain import ExplainRequest
-from smartgw.proxy.limits.filter import Meter
+from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.settings.core import AuthConfig, RateLimitsConfig, Settings

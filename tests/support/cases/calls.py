@@ -15,7 +15,7 @@ from smartgw.features.models.data.operations import FORMATS, CallFormat, EventSt
 from smartgw.features.models.data.plan import plan
 from smartgw.features.models.data.usage import UsageReader, is_event_stream, settle
 from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused, outcome
-from smartgw.proxy.limits.filter import to_redis_check
+from smartgw.proxy.limits.meter import to_redis_check
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.routing.access_policy import UnitBudgets

@@ -178,11 +178,10 @@ async def test_request_stays_stopped_while_a_plugin_handles_its_error() -> None:
     exchange.routed = Routed(None, ())
     exchange.routed.held = PluginResponse(504, [], 0, 0)
     exchange.pool = exchange.forward = None
-    store: Any = SimpleNamespace(now=1)
     limits = gateway.path.limits
-    limits.store = limits._redis = store
-    limit_key = limits._window_for(exchange.vhost, exchange.client)
-    limits._on_reply((exchange, limit_key, 1), 0, (1, 0))
+    charge = limits._charge_for(exchange.vhost, exchange.client)
+    charge.exchange = exchange
+    limits._resume(charge, charge.admit(1, 0))
     gateway.path.router._poll_for_host(exchange)
     assert not exchange.ended
 

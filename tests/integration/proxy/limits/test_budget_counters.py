@@ -11,7 +11,7 @@ import pytest
 from smartgw.proxy.limits import budget_counters
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, Charged, ChargeOutcome, Unavailable
-from smartgw.proxy.limits.filter import Meter
+from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.telemetry.counters import StoreFault

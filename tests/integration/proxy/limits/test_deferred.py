@@ -6,10 +6,13 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
+from smartgw.proxy.limits.counter import LocalCounter
 from smartgw.proxy.limits.deferred import DeferredCounter
+from smartgw.proxy.limits.redis_counter import RedisCounter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.window import Window
 from tests.support.servers import Valkey
@@ -32,7 +35,9 @@ class Process:
 
     def __init__(self, client: CountersClient, clock: Clock) -> None:
         self.client = client
-        self.counter = DeferredCounter(client.shared, Span.of(60), client.counters)
+        local = LocalCounter(Span.of(60), 1_000)
+        exact = RedisCounter(client.shared, local, client.counters, Mock(), Mock())
+        self.counter = DeferredCounter(exact, client.counters)
         self._clock = clock
         self._windows: dict[str, Window] = defaultdict(Window)
 

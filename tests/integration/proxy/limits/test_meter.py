@@ -19,7 +19,7 @@ from smartgw.proxy.limits.budgets import (
     Refused,
     Unavailable,
 )
-from smartgw.proxy.limits.filter import Meter
+from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 from smartgw.proxy.limits.window import DAY

@@ -171,16 +171,16 @@ async def test_redis_applies_for_a_full_window_after_a_slow_takeover(descriptor:
     gateway = InProcessProxy(processes={"workers": 2}, redis=REDIS)
     limits = gateway.proxy.limits
     with closing(SharedTable(descriptor, SPAN, clock)) as table:
-        limits.share(table, reports_callers=False)
-        limits.set_alone(False)
-        limits.set_alone(True)
+        limits.selector.share(table, reports_callers=False)
+        limits.selector.set_alone(False)
+        limits.selector.set_alone(True)
         clock.now += 2 * SPAN.length
-        limits.take_over()
+        limits.selector.take_over()
         assert table.is_switching(clock.now + SPAN.length)
     clock.now += 2 * SPAN.length
     with closing(SharedTable(descriptor, SPAN, clock)) as inherited:
-        limits.share(inherited, reports_callers=False)
-        limits.take_over()
+        limits.selector.share(inherited, reports_callers=False)
+        limits.selector.take_over()
         assert not inherited.is_switching(clock.now)
 
 
@@ -218,13 +218,13 @@ async def worker(descriptor: int, valkey: Valkey | None = None) -> AsyncIterator
     gateway.put_app("shop")
     limits = gateway.proxy.limits
     with closing(SharedTable(descriptor, SPAN)) as table:
-        limits.share(table, reports_callers=False)
+        limits.selector.share(table, reports_callers=False)
         if valkey is None:
             yield gateway
             return
         async with counters_client(direct_endpoints(valkey)) as client:
             client.shared._timeout = 60.0
-            limits.store = limits._redis = client.shared
+            limits.selector.use_redis(client.shared)
             yield gateway
 
 
@@ -245,9 +245,9 @@ async def outcomes(gateway: InProcessProxy, number: int) -> list[str]:
 async def test_earlier_requests_count_after_a_change(descriptor: int, is_alone: bool) -> None:
     with Valkey() as valkey:
         async with worker(descriptor, valkey) as first, worker(descriptor, valkey) as second:
-            first.proxy.limits.set_alone(is_alone)
+            first.proxy.limits.selector.set_alone(is_alone)
             assert await outcomes(first, 2) == [ADMITTED] * 2
-            first.proxy.limits.set_alone(not is_alone)
+            first.proxy.limits.selector.set_alone(not is_alone)
             assert await outcomes(second, 3) == [ADMITTED, LIMITED, LIMITED]
             assert await outcomes(first, 1) == [LIMITED]
 
@@ -265,7 +265,7 @@ async def test_workers_share_the_limit_of_a_caller_without_room(descriptor: int)
 
 async def test_waiting_requests_continue_when_the_lock_holder_is_killed(descriptor: int) -> None:
     async with worker(descriptor) as gateway:
-        gateway.proxy.limits.set_alone(True)
+        gateway.proxy.limits.selector.set_alone(True)
         assert await outcomes(gateway, 1) == [ADMITTED]
         with other_process(HOLD_LOCKS, descriptor):
             waiting = asyncio.create_task(outcomes(gateway, 3))
@@ -277,7 +277,7 @@ async def test_waiting_requests_continue_when_the_lock_holder_is_killed(descript
 
 async def test_a_frozen_lock_holder_delays_requests_only_once(descriptor: int) -> None:
     async with worker(descriptor) as gateway:
-        gateway.proxy.limits.set_alone(True)
+        gateway.proxy.limits.selector.set_alone(True)
         with other_process(HOLD_LOCKS, descriptor), closing(SharedTable(descriptor, SPAN)) as table:
             assert table.charge(KEY, 1, 3)[0] == LOCKED
             assert await outcomes(gateway, 1) == [ADMITTED]

@@ -11,7 +11,7 @@ import pytest
 
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.budgets import MONTH_SPAN, Budget, MemoryBudgets
-from smartgw.proxy.limits.filter import to_redis_check
+from smartgw.proxy.limits.meter import to_redis_check
 from smartgw.proxy.limits.redis_connection import pack
 from smartgw.proxy.limits.shared_counters import SCRIPT, Check, build_command
 from smartgw.proxy.limits.span import Span
