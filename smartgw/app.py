@@ -65,7 +65,7 @@ FEATURES = (
     wire(ModelsFeature),
     wire(StatusFeature, HostsFeature, DomainsFeature, CertificatesFeature, ProbesFeature),
     wire(GatewaysFeature, TunnelsFeature, CertificatesFeature),
-    wire(TrafficFeature, HostsFeature, DomainsFeature),
+    wire(TrafficFeature, HostsFeature),
     wire(WebhooksFeature),
     wire(SignInFeature, CredentialsFeature),
     wire(DashboardFeature),

@@ -186,7 +186,7 @@ COMMANDS = {
         "List, drain and revoke the hosts that serve apps",
     ),
     "gateways": Entry(
-        "smartgw.features.remote.cli",
+        "smartgw.features.gateways.cli",
         Group.OPERATE,
         "List, drain and remove gateways, and rotate their keys",
     ),

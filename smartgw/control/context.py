@@ -15,7 +15,13 @@ if TYPE_CHECKING:
     from smartgw.control.credential_use import CredentialUse
     from smartgw.control.event_source import EventSource
     from smartgw.control.handover import Handover
-    from smartgw.control.providers import EnrollingToken, HostAccess, PendingChanges, RecentTraffic
+    from smartgw.control.providers import (
+        ClaimSteps,
+        EnrollingToken,
+        HostAccess,
+        PendingChanges,
+        RecentTraffic,
+    )
     from smartgw.proxy.auth.jwt import Caller
     from smartgw.state.config_state import ConfigState
 
@@ -41,6 +47,9 @@ class Context(ApiServices):
         # The clusters feature
         self.directory_age: Callable[[], float | None] = lambda: None
         """Returns the seconds since the list of clusters was confirmed."""
+
+        # The domains feature
+        self.explain_claims: ClaimSteps = lambda hostname, is_selected: []
 
         # The gateways feature
         self.host_access: HostAccess | None = None

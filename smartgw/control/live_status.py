@@ -3,13 +3,23 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from pydantic import Field
 
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.responses import rfc3339
 from smartgw.routing.model_catalog import Deployment
+
+HOST_FAULTS: Final = ("app_unreachable", "app_unhealthy", "hosts_unreachable")
+HOST_REASONS: Final = (
+    "hosts_drained",
+    *HOST_FAULTS,
+    "no_matching_hosts",
+    "no_hosts_in_owner",
+    "no_hosts",
+)
+"""Why a cluster has no host for a request, most specific first."""
 
 
 class LiveState(StrEnum):

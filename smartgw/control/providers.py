@@ -11,6 +11,8 @@ from smartgw_hosts.protocol.identity import PublicKey
 if TYPE_CHECKING:
     from smartgw_hosts.joining.messages import NatsAccess
 
+ClaimSteps = Callable[[str, Callable[[str], bool]], list[dict[str, str]]]
+"""Returns the `explain` steps for the claims that the selected apps have on a hostname."""
 PendingChanges = Callable[[ConfigState, str], Iterable[StateChange]]
 """Returns the uncommitted changes in a tenant's rollouts."""
 RecentTraffic = Callable[[Collection[str] | None, float], tuple[int, int]]

@@ -6,7 +6,7 @@ records claim the same name, the record with the lower revision wins, so all gat
 
 import base64
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -579,6 +579,8 @@ class LinkedKind(Kind[T]):
         effects: Given the states before and after a change and a changed key, yields what the
             change destroys or exposes. The API returns these as warnings.
         staging: None if changes always take effect immediately.
+        remote_keys: Given a remote gateway's tenants, returns the keys to copy into its bundle,
+            for records that do not belong to a single tenant.
     """
 
     references: Callable[[ConfigState, T], Iterable[str]] = lambda *_: ()
@@ -586,6 +588,7 @@ class LinkedKind(Kind[T]):
     implied: Callable[[ConfigState, StateChange], StateChange] | None = None
     effects: Callable[[ConfigState, ConfigState, str], Iterable[Effect]] | None = None
     staging: Staging | None = None
+    remote_keys: Callable[[ConfigState, Collection[str]], Iterable[str]] | None = None
 
 
 _UNLINKED: Final = LinkedKind(prefix="", model=object, key=str, read=dict, write=vars)

@@ -45,6 +45,7 @@ DOES_IO = _patterns("""
     smartgw.features.changes: backup history
     smartgw.features.credentials: join_tokens
     smartgw.features.credentials.keys: budget_groups_api
+    smartgw.features.credentials.remote: authentication client
     smartgw.features.credentials.tokens: kinds oidc records sessions sessions_api
     smartgw.features.dashboard: pages
     smartgw.features.distribution: downloads
@@ -57,7 +58,7 @@ DOES_IO = _patterns("""
     smartgw.features.hosts.registry: discovery
     smartgw.features.hosts.tunnels: inventories joining
     smartgw.features.models: balances_api remote_api spending uploader
-    smartgw.features.remote: authentication client source
+    smartgw.features.remote: source
     smartgw.features.status: apps hostnames
     smartgw.features.tenants: admission deletion
     smartgw.features.traffic: collector inventory messages models peers

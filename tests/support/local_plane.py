@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import pytest
 
 from smartgw.app import feature_classes
+from smartgw.control.tenants.records import Tenant
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
 from smartgw.features.apps.records import RulesHead, RulesPart, register
-from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.settings.core import Settings
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, StateDiff

@@ -46,6 +46,7 @@ from smartgw.control.api.responses import (
     unavailable,
 )
 from smartgw.control.context import Context
+from smartgw.control.tenants.refusals import suspension_message
 from smartgw.features.apps.queries import get_app, is_tenant_suspended
 from smartgw.features.apps.records import Labels
 from smartgw.features.certificates.probes.findings import fingerprint
@@ -60,7 +61,6 @@ from smartgw.features.certificates.supplied.records import (
 )
 from smartgw.features.certificates.tenants import MAX_WEEKLY_ISSUES, app_of_custom_name, for_tenant
 from smartgw.features.domains.records import get_claim
-from smartgw.features.tenants.checks import suspension_message
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeOwners, Conflict

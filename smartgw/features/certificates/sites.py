@@ -9,6 +9,7 @@ from itertools import filterfalse
 
 from smartgw.base.hostnames import WILDCARD, is_wildcard
 from smartgw.base.reserved_names import Reserved
+from smartgw.features.apps.labeled_hostnames import LabeledHostname
 from smartgw.features.apps.queries import (
     app_names,
     app_of_claim,
@@ -19,7 +20,6 @@ from smartgw.features.apps.records import app_key
 from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.proofs import DomainProof, delegation_target
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.hosts.labels.records import LabeledHostname
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw_certs.admission import ChallengeType

@@ -12,6 +12,8 @@ from typing import Final
 
 from smartgw.base.permissions import UNRESTRICTED, Permissions
 from smartgw.control.health.changes import ReportedChange
+from smartgw.control.tenants.records import TENANTS
+from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.queries import apps_of_keys, get_app
 from smartgw.features.apps.records import (
     APPS,
@@ -24,10 +26,8 @@ from smartgw.features.apps.records import (
     rules_part_key,
 )
 from smartgw.features.changes.managers import is_inventory
-from smartgw.features.domains.records import DOMAINS
 from smartgw.features.domains.shared_target import SHARED_TARGETS
 from smartgw.features.hosts.records import ENROLLMENTS
-from smartgw.features.tenants.records import TENANTS
 from smartgw.state.interface import (
     MAX_CHANGE,
     ChangeOwners,

@@ -39,6 +39,9 @@ from smartgw.control.api.responses import (
     unknown,
 )
 from smartgw.control.context import Context
+from smartgw.control.tenants.quotas import Quota
+from smartgw.control.tenants.records import tenant_in
+from smartgw.control.tenants.refusals import QuotaExceeded, TenantSuspended, enforced_quotas
 from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
 from smartgw.features.apps.records import PolicyName
 from smartgw.features.distribution.api import DistributionApi, InstallerCommand
@@ -68,9 +71,6 @@ from smartgw.features.hosts.tokens import (
     token_text,
 )
 from smartgw.features.hosts.tunnels.service import HostTunnels
-from smartgw.features.tenants.checks import TenantSuspended
-from smartgw.features.tenants.entitlements import QuotaExceeded, enforced_quotas, tenant_in
-from smartgw.features.tenants.quotas import Quota
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw_hosts.joining.token import MAX_URLS, JoinToken, parse_urls
 from smartgw_hosts.protocol.identity import PublicKey

@@ -30,6 +30,7 @@ from smartgw.control.api.resources import Records, conflict_error, etag_of, load
 from smartgw.control.api.responses import ApiError, require_app, rfc3339
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status, StatusView
+from smartgw.features.apps.domain_keys import DOMAINS, domain_key
 from smartgw.features.apps.queries import app_of_claim, get_app, name_holder, serving_app
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.domains import hints, lifecycle
@@ -43,14 +44,7 @@ from smartgw.features.domains.proofs import (
     cname_target,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix, registered_domain
-from smartgw.features.domains.records import (
-    DOMAINS,
-    TOKEN_BYTES,
-    DomainClaim,
-    DomainLabels,
-    domain_key,
-    get_claim,
-)
+from smartgw.features.domains.records import TOKEN_BYTES, DomainClaim, DomainLabels, get_claim
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import shared_token
 from smartgw.features.domains.waiters import Waiters

@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, Any
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
+from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.addresses import GatewayAddresses
 from smartgw.features.domains.api import Domains
 from smartgw.features.domains.proofs import cname_target
-from smartgw.features.domains.records import DOMAINS, KINDS, PROBERS, get_claim
+from smartgw.features.domains.records import KINDS, PROBERS, get_claim
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import SHARED_TARGET_KIND, shared_token
 from smartgw.features.domains.shared_target_api import SharedTargetApi
@@ -42,6 +43,7 @@ class DomainsFeature(Feature):
         self._dns = dns
         self.running_watcher: DomainWatcher | None = None
         self.api = Domains(context, self.watcher, GatewayAddresses(self._resolve_targets))
+        context.explain_claims = self.api.explain
 
     def routes(self) -> Iterable[BoundOperation]:
         return (*self.api.routes(), *SharedTargetApi(self.context).routes())

@@ -13,6 +13,7 @@ from pydantic import Field
 from smartgw.base.codec import OPTIONAL, sorted_pairs, stored_as
 from smartgw.base.hostnames import WILDCARD, is_hostname
 from smartgw.control.api.models import AppId, Id, Model, checked_by
+from smartgw.features.apps.domain_keys import DOMAINS, claim_of_key, domain_key
 from smartgw.features.apps.queries import (
     ROUTING,
     app_of_claim,
@@ -21,16 +22,15 @@ from smartgw.features.apps.queries import (
     get_app,
     serving_app,
 )
-from smartgw.features.apps.records import APPS, Labels, app_key, app_of_key
+from smartgw.features.apps.records import APPS, Labels, app_key
 from smartgw.features.domains.lifecycle import ENDED_STATES, SERVED, ClaimLifecycle, ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
 from smartgw.routing.policy import AppState
 from smartgw.routing.table import domain_id
-from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
+from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, record_of
 from smartgw.state.effects import Effect
 from smartgw.state.kinds import Kind, claims_of
 
-DOMAINS: Final = "domains"
 PROBERS: Final = "probers"
 MAX_CLUSTERS: Final = 64
 MAX_SEEN_CHARS: Final = 300
@@ -147,23 +147,6 @@ def prober_key(cluster: str, gateway: str) -> str:
     return f"{PROBERS}.{cluster}.{gateway}"
 
 
-def domain_key(domain: str, app_id: str) -> str:
-    """Return a claim's key. Both parts are hex-encoded to be valid in a NATS subject."""
-    return f"{DOMAINS}.{domain.encode().hex()}.{app_id.encode().hex()}"
-
-
-def claim_of_key(key: str) -> tuple[str, str] | None:
-    """Return the (domain, app ID) encoded by `domain_key`, or None for any other key."""
-    kind, *names = key.split(".")
-    if kind != DOMAINS:
-        return None
-    try:
-        domain, app_id = (bytes.fromhex(name).decode() for name in names)
-    except ValueError:
-        return None
-    return domain, app_id
-
-
 def get_claim(state: ConfigState, domain: str, app_id: str) -> DomainClaim | None:
     """Return an app's claim to a domain, or None."""
     return state.get(domain_key(domain, app_id), DomainClaim)
@@ -228,12 +211,3 @@ def suspended_holder(state: ConfigState, claim: DomainClaim) -> str | None:
     if app is None or app.state is not AppState.SUSPENDED:
         return None
     return app.app_id if app.effective_tenant == app_tenant(state, claim.app_id) else None
-
-
-def without_claims(state: ConfigState, change: StateChange) -> StateChange:
-    """Return deletions for the claims of the apps that a change deletes. O(n) if there are any."""
-    deleted = {app_of_key(key) for key, record in change.items() if record is None} - {None}
-    claims = state.all_of(DomainClaim) if deleted else ()
-    return {
-        domain_key(claim.domain, claim.app_id): None for claim in claims if claim.app_id in deleted
-    }

@@ -16,6 +16,7 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.features.apps.domain_keys import DOMAINS, domain_key
 from smartgw.features.apps.queries import (
     changed_apps,
     get_app,
@@ -33,13 +34,11 @@ from smartgw.features.domains.proofs import (
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import (
-    DOMAINS,
     MAX_SEEN_CHARS,
     PROBERS,
     ClusterCheck,
     DomainClaim,
     DomainProber,
-    domain_key,
     prober_key,
     suspended_holder,
 )

@@ -23,11 +23,11 @@ from smartgw.control.health.heartbeat import (
     Presence,
     ReportModel,
 )
+from smartgw.features.credentials.remote.api import GATEWAY_PATH, registrations
 from smartgw.features.credentials.tokens.records import gateway_key
 from smartgw.features.gateways.machines_api import running_machines
 from smartgw.features.gateways.records import MachineState
 from smartgw.features.gateways.service import membership_of
-from smartgw.features.remote.api import GATEWAY_PATH, registrations
 from smartgw.telemetry.metrics import Family, by_label
 
 MAX_ABSENT: Final = 200

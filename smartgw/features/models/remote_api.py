@@ -24,6 +24,7 @@ from smartgw.control.api.responses import ApiError, BadBody, bad_parameter, unav
 from smartgw.control.context import Context
 from smartgw.features.apps.queries import app_tenant
 from smartgw.features.credentials.keys.records import api_key_record_key
+from smartgw.features.credentials.remote.api import GATEWAY_PATH, remote_caller
 from smartgw.features.credentials.tokens.records import TokenRole, tokens_in
 from smartgw.features.models.service import (
     RemoteDocument,
@@ -39,7 +40,6 @@ from smartgw.features.models.usage import (
     filter_document,
     read_document,
 )
-from smartgw.features.remote.api import GATEWAY_PATH, remote_caller
 from smartgw.proxy.auth.api_keys import ApiKey
 
 DOCUMENTS_PER_TENANT: Final = 100

@@ -4,8 +4,8 @@ import logging
 import secrets
 from typing import Final
 
+from smartgw.features.credentials.remote.client import SourceClient, SourceUnavailable
 from smartgw.features.models.usage import UsageBook, UsageUnavailable
-from smartgw.features.remote.client import SourceClient, SourceUnavailable
 from smartgw.settings.core import Settings
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 

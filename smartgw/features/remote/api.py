@@ -8,7 +8,7 @@ import time
 from collections import Counter
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 from pydantic import Field, ValidationError
@@ -29,18 +29,24 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import Records, loaded_store
+from smartgw.control.api.resources import loaded_store
 from smartgw.control.api.responses import (
     ApiError,
     BadBody,
     parameter,
-    rfc3339,
-    unauthorized,
     unavailable,
     unknown,
 )
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_BYTES, GatewayReport
+from smartgw.features.credentials.remote.api import (
+    GATEWAY_PATH,
+    check_poll_count,
+    registrations,
+    remote_caller,
+    signer,
+)
+from smartgw.features.credentials.remote.authentication import end_rotation
 from smartgw.features.credentials.tokens.records import (
     MAX_TENANTS,
     ApiToken,
@@ -49,11 +55,8 @@ from smartgw.features.credentials.tokens.records import (
     gateway_key,
     generate_id,
     generate_token,
-    token_key,
 )
-from smartgw.features.remote.authentication import calling_gateway, end_rotation
 from smartgw.features.remote.source import BundleSource
-from smartgw.settings.keys import load_gateway_identity
 from smartgw.state.config_state import ConfigState
 from smartgw.state.credentials import Digest
 from smartgw.state.disk.bundle import (
@@ -64,10 +67,7 @@ from smartgw.state.disk.bundle import (
 )
 from smartgw.state.kinds import Record
 from smartgw.telemetry.readiness import Phase
-from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.ids import check_id
-
-GATEWAY_PATH: Final = "/api/v3/gateways/{gateway}"
 
 
 class GatewayWrite(Model):
@@ -98,11 +98,6 @@ class GatewayCredentials(GatewayResource):
     )
     cluster: str = Field(examples=["eu-1"])
     key: str = Field(description="The public key that signs the bundles of this cluster.")
-
-
-def registrations(context: Context) -> Records:
-    """Return the records of remote gateways."""
-    return Records(context, token_key(TokenRole.GATEWAY), "gateway", _gateway_json)
 
 
 class RegistrationsApi(Endpoints, tag="gateways"):
@@ -200,17 +195,6 @@ class RegistrationsApi(Endpoints, tag="gateways"):
         }
 
 
-def signer(gateway: Context) -> Identity:
-    """Return the key that signs bundles. Raises ApiError if none is configured."""
-    if (identity := load_gateway_identity(gateway.settings)) is None:
-        message = (
-            "this gateway has no key to sign bundles; run `smartgw debug keypairs create "
-            "cluster.seed`, and set identity.seed_file to that file on all gateways in the cluster"
-        )
-        raise ApiError(409, "no_key", message)
-    return identity
-
-
 def check_gateway_id_free(gateway: Context, name: str) -> None:
     """Raise ApiError if a regular gateway has this ID, so that it cannot be impersonated."""
     if any(
@@ -225,20 +209,7 @@ def _gateway_id(call: ApiRequest) -> str:
     return parameter(partial(check_id, "gateway id"), call.path["gateway"], "gateway")
 
 
-def _gateway_json(_: ConfigState, record: ApiToken) -> dict[str, Any]:
-    return {
-        "gateway": record.name,
-        "tenants": list(record.tenants),
-        "cert_sha256": record.cert_sha256,
-        "rotating_until": rfc3339(record.previous_expires)
-        if time.time() < record.previous_expires
-        else None,
-    }
-
-
 _NO_KEY: Final = ResponseSpec(409, "This gateway has no key to sign bundles.")
-_MAX_POLLS: Final = 4
-"""Maximum concurrent polls per gateway. A gateway has two during a handover."""
 _DISCONNECT_CHECK_SECONDS: Final = 1.0
 """How often a long poll checks whether its client disconnected or this gateway is stopping."""
 
@@ -360,22 +331,3 @@ class BundlesApi(Endpoints, tag="gateways"):
             raise BadBody(("", f"must be at most {MAX_BYTES} bytes with all default values"))
         self._gateway.heartbeat.relay(sanitized)
         return Reply(None, 204)
-
-
-def remote_caller(gateway: Context, call: ApiRequest) -> ApiToken:
-    """Authenticate a remote gateway against the current state. Raises ApiError."""
-    terminators = gateway.settings.auth.trusted_terminators
-    registration = calling_gateway(call.request, loaded_store(gateway).state, terminators)
-    if registration is None:
-        raise unauthorized('Bearer realm="smartgw"')
-    return registration
-
-
-def check_poll_count(waiting: int) -> None:
-    """Raise ApiError if a remote gateway with this many waiting polls cannot start another."""
-    if waiting >= _MAX_POLLS:
-        message = (
-            f"this gateway already has {_MAX_POLLS} polls waiting; register each gateway with "
-            "its own ID"
-        )
-        raise ApiError(429, "rate_limited", message, headers={"Retry-After": "1"})

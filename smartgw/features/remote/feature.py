@@ -8,9 +8,9 @@ from aiohttp import web
 from smartgw.control.api.operations import BoundOperation, Operation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter
+from smartgw.features.credentials.remote.authentication import calling_gateway
 from smartgw.features.credentials.tokens.records import ApiToken, TokenRole, gateway_key, tokens_in
 from smartgw.features.remote.api import BundlesApi, RegistrationsApi
-from smartgw.features.remote.authentication import calling_gateway
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.telemetry.problem import Finding
 

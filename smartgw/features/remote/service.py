@@ -21,7 +21,11 @@ from smartgw.control.health.heartbeat import (
     StateReport,
 )
 from smartgw.control.sync.applier import ChangeApplier
-from smartgw.features.remote.client import SourceClient, SourceResponse, SourceUnavailable
+from smartgw.features.credentials.remote.client import (
+    SourceClient,
+    SourceResponse,
+    SourceUnavailable,
+)
 from smartgw.features.remote.verify import BundleRecipient, VerifiedBundle
 from smartgw.settings.core import Settings
 from smartgw.state.config_state import ConfigState, StateDiff

@@ -16,6 +16,7 @@ from typing import Final
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS
+from smartgw.control.tenants.records import TENANTS
 from smartgw.features.apps.queries import DEPLOYED, app_tenant, is_catalog_only, secret_keys_of
 from smartgw.features.apps.records import (
     APPS,
@@ -30,9 +31,7 @@ from smartgw.features.credentials.keys.budget_groups import GROUPS
 from smartgw.features.credentials.keys.records import KEYS
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.features.rollouts.records import keys_for
-from smartgw.features.tenants.records import TENANTS
-from smartgw.state.config_state import ConfigState, Skipped, bundle_value
+from smartgw.state.config_state import ConfigState, Skipped, bundle_value, linked_kinds
 from smartgw.state.disk.bundle import (
     BUNDLE,
     DELTA_FORMAT,
@@ -100,7 +99,10 @@ class StateSubset:
             self._update_hosts(moved & self._apps)
         keys |= self._update_dependents(keys)
         # Global plugins also run on remote gateways, and need their secrets.
-        copied = (*secret_keys_of(desired, PLATFORM).values(), *keys_for(desired, self._tenants))
+        copied = [*secret_keys_of(desired, PLATFORM).values()]
+        for kind in linked_kinds():
+            if kind.remote_keys is not None:
+                copied += kind.remote_keys(desired, self._tenants)
         derived = {
             key: bundle_value(desired.records.get(key)) for key in copied
         } | self._enrollments

@@ -30,6 +30,7 @@ from smartgw.control.context import Context
 from smartgw.control.health.changes import PLATFORM_AUTHOR
 from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.deleted import rollout_markers
+from smartgw.features.apps.domain_keys import claim_of_key
 from smartgw.features.apps.queries import apps_of_keys, get_app, get_rules
 from smartgw.features.apps.records import (
     APPS,
@@ -42,7 +43,6 @@ from smartgw.features.apps.records import (
     app_key,
     app_of_rules_key,
 )
-from smartgw.features.domains.records import DomainClaim
 from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine, initial_progress
 from smartgw.features.rollouts.records import (
     FIRST_PINNED_PIECE,
@@ -596,15 +596,16 @@ def _value(state: ConfigState, key: str) -> Any:
 
 def _check_domains(desired: ConfigState, facts: StateChange) -> None:
     """Raise BadBody if a domain belongs to an app that the rollout has yet to create."""
-    for claim in facts.values():
-        if not isinstance(claim, DomainClaim):
+    for key, record in facts.items():
+        if record is None or (claim := claim_of_key(key)) is None:
             continue
-        if facts.get(app_key(claim.app_id), get_app(desired, claim.app_id)) is None:
+        domain, app_id = claim
+        if facts.get(app_key(app_id), get_app(desired, app_id)) is None:
             message = (
-                f"domains are claimed immediately, but app {claim.app_id} is not registered until "
+                f"domains are claimed immediately, but app {app_id} is not registered until "
                 "the rollout is complete; add the domain afterward, or apply without a rollout"
             )
-            raise BadBody((json_pointer(("domains", claim.domain)), message))
+            raise BadBody((json_pointer(("domains", domain)), message))
 
 
 def _check_waves(strategy: Strategy, gateways: list[str]) -> None:

@@ -23,8 +23,8 @@ from smartgw.base.persistent_map import PersistentMap
 from smartgw.features.apps.queries import apps_with_policies, referenced_apps
 from smartgw.features.apps.records import app_of_key, app_of_rules_key, with_facts
 from smartgw.features.rollouts.strategy import ALL, MAX_WAVES, RolloutValue, Strategy
-from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.kinds import Kind, claims_of, decode, encode, key_of
+from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
+from smartgw.state.kinds import claims_of, decode, encode, key_of
 from smartgw.state.parts import split_content
 
 UnixTime = Annotated[float, Field(ge=0, lt=2**36)]
@@ -153,12 +153,13 @@ def piece_key(rollout_id: str, number: int) -> str:
 
 
 KINDS: Final = (
-    Kind(
+    LinkedKind(
         prefix=ROLLOUTS,
         model=RolloutPiece,
         key=lambda piece: piece_key(piece.rollout_id, piece.number),
         listed=lambda _: True,
         versioned=False,
+        remote_keys=lambda state, tenants: keys_for(state, tenants),
     ),
 )
 

@@ -23,7 +23,9 @@ from smartgw.control.health.heartbeat import GatewayReport, ReportedRollout
 from smartgw.control.providers import RecentTraffic
 from smartgw.control.sync.applier import ChangeApplier
 from smartgw.control.sync.nacks import NackReason
+from smartgw.control.tenants.records import tenant_in
 from smartgw.control.workers.data_plane import DataPlane
+from smartgw.features.apps.domain_keys import DOMAINS, without_claims
 from smartgw.features.apps.queries import (
     changed_apps,
     missing_plugin,
@@ -31,7 +33,6 @@ from smartgw.features.apps.queries import (
     routing_update,
 )
 from smartgw.features.apps.records import PLATFORM, app_key, rules_key
-from smartgw.features.domains.records import DOMAINS, without_claims
 from smartgw.features.rollouts.data.extension import CANARIES
 from smartgw.features.rollouts.data.traffic import VariantCount, total
 from smartgw.features.rollouts.machine import RolloutMachine
@@ -57,7 +58,6 @@ from smartgw.features.rollouts.writes import (
     check_required,
     written_by,
 )
-from smartgw.features.tenants.entitlements import tenant_in
 from smartgw.routing.canary import Canary
 from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff

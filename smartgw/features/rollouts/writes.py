@@ -8,6 +8,10 @@ from itertools import product
 from typing import Final
 
 from smartgw.base.secrets import Secret
+from smartgw.control.tenants.quotas import Quota
+from smartgw.control.tenants.records import tenant_in
+from smartgw.control.tenants.refusals import QuotaExceeded
+from smartgw.features.apps.domain_keys import without_claims
 from smartgw.features.apps.queries import (
     apps_of_keys,
     get_app,
@@ -29,7 +33,6 @@ from smartgw.features.apps.records import (
     with_facts,
     with_narrower_facts,
 )
-from smartgw.features.domains.records import without_claims
 from smartgw.features.rollouts.records import (
     FIRST_PINNED_PIECE,
     HEAD_PIECE,
@@ -44,9 +47,7 @@ from smartgw.features.rollouts.records import (
     pieces_of,
     rollouts_in,
 )
-from smartgw.features.tenants.entitlements import QuotaExceeded, tenant_in
 from smartgw.features.tenants.grants import Grant, shared_deployments
-from smartgw.features.tenants.quotas import Quota
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken

@@ -16,6 +16,8 @@ from smartgw.base.hostnames import is_wildcard
 from smartgw.base.reserved_names import Reserved
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status, Transition
+from smartgw.features.apps.domain_keys import DOMAINS
+from smartgw.features.apps.labeled_hostnames import LABELED_HOSTNAMES, hostname_key
 from smartgw.features.apps.queries import (
     app_names,
     apps_of_keys,
@@ -32,10 +34,9 @@ from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.certificates.probes.monitor import ProbeMonitor
 from smartgw.features.certificates.probes.verdict import Routing
 from smartgw.features.domains.feature import DomainsFeature
-from smartgw.features.domains.records import DOMAINS, DomainClaim, get_claim
+from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import SHARED_TARGETS, shared_token
-from smartgw.features.hosts.labels.records import LABELED_HOSTNAMES, hostname_key
 from smartgw.features.status import hostname_verdict as verdict
 from smartgw.features.status.hostname_problems import HostnameProblems, Name
 from smartgw.routing.table import domain_of

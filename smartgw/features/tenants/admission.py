@@ -30,11 +30,10 @@ from smartgw.control.api.operations import (
     unmetered,
 )
 from smartgw.control.api.responses import ApiError, set_account
+from smartgw.control.tenants.quotas import Quota, exceeded_message
+from smartgw.control.tenants.records import Tenant, tenant_in
+from smartgw.control.tenants.refusals import suspension_message
 from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
-from smartgw.features.tenants.checks import suspension_message
-from smartgw.features.tenants.entitlements import tenant_in
-from smartgw.features.tenants.quotas import Quota, exceeded_message
-from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table

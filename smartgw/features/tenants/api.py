@@ -42,12 +42,13 @@ from smartgw.control.api.responses import ApiError, BadBody, bad_parameter, para
 from smartgw.control.api.revocation import commit_in_batches, revoked_effect
 from smartgw.control.context import Context
 from smartgw.control.providers import PendingChanges
+from smartgw.control.tenants.quotas import QUOTAS, Quota
+from smartgw.control.tenants.records import TENANTS, Tenant, tenant_in, tenant_key
 from smartgw.features.hosts.records import reserved_hosts
 from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.deletion import credentials_of, records_of, without_access
-from smartgw.features.tenants.entitlements import Ledger, tenant_in
-from smartgw.features.tenants.quotas import QUOTAS, Quota
-from smartgw.features.tenants.records import TENANT_CODEC, TENANTS, Tenant, tenant_key
+from smartgw.features.tenants.entitlements import Ledger
+from smartgw.features.tenants.records import TENANT_CODEC
 from smartgw.state.config_state import ConfigState, StateChange, is_newer
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.interface import warn

@@ -12,6 +12,8 @@ from urllib.parse import urlsplit
 
 from smartgw.base.hostnames import kubernetes_service
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.control.tenants.records import Tenant, tenant_in
+from smartgw.control.tenants.refusals import TenantSuspended
 from smartgw.features.apps.holders import is_controller_app
 from smartgw.features.apps.queries import (
     app_tenant,
@@ -34,7 +36,7 @@ from smartgw.features.apps.records import (
 from smartgw.features.hosts.former_hosts import is_own_deleted_app
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames, rules_in, tenant_in
+from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames, rules_in
 from smartgw.features.tenants.grants import (
     NotAllowed,
     UnknownApp,
@@ -42,27 +44,9 @@ from smartgw.features.tenants.grants import (
     deployed_apps,
     manages,
 )
-from smartgw.features.tenants.records import Tenant
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 from smartgw.state.kinds import HasFile, describe_key
-
-
-def suspension_message(tenant: str) -> str:
-    """Return the error message for a write by a suspended tenant."""
-    return (
-        f'Tenant "{tenant}" is suspended, so its tokens cannot make changes. '
-        f"Ask the operator to run: smartgw tenants resume {tenant}"
-    )
-
-
-class TenantSuspended(ChangeRefused):
-    """Raised when a tenant token is used to change a suspended tenant's records."""
-
-    status = 403
-
-    def __init__(self, tenant: str) -> None:
-        super().__init__("not_allowed", suspension_message(tenant))
 
 
 def check_tenant_suspension(desired: ConfigState, change: StateChange) -> None:

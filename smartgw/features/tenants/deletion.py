@@ -3,7 +3,8 @@
 import time
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.features.tenants.records import DeletedTenant, Tenant, is_tenant_deleted, tenant_key
+from smartgw.control.tenants.records import Tenant, tenant_key
+from smartgw.features.tenants.records import DeletedTenant, is_tenant_deleted
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.credentials import credential_of, credentials_in
 from smartgw.state.interface import ChangeRefused

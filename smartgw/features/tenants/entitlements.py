@@ -18,6 +18,9 @@ from smartgw.base.creator import OPERATOR
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import MAX_REVEALED_BYTES, Secret, find_secret_references, secret_key
 from smartgw.control.providers import PendingChanges
+from smartgw.control.tenants.quotas import Quota
+from smartgw.control.tenants.records import TENANTS, Tenant, tenant_key
+from smartgw.control.tenants.refusals import QuotaExceeded, enforced_quotas
 from smartgw.features.apps.expansion import UnusablePolicy
 from smartgw.features.apps.queries import (
     app_secrets,
@@ -43,13 +46,11 @@ from smartgw.features.apps.records import (
     rules_part_key,
 )
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.tenants.quotas import QUOTAS, Quota, exceeded_message
-from smartgw.features.tenants.records import TENANTS, Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.plugin_entry import POLICY
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, authorship
+from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Record, describe_key, encode, kind_for, kind_of
 
 _FLAT_BYTES: Final = 1_000
@@ -373,20 +374,6 @@ class NotEntitled(ChangeRefused):
         super().__init__("not_entitled", message, {"tenant": tenant.tenant})
 
 
-class QuotaExceeded(ChangeRefused):
-    """Raised when a change would take a tenant over a quota. `needed` is the new usage."""
-
-    status = 403
-
-    def __init__(self, tenant: Tenant, quota: Quota, *, usage: int, needed: int) -> None:
-        limit = tenant.limit(quota)
-        super().__init__(
-            "not_entitled",
-            exceeded_message(tenant.tenant, quota, limit=limit, usage=usage, needed=needed),
-            {"tenant": tenant.tenant, "quota": quota, "limit": limit, "usage": usage},
-        )
-
-
 class Entitlements:
     """Enforces tenant entitlements. `pending` yields the changes in a tenant's rollouts."""
 
@@ -470,33 +457,10 @@ class Entitlements:
             raise ChangeRefused("in_use", message)
 
 
-def tenant_in(desired: ConfigState, name: str) -> Tenant:
-    """Return the record of a tenant, or the defaults if it has none."""
-    return desired.get(tenant_key(name), Tenant) or Tenant(name)
-
-
 def _tenant_after(desired: ConfigState, change: StateChange, name: str) -> Tenant:
     """Return a tenant's limits, including any that the change itself sets."""
     record = change.get(tenant_key(name), desired.record(tenant_key(name)))
     return record if isinstance(record, Tenant) else Tenant(name)
-
-
-def enforced_quotas(tenant: Tenant) -> set[Quota]:
-    """Return the quotas of a tenant that apply to the current writer."""
-    author = authorship()
-    if author is not None and not author.permissions.can_access(None):
-        # The default tenant is the platform, so it has only the quotas that the operator has set.
-        is_platform = author.permissions.is_controller and tenant.tenant == DEFAULT_TENANT
-        if not is_platform:
-            return set(Quota)
-    return {
-        quota
-        for quota, spec in QUOTAS.items()
-        if tenant.override(quota) is not None
-        or (spec.protects_traffic and tenant.tenant != DEFAULT_TENANT)
-        # A new app without an author was announced by a host.
-        or (quota is Quota.APPS and author is None and tenant.tenant != DEFAULT_TENANT)
-    }
 
 
 def check_hostnames(desired: ConfigState, app: App, tenant: Tenant, limit: int) -> None:

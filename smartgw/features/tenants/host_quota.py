@@ -5,10 +5,10 @@ from functools import cached_property
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.providers import Tenancy
+from smartgw.control.tenants.quotas import Quota
+from smartgw.control.tenants.records import tenant_in
 from smartgw.features.apps.queries import app_tenant
 from smartgw.features.hosts.records import app_tokens, token_tenant
-from smartgw.features.tenants.entitlements import tenant_in
-from smartgw.features.tenants.quotas import Quota
 from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState
 

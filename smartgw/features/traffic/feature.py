@@ -10,7 +10,6 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.health.problems import HOST_FAILING
 from smartgw.features.apps.queries import get_app
-from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.traffic.api.answers import LocalAnswers
 from smartgw.features.traffic.api.endpoints import TrafficApi
@@ -34,10 +33,9 @@ class TrafficFeature(Feature):
 
     stops_first = True
 
-    def __init__(self, context: Context, hosts: HostsFeature, domains: DomainsFeature) -> None:
+    def __init__(self, context: Context, hosts: HostsFeature) -> None:
         super().__init__(context)
         self._hosts = hosts
-        self._domains = domains
         self._recording = TrafficRecording(context, self._on_recorded)
         self.recorder = self._recording.recorder
         self._results = SharedResults()
@@ -58,7 +56,7 @@ class TrafficFeature(Feature):
         LocalAnswers(context, self._hosts, self.recorder).serve(peers)
         yield from TrafficApi(context, peers, Collector(context, peers, self._results)).routes()
         yield from AppMetricsApi(self._counts).routes()
-        yield from ExplainApi(context, self._hosts, self._domains.api.explain).routes()
+        yield from ExplainApi(context, self._hosts).routes()
 
     async def start(self) -> None:
         self._recording.start()

@@ -19,8 +19,8 @@ from smartgw.base.http_client import new_session
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
+from smartgw.control.tenants.records import tenant_in
 from smartgw.features.apps.queries import app_tenant, name_holder, serving_app
-from smartgw.features.tenants.entitlements import tenant_in
 from smartgw.features.webhooks.queue import Event
 from smartgw.features.webhooks.records import Webhook, origin_of, webhook_key
 from smartgw.routing.rules.egress import Networks

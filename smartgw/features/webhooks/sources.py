@@ -13,10 +13,10 @@ from smartgw.control.context import Context
 from smartgw.control.event_source import EventSource, Observation
 from smartgw.control.health.heartbeat import REPORT_SECONDS
 from smartgw.control.health.tenant_problems import tenant_problems
-from smartgw.control.live_status import LiveState, Status, Transition
+from smartgw.control.live_status import HOST_REASONS, LiveState, Status, Transition
+from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.domains.lifecycle import ClaimState
-from smartgw.features.domains.records import DOMAINS, DomainClaim
-from smartgw.features.status.apps.decide import HOST_REASONS
+from smartgw.features.domains.records import DomainClaim
 from smartgw.features.webhooks.outbox import SUBJECTS_PER_SLICE
 
 HOST_OUTAGE_SECONDS: Final = 30.0

@@ -9,11 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.features.apps.domain_keys import domain_key
 from smartgw.features.apps.queries import changed_apps, name_holder, routing_update
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
-from smartgw.features.domains.records import MAX_SEEN_CHARS, ClusterCheck, DomainClaim, domain_key
+from smartgw.features.domains.records import MAX_SEEN_CHARS, ClusterCheck, DomainClaim
 from smartgw.proxy.worker.topics import APPS, partition
 from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import RoutingTable, domain_id

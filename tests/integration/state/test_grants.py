@@ -23,6 +23,7 @@ from hypothesis.stateful import (
 )
 
 from smartgw.base.reserved_names import Reserved
+from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.queries import app_tenant, get_app, get_rules
 from smartgw.features.apps.records import App, app_of_rules_key
 from smartgw.features.changes.api.document import ChangeWrite, read_document
@@ -30,7 +31,6 @@ from smartgw.features.changes.history import past_change
 from smartgw.features.domains.lifecycle import GRACE_SECONDS, ClaimState
 from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.rollouts.records import RolloutState, rollout_in
-from smartgw.features.tenants.records import Tenant
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeRefused

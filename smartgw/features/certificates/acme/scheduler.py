@@ -17,6 +17,8 @@ from smartgw.base.backlog import Backlog
 from smartgw.base.encryption import DecryptionError
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.reserved_names import Reserved
+from smartgw.features.apps.domain_keys import DOMAINS
+from smartgw.features.apps.labeled_hostnames import LABELED_HOSTNAMES
 from smartgw.features.apps.queries import changed_apps
 from smartgw.features.apps.records import App
 from smartgw.features.certificates.acme.accounts import LOCAL, CaAccounts
@@ -43,9 +45,7 @@ from smartgw.features.certificates.data.records import (
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import own_sites
 from smartgw.features.dns.records import changed_zones
-from smartgw.features.domains.records import DOMAINS
 from smartgw.features.domains.scheduler import FairSlots
-from smartgw.features.hosts.labels.records import LABELED_HOSTNAMES
 from smartgw.settings.core import Settings
 from smartgw.state.config_state import StateDiff
 from smartgw.state.interface import Conflict, StateUnavailable

@@ -17,9 +17,14 @@ from smartgw.features.certificates.remote.messages import (
     CertificateResponse,
     seal_key,
 )
+from smartgw.features.credentials.remote.api import (
+    GATEWAY_PATH,
+    check_poll_count,
+    remote_caller,
+    signer,
+)
+from smartgw.features.credentials.remote.authentication import presented_token
 from smartgw.features.credentials.tokens.records import ApiToken
-from smartgw.features.remote.api import GATEWAY_PATH, check_poll_count, remote_caller, signer
-from smartgw.features.remote.authentication import presented_token
 from smartgw.state.disk.bundle import POLL_SECONDS
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.telemetry.readiness import Phase

@@ -3,9 +3,9 @@
 from collections.abc import Iterable
 
 from smartgw.base.reserved_names import Reserved
+from smartgw.control.tenants.records import tenant_in
 from smartgw.features.apps.queries import app_names, app_of_claim, app_tenant
 from smartgw.features.apps.records import App
-from smartgw.features.tenants.entitlements import tenant_in
 from smartgw.state.config_state import ConfigState
 
 

@@ -30,7 +30,7 @@ from smartgw.features.certificates.remote.messages import (
     Recipient,
     SealedCertificate,
 )
-from smartgw.features.remote.client import SourceClient, SourceUnavailable
+from smartgw.features.credentials.remote.client import SourceClient, SourceUnavailable
 from smartgw.settings.core import Settings
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.telemetry.problem import Finding

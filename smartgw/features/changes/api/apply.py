@@ -35,6 +35,7 @@ from smartgw.control.api.responses import (
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.api.rules import advice_for, read_body
+from smartgw.features.apps.domain_keys import claim_of_key
 from smartgw.features.apps.queries import app_tenant, get_app
 from smartgw.features.apps.records import (
     App,
@@ -82,7 +83,7 @@ from smartgw.features.changes.managers import (
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.records import head_key, origin_of_key
 from smartgw.features.domains.feature import DomainsFeature
-from smartgw.features.domains.records import DomainClaim, claim_of_key
+from smartgw.features.domains.records import DomainClaim
 from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect

@@ -9,6 +9,7 @@ from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
 from smartgw.control.health.events import summarize_names
 from smartgw.control.providers import AppDeletions
+from smartgw.features.apps.domain_keys import claim_of_key
 from smartgw.features.apps.queries import referenced_apps
 from smartgw.features.apps.records import (
     MAX_PARTS,
@@ -29,7 +30,6 @@ from smartgw.features.changes.managers import (
     read_inventory,
 )
 from smartgw.features.dns.records import origin_of_key
-from smartgw.features.domains.records import claim_of_key
 from smartgw.features.domains.shared_target import target_key
 from smartgw.features.rollouts.records import active_rollouts
 from smartgw.state.config_state import ConfigState, StateChange

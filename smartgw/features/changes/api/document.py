@@ -22,10 +22,12 @@ from smartgw.control.api.models import Model, WriteWarning, checked_by
 from smartgw.control.api.operations import json_pointer, validated
 from smartgw.control.api.responses import BadBody, BodyError
 from smartgw.control.settings import updated_settings
+from smartgw.control.tenants.records import Tenant, tenant_key
 from smartgw.features.apps.api.apps import AppWrite, app_of
 from smartgw.features.apps.api.policies import policy_of
 from smartgw.features.apps.api.rules import canonical_json
 from smartgw.features.apps.deleted import with_former_owner
+from smartgw.features.apps.domain_keys import claim_of_key, domain_key
 from smartgw.features.apps.effects import warn_about_omissions
 from smartgw.features.apps.placement import keep_placement, needs_move, same_placement
 from smartgw.features.apps.queries import get_app, get_rules, name_holder
@@ -55,14 +57,13 @@ from smartgw.features.domains.api import (
 )
 from smartgw.features.domains.names import canonical_domain
 from smartgw.features.domains.public_suffixes import is_public_suffix
-from smartgw.features.domains.records import DomainClaim, claim_of_key, domain_key, get_claim
+from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.domains.shared_target import SharedTarget
 from smartgw.features.hosts.api.enrollments import enrollment_of, with_creator
 from smartgw.features.hosts.api.models import EnrollmentWrite
 from smartgw.features.hosts.records import enrollment_key
 from smartgw.features.rollouts.api import RolloutView, RolloutWrite
 from smartgw.features.tenants.api import TenantWrite, tenant_of
-from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import Rules, RulesRefused
 from smartgw.routing.rules.plugin_entry import check_policy_name

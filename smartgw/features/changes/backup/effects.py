@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
+from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.records import App
 from smartgw.features.changes.backup.archive import Records
 from smartgw.features.changes.backup.restore import plan_restore
-from smartgw.features.tenants.records import Tenant
 from smartgw.routing.policy import AppState
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import ConfigState, Draft, links_at

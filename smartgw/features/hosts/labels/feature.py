@@ -18,6 +18,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.health.heartbeat import MAX_UNUSED_HOSTNAMES
+from smartgw.features.apps.labeled_hostnames import KIND, LABELED_HOSTNAMES, LabeledHostname
 from smartgw.features.apps.records import app_key
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.labels.paths import PathPlanner, RulesUpdate
@@ -33,7 +34,6 @@ from smartgw.features.hosts.labels.plan import (
     plan_labels,
     release,
 )
-from smartgw.features.hosts.labels.records import KIND, LABELED_HOSTNAMES, LabeledHostname
 from smartgw.features.hosts.registration import POLICY_REFUSED
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.state.config_state import ConfigState

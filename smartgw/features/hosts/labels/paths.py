@@ -11,9 +11,11 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 
 from smartgw.features.apps.deleted import CONTROLLER_PREFIXES
+from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.expansion import host_selectors
+from smartgw.features.apps.labeled_hostnames import LABELED_HOSTNAMES, LabeledHostname
 from smartgw.features.apps.labeled_paths import MAX_PATHS, LabeledPath, read_paths, write_paths
-from smartgw.features.apps.queries import create_policy_command, get_app, get_rules
+from smartgw.features.apps.queries import app_of_claim, create_policy_command, get_app, get_rules
 from smartgw.features.apps.records import (
     App,
     Policy,
@@ -22,11 +24,10 @@ from smartgw.features.apps.records import (
     policy_key,
     rules_key,
 )
-from smartgw.features.domains.records import DOMAINS, DomainClaim
 from smartgw.features.hosts.labels.plan import Agent, Plan, Request
-from smartgw.features.hosts.labels.records import LABELED_HOSTNAMES, LabeledHostname
 from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.kinds import claims_of
 from smartgw_hosts.tunnel.inventory import ContainerProblem
 
 _Wanted = Mapping[LabeledPath, Set[Request]]
@@ -206,8 +207,8 @@ def _labeled_hostnames(state: ConfigState, plan: Plan) -> defaultdict[str, set[s
 def _custom_domains(state: ConfigState) -> Mapping[str, Set[str]]:
     """Return the custom domains that are being served, by app ID."""
     domains = defaultdict[str, set[str]](set)
-    for claim in state.listed_records(DOMAINS, DomainClaim):
-        domains[claim.app_id].update(claim.claims)
+    for key in state.listed(DOMAINS):
+        domains[app_of_claim(key)].update(claims_of(state.record(key)))
     return domains
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.control.health.heartbeat import UpstreamGroup
-from smartgw.control.live_status import LiveState, Status
+from smartgw.control.live_status import HOST_FAULTS, HOST_REASONS, LiveState, Status
 from smartgw.features.apps.expansion import MissingPolicy
 from smartgw.features.apps.queries import (
     bypasses_policy,
@@ -28,15 +28,6 @@ from smartgw.state.config_state import ConfigState
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 HEALTHY: Final = "healthy"
-_HOST_FAULTS: Final = ("app_unreachable", "app_unhealthy", "hosts_unreachable")
-HOST_REASONS: Final = (
-    "hosts_drained",
-    *_HOST_FAULTS,
-    "no_matching_hosts",
-    "no_hosts_in_owner",
-    "no_hosts",
-)
-"""Why a cluster has no host for a request, most specific first."""
 _TEXTS: Final = {
     "tenant_suspended": ('Tenant "{tenant}" is suspended.', "Ask the operator to resume it."),
     "app_suspended": ('App "{app}" is suspended.', "Run: smartgw apps resume {quoted}"),
@@ -298,7 +289,7 @@ def _in_clusters(
     """Return whether any of these reachable clusters has a host for an app."""
     found = {condition for cluster in clusters for condition in conditions.get(cluster, ())}
     if HEALTHY in found:
-        if found.isdisjoint(_HOST_FAULTS):
+        if found.isdisjoint(HOST_FAULTS):
             return SERVED
         return fault("some_hosts_down", app.app_id, LiveState.DEGRADED)
     if unknown := clusters.difference(facts.reported):

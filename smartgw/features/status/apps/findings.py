@@ -7,10 +7,9 @@ from typing import Final
 from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
-from smartgw.control.live_status import Status
+from smartgw.control.live_status import HOST_REASONS, Status
 from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.problems import APP_DOWN
-from smartgw.features.status.apps.decide import HOST_REASONS
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 
 RESTART_SECONDS: Final = 10.0

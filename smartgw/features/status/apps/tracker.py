@@ -10,7 +10,7 @@ from typing import Final
 
 from smartgw.base import slices
 from smartgw.control.context import Context
-from smartgw.control.live_status import LiveState, Status, Transition
+from smartgw.control.live_status import HOST_REASONS, LiveState, Status, Transition
 from smartgw.features.apps.queries import (
     changed_apps,
     effective_rules,
@@ -274,7 +274,7 @@ class AppStatuses:
 
 
 def _has_had_hosts(status: Status) -> bool:
-    return status.state is not LiveState.PENDING and status.reason in (None, *decide.HOST_REASONS)
+    return status.state is not LiveState.PENDING and status.reason in (None, *HOST_REASONS)
 
 
 def _for_hostnames(status: Status) -> Status:

@@ -11,7 +11,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.resource import Columns, Item, Resource, item_table
-from smartgw.features.tenants.quotas import MAX_QUOTA, QUOTAS
+from smartgw.control.tenants.quotas import MAX_QUOTA, QUOTAS
 
 EXAMPLES = """\
 A tenant exists once you create it, give it an app with `smartgw apps set shop --tenant acme`, or

@@ -260,17 +260,14 @@ class RouteExplanation(Model):
 
 MAX_UNROUTED: Final = 20
 AppFilter = Callable[[str], bool]
-ClaimSteps = Callable[[str, AppFilter], list[dict[str, str]]]
-"""Returns the `explain` steps for the claims that the selected apps have on a hostname."""
 
 
 class ExplainApi(Endpoints, tag="gateway"):
-    """The `explain` endpoint. `claimed` returns the domain claims for an unknown hostname."""
+    """The `explain` endpoint."""
 
-    def __init__(self, gateway: Context, hosts: HostsFeature, claimed: ClaimSteps) -> None:
+    def __init__(self, gateway: Context, hosts: HostsFeature) -> None:
         self._hosts = hosts
         self._gateway = gateway
-        self._claimed = claimed
 
     def routes(self) -> tuple[BoundOperation, ...]:
         operation, relayed = self._gateway.api.relay.bind(*super().routes()[0])
@@ -322,7 +319,9 @@ class ExplainApi(Endpoints, tag="gateway"):
         if not is_own(result["app_id"] or self._app_named(hostname)):
             recorder = Recorder()
             recorder.refuse("match", Reason.UNKNOWN_HOST, "none of your apps has this hostname")
-            recorder.result["steps"] += self._claimed(hostname, is_own) if hostname else []
+            recorder.result["steps"] += (
+                self._gateway.explain_claims(hostname, is_own) if hostname else []
+            )
             recorder.result["steps"] += self._deleted(hostname, call.can_access)
             unknown = {"hostname": hostname or None, "registered": None, "owner": None}
             result = {**recorder.result, **unknown, "cluster": result["cluster"], "unrouted": []}
@@ -366,7 +365,7 @@ class ExplainApi(Endpoints, tag="gateway"):
             raise ApiError(503, "not_ready", message, headers={"Retry-After": "1"})
         is_unknown = explanation["reason"] == "unknown_host" and not query.listener
         if is_unknown and not for_tenant and (name := hostname_of(query.host.encode())):
-            claimed = self._claimed(name.decode(), lambda _: True)
+            claimed = self._gateway.explain_claims(name.decode(), lambda _: True)
             deleted = self._deleted(name.decode(), lambda _: True)
             explanation = {**explanation, "steps": [*explanation["steps"], *claimed, *deleted]}
         app_id = explanation["app_id"]

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from smartgw.features.apps.domain_keys import domain_key
 from smartgw.features.domains.lifecycle import ClaimState
-from smartgw.features.domains.records import DomainClaim, domain_key
+from smartgw.features.domains.records import DomainClaim
 from tests.support.api import issuer as issuing
 from tests.support.gateway import BASE_DOMAIN, Host, wait_until
 from tests.support.shared_state import write_records

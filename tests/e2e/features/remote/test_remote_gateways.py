@@ -18,8 +18,8 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.control.health.heartbeat import GatewayReport
+from smartgw.features.credentials.remote.certificate_proof import PROOF_HEADER, CertificateProver
 from smartgw.features.credentials.tokens.records import digest_of
-from smartgw.features.remote.certificate_proof import PROOF_HEADER, CertificateProver
 from smartgw.state.disk.bundle import BundleScope
 from smartgw_certs.local import new_local_ca
 from tests.support.api import issuer as issuing

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from smartgw.features.apps.domain_keys import domain_key
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import DAY, HOUR, ClaimState
 from smartgw.features.domains.prober import CheckResult, Claim
@@ -17,7 +18,7 @@ from smartgw.features.domains.proofs import (
     ProofFinding,
     ProofVerdict,
 )
-from smartgw.features.domains.records import DomainClaim, DomainProber, domain_key, get_claim
+from smartgw.features.domains.records import DomainClaim, DomainProber, get_claim
 from smartgw.features.domains.service import MAX_CONCURRENT_CHECKS, MAX_REQUESTED, DomainWatcher
 from smartgw.state.config_state import Stored
 from smartgw.state.interface import AUTHORSHIP, Authorship, StateUnavailable, authorship

@@ -3,13 +3,13 @@
 import pytest
 
 from smartgw.base.reserved_names import Reserved
+from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.records import App
 from smartgw.features.certificates.remote.messages import CertificateResponse, Recipient, seal_key
 from smartgw.features.certificates.remote.ownership import tenants_of_names
 from smartgw.features.certificates.remote.pins import KeyMismatch, Pin, next_pin
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.tenants.records import Tenant
 from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import Record, key_of
 from tests.support.gateway import identity_of

@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.secrets import Secret
+from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.records import PLATFORM, App, RulesHead
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.remote.service import BundleCache
 from smartgw.features.remote.source import BundleSource, StateSubset
 from smartgw.features.remote.verify import BundleRecipient, VerifiedBundle
-from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.config_state import ConfigState
 from smartgw.state.disk.bundle import (

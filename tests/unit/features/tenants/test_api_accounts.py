@@ -12,11 +12,11 @@ from smartgw.base.permissions import Permissions
 from smartgw.control.api.operations import Admission, Operation
 from smartgw.control.api.resources import top_rows
 from smartgw.control.api.responses import ApiError
+from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.records import register
 from smartgw.features.credentials.keys import api as keys
 from smartgw.features.domains.api import Domains
 from smartgw.features.remote.api import BundlesApi
-from smartgw.features.tenants.records import Tenant
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState

@@ -15,14 +15,15 @@ from smartgw.base.os import descriptors
 from smartgw.base.permissions import UNRESTRICTED, Permissions
 from smartgw.base.secrets import Secret
 from smartgw.control.api.responses import ApiError
+from smartgw.control.tenants.quotas import Quota
+from smartgw.control.tenants.records import Tenant
+from smartgw.control.tenants.refusals import QuotaExceeded
 from smartgw.features.apps.records import Policy, RulesHead, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.tenants import entitlements as usage
 from smartgw.features.tenants.admission import TenantAdmission
-from smartgw.features.tenants.entitlements import Entitlements, Ledger, QuotaExceeded
-from smartgw.features.tenants.quotas import Quota
-from smartgw.features.tenants.records import Tenant
+from smartgw.features.tenants.entitlements import Entitlements, Ledger
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused

@@ -12,18 +12,19 @@ from smartgw.base.permissions import UNRESTRICTED, Permission, Permissions
 from smartgw.base.secrets import Secret
 from smartgw.control.api.operations import ApiRequest
 from smartgw.control.api.responses import ApiError, allow, resolve_tenant
+from smartgw.control.tenants.records import Tenant, tenant_key
 from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.domain_keys import domain_key
 from smartgw.features.apps.records import PLATFORM, App, RulesHead, app_key, register, rules_key
 from smartgw.features.changes.api.apply import authorize, can_access_past_change
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.history import PastRecord
 from smartgw.features.domains.lifecycle import ClaimState
-from smartgw.features.domains.records import DomainClaim, domain_key
+from smartgw.features.domains.records import DomainClaim
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tenants.checks import SelfService
 from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.feature import record_affected_tenants
-from smartgw.features.tenants.records import Tenant, tenant_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState

@@ -4,9 +4,10 @@ from ipaddress import ip_network
 
 import pytest
 
+from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.queries import changed_apps, routing_update
 from smartgw.features.apps.records import App, RulesHead
-from smartgw.features.tenants.records import TENANT_CODEC, Tenant
+from smartgw.features.tenants.records import TENANT_CODEC
 from smartgw.routing.rules.egress import is_from_tenant, tenant_refusal, tenant_via
 from smartgw.routing.table import AppUpdate
 from smartgw.state.config_state import ConfigState

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from smartgw.base.reserved_names import Reserved
+from smartgw.features.apps.labeled_hostnames import LabeledHostname
 from smartgw.features.apps.queries import changed_apps, routing_update
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.certificates.sites import TenantSites
@@ -23,7 +24,6 @@ from smartgw.features.hosts.labels.plan import (
     plan_labels,
     release,
 )
-from smartgw.features.hosts.labels.records import LabeledHostname
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.routing.table import DomainUpdate
 from smartgw.state.config_state import ConfigState

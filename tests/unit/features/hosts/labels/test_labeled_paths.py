@@ -6,11 +6,12 @@ from typing import Any
 
 import pytest
 
+from smartgw.features.apps.domain_keys import domain_key
 from smartgw.features.apps.labeled_paths import MAX_PATHS, LabeledPath, read_paths, write_paths
 from smartgw.features.apps.queries import get_rules, is_unconfigured, policy_problem
 from smartgw.features.apps.records import REGISTERED_BY, App, Policy, RulesHead, app_key, rules_key
 from smartgw.features.domains.lifecycle import ClaimState
-from smartgw.features.domains.records import DomainClaim, domain_key
+from smartgw.features.domains.records import DomainClaim
 from smartgw.features.hosts.labels.paths import PathPlanner
 from smartgw.features.hosts.labels.plan import Agent, Plan
 from smartgw.features.hosts.tokens import EnrollmentToken

@@ -13,8 +13,11 @@ from urllib.parse import unquote
 
 from aiohttp import web
 
+from smartgw.features.credentials.remote.certificate_proof import (
+    PROOF_HEADER,
+    verify_certificate_proof,
+)
 from smartgw.features.credentials.tokens.records import ApiToken, digest_of, gateway_key
-from smartgw.features.remote.certificate_proof import PROOF_HEADER, verify_certificate_proof
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 

@@ -10,8 +10,8 @@ from typing import Final
 import aiohttp
 
 from smartgw.base.http_client import new_session, read_body
+from smartgw.features.credentials.remote.certificate_proof import PROOF_HEADER, CertificateProver
 from smartgw.features.credentials.tokens.records import digest_of
-from smartgw.features.remote.certificate_proof import PROOF_HEADER, CertificateProver
 from smartgw.settings.core import Settings
 from smartgw.state.disk.bundle import BUNDLE, GENERATION_HEADER, POLL_SECONDS
 from smartgw_hosts.protocol.strict_json import parse_object

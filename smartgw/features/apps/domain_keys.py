@@ -1,0 +1,33 @@
+"""The keys of apps' claims on custom domains. The domains feature owns the records themselves."""
+
+from typing import Final
+
+from smartgw.features.apps.queries import app_of_claim
+from smartgw.features.apps.records import app_of_key
+from smartgw.state.config_state import ConfigState, StateChange
+
+DOMAINS: Final = "domains"
+
+
+def domain_key(domain: str, app_id: str) -> str:
+    """Return a claim's key. Both parts are hex-encoded to be valid in a NATS subject."""
+    return f"{DOMAINS}.{domain.encode().hex()}.{app_id.encode().hex()}"
+
+
+def claim_of_key(key: str) -> tuple[str, str] | None:
+    """Return the (domain, app ID) encoded by `domain_key`, or None for any other key."""
+    kind, *names = key.split(".")
+    if kind != DOMAINS:
+        return None
+    try:
+        domain, app_id = (bytes.fromhex(name).decode() for name in names)
+    except ValueError:
+        return None
+    return domain, app_id
+
+
+def without_claims(state: ConfigState, change: StateChange) -> StateChange:
+    """Return deletions for the claims of the apps that a change deletes. O(n) if there are any."""
+    deleted = {app_of_key(key) for key, record in change.items() if record is None} - {None}
+    keys = state.listed(DOMAINS) if deleted else ()
+    return {key: None for key in keys if app_of_claim(key) in deleted}

@@ -1,0 +1,75 @@
+"""What the API operations for remote gateways have in common."""
+
+import time
+from typing import Any, Final
+
+from smartgw.control.api.operations import (
+    ApiRequest,
+)
+from smartgw.control.api.resources import Records, loaded_store
+from smartgw.control.api.responses import (
+    ApiError,
+    rfc3339,
+    unauthorized,
+)
+from smartgw.control.context import Context
+from smartgw.features.credentials.remote.authentication import calling_gateway
+from smartgw.features.credentials.tokens.records import (
+    ApiToken,
+    TokenRole,
+    token_key,
+)
+from smartgw.settings.keys import load_gateway_identity
+from smartgw.state.config_state import ConfigState
+from smartgw_hosts.protocol.identity import Identity
+
+GATEWAY_PATH: Final = "/api/v3/gateways/{gateway}"
+_MAX_POLLS: Final = 4
+"""Maximum concurrent polls per gateway. A gateway has two during a handover."""
+
+
+def registrations(context: Context) -> Records:
+    """Return the records of remote gateways."""
+    return Records(context, token_key(TokenRole.GATEWAY), "gateway", gateway_json)
+
+
+def gateway_json(_: ConfigState, record: ApiToken) -> dict[str, Any]:
+    """Return a registration as the API shows it."""
+    return {
+        "gateway": record.name,
+        "tenants": list(record.tenants),
+        "cert_sha256": record.cert_sha256,
+        "rotating_until": rfc3339(record.previous_expires)
+        if time.time() < record.previous_expires
+        else None,
+    }
+
+
+def remote_caller(gateway: Context, call: ApiRequest) -> ApiToken:
+    """Authenticate a remote gateway against the current state. Raises ApiError."""
+    terminators = gateway.settings.auth.trusted_terminators
+    registration = calling_gateway(call.request, loaded_store(gateway).state, terminators)
+    if registration is None:
+        raise unauthorized('Bearer realm="smartgw"')
+    return registration
+
+
+def check_poll_count(waiting: int) -> None:
+    """Raise ApiError if a remote gateway with this many waiting polls cannot start another."""
+    if waiting >= _MAX_POLLS:
+        message = (
+            f"this gateway already has {_MAX_POLLS} polls waiting; register each gateway with "
+            "its own ID"
+        )
+        raise ApiError(429, "rate_limited", message, headers={"Retry-After": "1"})
+
+
+def signer(gateway: Context) -> Identity:
+    """Return the key that signs bundles. Raises ApiError if none is configured."""
+    if (identity := load_gateway_identity(gateway.settings)) is None:
+        message = (
+            "this gateway has no key to sign bundles; run `smartgw debug keypairs create "
+            "cluster.seed`, and set identity.seed_file to that file on all gateways in the cluster"
+        )
+        raise ApiError(409, "no_key", message)
+    return identity
