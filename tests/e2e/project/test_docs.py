@@ -24,6 +24,8 @@ from typing import Any
 
 import pytest
 
+from infra.generate import dashboard_help
+from infra.generate.pages import PARTS, regenerate_page
 from infra.release import __main__ as release
 from smartgw.app import feature_classes
 from smartgw.base.build import installer
@@ -58,10 +60,9 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof
-from tests.support import dashboard_help
-from tests.support.generate_docs import PARTS, exposition, regenerate_page, tracked_files
+from tests.support.exposition import exposition
 from tests.support.markdown import blocks
-from tests.support.paths import REPO
+from tests.support.paths import REPO, tracked_files
 from tests.support.servers import find_binary
 from tests.support.tls import shared_ca
 from tests.support.walkthroughs import follow_gateway_setup, read, section
@@ -195,7 +196,7 @@ def test_pages_mentioned_in_code_exist() -> None:
 
 @pytest.mark.parametrize("page", PARTS)
 def test_generated_docs_are_up_to_date(page: str) -> None:
-    """Docs: the generated parts match the output of tests/support/generate_docs.py."""
+    """Docs: the generated parts match the output of infra/generate."""
     assert read(page) == regenerate_page(page, read(page))
 
 
@@ -380,8 +381,9 @@ def check_run(argv: list[str]) -> None:
     elif name == "demo":
         check_smartgw(argv)
     elif name == "python":
-        place = rest[1].replace(".", "/") + ".py" if rest[0] == "-m" else rest[0]
-        assert (REPO / place).exists()
+        module = rest[1].replace(".", "/") if rest[0] == "-m" else None
+        places = (f"{module}.py", f"{module}/__main__.py") if module else (rest[0],)
+        assert any((REPO / place).exists() for place in places)
     elif name == "release":
         release._parser().parse_args(rest)
     else:
@@ -575,7 +577,7 @@ def test_each_problem_has_a_section() -> None:
 
 
 def test_dashboard_help_is_up_to_date() -> None:
-    """Docs: if this fails, run `python -m tests.support.dashboard_help`."""
+    """Docs: if this fails, run `python -m infra.generate`."""
     assert dashboard_help.HELP_FILE.read_text() == dashboard_help.render()
 
 

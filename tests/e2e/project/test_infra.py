@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from infra.generate import chart_schema
 from smartgw.cli.main import make_parser
 from smartgw.settings.core import ProcessesConfig
 from smartgw.telemetry.problem import Severity
-from tests.support import chart_schema
-from tests.support.generate_docs import exposition
+from tests.support.exposition import exposition
 from tests.support.paths import REPO
 from tests.support.servers import find_binary
 
@@ -68,7 +68,7 @@ def test_units_are_hardened(unit: Path) -> None:
 
 
 def test_chart_schema_matches_the_settings() -> None:
-    """The chart rejects unknown settings, using the schema from generate_docs.py."""
+    """The chart rejects unknown settings, using the schema from infra/generate."""
     assert chart_schema.SHARED_SETTINGS.read_text() == chart_schema.shared_settings()
     assert chart_schema.SCHEMA.read_text() == chart_schema.schema()
 

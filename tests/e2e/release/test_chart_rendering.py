@@ -11,12 +11,12 @@ from typing import Any, Final
 import pytest
 import yaml
 
+from infra.generate.chart_schema import FOLDER
 from smartgw.cli.config import load_config
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.settings.core import Settings
 from smartgw.settings.values import split_host_port
 from tests.support.baseline import check_out_baseline
-from tests.support.chart_schema import FOLDER
 from tests.support.gateway import seed_file
 from tests.support.paths import REPO
 from tests.support.third_party import install

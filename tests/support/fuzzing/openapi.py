@@ -13,9 +13,9 @@ import sys
 import tempfile
 from pathlib import Path
 
+from infra.generate.api import openapi
 from tests.support.api import issuer as issuing
 from tests.support.gateway import Gateway
-from tests.support.reference.api import openapi
 
 CHECKS = (
     *("not_a_server_error", "status_code_conformance", "content_type_conformance"),

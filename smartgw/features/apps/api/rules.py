@@ -60,7 +60,7 @@ T = TypeVar("T")
 
 
 class AppRules(ExternalModel):
-    """The rules of an app. `tests.support.generate_docs` derives the schema from the parser."""
+    """The rules of an app."""
 
     schema_file = Path(__file__).with_name("rules_schema.json")
 

@@ -16,13 +16,13 @@ from h2.connection import H2Connection
 from h2.events import ResponseReceived, StreamReset
 from h2.settings import SettingCodes
 
+from infra.generate.api import openapi
 from smartgw.machine.supervisor.start import wait_until_ready
 from smartgw_hosts.tunnel.handshake import PATH as TUNNEL_PATH
 from smartgw_hosts.tunnel.handshake import PROTOCOL
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
 from tests.support.installer_bundle import WHEEL_PATH, bundle_environment
-from tests.support.reference.api import openapi
 from tests.support.servers import WAIT_TIMEOUT
 
 API = f"api.{DOMAIN}"

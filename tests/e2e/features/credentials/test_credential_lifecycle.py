@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
+from infra.generate.api import openapi
 from smartgw.client.client import ApiClient, ApiResponse
 from smartgw.state.interface import MAX_CHANGE
 from tests.support.api import issuer
 from tests.support.gateway import identity_of, wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
 from tests.support.programs import run
-from tests.support.reference.api import openapi
 from tests.support.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.smoke

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from infra.generate.api import openapi
 from smartgw.cli.main import main
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.credentials.remote.certificate_proof import PROOF_HEADER, CertificateProver
@@ -26,7 +27,6 @@ from tests.support.api import issuer as issuing
 from tests.support.api.services import reason
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.paths import REPO
-from tests.support.reference.api import openapi
 from tests.support.servers import Server, find_binary
 from tests.support.tenant_gateways import (
     SIGNER,

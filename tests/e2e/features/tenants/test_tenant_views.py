@@ -12,10 +12,10 @@ from urllib.parse import urlencode
 
 import pytest
 
+from infra.generate.api import openapi
 from smartgw.cli.main import main
 from tests.support.api.issuer import token
 from tests.support.gateway import BASE_DOMAIN, Host, wait_until
-from tests.support.reference.api import openapi
 from tests.support.servers import free_port
 from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.tls import TlsDownstream, write_certificate

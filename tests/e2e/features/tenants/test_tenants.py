@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from infra.generate.api import openapi
 from smartgw.base.permissions import Permission
 from smartgw.cli.main import main
 from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api.issuer import token
 from tests.support.gateway import seed_file, wait_until
-from tests.support.reference.api import openapi
 from tests.support.rollout_gateways import marked_rules
 from tests.support.tenant_gateways import Platform, PlatformResponse, run_platform
 from tests.support.upstreams import Connection

@@ -12,6 +12,8 @@ from typing import Any
 import jsonschema_rs
 from aiohttp import ClientSession
 
+from infra.generate import rules_schema
+from infra.generate.api import openapi
 from smartgw.control.api.operations import Access
 from smartgw.features.apps.api.rules import AppRules
 from smartgw.features.apps.rules_toml import format_rules
@@ -19,8 +21,6 @@ from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import RulesRefused
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.api.server import serving
-from tests.support.reference import rules, rules_schema
-from tests.support.reference.api import openapi
 
 ROOT = Path(__file__).parents[4]
 WRONG_SHAPE = re.compile(
@@ -77,8 +77,7 @@ def test_a_write_has_one_response_type() -> None:
 
 
 def test_the_rules_schema_is_up_to_date() -> None:
-    rules.render()  # fails if the parser reads a field that is not described
-    assert AppRules.schema_file.read_text() == rules_schema.render(), "run generate_docs"
+    assert AppRules.schema_file.read_text() == rules_schema.render(), "run infra.generate"
 
 
 @cache

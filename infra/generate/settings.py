@@ -6,9 +6,9 @@ from typing import Literal, TypeGuard, get_args, get_origin
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
+from infra.generate.formatting import literal, paragraphs, prose
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import setting_scopes
-from tests.support.reference.formatting import literal, paragraphs, prose
 
 
 def render() -> str:

@@ -6,10 +6,10 @@ for a new error or problem, which fails tests/e2e/project/test_docs.py.
 
 import re
 
+from infra.generate import dashboard_help
 from smartgw.app import feature_classes
 from smartgw.base.errors import ERROR_SPECS
 from smartgw.control.api.services import problem_types
-from tests.support import dashboard_help
 
 
 def errors() -> str:

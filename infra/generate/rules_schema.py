@@ -1,4 +1,4 @@
-"""Generates the OpenAPI schemas of rules from the calls that the parser makes. See rules.py."""
+"""Generates the OpenAPI schemas of rules from rules.toml."""
 
 import json
 import re
@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
+from infra.generate.rules import load_source
 from smartgw.routing.rules.reader import MAX_WEIGHT
-from tests.support.reference.rules import load_source, record_reads
 
 Schema = dict[str, Any]
 
@@ -90,13 +90,12 @@ def schemas() -> dict[str, Schema]:
 
 def _section(name: str, section: Mapping[str, Any]) -> Schema:
     schema = {"description": _plain(section["text"]), **_object()}
-    reads = record_reads(section["example"], section["pointer"])
     for path, description in section.get("fields", {}).items():
         parent, _, key = path.rpartition(".")
         owner = schema["properties"].setdefault(parent, _object()) if parent else schema
-        method, arguments = reads[path]
-        field = {"description": _plain(description), **_field(f"{name}.{path}", method, arguments)}
-        default = arguments.get("default", "")
+        spec = section["types"][path]
+        field = {"description": _plain(description), **_field(f"{name}.{path}", spec)}
+        default = None if spec.get("required") else spec.get("default", "")
         if override := section.get("overrides", {}).get(path):
             default = None if override[1] == "required" else ""
         if default is None:
@@ -107,19 +106,19 @@ def _section(name: str, section: Mapping[str, Any]) -> Schema:
     return schema
 
 
-def _field(path: str, method: str, arguments: Mapping[str, Any]) -> Schema:
-    minimum, maximum = arguments.get("minimum", 1), arguments.get("maximum")
+def _field(path: str, spec: Mapping[str, Any]) -> Schema:
+    minimum, maximum = spec.get("minimum", 1), spec.get("maximum")
     array = {"type": "array", "minItems": minimum, "maxItems": maximum}
-    match method:
-        case "flag":
+    match spec["type"]:
+        case "boolean":
             return {"type": "boolean"}
-        case "number":
+        case "integer":
             return {"type": "integer", "minimum": minimum, "maximum": maximum}
-        case "text":
+        case "string":
             return {"type": "string", "maxLength": maximum}
-        case "texts":
+        case "strings":
             return array | {"items": _STRING}
-        case "entries":
+        case "list":
             return array | _BY_HAND[path]
     return _BY_HAND[path]
 

@@ -3,11 +3,11 @@
 import json
 from typing import Any, Final
 
+from infra.generate.paths import REPO
 from smartgw.kubernetes.model import IngressClass
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import setting_scopes
 from smartgw.settings.values import MAX_POOL_PORTS
-from tests.support.paths import REPO
 
 FOLDER: Final = REPO / "infra/helm"
 SCHEMA: Final = FOLDER / "values.schema.json"

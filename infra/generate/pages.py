@@ -1,4 +1,4 @@
-"""Generates parts of docs/. Run `python -m tests.support.generate_docs` to update them.
+"""Generates parts of the pages in docs/.
 
 This covers the wire format examples, the reference and the app settings. Each generated section
 is between `<!-- made: NAME -->` and `<!-- end -->`, and tests/e2e/project/test_docs.py fails when a
@@ -7,15 +7,13 @@ section is out of date. Everything else is written by hand.
 
 import json
 import re
-import shutil
-import subprocess
-import sys
 from collections.abc import Callable
-from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
-from smartgw.features.apps.api.rules import AppRules
+from infra.generate import api, cli, diagnostics, rules
+from infra.generate import settings as gateway_settings
+from infra.generate.paths import REPO
 from smartgw_hosts.protocol.challenge import (
     CONTEXT,
     Challenge,
@@ -27,15 +25,8 @@ from smartgw_hosts.protocol.challenge import (
 from smartgw_hosts.protocol.enrollment import enrollment_command
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, decode, encode
-from tests.support import chart_schema, dashboard_help
-from tests.support.budget_gateway import CHAT, model
+from tests.support.exposition import exposition
 from tests.support.framework_apps import APPS, FOLDER
-from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, seed_file, wait_until
-from tests.support.paths import REPO
-from tests.support.reference import api, cli, diagnostics, rules, rules_schema
-from tests.support.reference import settings as gateway_settings
-from tests.support.servers import Nats
-from tests.support.upstreams import per_request
 
 DOCS = REPO / "docs"
 LANGUAGES = {".py": "python", ".js": "js", ".conf": "nginx"}
@@ -43,16 +34,6 @@ SEED = bytes(range(32))
 IDENTITY = Identity.from_seed(SEED)
 ADDRESS = "http://10.0.0.5:9000"
 TIME_MS = 1_800_000_000_000
-
-
-@dataclass(frozen=True, slots=True)
-class ScrapedMetric:
-    """A metric as it appears in a scrape."""
-
-    name: str
-    kind: str
-    help: str
-    labels: frozenset[str]
 
 
 # ---- wire format ----
@@ -140,79 +121,6 @@ def challenge() -> str:
 # ---- metrics ----
 
 
-@cache
-def exposition() -> tuple[ScrapedMetric, ...]:
-    """Return every metric in scrape order.
-
-    The scraped gateway has two workers, uses shared state, serves DNS zones and orders
-    certificates.
-    """
-    nats = Nats(jetstream=True).start()
-    cluster = Cluster(nats=nats)
-    settings: Config = {
-        "processes": {"workers": 2},
-        "certs": {"redirect": False},
-        "dns": {"listen": ["127.0.0.1:0"], "resolvers": ["127.0.0.1:53"]},
-        "listen": {"https": ["127.0.0.1:0"]},
-        "acme": {"directories": ["local"]},
-        "encryption": {"key_file": str(seed_file(nats.folder / "vault.seed", "vault"))},
-    }
-    try:
-        gateway = cluster.gateway(settings)
-        # One metric needs a certificate, and the first is ordered shortly after startup.
-        wait_until(lambda: b"_certificate_expiry_seconds " in gateway.internal("/metrics")[1])
-        text = gateway.internal("/metrics")[1].decode()
-        gateway.internal("/metrics/apps")
-        # App metrics are collected only after the first scrape. A request to an app
-        # without a host produces an error sample.
-        gateway.internal("/api/v3/apps/idle", "PUT", {})
-        wait_until(lambda: gateway.request(f"idle.{BASE_DOMAIN}").status == 503)
-        wait_until(lambda: b'reason="' in gateway.internal("/metrics/apps")[1])
-        _call_a_model(cluster, gateway)
-        _call_a_route(cluster, gateway)
-        text += gateway.internal("/metrics/apps")[1].decode()
-    finally:
-        cluster.stop()
-        nats.stop()
-    found = []
-    for name, help_text in re.findall(r"^# HELP (\S+) (.*)$", text, re.MULTILINE):
-        kind = re.search(rf"^# TYPE {name} (\w+)$", text, re.MULTILINE)
-        assert kind is not None
-        samples = re.findall(rf"^{name}(?:_bucket)?{{(.*)}} ", text, re.MULTILINE)
-        labels = frozenset(re.findall(r'(\w+)="', ",".join(samples))) - {"le"}
-        found.append(ScrapedMetric(name, kind[1], help_text, labels))
-    return tuple(found)
-
-
-def _call_a_model(cluster: Cluster, gateway: Gateway) -> None:
-    """Make a successful and a failed model call, so that the model metrics have all labels."""
-    host = cluster.host(per_request(model))
-    record = {"protocol": "llm", "plain_http": True}
-    status, body = gateway.internal(f"/api/v3/apps/{host.app}?wait=30", "PUT", record)
-    assert status in (200, 201), body
-    call = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "stream": True}
-    answer = gateway.request(host.hostname, CHAT, "POST", body=json.dumps(call).encode())
-    assert answer.status == 200, answer.body
-    gateway.request(host.hostname, "/v1/rerank", "POST", body=b"{}")
-    for sample in (b"gen_ai_server_time_per_output_token_seconds_count", b"error_type="):
-        wait_until(partial(_has_app_metric, gateway, sample))
-
-
-def _call_a_route(cluster: Cluster, gateway: Gateway) -> None:
-    """Send a request through a route, so that the upstream metric has its labels."""
-    host = cluster.host()
-    rules = {"routes": [{"name": "all"}]}
-    for path, record in ((host.app, {"plain_http": True}), (f"{host.app}/rules", rules)):
-        status, body = gateway.internal(f"/api/v3/apps/{path}?wait=30", "PUT", record)
-        assert status in (200, 201), body
-    gateway.request(host.hostname)
-    wait_until(partial(_has_app_metric, gateway, b"smartgw_upstream_requests_total{"))
-
-
-def _has_app_metric(gateway: Gateway, text: bytes) -> bool:
-    return text in gateway.internal("/metrics/apps")[1]
-
-
 def metrics(*, per_app: bool) -> str:
     """Render the table for `/metrics/apps` or for `/metrics`."""
     rows = ["| Metric | Type | Labels | Description |", "|---|---|---|---|"]
@@ -222,19 +130,6 @@ def metrics(*, per_app: bool) -> str:
         labels = ", ".join(f"`{label}`" for label in sorted(metric.labels))
         rows.append(f"| `{metric.name}` | {metric.kind} | {labels} | {metric.help} |")
     return "\n".join(rows)
-
-
-# ---- files ----
-
-
-def tracked_files(root: Path, suffix: str) -> list[Path]:
-    """Return the tracked files under `root`, or all files if git is unavailable."""
-    listed = ""
-    if shutil.which("git"):
-        argv = ["git", "ls-files", str(root)]
-        listed = subprocess.run(argv, cwd=REPO, capture_output=True, text=True).stdout
-    found = [REPO / line for line in listed.splitlines()] or list(root.rglob("*"))
-    return sorted(path for path in found if path.suffix == suffix and path.exists())
 
 
 # ---- apps ----
@@ -302,33 +197,15 @@ def regenerate_page(page: str, text: str) -> str:
     return text
 
 
-def main() -> int:
-    """Regenerate all pages, the schemas of the chart and of rules, and the dashboard's help."""
-    chart_schema.SCHEMA.write_text(chart_schema.schema())
-    chart_schema.SHARED_SETTINGS.write_text(chart_schema.shared_settings())
-    AppRules.schema_file.write_text(rules_schema.render())
-    for page in PARTS:
-        path = DOCS / page
-        path.write_text(regenerate_page(page, path.read_text()))
-    dashboard_help.HELP_FILE.write_text(dashboard_help.render())
-    return 0
-
-
 def _block(text: str, language: str = "text") -> str:
     return f"```{language}\n{text}\n```"
 
 
 def _hex(data: bytes) -> str:
     text = data.hex()
-    return "\n".join(
-        text[section_pattern : section_pattern + 64] for section_pattern in range(0, len(text), 64)
-    )
+    return "\n".join(text[start : start + 64] for start in range(0, len(text), 64))
 
 
 def _abbreviate(data: bytes) -> str:
     lines = _hex(data).split("\n")
     return "\n".join([*lines[:3], f"... ({len(data)} bytes in all)", lines[-1]])
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -6,14 +6,14 @@ from collections.abc import Iterator, Mapping
 from functools import cache, partial
 from typing import Any
 
+from infra.generate import rules_schema
+from infra.generate.formatting import block, literal, paragraphs, prose, table
 from smartgw.app import FEATURES, load_kinds
 from smartgw.control.api.openapi import document
 from smartgw.control.core import Core
 from smartgw.control.handover import open_listeners
 from smartgw.control.wiring import create_features
 from smartgw.settings.model import settings_model
-from tests.support.reference import rules_schema
-from tests.support.reference.formatting import block, literal, paragraphs, prose, table
 
 Json = Mapping[str, Any]
 

@@ -9,9 +9,9 @@ from argparse import SUPPRESS
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
+from infra.generate.formatting import block, paragraphs, prose, table
 from smartgw.cli.main import COMMANDS, SUBCOMMANDS, Group, _load
 from smartgw.client.parser import COMMON_OPTIONS, JSON, Argument, Command
-from tests.support.reference.formatting import block, paragraphs, prose, table
 
 _CODE = re.compile(
     r"""(?<![\w/'"-])(?:

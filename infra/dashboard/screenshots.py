@@ -1,8 +1,8 @@
 """Takes screenshots of the dashboard from real installations.
 
-    ./run python -m tests.support.screenshots --docs           # the images in docs/
-    ./run python -m tests.support.screenshots --out /tmp/shots # every view, for a design review
-    ./run python -m tests.support.screenshots --out /tmp/shots --states empty --views apps hosts
+    ./run python -m infra.dashboard.screenshots --docs           # the images in docs/
+    ./run python -m infra.dashboard.screenshots --out /tmp/shots # every view, for a design review
+    ./run python -m infra.dashboard.screenshots --out /tmp/shots --states empty --views apps hosts
 
 A design review has one file per state, view, theme and width. The states are a demo with traffic
 (`healthy`), the same demo with an unverified host and domain and a dead gateway (`fault`), and a

@@ -1,4 +1,4 @@
-"""Generates the dashboard's offline help. Run `python -m tests.support.dashboard_help`.
+"""Generates the dashboard's offline help.
 
 The wheel does not include docs/, so the runbooks and the explanations of errors and host states are
 copied into the dashboard's files. tests/e2e/project/test_docs.py fails when the copy is outdated.
@@ -7,7 +7,7 @@ copied into the dashboard's files. tests/e2e/project/test_docs.py fails when the
 import json
 import re
 
-from tests.support.paths import REPO
+from infra.generate.paths import REPO
 
 HELP_FILE = REPO / "smartgw/features/dashboard/files/help.json"
 
@@ -47,7 +47,3 @@ def render() -> str:
         "hosts": _reasons(_sections("reference/host-states.md")["State reasons"]),
     }
     return json.dumps(document, indent=2, ensure_ascii=False) + "\n"
-
-
-if __name__ == "__main__":
-    HELP_FILE.write_text(render())
