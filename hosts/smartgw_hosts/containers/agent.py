@@ -37,6 +37,20 @@ PUBLISH_SECONDS_PER_CONTAINER: Final = 0.0002
 """Every gateway parses each inventory in full, so larger inventories are published less often."""
 
 _log = logging.getLogger(__name__)
+_ROUTING_FIELDS: Final = (
+    "name",
+    "app",
+    "source",
+    "version",
+    "weight",
+    "region",
+    "hostnames",
+    "deployment",
+    "policy",
+    "path",
+    "strip_path",
+)
+"""The fields of a container that do not affect its connections. Any other change reconnects."""
 
 
 def conflict(container: Container) -> str | None:
@@ -67,15 +81,8 @@ class _Backend:
 
     def can_serve(self, container: Container) -> bool:
         """Return whether the connections and the health state also apply to the new labels."""
-        old = self.container
-        return (
-            old.address == container.address
-            and old.starting == container.starting
-            and old.http2 == container.http2
-            and old.tls == container.tls
-            and old.health_path == container.health_path
-            and old.host_header == container.host_header
-        )
+        relabeled = {name: getattr(container, name) for name in _ROUTING_FIELDS}
+        return replace(self.container, **relabeled) == container
 
     def entry(self, name: str, default_region: str) -> ContainerEntry:
         container = self.container
