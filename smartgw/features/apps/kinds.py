@@ -15,6 +15,7 @@ from smartgw.base.secrets import find_secret_references
 from smartgw.features.apps.deleted import DELETED_APP_KIND, was_deleted
 from smartgw.features.apps.effects import app_effects
 from smartgw.features.apps.expansion import may_name_policies
+from smartgw.features.apps.facts import with_facts, with_later_facts, with_narrower_facts
 from smartgw.features.apps.holders import disagreement_of
 from smartgw.features.apps.queries import (
     APP_POLICIES,
@@ -61,9 +62,6 @@ from smartgw.features.apps.records import (
     rules_key,
     rules_part_key,
     upstream_apps,
-    with_facts,
-    with_later_facts,
-    with_narrower_facts,
     write_app,
 )
 from smartgw.features.apps.rule_effects import policy_effects, rule_effects

@@ -2,9 +2,6 @@
 
 A small rules document fits in a single head record. A larger one is split into parts that the head
 lists. Parts are immutable, so writing the head applies the change atomically.
-
-"Facts" are settings that take effect immediately, such as an app's state, owner and callers.
-Neither a rejected earlier change nor a rollout delays them.
 """
 
 import dataclasses
@@ -57,8 +54,7 @@ from smartgw.routing.policy import (
     write_sticky,
 )
 from smartgw.routing.rules.plugin_entry import check_policy_name
-from smartgw.state.config_state import links_at
-from smartgw.state.kinds import MAX_BYTES, MAX_VALUES, Record
+from smartgw.state.kinds import MAX_BYTES, MAX_VALUES
 from smartgw.state.parts import PartContent, PartName, PartNames
 from smartgw_hosts.protocol.ids import check_app_id, namespace_of
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -666,88 +662,3 @@ def tenant_of_policy_key(key: str) -> str | None:
     """Return the tenant for a key built by `policy_key`, or None for any other key."""
     kind, _, rest = key.partition(".")
     return rest.partition(".")[0] if kind == POLICIES else None
-
-
-_CALLER_FIELDS: Final = ("anyone", "keys", "sessions", "issuers")
-
-
-def is_fact(key: str) -> bool:
-    """Return whether the whole record takes effect immediately.
-
-    This is false for app records, where only some fields take effect immediately.
-    """
-    return links_at(key).staging is None
-
-
-def with_facts(old: Record | None, new: Record | None) -> Record | None:
-    """Return `old` with the immediate settings of `new`: state, placement, callers, exposure."""
-    if not isinstance(old, App) or not isinstance(new, App):
-        return old
-    new_access = new.access or OPEN_ACCESS
-    access = replace(
-        old.access or OPEN_ACCESS,
-        anyone=new_access.anyone,
-        keys=new_access.keys,
-        sessions=new_access.sessions,
-        issuers=new_access.issuers,
-        internal=new_access.internal,
-        public=new_access.public,
-    )
-    after = replace(old, state=new.state, access=None if access == OPEN_ACCESS else access)
-    after = after.with_placement_of(new)
-    return old if after == old else after
-
-
-def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None:
-    """Return `old` updated with only the immediate settings of `new` that restrict access.
-
-    This is used while a change is held back. Relaxing access early would be unsafe, because the
-    change may rely on another safeguard that has not been applied yet. The placement is always
-    copied, because all gateways must agree on the owner.
-    """
-    if not isinstance(old, App) or not isinstance(new, App):
-        return old
-    old_access, new_access = old.access or OPEN_ACCESS, new.access or OPEN_ACCESS
-    common = AccessPolicy(
-        anyone=False,
-        keys=old_access.keys and new_access.keys,
-        sessions=old_access.sessions and new_access.sessions,
-        issuers=tuple(rule for rule in old_access.issuers if rule in new_access.issuers),
-    )
-    if old_access.anyone:
-        common = new_access
-    elif new_access.anyone or not common.checks_credentials:
-        common = old_access
-    access = replace(
-        common,
-        internal=old_access.internal or new_access.internal,
-        public=old_access.public and new_access.public,
-    )
-    state = old.state if new.state is AppState.ACTIVE else new.state
-    if old.policy is None and new.policy is not None:
-        # If the policy itself is held back, the app is closed instead of staying public.
-        old = replace(old, policy=new.policy)
-    return with_facts(old, App(new.app_id, state=state, access=access).with_placement_of(new))
-
-
-def with_later_facts(old: App, before: App, after: App) -> Record | None:
-    """Return `old` with the immediate settings that changed between `before` and `after`."""
-    state = old.state if after.state is before.state else after.state
-    old_access, new_access, current_access = (
-        before.access or OPEN_ACCESS,
-        after.access or OPEN_ACCESS,
-        old.access or OPEN_ACCESS,
-    )
-    same_callers = all(
-        getattr(old_access, name) == getattr(new_access, name) for name in _CALLER_FIELDS
-    )
-    exposure = (
-        current_access
-        if (old_access.internal, old_access.public) == (new_access.internal, new_access.public)
-        else new_access
-    )
-    callers = current_access if same_callers else new_access
-    access = replace(callers, internal=exposure.internal, public=exposure.public)
-    facts = App(old.app_id, state=state, access=access)
-    moved = before.with_placement_of(after) != before
-    return with_facts(old, facts.with_placement_of(after if moved else old))

@@ -20,8 +20,9 @@ from pydantic import (
 from smartgw.base.codec import Base64
 from smartgw.base.permissions import Permissions
 from smartgw.base.persistent_map import PersistentMap
+from smartgw.features.apps.facts import with_facts
 from smartgw.features.apps.queries import apps_with_policies, referenced_apps
-from smartgw.features.apps.records import app_of_key, app_of_rules_key, with_facts
+from smartgw.features.apps.records import app_of_key, app_of_rules_key
 from smartgw.features.rollouts.strategy import ALL, MAX_WAVES, RolloutValue, Strategy
 from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
 from smartgw.state.kinds import claims_of, decode, encode, key_of

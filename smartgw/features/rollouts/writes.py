@@ -12,6 +12,7 @@ from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import tenant_in
 from smartgw.control.tenants.refusals import QuotaExceeded
 from smartgw.features.apps.domain_keys import without_claims
+from smartgw.features.apps.facts import is_fact, with_facts, with_narrower_facts
 from smartgw.features.apps.queries import (
     apps_of_keys,
     get_app,
@@ -28,10 +29,7 @@ from smartgw.features.apps.records import (
     app_key,
     app_of_key,
     app_of_rules_key,
-    is_fact,
     rules_key,
-    with_facts,
-    with_narrower_facts,
 )
 from smartgw.features.rollouts.records import (
     FIRST_PINNED_PIECE,

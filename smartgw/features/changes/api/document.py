@@ -29,6 +29,7 @@ from smartgw.features.apps.api.rules import canonical_json
 from smartgw.features.apps.deleted import with_former_owner
 from smartgw.features.apps.domain_keys import claim_of_key, domain_key
 from smartgw.features.apps.effects import warn_about_omissions
+from smartgw.features.apps.facts import with_facts, with_later_facts
 from smartgw.features.apps.placement import keep_placement, needs_move, same_placement
 from smartgw.features.apps.queries import get_app, get_rules, name_holder
 from smartgw.features.apps.records import (
@@ -42,8 +43,6 @@ from smartgw.features.apps.records import (
     rules_key,
     rules_part_key,
     upstream_apps,
-    with_facts,
-    with_later_facts,
 )
 from smartgw.features.changes.history import Content
 from smartgw.features.changes.managers import is_live
