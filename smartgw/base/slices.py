@@ -3,10 +3,11 @@
 import asyncio
 import heapq
 import time
+from bisect import insort
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 T = TypeVar("T")
 
@@ -59,6 +60,59 @@ async def rank(rows: Iterable[T], key: Callable[[T], Any], *, descending: bool =
     async for value in sliced(sorted(groups, reverse=descending)):
         ordered += groups[value]
     return ordered + last
+
+
+async def top_rows(
+    rows: Iterable[T],
+    column: Callable[[T], Any],
+    limit: int,
+    predicate: Callable[[T], bool],
+    *,
+    largest: bool = False,
+) -> tuple[list[T], int, int]:
+    """Return the top rows sorted by a column, the number of matches, and the total row count.
+
+    `largest` sorts in descending order. None sorts last, and ties keep their order.
+    """
+    first, seen = _TopRows(column, limit, largest=largest), 0
+    async for batch in sliced(_batches(rows, 4)):
+        seen += len(batch)
+        first.add(filter(predicate, batch))
+    return first.rows(), first.seen, seen
+
+
+class _TopRows(Generic[T]):
+    """Keeps the top `limit` rows by a column's value, with None last.
+
+    `largest` sorts in descending order, and `seen` counts all rows. Rows are inserted in order,
+    because a final sort would block the event loop.
+    """
+
+    def __init__(self, column: Callable[[T], Any], limit: int, *, largest: bool) -> None:
+        self.seen = 0
+        self._column = column
+        self._limit = limit
+        self._largest = largest
+        self._entries: list[tuple[tuple[bool, Any], int, T]] = []
+
+    def add(self, rows: Iterable[T]) -> None:
+        """Add rows, keeping only those within the limit."""
+        entries, largest = self._entries, self._largest
+        last = 0 if largest else -1
+        for row in rows:
+            self.seen += 1
+            value = self._column(row)
+            key = (value is None) != largest, 0 if value is None else value
+            entry = key, -self.seen if largest else self.seen, row
+            if len(entries) < self._limit:
+                insort(entries, entry)
+            elif (entry > entries[last]) == largest:
+                del entries[last]
+                insort(entries, entry)
+
+    def rows(self) -> list[T]:
+        """Return the top rows in order."""
+        return [row for _, _, row in (reversed(self._entries) if self._largest else self._entries)]
 
 
 def _batches(rows: Iterable[T], size: int) -> Iterator[list[T]]:

@@ -6,12 +6,12 @@ It is applied atomically, or rejected with 409, 412 or 503.
 
 import asyncio
 import time
-from bisect import bisect_right, insort
-from collections.abc import Callable, Iterable, Mapping
+from bisect import bisect_right
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from pydantic import BaseModel
 
@@ -65,9 +65,6 @@ _ROWS_PER_BATCH: Final = 4
 _RECORDS_PER_BATCH: Final = 128
 """On a busy gateway, each yield takes milliseconds, so smaller batches make a scan take seconds."""
 _KEYS_PER_SLICE: Final = 128
-_SLICE_SECONDS: Final = 0.000_02
-"""Seconds of work before yielding to the event loop. A request may wait for six such slices."""
-T = TypeVar("T")
 _STATE_NOT_LOADED: Final = (
     "the shared state has not been loaded yet because NATS has not been reachable"
 )
@@ -544,64 +541,6 @@ def _readable(found: Stored | Skipped | None) -> Stored | None:
 def updated_at(stored: Stored) -> str:
     """Return the time of the last write."""
     return rfc3339(stored.time)
-
-
-async def top_rows(
-    rows: Iterable[T],
-    column: Callable[[T], Any],
-    limit: int,
-    predicate: Callable[[T], bool],
-    *,
-    largest: bool = False,
-) -> tuple[list[T], int, int]:
-    """Return the top rows sorted by a column, the number of matches, and the total row count.
-
-    Yields to the event loop regularly. `largest` sorts in descending order. None sorts last, and
-    ties keep their order.
-    """
-    first, seen, remaining = _TopRows(column, limit, largest=largest), 0, iter(rows)
-    until = time.perf_counter() + _SLICE_SECONDS
-    while batch := [*islice(remaining, _ROWS_PER_BATCH)]:
-        seen += len(batch)
-        first.add(filter(predicate, batch))
-        if time.perf_counter() >= until:
-            await asyncio.sleep(0)
-            until = time.perf_counter() + _SLICE_SECONDS
-    return first.rows(), first.seen, seen
-
-
-class _TopRows(Generic[T]):
-    """Keeps the top `limit` rows by a column's value, with None last.
-
-    `largest` sorts in descending order, and `seen` counts all rows. Rows are inserted in order,
-    because a final sort would block the event loop.
-    """
-
-    def __init__(self, column: Callable[[T], Any], limit: int, *, largest: bool) -> None:
-        self.seen = 0
-        self._column = column
-        self._limit = limit
-        self._largest = largest
-        self._entries: list[tuple[tuple[bool, Any], int, T]] = []
-
-    def add(self, rows: Iterable[T]) -> None:
-        """Add rows, keeping only those within the limit."""
-        entries, largest = self._entries, self._largest
-        last = 0 if largest else -1
-        for row in rows:
-            self.seen += 1
-            value = self._column(row)
-            key = (value is None) != largest, 0 if value is None else value
-            entry = key, -self.seen if largest else self.seen, row
-            if len(entries) < self._limit:
-                insort(entries, entry)
-            elif (entry > entries[last]) == largest:
-                del entries[last]
-                insort(entries, entry)
-
-    def rows(self) -> list[T]:
-        """Return the top rows in order."""
-        return [row for _, _, row in (reversed(self._entries) if self._largest else self._entries)]
 
 
 def conditional_tags(call: ApiRequest, name: str) -> Tags | None:

@@ -21,6 +21,7 @@ from smartgw.base.hostnames import (
 )
 from smartgw.base.permissions import Permission
 from smartgw.base.reserved_names import Reserved
+from smartgw.base.slices import top_rows
 from smartgw.control.api.models import Id, Model, PageSize, StoredPage, Time
 from smartgw.control.api.operations import (
     ApiRequest,
@@ -30,13 +31,7 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import (
-    DELETED,
-    Records,
-    conflict_error,
-    require_encryptor,
-    top_rows,
-)
+from smartgw.control.api.resources import DELETED, Records, conflict_error, require_encryptor
 from smartgw.control.api.responses import (
     ApiError,
     BadBody,

@@ -9,9 +9,9 @@ from pydantic import Field
 
 from smartgw.base import slices
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.base.slices import top_rows
 from smartgw.control.api.models import MAX_PAGE, Model, Time
 from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope, Reply, endpoint
-from smartgw.control.api.resources import top_rows
 from smartgw.control.api.responses import rfc3339, unavailable
 from smartgw.control.context import Context
 from smartgw.control.event_source import EventSource, Observation

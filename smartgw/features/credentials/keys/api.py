@@ -14,6 +14,7 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.base.slices import top_rows
 from smartgw.control.api.models import (
     CredentialFields,
     Model,
@@ -32,7 +33,7 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import Records, top_rows
+from smartgw.control.api.resources import Records
 from smartgw.control.api.responses import ApiError, parameter, resolve_tenant, rfc3339, unknown
 from smartgw.control.context import Context
 from smartgw.control.credential_use import CredentialUse
