@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from smartgw.settings.core import Settings
 from smartgw.state.problems import BUCKET_LOST, NATS_DOWN
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
-from smartgw_hosts.nats_client.client import NatsClient
+from smartgw_hosts.nats_client.client import DialError, NatsClient
 from smartgw_hosts.nats_client.credentials import NatsCredentials
 
 _RECOVERY_SECONDS = 15.0
@@ -43,9 +43,9 @@ def outage_findings(nats: NatsClient, hosts: int) -> Iterator[Finding]:
     if nats.connected or not nats.last_error:
         return
     addresses = nats.addresses
-    errors = {nats.dial_errors.get(address, "not responding") for address in addresses}
-    refused = all("refused" in error or "Connect call failed" in error for error in errors)
-    reason = "refused" if refused else "; ".join(sorted(errors))
+    errors = {nats.dial_errors.get(address, DialError("not responding")) for address in addresses}
+    refused = all(error.refused for error in errors)
+    reason = "refused" if refused else "; ".join(sorted({error.text for error in errors}))
     details = {"why": reason, "addresses": ", ".join(addresses), "hosts": hosts}
     subject = Subject(SubjectKind.NATS, ", ".join(sorted(addresses)))
     yield Finding(NATS_DOWN, details, subject)

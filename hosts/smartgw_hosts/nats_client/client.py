@@ -11,6 +11,7 @@ import random
 import ssl
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 
 import nkeys
 from nats.protocol.command import hpub_cmd, pub_cmd
@@ -56,6 +57,15 @@ def _discard_result(task: asyncio.Task[NatsConnection | None]) -> None:
     """Close the connection from a dial that succeeded after another dial had already won."""
     if not task.cancelled() and task.exception() is None and (connection := task.result()):
         connection.discard()
+
+
+@dataclass(frozen=True, slots=True)
+class DialError:
+    """Why a server could not be reached. `text` contains no secrets."""
+
+    text: str
+    refused: bool = False
+    timed_out: bool = False
 
 
 class NatsClient:
@@ -117,7 +127,7 @@ class NatsClient:
         self._backoff = backoff
         self._resolver = CachingResolver()
         self._log = RateLimitedLogger(30.0, _log)
-        self._dial_errors: dict[str, str] = {}
+        self._dial_errors: dict[str, DialError] = {}
         self.last_error = ""
         """The last connection or permission error, with secrets redacted."""
         self.reconnected_at: float | None = None
@@ -189,7 +199,7 @@ class NatsClient:
             self._connection.discard()
 
     @property
-    def dial_errors(self) -> Mapping[str, str]:
+    def dial_errors(self) -> Mapping[str, DialError]:
         """The last error of each server that is currently unreachable."""
         return self._dial_errors
 
@@ -432,10 +442,14 @@ class NatsClient:
         reason = self._describe(error)
         self.last_error = f"{address}: {reason}"
         self._record_failure(address)
-        if (
-            self._dial_errors.get(str(address)) != reason
-        ):  # log when the error changes, not on every retry
-            self._dial_errors[str(address)] = reason
+        failure = DialError(
+            reason,
+            refused=isinstance(error, ConnectionRefusedError),
+            timed_out=isinstance(error, TimeoutError),
+        )
+        # Log when the error changes, not on every retry.
+        if self._dial_errors.get(str(address)) != failure:
+            self._dial_errors[str(address)] = failure
             text = f"nats: cannot connect to {address}: {reason}; retrying"
             if not self._pinned:
                 self._log(logging.WARNING, f"dial {address} {reason}", text)

@@ -76,10 +76,10 @@ class _Probe:
         """Why there is no connection, or ""."""
         if not self.down_rounds:
             return ""
-        failure = self.client.dial_errors.get(self.address, "timeout")
-        if "refused" in failure or "Connect call failed" in failure:
-            return "connection refused"
-        return "no response" if "time" in failure.lower() else failure
+        failure = self.client.dial_errors.get(self.address)
+        if failure is None or failure.timed_out:
+            return "no response"
+        return "connection refused" if failure.refused else failure.text
 
 
 class NatsMonitor:
