@@ -6,10 +6,15 @@ from dataclasses import replace
 from email.utils import formatdate
 from typing import Final
 
-from smartgw.base import errors
 from smartgw.base.errors import ERROR_SPECS, ErrorSpec, Reason
 from smartgw.proxy import grpc_errors
-from smartgw.proxy.error_format import is_model_api, prefers_html
+from smartgw.proxy.error_format import (
+    error_body,
+    is_model_api,
+    openai_error_fields,
+    prefers_html,
+    proxy_status,
+)
 from smartgw.routing import cors
 from smartgw.routing.clusters import forward_status
 from smartgw.routing.clusters.forward_tokens import ForwardToken
@@ -78,9 +83,9 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     if is_model_api(exchange):
         as_html = False
         pointer = "" if call is None else call.pointer
-        extra_fields = errors.openai_error_fields(reason, answer, pointer, detail)
+        extra_fields = openai_error_fields(reason, answer, pointer, detail)
     request_id = exchange.request_id.decode()
-    media_type, body = errors.body(reason, request_id, detail, as_html, wait, extra_fields)
+    media_type, body = error_body(reason, request_id, detail, as_html, wait, extra_fields)
     if extra_fields is not None and request.target.startswith(b"/api/"):
         # Ollama's clients require `error` to be a string.
         error = {"error": extra_fields["message"], "reason": reason.value, "request_id": request_id}
@@ -89,7 +94,7 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
         b"Content-Type: " + media_type.encode(),
         b"Content-Length: %d" % len(body),
         b"Cache-Control: no-store",
-        b"Proxy-Status: " + errors.proxy_status(reason, detail),
+        b"Proxy-Status: " + proxy_status(reason, detail),
     ]
     if answer.status == 308:
         lines.append(b"Location: " + detail.encode("latin-1"))

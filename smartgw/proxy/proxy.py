@@ -10,10 +10,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.capacity import CapacityLimit
-from smartgw.base.errors import Reason, overload_response
+from smartgw.base.errors import Reason
 from smartgw.base.header_names import without_names
 from smartgw.proxy import grpc_errors, upstreams
 from smartgw.proxy.api_responses import ApiResponses
+from smartgw.proxy.error_format import overload_response
 from smartgw.proxy.filters import Filters
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
 from smartgw.proxy.local_reply import (

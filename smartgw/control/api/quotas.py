@@ -12,7 +12,7 @@ from aiohttp import web
 
 from smartgw.base.client_ip import client_ip_key, identity_key
 from smartgw.base.clock import SECOND
-from smartgw.base.errors import pluralize
+from smartgw.base.wording import pluralize
 from smartgw.control.api.authentication import Operator
 from smartgw.control.api.responses import (
     CALLER,

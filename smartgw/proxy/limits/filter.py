@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.client_ip import client_ip_key
 from smartgw.base.clock import SECOND
-from smartgw.base.errors import ERROR_SPECS, Reason, pluralize
+from smartgw.base.errors import ERROR_SPECS, Reason
+from smartgw.base.wording import pluralize
 from smartgw.proxy.limits.counter import (
     API_CHARGED_WINDOW,
     APP,

@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.clock import SECOND
-from smartgw.base.errors import Reason, pluralize
+from smartgw.base.errors import Reason
+from smartgw.base.wording import pluralize
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
 from smartgw.proxy.limits.window import CHECK_FAILED

@@ -8,7 +8,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from smartgw.base.errors import pluralize
+from smartgw.base.wording import pluralize
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, response_body, segment
 from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError

@@ -4,7 +4,8 @@ from dataclasses import asdict
 from functools import partial
 from typing import Final
 
-from smartgw.base.errors import Reason, pluralize
+from smartgw.base.errors import Reason
+from smartgw.base.wording import pluralize
 from smartgw.features.models.data.call import MeteredCall
 from smartgw.features.models.data.filter import CallMeter
 from smartgw.features.models.data.model_router import ModelRouter

@@ -14,10 +14,11 @@ from urllib.parse import unquote_to_bytes
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.client_ip import identity_key
 from smartgw.base.clock import SECOND
-from smartgw.base.errors import Reason, pluralize, quoted_names
+from smartgw.base.errors import Reason
 from smartgw.base.fair_share import connection_key
 from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.base.wording import pluralize, quoted_names
 from smartgw.features.models.data import ollama
 from smartgw.features.models.data.balances import BalanceReader
 from smartgw.features.models.data.body_reader import BadCall

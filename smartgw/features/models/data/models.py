@@ -10,7 +10,8 @@ from itertools import islice
 from typing import Any, Final
 from urllib.parse import quote, unquote, unquote_to_bytes
 
-from smartgw.base.errors import MAX_LISTED_NAMES, Reason, quoted_names
+from smartgw.base.errors import Reason
+from smartgw.base.wording import MAX_LISTED_NAMES, quoted_names
 from smartgw.features.models.data import ollama
 from smartgw.features.models.data.fallback import CooldownKey, Cooldowns
 from smartgw.features.models.data.providers import key_line

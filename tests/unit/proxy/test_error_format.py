@@ -12,16 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.errors import (
-    ERROR_SPECS,
-    PARSE_ERROR_REASONS,
-    ErrorSource,
-    Reason,
-    body,
-    pluralize,
-    proxy_status,
-    wants_html,
-)
+from smartgw.base.errors import ERROR_SPECS, PARSE_ERROR_REASONS, ErrorSource, Reason
+from smartgw.proxy.error_format import error_body, proxy_status
+from smartgw.proxy.error_page import wants_html
 from smartgw_hosts.http import chunked, heads, syntax
 
 # The error types defined in RFC 9209 2.3.
@@ -142,7 +135,7 @@ def test_any_accept(accept: bytes) -> None:
 @pytest.mark.parametrize("detail", ["", "no connection in time"])
 def test_json(detail: str) -> None:
     """The JSON body has the status, reason, message, request ID and optional detail."""
-    media_type, payload = body(Reason.NO_UPSTREAM, "id-1", detail, as_html=False)
+    media_type, payload = error_body(Reason.NO_UPSTREAM, "id-1", detail, as_html=False)
     assert media_type == "application/json"
     error = {
         "status": 503,
@@ -180,10 +173,10 @@ ANY_TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=40) | st.j
 @given(REASONS, ANY_TEXT, ANY_TEXT)
 def test_page(reason: Reason, request_id: str, detail: str) -> None:
     """The HTML page has the reason code and escapes all input."""
-    media_type, payload = body(reason, request_id, detail, as_html=True)
+    media_type, payload = error_body(reason, request_id, detail, as_html=True)
     assert media_type == "text/html; charset=utf-8"
     page = PageParser(payload.decode())
-    plain = PageParser(body(reason, "", "x" if detail else "", as_html=True)[1].decode())
+    plain = PageParser(error_body(reason, "", "x" if detail else "", as_html=True)[1].decode())
     assert page.elements == plain.elements
     assert "script" not in page.elements
     assert f"{ERROR_SPECS[reason].status} {reason.value}" in page.words
@@ -192,7 +185,7 @@ def test_page(reason: Reason, request_id: str, detail: str) -> None:
 @pytest.mark.parametrize("reason", Reason)
 def test_page_has_no_internal_terms(reason: Reason) -> None:
     """Only the reason code is technical."""
-    page = body(reason, "id", "cluster main has no host", as_html=True)[1].decode()
+    page = error_body(reason, "id", "cluster main has no host", as_html=True)[1].decode()
     text = page.partition("<body>")[2].replace(reason.value, "").lower()
     assert not re.search(r"\b(cluster|host|gateway|upstream|plugin|route|app|tenant)s?\b", text)
 
@@ -200,7 +193,7 @@ def test_page_has_no_internal_terms(reason: Reason) -> None:
 @given(REASONS, ANY_TEXT, ANY_TEXT)
 def test_any_json(reason: Reason, request_id: str, detail: str) -> None:
     """The body is valid JSON for any detail and request ID."""
-    error = json.loads(body(reason, request_id, detail, as_html=False)[1])["error"]
+    error = json.loads(error_body(reason, request_id, detail, as_html=False)[1])["error"]
     assert (error["status"], error["reason"]) == (ERROR_SPECS[reason].status, reason.value)
     assert (error["request_id"], error.get("detail", "")) == (request_id, detail)
 
@@ -219,10 +212,3 @@ def test_proxy_status(reason: Reason, detail: str) -> None:
         assert re.fullmatch(r'(?:[ !#-\[\]-~]|\\[\\"])*"', rest)
         shown = re.sub(r"\\(.)", r"\1", rest[:-1])
         assert shown == "".join(c if " " <= c <= "~" else "?" for c in detail)
-
-
-def test_counts_are_pluralized_correctly() -> None:
-    """Counts are pluralized correctly."""
-    assert [pluralize(n, "request") for n in (0, 1, 2, 6000)] == [
-        *("0 requests", "1 request", "2 requests", "6,000 requests")
-    ]
