@@ -57,21 +57,20 @@ def errors(section: Section, path: str, value: object) -> str:
     return ""
 
 
-def contents(value: Any, parents: frozenset[int] = frozenset()) -> object:
+def contents(value: Any, depth: int = 6) -> object:
     """Return what the parser built as plain data, without the source text that plugins keep."""
-    if id(value) in parents:
-        return "a cycle"
-    parents |= {id(value)}
+    if depth == 0:  # deeper objects hold no settings, and some refer to each other
+        return None
     if isinstance(value, list | tuple):
-        return [contents(item, parents) for item in value]
+        return [contents(item, depth - 1) for item in value]
     if isinstance(value, dict):
-        return {key: contents(item, parents) for key, item in value.items()}
+        return {key: contents(item, depth - 1) for key, item in value.items()}
     if not type(value).__module__.startswith("smartgw"):
         return value
     names = (name for name in dir(value) if name != "text" and not name.startswith("__"))
     attributes = {name: getattr(value, name, None) for name in names}
     return {
-        name: contents(item, parents) for name, item in attributes.items() if not callable(item)
+        name: contents(item, depth - 1) for name, item in attributes.items() if not callable(item)
     }
 
 
