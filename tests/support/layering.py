@@ -56,7 +56,8 @@ DOES_IO = _patterns("""
     smartgw.features.gateways.clusters: directory monitor
     smartgw.features.hosts: cache expiry known_hosts registration siblings status trust
     smartgw.features.hosts.registry: discovery
-    smartgw.features.hosts.tunnels: inventories joining
+    smartgw.features.hosts.tunnels: addresses enrollments handover handshakes inventories joining
+        keys readiness replicas
     smartgw.features.models: balances_api remote_api spending uploader
     smartgw.features.remote: source
     smartgw.features.status: apps hostnames

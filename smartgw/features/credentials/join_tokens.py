@@ -370,7 +370,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
                 "command": f"{installer or 'smartgw'} join {text}",
                 "local_only": False,
             }
-        known_urls, pins = self._tunnels.address_of(token.cluster)
+        known_urls, pins = self._tunnels.addresses.address_of(token.cluster)
         join = JoinToken(
             cluster=token.cluster,
             urls=urls or known_urls,

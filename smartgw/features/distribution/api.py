@@ -23,7 +23,7 @@ from smartgw.control.api.responses import ApiError, StaticResponse
 from smartgw.control.context import Context
 from smartgw.features.distribution.command import install_command
 from smartgw.features.distribution.downloads import Downloads, load_downloads
-from smartgw.features.hosts.tunnels.service import HostTunnels
+from smartgw.features.hosts.tunnels.addresses import ClusterAddresses
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
 
@@ -52,8 +52,8 @@ class InstallerCommand(Model):
 class DistributionApi(Endpoints, tag="enrollments"):
     """Distributes the bundle from which this gateway was installed."""
 
-    def __init__(self, context: Context, tunnels: HostTunnels) -> None:
-        self._tunnels = tunnels
+    def __init__(self, context: Context, addresses: ClusterAddresses) -> None:
+        self._addresses = addresses
         self._context = context
         self._usage = Table(_MINUTE, _MAX_CLIENTS)
 
@@ -83,7 +83,7 @@ class DistributionApi(Endpoints, tag="enrollments"):
         downloads = await asyncio.shield(self._loading)
         if downloads is None or not self._context.settings.hostnames:
             return None
-        own_urls, _ = self._tunnels.address_of(self._context.settings.cluster)
+        own_urls, _ = self._addresses.address_of(self._context.settings.cluster)
         script = downloads.compiled_script if compiled else downloads.common_script
         return install_command(script, (*urls, *own_urls))
 

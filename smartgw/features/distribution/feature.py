@@ -17,7 +17,7 @@ class DistributionFeature(Feature):
 
     def __init__(self, context: Context, tunnels: TunnelsFeature) -> None:
         super().__init__(context)
-        self.api = DistributionApi(context, tunnels.service)
+        self.api = DistributionApi(context, tunnels.service.addresses)
 
     def routes(self) -> Iterable[BoundOperation]:
         return self.api.routes()

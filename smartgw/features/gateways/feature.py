@@ -76,7 +76,7 @@ class GatewaysFeature(Feature):
         self._nats_health = NatsHealth()
         self._membership_of = lru_cache(maxsize=1)(membership_of)
         self._lifecycle = MachineLifecycle(context)
-        self._rotations = RotationService(context, tunnels.service, certificates)
+        self._rotations = RotationService(context, tunnels.service.keys, certificates)
         if context.store is not None:
             context.store.checks.append(check_installation_names)
             context.store.is_disk_full = lambda: bool(self._disk_fault())

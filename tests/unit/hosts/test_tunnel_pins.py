@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.features.hosts.tunnels.service import PinState, pin_state
+from smartgw.features.hosts.tunnels.keys import PinState, pin_state
 from smartgw_hosts.tunnel.pins import PinnedKeys
 from tests.support.gateway import identity_of
 

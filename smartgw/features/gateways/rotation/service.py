@@ -16,7 +16,7 @@ from smartgw.features.gateways.rotation import plan
 from smartgw.features.gateways.rotation.reencryption import Reencryption
 from smartgw.features.gateways.service import membership_of
 from smartgw.features.hosts.cache import HostsFolder
-from smartgw.features.hosts.tunnels.service import HostTunnels, PinState
+from smartgw.features.hosts.tunnels.keys import KeyTracker, PinState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.disk.folder import BundleFolder
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
@@ -45,10 +45,10 @@ class RotationService:
     """Runs on every gateway while a rotation is unfinished. Compare-and-swap resolves races."""
 
     def __init__(
-        self, context: Context, tunnels: HostTunnels, certificates: CertificatesFeature
+        self, context: Context, host_keys: KeyTracker, certificates: CertificatesFeature
     ) -> None:
         self._context = context
-        self._tunnels = tunnels
+        self._host_keys = host_keys
         self.reencryption = Reencryption(context, certificates)
         self._task: asyncio.Task[None] | None = None
 
@@ -63,10 +63,10 @@ class RotationService:
 
     async def keys_in_use(self) -> dict[str, Any]:
         """Return the keys that this gateway has loaded, and what still depends on older keys."""
-        own_key = self._tunnels.own_key
+        own_key = self._host_keys.own_key
         behind = (
             host.host_id
-            for host in self._tunnels.host_pins()
+            for host in self._host_keys.host_pins()
             if host.state in (PinState.MISSING_KEY, PinState.UNKNOWN)
         )
         clusters = self._context.view.clusters

@@ -131,7 +131,7 @@ class LabelsFeature(Feature):
         return [
             Agent(
                 agent_id=agent_id,
-                token=self._tunnels.token_of(agent_id),
+                token=self._tunnels.tokens.token_of(agent_id),
                 containers=tuple(self._hosts.containers(agent_id).values()),
                 granted=self._hosts.agents[agent_id].granted,
                 refused={

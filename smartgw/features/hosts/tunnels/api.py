@@ -8,7 +8,8 @@ from pydantic import Field
 from smartgw.control.api import models
 from smartgw.control.api.operations import ApiRequest, Endpoints, Reply, endpoint
 from smartgw.control.context import Context
-from smartgw.features.hosts.tunnels.service import HostTunnels, PinState
+from smartgw.features.hosts.tunnels.enrollments import JoinTokens
+from smartgw.features.hosts.tunnels.keys import KeyTracker, PinState
 
 MAX_LISTED: Final = 1000
 
@@ -42,9 +43,10 @@ class ClusterKeys(models.Model):
 class ClusterKeysApi(Endpoints, tag="hosts"):
     """The keys that hosts pin for a cluster."""
 
-    def __init__(self, gateway: Context, tunnels: HostTunnels) -> None:
+    def __init__(self, gateway: Context, keys: KeyTracker, tokens: JoinTokens) -> None:
         self._gateway = gateway
-        self._tunnels = tunnels
+        self._keys = keys
+        self._tokens = tokens
 
     @endpoint("GET", "/api/v3/cluster-keys", ClusterKeys)
     async def read_cluster_keys(self, call: ApiRequest) -> Reply:
@@ -53,14 +55,13 @@ class ClusterKeysApi(Endpoints, tag="hosts"):
         Returns the cluster's keys and the tunnel hosts, connected or not, that have not stored
         them.
         """
-        tunnels = self._tunnels
-        hosts = tunnels.host_pins()
+        hosts = self._keys.host_pins()
         counts = Counter(host.state for host in hosts)
         pending = [host for host in hosts if host.state is not PinState.READY]
         body = {
             "cluster": self._gateway.settings.cluster,
-            "in_use": None if tunnels.own_key is None else tunnels.own_key.text,
-            "listed": [key.text for key in tunnels.listed_keys],
+            "in_use": None if self._keys.own_key is None else self._keys.own_key.text,
+            "listed": [key.text for key in self._keys.listed_keys],
             "counts": {state.value: counts[state] for state in PinState},
             "pending": [
                 {
@@ -71,6 +72,6 @@ class ClusterKeysApi(Endpoints, tag="hosts"):
                 }
                 for host in pending[:MAX_LISTED]
             ],
-            "open_tokens": tunnels.open_tokens()[:MAX_LISTED],
+            "open_tokens": self._tokens.open_tokens()[:MAX_LISTED],
         }
         return Reply(body)

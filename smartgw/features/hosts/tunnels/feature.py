@@ -15,6 +15,7 @@ from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.features.hosts.tunnels.api import ClusterKeysApi
 from smartgw.features.hosts.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
+from smartgw.features.hosts.tunnels.replicas import own_replicas
 from smartgw.features.hosts.tunnels.service import HostTunnels
 from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelReplica
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -41,19 +42,19 @@ class TunnelsFeature(Feature):
             hosts.registrar,
             on_hosts=hosts.known.apply_tunneled,
         )
-        context.token_of = self.service.token_of
+        context.token_of = self.service.tokens.token_of
         self._reported_replicas: tuple[tuple[str, str], ...] = ()
         context.heartbeat.reporters.append(self._report)
         context.handover.on_sync = self._sync
 
     def routes(self) -> Iterable[BoundOperation]:
-        return ClusterKeysApi(self.context, self.service).routes()
+        return ClusterKeysApi(self.context, self.service.keys, self.service.tokens).routes()
 
     async def load(self) -> None:
         self.service.subscribe(self.context.data_plane.handlers)
 
     def started(self) -> None:
-        self.service.start()
+        self.service.readiness.start()
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if changed.of(ENROLLMENTS) or changed.of(TOKENS):
@@ -65,39 +66,36 @@ class TunnelsFeature(Feature):
             self.service.send_notices(placed)
 
     def configure(self) -> None:
-        self.service.configure()
+        self.service.admission.configure()
 
     async def stop(self) -> None:
         await self.service.stop()
 
     def missing(self) -> Sequence[str]:
-        return self.service.wait_reasons()
+        return self.service.readiness.wait_reasons()
 
     def handover_state(self) -> Mapping[str, Any]:
         self._successors = ()
-        return self._known_hosts()
+        return self.service.handover.state()
 
     def _sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """Remember the processes of the next generation, and return the current tunnel hosts."""
         self._successors = [TunnelReplica(str(name), str(url)) for name, url in request["replicas"]]
-        return self._known_hosts()
-
-    def _known_hosts(self) -> Mapping[str, Any]:
-        return {"dialled": self.service.known(), "agents": self.service.known_agents()}
+        return self.service.handover.state()
 
     async def release_sockets(self) -> None:
         self.service.hand_over(self._successors)
 
     def expect_takeover(self) -> None:
         # Hosts connect only after the takeover, so readiness must not wait for them.
-        self.service.is_successor = True
+        self.service.readiness.is_successor = True
 
     async def take_over(self, takeover: Takeover) -> None:
         """Make every process hold requests for the tunneled hosts that are about to reconnect."""
         await takeover.sync(
             {
                 "replicas": [
-                    [replica.replica_id, replica.url] for replica in self.service.own_replicas
+                    [replica.replica_id, replica.url] for replica in own_replicas(self.context)
                 ]
             }
         )
@@ -118,11 +116,13 @@ class TunnelsFeature(Feature):
         plane.broadcast(HANDOVER_BEGAN, None)
 
     def findings(self) -> Iterable[Finding]:
-        return self.service.faults()
+        return self.service.findings()
 
     async def check(self, now: float) -> Sequence[Finding]:
         # Other gateways direct hosts to the reported replicas, so report changes immediately.
-        replicas = tuple((replica.replica_id, replica.url) for replica in self.service.own_replicas)
+        replicas = tuple(
+            (replica.replica_id, replica.url) for replica in own_replicas(self.context)
+        )
         if replicas != self._reported_replicas:
             self._reported_replicas = replicas
             self.context.heartbeat.report_soon()
@@ -148,5 +148,5 @@ class TunnelsFeature(Feature):
         return {
             "replicas": self._reported_replicas,
             "tunneled": self.service.hosts.connected_count,
-            "idle": tuple(self.service.idle()),
+            "idle": tuple(self.service.tokens.idle()),
         }

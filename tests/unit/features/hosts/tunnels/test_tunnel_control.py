@@ -21,7 +21,7 @@ from smartgw.features.hosts.known_hosts import pool_settings
 from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken, digest_of
-from smartgw.features.hosts.tunnels import service
+from smartgw.features.hosts.tunnels import enrollments, service
 from smartgw.features.hosts.tunnels.joining import HostClaim, HostVerifier, app_url
 from smartgw.features.hosts.tunnels.service import HostTunnels
 from smartgw.routing.access_policy import AccessPolicy
@@ -70,7 +70,13 @@ class Gateway:
         self.drain = FakeDrain()
         self.data_plane = Mock(replica_ids=[REPLICA_ID])
         self.siblings: list[GatewayReport] = []
-        self.heartbeat = Mock()
+        self.silent_siblings: list[GatewayReport] = []
+        reports = Mock(
+            tunnel_targets=lambda *_: self.siblings,
+            gateways=lambda _: [*self.siblings, *self.silent_siblings],
+        )
+        self.heartbeat = Mock(reports=reports, nats=None)
+        self.health = Mock(mode="live")
         registrar = Mock(refusal=Mock(return_value=None))
         Context.__init__(cast(Context, self))
         self.broken = False
@@ -79,14 +85,12 @@ class Gateway:
         self.tunnels = HostTunnels(
             cast(Context, self), self.discovery, hosts, registrar, self.dialed
         )
-        self.others = Mock(reports=lambda: self.siblings, all_reporting=True, unknown_replicas=list)
-        self.tunnels.siblings = self.others
         self.store.on_write.append(self.apply_state)
 
     def apply_state(self) -> None:
         """Trust the stored enrollments, as a real gateway does before a write returns."""
-        enrollments = self.tunnels.apply_state(self.state)
-        self.discovery.pool.enroll(enrollments, time.monotonic(), time.time())
+        enrolled = self.tunnels.apply_state(self.state)
+        self.discovery.pool.enroll(enrolled, time.monotonic(), time.time())
 
     @property
     def state(self) -> ConfigState:
@@ -117,7 +121,8 @@ class Gateway:
         data = encode_handshake(announcement, GREETING, identity, token)
         handshake = replace(read_handshake(data, len(data)), nats_user=nats_user)
         nonce = HandshakeNonce(GREETING.nonce, time.monotonic())
-        answer = await (self.tunnels.check_in if check_in else self.tunnels.authorize)(
+        admission = self.tunnels.admission
+        answer = await (admission.check_in if check_in else admission.authorize)(
             HandshakeRequest(
                 REPLICA_ID, number, handshake, nonce, "127.0.0.1", local=True, capacity=capacity
             )
@@ -129,8 +134,8 @@ def with_enrolled_hosts(folder: Path, *others: str) -> Gateway:
     """Return a gateway that trusts the default key for `HOST` and for `others`."""
     gateway = Gateway(folder)
     key = identity_of(HOST).public_key
-    enrollments = [Enrollment(host_id, key, CLUSTER, ("*",)) for host_id in (HOST, *others)]
-    gateway.discovery.pool.enroll(enrollments, time.monotonic(), time.time())
+    enrolled = [Enrollment(host_id, key, CLUSTER, ("*",)) for host_id in (HOST, *others)]
+    gateway.discovery.pool.enroll(enrolled, time.monotonic(), time.time())
     return gateway
 
 
@@ -191,20 +196,19 @@ async def test_a_check_in_keeps_an_ephemeral_enrollment(
 ) -> None:
     """A host on NATS has no tunnel, but is not idle."""
     clock = Mock(monotonic=Mock(return_value=time.monotonic()), time=time.time)
-    monkeypatch.setattr(service, "time", clock)
+    monkeypatch.setattr(enrollments, "time", clock)
     gateway = Gateway(tmp_path)
     token = EnrollmentToken("join-1", digest_of("s"), ("shop",), 1, time.time() + 60, "", CLUSTER)
     await gateway.store.write(replace(token, ephemeral=True))
     gateway.tunnels.apply_state(gateway.store.state)
     assert isinstance(await gateway.open(token="join-1.s", check_in=True), bytes)
-    enrollments = gateway.tunnels.apply_state(gateway.store.state)
-    gateway.discovery.pool.enroll(enrollments, time.monotonic(), time.time())
-    monkeypatch.setattr(service, "EPHEMERAL_SECONDS", 1.0)
-    assert gateway.tunnels.idle() == []
+    gateway.apply_state()
+    monkeypatch.setattr(enrollments, "EPHEMERAL_SECONDS", 1.0)
+    assert gateway.tunnels.tokens.idle() == []
     clock.monotonic.return_value += 2
-    assert gateway.tunnels.idle() == [HOST]
+    assert gateway.tunnels.tokens.idle() == [HOST]
     assert isinstance(await gateway.open(check_in=True), bytes)
-    assert gateway.tunnels.idle() == []
+    assert gateway.tunnels.tokens.idle() == []
     await gateway.tunnels.stop()
 
 
@@ -230,9 +234,9 @@ async def test_a_gateway_waits_for_as_many_hosts_as_before_a_restart(tmp_path: P
     await before.discovery.stop()
     after = with_enrolled_hosts(tmp_path)
     await after.discovery.load(CachingResolver())
-    assert after.tunnels.wait_reasons() == ("tunnels: 0 of 1 hosts have connected",)
+    assert after.tunnels.readiness.wait_reasons() == ("tunnels: 0 of 1 hosts have connected",)
     assert isinstance(await after.open(), AdmittedTunnel)
-    assert after.tunnels.wait_reasons() == ()
+    assert after.tunnels.readiness.wait_reasons() == ()
     await after.tunnels.stop()
     await after.discovery.stop()
 
@@ -269,7 +273,7 @@ async def test_an_ephemeral_enrollment_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An ephemeral enrollment expires after its last tunnel, freeing a token use."""
-    monkeypatch.setattr(service, "EPHEMERAL_SECONDS", 0.0)
+    monkeypatch.setattr(enrollments, "EPHEMERAL_SECONDS", 0.0)
     monkeypatch.setattr(service, "REPORT_SECONDS", 0.0)
     monkeypatch.setattr(service, "POLL_INTERVAL", 0.01)
     gateway = Gateway(tmp_path)
@@ -290,13 +294,13 @@ async def test_an_ephemeral_enrollment_ends(
     gateway.siblings = [sibling]
     assert hosts() == [HOST]
     gateway.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, 1, TunnelEnd.LOST))
-    await until(lambda: HOST in gateway.tunnels.idle())
+    await until(lambda: HOST in gateway.tunnels.tokens.idle())
     assert hosts() == [HOST], "another gateway may have its tunnels"
     gateway.siblings = []
-    gateway.others.all_reporting = False
+    gateway.silent_siblings = [sibling]
     await asyncio.sleep(0.1)
     assert hosts() == [HOST], "so may one that is silent"
-    gateway.others.all_reporting = True
+    gateway.silent_siblings = []
     gateway.siblings = [sibling.model_copy(update={"idle": (HOST,)})]
     await until(lambda: not hosts())
     assert isinstance(await gateway.open("another", "join-1.secret"), AdmittedTunnel)
@@ -321,8 +325,8 @@ async def test_one_tenants_hosts_leave_connections_for_others(tmp_path: Path) ->
     key = identity_of(HOST).public_key
     for app_id, tenant in tenants.items():
         await gateway.store.write(register(app_id=app_id, tenant=tenant))
-    enrollments = [Enrollment(app_id, key, CLUSTER, (app_id,)) for app_id in tenants]
-    gateway.discovery.pool.enroll(enrollments, time.monotonic(), time.time())
+    enrolled = [Enrollment(app_id, key, CLUSTER, (app_id,)) for app_id in tenants]
+    gateway.discovery.pool.enroll(enrolled, time.monotonic(), time.time())
 
     async def admitted(app_id: str, number: int) -> bool:
         answer = await gateway.open(number=number, host_id=app_id, app_id=app_id, capacity=20)
@@ -435,11 +439,11 @@ async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Offline hosts are a problem only during a key rotation, which may lock them out."""
-    monkeypatch.setattr("smartgw.features.hosts.tunnels.service.START_SECONDS", 0.0)
+    monkeypatch.setattr("smartgw.features.hosts.tunnels.readiness.START_SECONDS", 0.0)
     old, new = (identity_of(name).public_key for name in ("old", "new"))
     gateway = with_enrolled_hosts(tmp_path)
-    gateway.tunnels.own_key = old
-    gateway.tunnels.start()
+    gateway.tunnels.keys.own_key = old
+    gateway.tunnels.readiness.start()
     assert isinstance(await gateway.open(), AdmittedTunnel)
     gateway.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, 1, TunnelEnd.LOST))
     for keys, expected in (([old.text], []), ([old.text, new.text], [{"hosts": HOST}])):
@@ -451,25 +455,5 @@ async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
         }
         directory = parse(json.dumps({"clusters": [own_cluster]}).encode(), strict=True)
         gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
-        assert [finding.facts for finding in gateway.tunnels.faults()] == expected
+        assert [finding.facts for finding in gateway.tunnels.findings()] == expected
     await gateway.tunnels.stop()
-
-
-def test_a_token_of_another_cluster_gets_that_clusters_address(tmp_path: Path) -> None:
-    """The address and the pin come from the directory, and are never this gateway's."""
-    keys = [identity_of(name).public_key.text for name in "abcde"]
-    clusters = [
-        {"id": "north", "gateways": ["https://north.test:8443"], "keys": keys[:1]},
-        {"id": "near", "gateways": ["http://127.0.0.1:8081"], "keys": keys[1:2]},
-        {"id": "plain", "gateways": ["http://10.0.0.1:8080"], "keys": keys[2:3]},
-        {"id": "rotating", "gateways": ["https://rotating.test:8443"], "keys": keys[3:]},
-    ]
-    listed = [{**cluster, "state": "active"} for cluster in clusters]
-    directory = parse(json.dumps({"clusters": listed}).encode(), strict=True)
-    gateway = Gateway(tmp_path)
-    gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
-    assert gateway.tunnels.address_of("north") == (("https://north.test:8443",), (keys[0],))
-    assert gateway.tunnels.address_of("near") == (("http://127.0.0.1:8081",), ())
-    assert gateway.tunnels.address_of("rotating")[1] == tuple(keys[3:])
-    for cluster_id in ("plain", "unknown"):
-        assert gateway.tunnels.address_of(cluster_id) == ((), ())

@@ -1,0 +1,204 @@
+"""Decides which tunneled hosts are enrolled, and what they may serve."""
+
+import contextlib
+import logging
+import time
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from smartgw.control.context import Context
+from smartgw.control.health.events import summarize_names
+from smartgw.control.health.heartbeat import MAX_IDLE
+from smartgw.features.hosts.dialed import TunneledHosts
+from smartgw.features.hosts.policies import RequiredPolicy
+from smartgw.features.hosts.records import token_key
+from smartgw.features.hosts.registration import Registrar
+from smartgw.features.hosts.registry.grants import Grant
+from smartgw.features.hosts.registry.pool import Pool
+from smartgw.features.hosts.registry.records import KnownHost
+from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.features.hosts.tunnels.joining import (
+    HostVerifier,
+    app_url,
+)
+from smartgw.features.hosts.tunnels.replicas import Siblings
+from smartgw.routing.grants import host_grant
+from smartgw.state.config_state import ConfigState, StateChange, Stored
+from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.messages import (
+    RejectionReason,
+)
+from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused, TunnelHandshake
+
+EPHEMERAL_SECONDS: Final = 300.0
+"""Time without a tunnel after which an ephemeral enrollment is removed."""
+_UNLISTED: Final = (RejectionReason.NOT_ENROLLED, RejectionReason.WRONG_CLUSTER)
+
+_log = logging.getLogger(__name__)
+
+
+class JoinTokens:
+    """The cluster's join tokens for hosts, and the enrollments that they have created."""
+
+    def __init__(
+        self, gateway: Context, pool: Pool, hosts: TunneledHosts, siblings: Siblings
+    ) -> None:
+        self._gateway = gateway
+        self._pool = pool
+        self._hosts = hosts
+        self._siblings = siblings
+        self.by_id: Mapping[str, EnrollmentToken] = {}
+        self._token_of: Mapping[str, EnrollmentToken] = {}
+        self._idle: dict[str, float] = {}
+
+    def apply_state(self, desired: ConfigState) -> list[Enrollment]:
+        """Load the current tokens and return all enrollments, token-based enrollments first."""
+        local, tokens = self._gateway.settings.cluster, desired.all_of(EnrollmentToken)
+        self.by_id = {
+            token.token_id: token
+            for token in tokens
+            if token.cluster == local and token.role != "gateway"
+        }
+        self._token_of = {
+            host_id: token for token in self.by_id.values() for host_id, _ in token.hosts
+        }
+        by_token = (enrollment for token in self.by_id.values() for enrollment in token.enrollments)
+        return [*by_token, *desired.all_of(Enrollment)]
+
+    def token_of(self, host_id: str) -> EnrollmentToken | None:
+        """Return the token that enrolled a host, unless another enrollment has replaced its key."""
+        token = self._token_of.get(host_id)
+        enrollment = self._pool.enrollments.get(host_id)
+        if token is None or enrollment is None or (host_id, enrollment.key) not in token.hosts:
+            return None
+        return token
+
+    def open_tokens(self) -> list[str]:
+        """Return the IDs of the tokens that can still enroll new hosts."""
+        wall = time.time()
+        return sorted(
+            token.token_id
+            for token in self.by_id.values()
+            # An ephemeral token regains a use whenever an enrollment is removed.
+            if token.expires > wall and (token.ephemeral or not token.is_exhausted(wall))
+        )
+
+    def has_app_token(self, handshake: TunnelHandshake) -> bool:
+        """Return whether a host presents, or has joined with, the join token of a single app."""
+        presented = self.by_id.get((handshake.token or "").partition(".")[0])
+        tokens = (presented, self.token_of(handshake.claims.host_id))
+        return any(token is not None and token.app_id is not None for token in tokens)
+
+    async def revoke(self, host_id: str, key: PublicKey) -> None:
+        """End the enrollment of a host at its own request. Raises HandshakeRefused."""
+        store, token = self._gateway.store, self.token_of(host_id)
+        if store is None or token is None:
+            raise HandshakeRefused(HandshakeReason.MALFORMED, "leave: the host has no join token")
+        record_key = token_key(token.token_id)
+
+        def plan(state: ConfigState) -> StateChange:
+            current = state.get(record_key, EnrollmentToken)
+            return {} if current is None else {record_key: current.revoke(key)}
+
+        try:
+            await store.commit(plan)
+        except StateUnavailable as error:
+            raise HandshakeRefused(
+                HandshakeReason.STATE_UNAVAILABLE, f"{error}; try again"
+            ) from None
+        self._gateway.audit.event("host.leave", {"host_id": host_id, "token_id": token.token_id})
+
+    def mark_active(self, host_id: str) -> None:
+        """Restart the idle time of a host that has checked in."""
+        self._idle.pop(host_id, None)
+
+    def idle(self) -> list[str]:
+        """Return the ephemeral hosts that have had no tunnel to this gateway for five minutes."""
+        now, tokens = time.monotonic(), self.by_id.values()
+        enrolled = (host_id for entry in tokens if entry.ephemeral for host_id, _ in entry.hosts)
+        disconnected = (host_id for host_id in enrolled if host_id not in self._hosts.boots)
+        self._idle = {host_id: self._idle.get(host_id, now) for host_id in disconnected}
+        ended = [entry for entry, since in self._idle.items() if now >= since + EPHEMERAL_SECONDS]
+        # Sorted, so that all gateways report the same hosts.
+        return sorted(ended)[:MAX_IDLE]
+
+    async def remove_idle(self) -> None:
+        """Remove the enrollments of ephemeral hosts that have no tunnel to any gateway."""
+        if not self._siblings.all_reporting:
+            return  # the hosts may be connected to a gateway that is not reporting
+        reports = self._siblings.reports()
+        expired = {
+            entry for entry in self.idle() if all(entry in report.idle for report in reports)
+        }
+        for token in list(self.by_id.values()) if expired else ():
+            remaining = token.without_hosts(expired)
+            if token.ephemeral and remaining != token:
+                with contextlib.suppress(Conflict, StateUnavailable):  # retried in ten seconds
+                    await self._replace(token, remaining)
+                    ended = (host_id for host_id, _ in token.hosts if host_id in expired)
+                    _log.info(
+                        "removed ephemeral enrollments of token %s: %s",
+                        token.token_id,
+                        summarize_names(ended),
+                    )
+
+    async def _replace(self, token: EnrollmentToken, changed: EnrollmentToken) -> None:
+        """Store a changed token. Raises Conflict, StateUnavailable."""
+        durable = self._gateway.store
+        assert durable is not None, "tokens require a state store"
+        stored = durable.state.records.get(token_key(token.token_id))
+        if not isinstance(stored, Stored) or stored.record != token:
+            raise Conflict(0)
+        await durable.write(changed, stored.revision)
+
+
+class HostGrants:
+    """What each host may serve, according to its enrollment or to the platform's verifier."""
+
+    def __init__(
+        self, gateway: Context, pool: Pool, hosts: TunneledHosts, registrar: Registrar
+    ) -> None:
+        self._gateway = gateway
+        self._pool = pool
+        self._hosts = hosts
+        self._registrar = registrar
+        self.verifier = HostVerifier(lambda: gateway.settings, lambda: gateway.state)
+        self._inherited: dict[str, Enrollment] = {}
+
+    def grant_of(self, host_id: str) -> Grant:
+        """Return a host's enrollment, or why it is not trusted."""
+        grant = self._pool.grant(host_id, time.monotonic(), time.time())
+        if grant in _UNLISTED:
+            inherited = self._inherited.get(host_id) if self._hosts.is_expected(host_id) else None
+            return self.verifier.enrollment(host_id) or inherited or grant
+        return grant
+
+    def inherit(self, host: KnownHost, apps: tuple[str, ...]) -> Grant:
+        """Return the grant of a host that served `apps` at the gateway's previous generation."""
+        grant = self.grant_of(host.host_id)
+        if grant in _UNLISTED and self.verifier.is_configured:
+            # The verifier is queried when the host connects. Until then, its requests are only
+            # queued.
+            grant = Enrollment(
+                host.host_id, host.description.key, self._gateway.settings.cluster, apps
+            )
+            self._inherited[host.host_id] = grant
+        return grant
+
+    def app_url(self, host_id: str, apps: Sequence[str]) -> str:
+        """Return the URL of the first app that a host may serve, or "" if there is none."""
+        if not apps or self.app_refusal(host_id, apps[:1]):
+            return ""
+        return app_url(apps[0], self._gateway.state, self._gateway.settings)
+
+    def app_refusal(self, host_id: str, apps: Sequence[str]) -> str:
+        """Return the first reason why one of a host's enrolled `apps` is not served, or ""."""
+        enrollment = self.grant_of(host_id)
+        grant = host_grant(enrollment.apps if isinstance(enrollment, Enrollment) else ())
+        required = RequiredPolicy(enrollment.policy if isinstance(enrollment, Enrollment) else "")
+        for app_id in apps:
+            if refusal := self._registrar.refusal(grant, app_id, required):
+                return refusal.message(app_id)
+        return ""

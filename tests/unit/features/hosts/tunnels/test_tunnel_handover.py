@@ -1,0 +1,53 @@
+"""What one generation of a gateway tells the next about its tunneled hosts."""
+
+import json
+import time
+from unittest.mock import Mock
+
+import pytest
+
+from smartgw.features.hosts.dialed import TunneledHosts
+from smartgw.features.hosts.tunnels import handover
+from smartgw.features.hosts.tunnels.handover import TunnelHandover
+from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelReplica
+from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.protocol.messages import Description, Message, MessageKind
+from smartgw_hosts.tunnel.handshake import Greeting, encode_handshake, read_handshake
+from tests.support.gateway import identity_of
+
+IDENTITY = identity_of("gpu-7")
+GRANT = Enrollment("gpu-7", IDENTITY.public_key, "eu-1", ("shop",))
+
+
+def with_tunnel(*apps: str) -> TunnelHandover:
+    """Return the handover of a gateway with a tunnel from a host that announces `apps`."""
+    description = Description("http://127.0.0.1:8080", apps, IDENTITY.public_key, 100, "", "")
+    announcement = Message(MessageKind.ANNOUNCE, "gpu-7", 1, 1, 0, description)
+    greeting = Greeting("eu-1", "0123456789abcdef", "A" * 43)
+    data = encode_handshake(announcement, greeting, IDENTITY, None)
+    hosts = TunneledHosts(2.0, 300.0)
+    hosts.add_tunnel(("r1", 1), read_handshake(data, len(data)), GRANT, time.monotonic())
+    hosts.changes()
+    return TunnelHandover(hosts, Mock())
+
+
+def test_the_next_generation_expects_a_host_for_its_granted_apps_only() -> None:
+    state = json.loads(json.dumps(with_tunnel("shop", "bank").state()))
+    hosts, grant_of = TunneledHosts(2.0, 300.0), Mock(return_value=GRANT)
+    TunnelHandover(hosts, grant_of).expect(state["dialled"], state["agents"])
+    assert hosts.is_expected("gpu-7")
+    assert grant_of.call_args.args[1] == ("shop",)
+
+
+def test_a_host_that_may_serve_nothing_is_not_handed_over() -> None:
+    assert with_tunnel("bank").state() == {"dialled": [], "agents": []}
+
+
+def test_successors_are_advertised_only_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monotonic = Mock(return_value=100.0)
+    monkeypatch.setattr(handover, "time", Mock(monotonic=monotonic))
+    tunnels, successors = with_tunnel("shop"), [TunnelReplica("r2", "")]
+    tunnels.announce(successors)
+    assert tunnels.successors == successors
+    monotonic.return_value += HANDOVER_SECONDS
+    assert not tunnels.successors
