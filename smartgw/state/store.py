@@ -7,11 +7,8 @@ as one atomic batch.
 
 import asyncio
 import heapq
-import random
-import secrets
 import time
 from collections.abc import Awaitable, Callable, Container, Iterator
-from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
@@ -44,7 +41,7 @@ from smartgw.state.interface import (
     without_authorship,
 )
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.keyvalue import KeyValue, NatsRequester, ResponseLost
+from smartgw.state.keyvalue import NatsRequester
 from smartgw.state.kinds import Record, claims_of, describe_key, encode, key_of, kind_at
 from smartgw.state.problems import (
     HOSTNAME_CONFLICT,
@@ -53,39 +50,21 @@ from smartgw.state.problems import (
     STATE_UNREPLICATED,
 )
 from smartgw.state.tenant_queue import TenantQueue
-from smartgw.state.view import PAUSE_KEY, OnChange, StateCache
+from smartgw.state.view import OnChange, StateCache
 from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
+from smartgw.state.writer import CONFLICT_RETRY_DELAY, RESPONSE_TIMEOUT, BucketWriter, WriteProgress
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.tasks import wait_at_most
 
-RESPONSE_TIMEOUT: Final = 2.0
-"""The timeout in seconds for the response to a single write."""
 CHANGE_TIMEOUT: Final = 8.0
 """The timeout in seconds for a change, including retries, before it fails as unavailable."""
-_MAX_CONCURRENT_WRITES: Final = 32
-"""The limit on concurrent writes, so that response times do not include a long queue."""
-CONFLICT_RETRY_DELAY: Final = 0.02
-"""Seconds to let a concurrent write to the same key complete before retrying."""
 MAX_NAMED_RECORDS: Final = 3
 """The number of records to name in a problem message."""
-CONFIRMATION_POLLS: Final = 20
-"""How many times the bucket is read, within one response timeout, to find out whether a write whose
-response was lost took effect.
-"""
-_MAX_UNACKED_BYTES: Final = 512 << 10
-"""Bytes of a batch to send before waiting for an acknowledgment. The client buffers 1 MiB."""
 _CONFLICTS_BEFORE_PAUSE: Final = 2
 """The number of conflicts after which a batch asks other writers to pause."""
 
 T = TypeVar("T")
-
-
-@dataclass(slots=True)
-class _WriteProgress:
-    """The progress of a change. Once `sent` is true, it may be stored even if the call fails."""
-
-    sent: bool = False
 
 
 class JetStreamStore:
@@ -114,11 +93,9 @@ class JetStreamStore:
         self.reserved = reserved
         self.checks: list[ChangeCheck] = []
         self.prerequisites: list[Prerequisite] = []
-        self._nats = nats
         self._name = bucket
         self._replicas = replicas
         self.requests = NatsRequester(nats, f"{inbox}.r")
-        self._kv = KeyValue(self.requests, bucket, timeout=RESPONSE_TIMEOUT)
         self._loaded_event = asyncio.Event()
         self._on_loaded = on_loaded
         self._view = StateCache(on_change, self._handle_loaded, lambda: self._follower.behind)
@@ -131,14 +108,14 @@ class JetStreamStore:
             sink=self._view,
             reconcile=reconcile,
         )
+        self._writer = BucketWriter(nats, self.requests, bucket, self._follower, self._view)
         self._restored_at: float | None = None
         self._claim_lock = asyncio.Lock()
-        self._send_slots = asyncio.Semaphore(_MAX_CONCURRENT_WRITES)
         self._key_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._tenants = TenantQueue()
         self._write_error = ""
         self.is_disk_full: Callable[[], bool] = lambda: False
-        self._counters = dict.fromkeys(("writes", "conflicts", "write_failures"), 0)
+        self._counters = dict.fromkeys(("conflicts", "write_failures"), 0)
 
     def restore(self, state: ConfigState, saved_at: float) -> None:
         """Apply a state that was saved to disk at Unix time `saved_at`. Call this
@@ -201,7 +178,12 @@ class JetStreamStore:
     @property
     def counters(self) -> dict[str, int]:
         """The change, read and write counters for metrics."""
-        return {**self._view.counters, **self._follower.counters, **self._counters}
+        return {
+            **self._view.counters,
+            **self._follower.counters,
+            "writes": self._writer.writes,
+            **self._counters,
+        }
 
     def findings(self) -> Iterator[Finding]:
         """Yield the current findings about the bucket and its records."""
@@ -243,7 +225,7 @@ class JetStreamStore:
             raise StateUnavailable(self.fault)
         try:
             async with asyncio.timeout(CHANGE_TIMEOUT):
-                await self._sync()
+                await self._writer.sync()
                 # Received entries are applied after a short delay.
                 await self._view.wait_until_applied(self._follower.seen, RESPONSE_TIMEOUT)
         except (TimeoutError, WatchInterrupted, NatsUnavailable, JetStreamError) as error:
@@ -271,17 +253,10 @@ class JetStreamStore:
         return await self._run_change("", lambda progress: self._commit(plan, progress, dry_run))
 
     async def past_write(self, revision: int, key: str | None = None) -> PastWrite | None:
-        subject, request = jetstream.past_write_request(self._name, revision, key)
-        try:
-            async with self._send_slots:
-                return jetstream.parse_past_write(self._name, await self._kv.call(subject, request))
-        except (NatsUnavailable, JetStreamError) as error:
-            if isinstance(error, JetStreamError) and error.code == jetstream.NO_MESSAGE:
-                return None
-            raise StateUnavailable(self.fault or f"{subject}: {error}") from None
+        return await self._writer.past_write(revision, key)
 
-    async def _run_change(self, key: str, change: Callable[[_WriteProgress], Awaitable[T]]) -> T:
-        progress = _WriteProgress()
+    async def _run_change(self, key: str, change: Callable[[WriteProgress], Awaitable[T]]) -> T:
+        progress = WriteProgress()
         # Serialize writes to a key, because concurrent writers would keep forcing each other to
         # retry.
         key_lock = self._key_locks.setdefault(key, asyncio.Lock())
@@ -296,7 +271,7 @@ class JetStreamStore:
                     self._tenants.admit(None if call is None else call.permissions.tenants),
                     key_lock,
                 ):
-                    await self._wait_for_pause()
+                    await self._writer.wait_for_pause()
                     stored = await change(progress)
         except (Conflict, NameTaken):
             self._counters["conflicts"] += 1
@@ -321,7 +296,7 @@ class JetStreamStore:
         self._write_error = ""
         return stored
 
-    async def _write(self, record: Record, expect: int | None, progress: _WriteProgress) -> Stored:
+    async def _write(self, record: Record, expect: int | None, progress: WriteProgress) -> Stored:
         key, value = key_of(record), encode(record)
         deleted = 0
         holds_claim_lock = synced = prepared = False
@@ -339,14 +314,14 @@ class JetStreamStore:
                     if synced:
                         raise
                     # Sync and retry, because another gateway may have already removed the cause.
-                    synced = await self._sync()
+                    synced = await self._writer.sync()
                     continue
                 if isinstance(existing, Stored) and existing.record == record:
                     if synced:
                         return existing
                     # Sync before skipping the write, because another gateway may have changed the
                     # record.
-                    synced = await self._sync()
+                    synced = await self._writer.sync()
                     continue
                 self._review({key: record})
                 if not prepared and self._prerequisites(
@@ -355,7 +330,7 @@ class JetStreamStore:
                     prepared = True
                     await self._commit(
                         lambda now: self._prerequisites(now, {key: record}),
-                        _WriteProgress(),
+                        WriteProgress(),
                         dry_run=False,
                     )
                     continue
@@ -374,10 +349,10 @@ class JetStreamStore:
                     else jetstream.put_headers(history, key_revision=base)
                 )
                 try:
-                    revision = await self._send(key, value, headers, {key: record}, progress)
+                    revision = await self._writer.send(key, value, headers, {key: record}, progress)
                 except JetStreamError as rejection:
                     # If the key does not exist, its last write was a deletion.
-                    deleted = await self._catch_up(rejection) or deleted
+                    deleted = await self._writer.catch_up(rejection) or deleted
                 else:
                     self._record_generation(key, revision)
                     existing = self._view.entry_at(key)
@@ -390,10 +365,8 @@ class JetStreamStore:
             if holds_claim_lock:
                 self._claim_lock.release()
 
-    async def _delete(
-        self, key: str, expect: int | None, progress: _WriteProgress
-    ) -> Stored | None:
-        await self._sync()
+    async def _delete(self, key: str, expect: int | None, progress: WriteProgress) -> Stored | None:
+        await self._writer.sync()
         while True:
             existing = self._existing_entry(key, expect)
             bucket = self._follower.bucket
@@ -416,19 +389,19 @@ class JetStreamStore:
             try:
                 self._record_generation(
                     key,
-                    await self._send(
+                    await self._writer.send(
                         key, value=b"", headers=headers, change={key: None}, progress=progress
                     ),
                 )
             except JetStreamError as rejection:
-                await self._catch_up(rejection)
+                await self._writer.catch_up(rejection)
             else:
                 return existing if isinstance(existing, Stored) else None
 
-    async def _commit(self, plan: ChangePlan, progress: _WriteProgress, dry_run: bool) -> Committed:
+    async def _commit(self, plan: ChangePlan, progress: WriteProgress, dry_run: bool) -> Committed:
         conflicts = own_pause = 0
         while True:
-            await self._sync()
+            await self._writer.sync()
             self._require_synced()
             state, seen = self._view.current(), self._follower.seen
             if state is None:
@@ -448,12 +421,12 @@ class JetStreamStore:
                         key: implied[key]
                         for key in islice(implied.keys() - change.keys(), MAX_CHANGE)
                     }
-                    await self._allow_batches()
+                    await self._writer.allow_batches()
                     try:
                         with without_authorship():
-                            await self._send_batch(state, ahead, seen, _WriteProgress())
+                            await self._writer.send_batch(state, ahead, seen, WriteProgress())
                     except JetStreamError as rejection:
-                        await self._catch_up(rejection)
+                        await self._writer.catch_up(rejection)
                     continue
                 # They go first, because the history names a change after its last record.
                 change = {**dict.fromkeys(implied), **change, **implied}
@@ -462,17 +435,17 @@ class JetStreamStore:
             if dry_run or not change:
                 return Committed(state.generation, state, change)
             if len(change) > 1:
-                await self._allow_batches()
+                await self._writer.allow_batches()
             try:
-                revision = await self._send_batch(
+                revision = await self._writer.send_batch(
                     state, change, seen if exclusive else None, progress
                 )
             except JetStreamError as rejection:
-                await self._catch_up(rejection)
+                await self._writer.catch_up(rejection)
                 conflicts += 1
                 if conflicts % _CONFLICTS_BEFORE_PAUSE == 0 and len(change) > 1:
-                    own_pause = await self._request_pause()
-                await self._wait_for_pause(own_pause)
+                    own_pause = await self._writer.request_pause()
+                await self._writer.wait_for_pause(own_pause)
             else:
                 self._record_generation("", revision)
                 return Committed(revision + state.generation_offset, state, change)
@@ -492,28 +465,11 @@ class JetStreamStore:
         if not plan(self._view.current() or self.state):
             return False
         with without_authorship():
-            await self._commit(plan, _WriteProgress(), dry_run=False)
+            await self._commit(plan, WriteProgress(), dry_run=False)
         return True
 
     def _prerequisites(self, state: ConfigState, change: StateChange) -> StateChange:
         return dict(chain.from_iterable(plan(state, change).items() for plan in self.prerequisites))
-
-    async def _request_pause(self) -> int:
-        """Ask all other writers to pause, and return the revision of that request."""
-        headers = jetstream.put_headers(jetstream.DELETION)
-        return await self._send(
-            key=PAUSE_KEY,
-            value=b"",
-            headers=headers,
-            change={PAUSE_KEY: None},
-            progress=_WriteProgress(),
-        )
-
-    async def _wait_for_pause(self, own_pause: int = 0) -> None:
-        """Wait for another writer's current pause request to end, but not for any later request."""
-        pause = self._view.pause_revision
-        while pause not in (0, own_pause) and self._view.pause_revision == pause:  # noqa: ASYNC110
-            await asyncio.sleep(CONFLICT_RETRY_DELAY)
 
     def _check_batch(self, state: ConfigState, change: StateChange) -> bool:
         """Validate a change, and return whether it requires the entire bucket to be unchanged.
@@ -552,116 +508,10 @@ class JetStreamStore:
             for check in self.checks:
                 check(state, differing)
 
-    async def _allow_batches(self) -> None:
-        try:
-            if await self._follower.allow_batches():
-                return
-            reason = "this requires nats-server 2.12 or later"
-        except (NatsUnavailable, JetStreamError) as error:
-            reason = (
-                f"set allow_atomic on the stream KV_{self._name}; the gateway failed to set it "
-                f"({error})"
-            )
-        raise StateUnavailable(f"the bucket does not support atomic batches: {reason}")
-
-    async def _send_batch(
-        self, before: ConfigState, change: StateChange, seen: int | None, progress: _WriteProgress
-    ) -> int:
-        """Write a batch, and return its last revision once it is applied locally.
-
-        The write requires the bucket to be at revision `seen`. If `seen` is None, it only requires
-        the changed records to be as they are in `before`.
-        """
-        bucket, batch, unconfirmed = self._follower.bucket, secrets.token_hex(12), 0
-        assert bucket is not None, "the bucket must be read before it can be written to"
-        for position, (key, record) in enumerate(change.items(), 1):
-            existing, last = before.records.get(key), position == len(change)
-            replaces = 0 if existing is None else existing.revision
-            value = b"" if record is None else encode(record)
-            headers = jetstream.put_headers(
-                jetstream.DELETION if record is None else {},
-                jetstream.history_headers(replaces, authorship() if last else None),
-                jetstream.batch_headers(batch, position, len(change)),
-                key_revision=replaces if seen is None else None,
-                bucket_revision=seen if position == 1 else None,
-            )
-            if last:
-                break
-            subject = f"{bucket.write_prefix}{key}"
-            unconfirmed += len(subject) + len(headers) + len(value)
-            if position == 1 or unconfirmed > _MAX_UNACKED_BYTES:
-                unconfirmed = 0
-                delivery = await self.requests.request(subject, value, headers=headers)
-                if delivery.payload:  # the payload is empty on success
-                    jetstream.parse_response(delivery.payload)
-                    raise StateUnavailable("batches need nats-server 2.12 or later")
-            elif not self._nats.publish(subject, value, headers=headers):
-                raise NatsUnavailable("no connection to NATS")
-        return await self._send(key, value, headers, change, progress)
-
     def _record_generation(self, key: str, revision: int) -> None:
         """Record a write's generation on the current API call."""
         if (call := authorship()) is not None and not kind_at(key).is_part:
             call.generation = revision + self.state.generation_offset
-
-    async def _send(
-        self, key: str, value: bytes, headers: bytes, change: StateChange, progress: _WriteProgress
-    ) -> int:
-        """Write a change's last record, and return its revision once it is applied locally."""
-        before, bucket = self._view.entry_at(key), self._follower.bucket
-        assert bucket is not None, "the bucket must be read before it can be written to"
-        try:
-            async with self._send_slots:
-                progress.sent = True
-                revision = await self._kv.put(key, value, headers, prefix=bucket.write_prefix)
-        except ResponseLost as error:
-            # The write may have been stored, in which case the watcher will receive it.
-            confirmed = await self._wait_for_write(
-                key, change, 0 if before is None else before.revision
-            )
-            if confirmed is None:
-                raise StateUnavailable(str(error), sent=True) from None
-            return confirmed
-        except NatsUnavailable:
-            progress.sent = False
-            raise
-        except JetStreamError as rejection:
-            # A malformed response does not show whether the write was stored.
-            progress.sent = not rejection.code
-            raise
-        self._counters["writes"] += 1
-        await self._view.wait_until_applied(revision, RESPONSE_TIMEOUT)
-        return revision
-
-    async def _wait_for_write(self, key: str, change: StateChange, base: int) -> int | None:
-        for _ in range(CONFIRMATION_POLLS):
-            await asyncio.sleep(RESPONSE_TIMEOUT / CONFIRMATION_POLLS)
-            if self.state.effective_change(change):
-                continue
-            existing = self.state.records.get(key)
-            if existing is None and self.live:
-                return self.state.revision
-            if isinstance(existing, Stored) and existing.revision > base:
-                return existing.revision
-        return None
-
-    async def _sync(self) -> bool:
-        """Wait until all earlier writes have been received. Always returns True."""
-        if not self.fault:
-            await self._follower.wait_for_revision((await self._follower.kv.info()).revision)
-        return True
-
-    async def _catch_up(self, rejection: JetStreamError) -> int:
-        """Wait for the write that caused a conflict. Return its revision, or 0 if it is unknown."""
-        if rejection.last_revision is not None:
-            await self._follower.wait_for_revision(rejection.last_revision)
-            return rejection.last_revision
-        if rejection.code not in jetstream.WRONG_SEQUENCE:
-            raise rejection
-        # A NATS cluster reports no revision while the other write is still replicating.
-        await asyncio.sleep(CONFLICT_RETRY_DELAY * random.uniform(0.5, 1.5))
-        await self._sync()
-        return 0
 
     def _require_synced(self) -> None:
         """Raise StateUnavailable unless the local records are up to date."""

@@ -75,7 +75,7 @@ DOES_IO = _patterns("""
     smartgw.proxy.plugins.python: interpreter process
     smartgw.settings: core keys load values
     smartgw.state: disk_cache keyvalue lease nats_connection predecessor service store tenant_queue
-        view watcher
+        view watcher writer
     smartgw.state.disk: folder
     smartgw.telemetry: detect_runtime
     smartgw_certs: account dns_provider lexicon_process

@@ -317,8 +317,8 @@ async def test_a_failed_write_reports_whether_it_may_have_been_stored(
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
     monkeypatch.setattr("smartgw.state.store.CHANGE_TIMEOUT", 0.2 if way == "no time" else 8.0)
-    gateway.store._kv.timeout = 0.1 if way == "no answer" else 2.0
-    monkeypatch.setattr("smartgw.state.store.RESPONSE_TIMEOUT", gateway.store._kv.timeout)
+    gateway.store._writer._kv.timeout = 0.1 if way == "no answer" else 2.0
+    monkeypatch.setattr("smartgw.state.writer.RESPONSE_TIMEOUT", gateway.store._writer._kv.timeout)
     answers = {"no JSON": b"?", "refused": b'{"error": {"err_code": 10077, "description": "full"}}'}
 
     async def answer(subject: str, *_: object, **__: object) -> Delivery:

@@ -224,8 +224,8 @@ async def test_without_nats_writes_fail_and_zones_stay_active(
     """A change is either stored or rejected, and queries are still answered."""
     first_gateway, _ = pair
     await first_gateway.writer.put(None, large_zone("www A 192.0.2.1\n"))
-    monkeypatch.setattr("smartgw.state.store.RESPONSE_TIMEOUT", 0.2)
-    first_gateway.store._kv.timeout = 0.2
+    monkeypatch.setattr("smartgw.state.writer.RESPONSE_TIMEOUT", 0.2)
+    first_gateway.store._writer._kv.timeout = 0.2
     nats_server.kill()
     with pytest.raises(StateUnavailable):
         await first_gateway.change(address(1))
