@@ -35,6 +35,7 @@ from smartgw.machine.cli.options import (
     directory_from,
 )
 from smartgw.machine.cli.waiting import TIMEOUT_SECONDS, wait_for_machine
+from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor.config import Tables, write_config
 from smartgw.machine.supervisor.nat import answering_probes
 from smartgw.machine.supervisor.pinned import CONNECT_TIMEOUT, KeysSwitching, PinnedGateway
@@ -124,7 +125,7 @@ def _resume(
     if (saved := directory.load()) is None:
         return None
     machine_id, membership = saved
-    machine = directory.with_addresses(membership).machine(machine_id)
+    machine = MembershipOverrides(directory).with_addresses(membership).machine(machine_id)
     start_over = f"run `smartgw gateways leave --dir {directory.root}` first"
     if machine is None or machine.state in ("leaving", "removed"):
         raise CommandError(f"this machine still has the files of an installation; {start_over}")

@@ -14,6 +14,7 @@ from smartgw.machine.cli.options import PLACEMENT_OPTIONS, existing_directory_fr
 from smartgw.machine.cli.rotate import REMOVAL_NOTICE
 from smartgw.machine.cli.setup import dns_records
 from smartgw.machine.cli.waiting import fetch_membership, wait_for_machine, wait_until
+from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor.pinned import PinnedGateway
 from smartgw_hosts.protocol.ids import check_id
 
@@ -117,7 +118,7 @@ def _continue_alone(
                 f'NATS has no quorum, so run this command as root on "{survivor.id}" itself'
             )
         for machine in dead:
-            directory.mark_removed(machine)
+            MembershipOverrides(directory).mark_removed(machine)
     except OSError as error:
         raise CommandError(f"{directory.root}: {error.strerror}; run this as root") from None
     print_error(

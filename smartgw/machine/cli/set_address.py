@@ -26,6 +26,7 @@ from smartgw.features.gateways.records import Machine
 from smartgw.machine.cli.options import DIR, directory_from
 from smartgw.machine.cli.setup import dns_records
 from smartgw.machine.cli.waiting import wait_until
+from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor.main import load_machine
 from smartgw.machine.supervisor.nat import answers_at
 from smartgw.machine.supervisor.pinned import CONNECT_TIMEOUT, PinnedGateway
@@ -38,7 +39,7 @@ def set_address(args: argparse.Namespace) -> int:
         args.usage_error("pass --address, --public-address, --public-ipv6 or --peer")
     directory = directory_from(args)
     machine_id, saved = load_machine(directory)
-    membership = directory.with_addresses(saved)
+    membership = MembershipOverrides(directory).with_addresses(saved)
     old = _find(membership, machine_id)
     new = with_new_addresses(old, args.address, args.public_address)
     if args.public_ipv6 is not None:
@@ -67,7 +68,9 @@ def set_address(args: argparse.Namespace) -> int:
     recorded = _find(saved, machine_id)
     try:
         for machine in changed.values():
-            directory.set_addresses(machine, recorded=_find(saved, machine.id).address)
+            MembershipOverrides(directory).set_addresses(
+                machine, recorded=_find(saved, machine.id).address
+            )
         obstacle = _obstacle(directory, membership, new)
         if obstacle is None:
             wait_until("the new addresses to take effect", lambda: _is_applied(directory, new))

@@ -45,6 +45,7 @@ from smartgw.machine.cli.setup import (
     reject_changes,
 )
 from smartgw.machine.init import apps, container, recovery, shared_settings
+from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import preflight, systemd
 from smartgw.machine.supervisor.config import Tables, initial_values, read_initial_settings
 from smartgw.machine.supervisor.start import START_SECONDS, start, wait_for_discovery
@@ -70,7 +71,7 @@ def initialize(args: argparse.Namespace) -> int:
         if is_new and not adds_cluster:  # a new cluster has yet to apply its options
             shared_settings.remember(directory, set_options)
     installation = membership.installation
-    machine = directory.with_addresses(membership).machine(machine_id)
+    machine = MembershipOverrides(directory).with_addresses(membership).machine(machine_id)
     if machine is None:
         raise CommandError(
             f"this machine has left its installation; delete {directory.root} to start over"

@@ -20,6 +20,7 @@ from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import write_if_changed
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine
+from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import config, nat
 from smartgw.machine.supervisor.nats.server import is_address_current
 from smartgw.machine.supervisor.services import GATEWAY
@@ -62,8 +63,9 @@ class AddressFollower:
     def observe(self, directory: MachineDirectory, stored: Membership, now: float) -> None:
         """Update `membership` and `lost` for a round. `now` is in monotonic seconds."""
         self.membership = stored  # an unreadable file must not keep a removed machine trusted
-        directory.forget_peer_addresses(self.in_use.id, stored)
-        self.membership = directory.with_addresses(stored)
+        overrides = MembershipOverrides(directory)
+        overrides.forget_peer_addresses(self.in_use.id, stored)
+        self.membership = overrides.with_addresses(stored)
         self.check(now)
         self.lost = now - self._seen_at > GRACE_SECONDS
 

@@ -22,6 +22,7 @@ from smartgw.features.hosts.tokens import (
     SECRET_BYTES,
     token_text,
 )
+from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import controller_token
 from smartgw.machine.supervisor.services import GATEWAY
 from smartgw.machine.supervisor.steps import LocalMachine
@@ -78,7 +79,7 @@ class LoadBalancerStep(_BackgroundStep):
         address = await load_balancer_address(sharing.peer_service) if sharing.peer_service else ""
         if address != record.load_balancer:
             changed = replace(record, load_balancer=address)
-            machine.directory.set_addresses(changed, recorded=record.address)
+            MembershipOverrides(machine.directory).set_addresses(changed, recorded=record.address)
 
 
 class TokenStoreStep(_BackgroundStep):

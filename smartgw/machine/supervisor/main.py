@@ -17,6 +17,7 @@ from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import SupervisorStatus, acquire_lock, write_status
 from smartgw.features.gateways.membership import Membership
+from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import native, upgrade
 from smartgw.machine.supervisor.address_change import AddressFollower
 from smartgw.machine.supervisor.backup_step import BackupKeyStep
@@ -231,7 +232,9 @@ class Supervisor:
         record = self._addresses.record
         return LocalMachine(
             directory=self._directory,
-            membership=self._directory.with_removals(self._addresses.membership),
+            membership=MembershipOverrides(self._directory).with_removals(
+                self._addresses.membership
+            ),
             address_lost=self._addresses.lost,
             record=record,
             services=self._services,

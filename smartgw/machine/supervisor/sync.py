@@ -15,6 +15,7 @@ from smartgw.features.gateways.local.nats_health import NatsHealth
 from smartgw.features.gateways.membership import MEMBERSHIP_PATH, PROGRESS_PATH, Membership
 from smartgw.features.gateways.records import Machine
 from smartgw.features.gateways.service import with_report
+from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor.config import read_initial_settings
 
 
@@ -136,15 +137,16 @@ class MembershipSync:
             OSError, KeyFileError: A notice cannot be stored.
         """
         directory = self._directory
-        membership = directory.with_removals(self.membership)
+        overrides = MembershipOverrides(directory)
+        membership = overrides.with_removals(self.membership)
         removed = (machine for machine in membership.machines if machine.state == "removed")
         removals.sign_notices(directory, membership.installation, removed)
         health = NatsHealth.load(directory)
         if self.live and health.quorum and not (health.down or health.excluded):
             return None  # NATS would deliver the removal
-        responses = await removals.fetch_notices(directory.with_addresses(membership), self.record)
+        responses = await removals.fetch_notices(overrides.with_addresses(membership), self.record)
         # A machine that has responded may have been removed in the meantime.
-        membership = directory.with_removals(self.membership)
+        membership = overrides.with_removals(self.membership)
         return removals.find_witness(membership, self.record, responses)
 
     async def report(

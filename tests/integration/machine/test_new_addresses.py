@@ -17,6 +17,7 @@ from smartgw.machine.cli import set_address
 from smartgw.machine.cli.create import create_first_machine, new_installation
 from smartgw.machine.cli.set_address import check_conflicts, with_new_addresses
 from smartgw.machine.cli.setup import reject_changes
+from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import address_change, config, nat
 from smartgw.machine.supervisor.address_change import GRACE_SECONDS, AddressFollower
 from smartgw.machine.supervisor.plan import MachinePlan
@@ -42,7 +43,9 @@ class Rig:
         self.interfaces = {OLD, NEW, "127.0.0.1", "127.0.0.2"}
 
     def set_address(self, address: str) -> None:
-        self.directory.set_addresses(with_new_addresses(self.record, address, None), recorded=OLD)
+        MembershipOverrides(self.directory).set_addresses(
+            with_new_addresses(self.record, address, None), recorded=OLD
+        )
 
     def run_command(self, **options: object) -> None:
         unset = dict.fromkeys(("address", "public_address", "public_ipv6", "peer", "force", "json"))
@@ -185,14 +188,14 @@ def test_a_mistake_that_would_cut_the_machine_off_changes_nothing(
     monkeypatch.setattr(set_address, "resolve", lambda _: {"127.0.0.2"})
     with pytest.raises(CommandError, match=error):
         rig.run_command(**options)
-    assert rig.directory.with_addresses(membership) == membership
+    assert MembershipOverrides(rig.directory).with_addresses(membership) == membership
 
 
 def test_nats_does_not_move_while_no_new_gateway_could_start(rig: Rig) -> None:
     rig.directory.config.write_text("mistyped = 1\n" + rig.directory.config.read_text())
     with pytest.raises(CommandError, match="mistyped"):
         rig.run_command(address=NEW)
-    assert rig.directory.with_addresses(rig.membership) == rig.membership
+    assert MembershipOverrides(rig.directory).with_addresses(rig.membership) == rig.membership
 
 
 def test_a_repeated_command_still_names_the_dns_record(
@@ -204,7 +207,9 @@ def test_a_repeated_command_still_names_the_dns_record(
 
 
 def test_a_peers_own_report_ends_the_use_of_its_given_address(rig: Rig) -> None:
-    rig.directory.set_addresses(rig.with_peer("10.0.1.2").machines[1], recorded="10.0.1.1")
+    MembershipOverrides(rig.directory).set_addresses(
+        rig.with_peer("10.0.1.2").machines[1], recorded="10.0.1.1"
+    )
     used = []
     for recorded in ("10.0.1.1", "10.0.1.3", "10.0.1.1"):
         rig.follower.observe(rig.directory, rig.with_peer(recorded), 0.0)
@@ -232,7 +237,10 @@ def test_a_stopped_machine_accepts_only_its_own_addresses(rig: Rig) -> None:
     command = ("gateways", "set-address", "--dir", str(rig.directory.root), "--address")
     assert "when this machine starts" in run(*command, "127.0.0.2", "--force")[1]
     assert "not an address of this machine" in run(*command, "203.0.113.99", "--force")[2]
-    assert rig.directory.with_addresses(rig.membership).machines[0].address == "127.0.0.2"
+    assert (
+        MembershipOverrides(rig.directory).with_addresses(rig.membership).machines[0].address
+        == "127.0.0.2"
+    )
 
 
 @pytest.mark.parametrize(

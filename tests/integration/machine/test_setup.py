@@ -19,6 +19,7 @@ from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Cluster, Installation, Ports
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.machine.cli.create import create_first_machine
+from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor.cluster_list import render_cluster_list
 from smartgw.machine.supervisor.config import read_initial_settings
 from smartgw.machine.supervisor.credentials import write_credentials
@@ -175,7 +176,7 @@ def test_commands_follow_no_link_that_the_service_user_planted(tmp_path: Path) -
     with pytest.raises(NotADirectoryError):
         UpgradeRequest(id="1", python="python").send(directory)
     with pytest.raises(NotADirectoryError):
-        directory.mark_removed(machine)
+        MembershipOverrides(directory).mark_removed(machine)
     directory.run.unlink()
     directory.managed.unlink()
     directory.left.symlink_to(outside / "nologin")

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from smartgw.features.gateways.local.directory import MachineDirectory
+from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import pace
 
 
@@ -18,7 +19,7 @@ from smartgw.machine.supervisor import pace
         MachineDirectory.wake_supervisor,
         lambda directory: directory.deliver(directory.left),
         lambda directory: directory.deliver(directory.upgrade_request),
-        lambda directory: directory.mark_removed(Mock(id="gw-2", joined_at=1)),
+        lambda directory: MembershipOverrides(directory).mark_removed(Mock(id="gw-2", joined_at=1)),
     ],
 )
 async def test_rounds_are_rare_until_something_changes(

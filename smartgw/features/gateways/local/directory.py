@@ -3,15 +3,13 @@
 import json
 import os
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from smartgw.base.data_format import DATA_FORMAT, incompatible
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.records import Machine
-from smartgw_hosts.files import make_directory, open_atomic, remove_file, write_atomic
+from smartgw_hosts.files import make_directory, open_atomic, write_atomic
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,54 +248,3 @@ class MachineDirectory:
         """Have an idle supervisor resume its rounds. This needs no free disk space."""
         with suppress(OSError):  # the supervisor also resyncs by itself
             os.utime(self.run)
-
-    def set_addresses(self, machine: Machine, *, recorded: str) -> None:
-        """Have the supervisor use a machine's addresses, although its record says `recorded`."""
-        addresses = {
-            "address": machine.address,
-            "load_balancer": machine.load_balancer,
-            "public_address": machine.public_address,
-            "public_ipv6": machine.public_ipv6,
-        }
-        self.deliver(self._address_file(machine), json.dumps({"old": recorded, "new": addresses}))
-
-    def with_addresses(self, membership: Membership) -> Membership:
-        """Return the membership with the addresses from `set_addresses`."""
-        machines = tuple(
-            replace(machine, **self._address_change(machine).get("new", {}))
-            for machine in membership.machines
-        )
-        return replace(membership, machines=machines)
-
-    def forget_peer_addresses(self, machine_id: str, membership: Membership) -> None:
-        """Undo `set_addresses` for the other machines that have reported a new address since."""
-        for peer in membership.machines:
-            change = self._address_change(peer)
-            if peer.id == machine_id or not change:
-                continue
-            if peer.address != change["old"] or peer.address == change["new"]["address"]:
-                remove_file(self._address_file(peer))
-
-    def _address_change(self, machine: Machine) -> dict[str, Any]:
-        try:
-            return dict(json.loads(self._address_file(machine).read_bytes()))
-        except FileNotFoundError:
-            return {}
-
-    def _address_file(self, machine: Machine) -> Path:
-        return self.managed / f"address-{machine.id}-{int(machine.joined_at)}.json"
-
-    def mark_removed(self, machine: Machine) -> None:
-        """Have the supervisor treat a machine as removed before NATS can store that."""
-        self.deliver(self._removal_marker(machine))
-
-    def with_removals(self, membership: Membership) -> Membership:
-        """Return the membership with the removals that `mark_removed` has recorded."""
-        machines = tuple(
-            replace(machine, state="removed") if self._removal_marker(machine).exists() else machine
-            for machine in membership.machines
-        )
-        return replace(membership, machines=machines)
-
-    def _removal_marker(self, machine: Machine) -> Path:
-        return self.managed / f"removed-{machine.id}-{int(machine.joined_at)}"
