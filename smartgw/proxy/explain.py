@@ -468,7 +468,7 @@ class Explanation:
         elif local_only:
             attempts += here
         else:
-            plan = new_plan(exchange, vhost, view, proxy.router.failover.isolated_copy())
+            plan = new_plan(exchange, vhost, view, proxy.chooser.failover.isolated_copy())
             if owner is None:
                 plan.after_local(exchange.response_deadline, attempted=bool(vhost.hosts))
                 attempts += here
@@ -507,7 +507,7 @@ class Explanation:
 
     def _model_attempts(self, first: DeployedCall) -> list[dict[str, Any]]:
         """List the hosts and clusters of each deployment in the order of fallback."""
-        router, targets = self._proxy.router, self._proxy.targets
+        targets = self._proxy.targets
         attempts: list[dict[str, Any]] = []
         for deployed in (first, *first.others):
             vhost = targets.snapshot.app(deployed.app_id)
@@ -521,7 +521,9 @@ class Explanation:
                 siblings = self._sibling_attempts(target, deployed.deployment_id)
                 candidates += siblings or ([local] if local["hosts"] else [])
             if deployed.remote:
-                peers = router.failover.isolated_copy().order(targets.view, deployed.app_id)
+                peers = targets.chooser.failover.isolated_copy().order(
+                    targets.view, deployed.app_id
+                )
                 candidates += [
                     self._describe_attempt(AttemptTarget.PEER, cluster, {})
                     for cluster in peers
@@ -549,12 +551,12 @@ class Explanation:
 
     def _sibling_attempts(self, target: VirtualHost, deployment: str = "") -> list[dict[str, Any]]:
         """Return the attempt at a sibling that takes the place of the local hosts, if any."""
-        router = self._proxy.router
-        if router.peers is None or not all(
-            router.pools.pool_for(host).is_cut_off() for host in target.hosts
+        targets = self._proxy.targets
+        if targets.peers is None or not all(
+            targets.pools.pool_for(host).is_cut_off() for host in target.hosts
         ):
             return []
-        if router.peers.sibling_pool(target, deployment) is None:
+        if targets.peers.sibling_pool(target, deployment) is None:
             return []
         attempt = self._describe_attempt(AttemptTarget.PEER, self._proxy.cluster, {})
         return [{**attempt, "role": "sibling"}]
@@ -563,7 +565,9 @@ class Explanation:
         self, vhost: VirtualHost, skipped: frozenset[str] = frozenset()
     ) -> dict[str, Any]:
         candidates = [host for host in vhost.hosts if host.host_id not in skipped]
-        pools = ((host, self._proxy.router.pools.pool_for(host)) for host in candidates[:MAX_HOSTS])
+        pools = (
+            (host, self._proxy.targets.pools.pool_for(host)) for host in candidates[:MAX_HOSTS]
+        )
         hosts = [
             {
                 "host_id": host.host_id,
@@ -597,7 +601,7 @@ class Explanation:
         except ValueError:
             return ""
         try:
-            self._proxy.router.pools.dialer.allowed(host.url, [ip], host.networks)
+            self._proxy.targets.pools.dialer.allowed(host.url, [ip], host.networks)
         except AddressRefused as error:
             return f"{Proof.ADDRESS_REFUSED.value}: {error.reason}"
         return ""
@@ -607,7 +611,7 @@ class Explanation:
     ) -> dict[str, Any]:
         if role is AttemptTarget.LOCAL:
             return {"role": "local", "cluster": cluster, "circuit_open": False, **local}
-        circuit_open = cluster in self._proxy.router.failover.open_circuits()
+        circuit_open = cluster in self._proxy.chooser.failover.open_circuits()
         return {
             "role": role.name.lower(),
             "cluster": cluster,

@@ -1,18 +1,16 @@
 """The interfaces through which a feature takes part in the request path.
 
 A feature adds a `Filter` to the filter table. If that filter attaches a `PricedCall` to an
-exchange, the proxy passes its later events to the `CallHandler`. Other requests never reach it.
+exchange, the proxy passes its later events to that call's `CallHandler`.
 
 This module is compiled, so implementations must be listed in `base/build/native.py` too.
 """
 
-from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.transport.exchange import Exchange, FilterAction
-from smartgw_hosts.http.heads import RequestHead, ResponseHead
 
 
 class Recorder:
@@ -77,55 +75,3 @@ class Filter(NamedTuple):
     name: str
     run: Callable[[Exchange], Reason | FilterAction | None]
     explain: Callable[[Recorder, Exchange], bool] | None = None
-
-
-class CallHandler(ABC):
-    """Receives the events of each exchange with a `PricedCall`, in the order of these methods."""
-
-    @abstractmethod
-    def request_body(self, exchange: Exchange, payload: bytes) -> bool:
-        """Inspect a part of the request body. Return True if the proxy must not send it."""
-
-    @abstractmethod
-    def request_end(self, exchange: Exchange) -> None:
-        """Continue a call that has been `holding` its body."""
-
-    @abstractmethod
-    def reserve(self, exchange: Exchange) -> bool:
-        """Charge the call before a host of this cluster gets it.
-
-        Returns:
-            False if the call was refused, or if `Router.dispatch` will be called later.
-        """
-
-    @abstractmethod
-    def for_host(
-        self, exchange: Exchange, request: RequestHead, pending: list[bytes] | None
-    ) -> tuple[RequestHead, list[bytes] | None]:
-        """Return the request head and buffered body to send to a local host."""
-
-    @abstractmethod
-    def response(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
-        """Retry the call, or pass its final response to `Proxy.deliver`."""
-
-    @abstractmethod
-    def sanitize(self, exchange: Exchange, head: ResponseHead) -> None:
-        """Remove the response headers that neither plugins nor the client may see."""
-
-    @abstractmethod
-    def response_start(
-        self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool
-    ) -> bytes:
-        """Adjust the head that the client gets, and return the first bytes of its body."""
-
-    @abstractmethod
-    def response_body(self, exchange: Exchange, payload: bytes) -> bytes:
-        """Read more of the response body, and return the bytes that the client gets now."""
-
-    @abstractmethod
-    def response_end(self, exchange: Exchange) -> bytes | None:
-        """Return the last bytes for the client, or None if the response was held back."""
-
-    @abstractmethod
-    def settle(self, exchange: Exchange) -> None:
-        """Charge the final cost, and release the resources of the call."""

@@ -4,15 +4,13 @@
 relay the response, and `refuse` sends an error instead. Every exchange ends in `settle`.
 """
 
-import logging
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.header_names import without_names
-from smartgw.proxy import grpc_errors, upstreams
+from smartgw.proxy import grpc_errors
 from smartgw.proxy.api_responses import ApiResponses
 from smartgw.proxy.error_format import overload_response
 from smartgw.proxy.filters import Filters
@@ -30,7 +28,7 @@ from smartgw.proxy.local_reply import (
 )
 from smartgw.proxy.log_line import build_log_entry
 from smartgw.proxy.plugins.body import body_limit_detail
-from smartgw.proxy.router import Router
+from smartgw.proxy.response_headers import ResponseHeaders
 from smartgw.proxy.targets import Targets
 from smartgw.routing import cors
 from smartgw.routing.clusters.retries import NO_HOST, OUTCOMES
@@ -65,9 +63,6 @@ _HOST_UNREACHABLE: Final = NO_HOST - {Reason.SATURATED} | {
 }
 """Error reasons indicating that a pinned call's host is unreachable."""
 _PROBE_LINES: Final = (b"Content-Type: application/json", b"Cache-Control: no-store")
-_MAX_COOKIE_WARNINGS: Final = 100
-
-_log = logging.getLogger(__name__)
 
 
 class Proxy(ExchangeHandler):
@@ -100,8 +95,9 @@ class Proxy(ExchangeHandler):
         self.shedding = False
         self.upgraded = {}
         self.cluster = settings.cluster
-        self.router = Router(self, pools, peers)
-        self.targets = Targets(self, self.router, settings.cluster, on_stale_clusters)
+        self.targets = Targets(self, pools, peers, settings.cluster, on_stale_clusters)
+        self.router = self.targets.router
+        self.chooser = self.targets.chooser
         self.filters = Filters(settings, self, self.targets, issuers)
         self.limits = self.filters.limits
         self._plugins = self.filters.plugins
@@ -109,7 +105,7 @@ class Proxy(ExchangeHandler):
         self._loop = pools.loop
         self._response_names = headers.response_names()
         self._log = log
-        self._warned_of_cookies: set[str] = set()
+        self._headers = ResponseHeaders(self.targets, self.limits, settings.cluster)
         self.open_tunnel: Callable[[Exchange], None] = self._refuse_tunnel
         self.answer_probe: Callable[[Exchange], bytes | None] | None = None
         self._date = Date()
@@ -130,7 +126,7 @@ class Proxy(ExchangeHandler):
             (*proxy.removed_headers, *salt_headers), traced=traced
         )
         self.trusted_request_names = headers.trusted_request_names(salt_headers, traced=traced)
-        self.router.restarts.timeout = settings.upstream.restart_timeout
+        self.targets.waiter.restarts.timeout = settings.upstream.restart_timeout
         self.targets.base_domains = tuple(domain.encode() for domain in settings.base_domains)
 
     # ---- incoming requests ----
@@ -216,7 +212,7 @@ class Proxy(ExchangeHandler):
 
     def body(self, exchange: Exchange, payload: bytes) -> None:
         exchange.received += len(payload)
-        if exchange.call is not None and self.router.calls.request_body(exchange, payload):
+        if exchange.call is not None and exchange.call.handler.request_body(exchange, payload):
             return
         routed = exchange.routed
         if (
@@ -246,7 +242,7 @@ class Proxy(ExchangeHandler):
                 trailers = without_names(trailers, exchange.routed.guarded)
         exchange.trailers = trailers
         if exchange.call is not None and exchange.call.holding:
-            self.router.calls.request_end(exchange)
+            exchange.call.handler.request_end(exchange)
         elif exchange.upstream is not None:
             exchange.sent = Sent.FULL
             exchange.upstream.send_end(trailers)
@@ -261,13 +257,13 @@ class Proxy(ExchangeHandler):
         self.run(exchange, self.router.on_connect_failed, reason)
 
     def unanswered(self, exchange: Exchange, now: float) -> None:
-        self.router.on_slow_response(exchange, now)
+        self.chooser.probe_other_host(exchange, now)
 
     def host_unresponsive(self, exchange: Exchange) -> None:
         self.router.on_unresponsive(exchange)
 
     def peer_responded(self, cluster_id: str) -> None:
-        self.router.failover.breaker(cluster_id).record_response()
+        self.chooser.failover.breaker(cluster_id).record_response()
 
     def retry_unprocessed(self, exchange: Exchange) -> None:
         self.router.on_unprocessed(exchange)
@@ -302,10 +298,10 @@ class Proxy(ExchangeHandler):
             # Many HTTP/1.1 clients mistake 103 for the final response (RFC 8297 3).
             return
         if exchange.call is not None:
-            self.router.calls.sanitize(exchange, head)
+            exchange.call.handler.sanitize(exchange, head)
         if head.marked:
-            self._remove_host_limits(exchange, head)
-            self._strip_wide_cookie_domains(exchange, head)
+            self._headers.remove_host_limits(exchange, head)
+            self._headers.strip_wide_cookie_domains(exchange, head)
             assert exchange.vhost is not None
             cors.remove(exchange.vhost.policy, head.lines, head.marked)
         if exchange.downstream.send_interim(head) and not exchange.ended:
@@ -313,9 +309,9 @@ class Proxy(ExchangeHandler):
 
     def reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         if head.marked:
-            self._remove_host_limits(exchange, head)
+            self._headers.remove_host_limits(exchange, head)
         if exchange.call is not None:
-            self.router.calls.response(exchange, head, payload, done)
+            exchange.call.handler.response(exchange, head, payload, done)
         elif self.router.accept_response(exchange, head):
             self.deliver(exchange, head, payload, done)
 
@@ -340,7 +336,7 @@ class Proxy(ExchangeHandler):
             self._send_local_reply(exchange, head.status, lines, body=b"", close=False, grpc=True)
             return
         if exchange.call is not None:
-            self.router.calls.sanitize(exchange, head)
+            exchange.call.handler.sanitize(exchange, head)
         routed = exchange.routed
         if (
             routed is None
@@ -368,9 +364,10 @@ class Proxy(ExchangeHandler):
     ) -> None:
         exchange.pending = None
         if exchange.call is not None:
-            payload = self.router.calls.response_start(exchange, head, payload, done)
+            payload = exchange.call.handler.response_start(exchange, head, payload, done)
         exchange.sent_bytes = len(payload)
-        self._add_gateway_headers(exchange, head)
+        exchange.begin_response(head.status)
+        self._headers.add(exchange, head)
         lines = head.lines
         if exchange.routed is not None and exchange.routed.encoder is not None:
             payload = self._encode_first_chunk(
@@ -384,72 +381,6 @@ class Proxy(ExchangeHandler):
         )
         if done:
             self._finish_reply(exchange)
-
-    def _add_gateway_headers(self, exchange: Exchange, head: ResponseHead) -> None:
-        """Add the gateway's headers to a response head."""
-        exchange.begin_response(head.status)
-        if head.marked:
-            self._strip_wide_cookie_domains(exchange, head)
-        lines, vhost = head.lines, exchange.vhost
-        assert vhost is not None
-        if exchange.forward is None:
-            # A forwarded response already has the serving cluster's rate limit headers.
-            if exchange.limits is not None:
-                exchange.limits.add_to(lines)
-            if exchange.target is not None and exchange.target.policy.sticky is not None:
-                self.targets.sticky.add_headers(exchange, self.cluster, lines)
-        if exchange.forward_token is None:
-            if exchange.routed is not None or exchange.variant is not None:
-                lines += upstreams.caller_cookie_headers(exchange, head.status, lines)
-            if exchange.routed is None or not exchange.routed.public_cors:
-                origin = exchange.request.captured.get(headers.ORIGIN)
-                cors.apply_policy(vhost.policy, origin, lines, head.marked)
-            lines.append(b"X-Request-Id: " + exchange.request_id)
-            return
-        # The client-facing gateway adds the remaining headers.
-        view = exchange.view or self.targets.view
-        if view.epoch != exchange.forward_token.epoch or exchange.call is not None:
-            add_forward_status(exchange, exchange.forward_token, view, lines)
-
-    def _remove_host_limits(self, exchange: Exchange, head: ResponseHead) -> None:
-        """Remove a host's rate limit headers, unless the gateway has no limit to report."""
-        indexes = headers.rate_limit_indexes(head)
-        if not indexes:
-            return
-        limits = exchange.limits or self.limits.headers_for(exchange)
-        if limits.policy.limit or exchange.call is not None:
-            headers.remove_lines(head, indexes)
-
-    def _strip_wide_cookie_domains(self, exchange: Exchange, head: ResponseHead) -> None:
-        lines = head.lines
-        for index in head.marked:
-            lines[index] = self._narrow_cookie(exchange, lines[index])
-
-    def _narrow_cookie(self, exchange: Exchange, line: bytes) -> bytes:
-        """Remove the Domain of a cookie that browsers would send to another tenant's app."""
-        if line.lower().find(b"domain") < 0:
-            return line
-        vhost = exchange.vhost
-        snapshot = self.targets.snapshot
-        is_shared = partial(snapshot.covers_other_tenants, "" if vhost is None else vhost.tenant)
-        if vhost is not None and vhost.policy.wide_cookies and not snapshot.parents.tenant_labels:
-            narrowed = headers.without_wide_domain(line, (), is_shared)
-        else:
-            narrowed = headers.without_wide_domain(line, self.targets.base_domains, is_shared)
-        if vhost is not None and narrowed != line:
-            self._warn_of_cookie(vhost.app_id)
-        return narrowed
-
-    def _warn_of_cookie(self, app_id: str) -> None:
-        warned = self._warned_of_cookies
-        if app_id not in warned and len(warned) < _MAX_COOKIE_WARNINGS:
-            warned.add(app_id)
-            _log.warning(
-                "removed the Domain of a cookie from app %a, so other hostnames will not receive "
-                "it; to share a login, give the apps hostnames in a domain that contains neither "
-                "a base domain nor another tenant's hostname, and set the cookie for that domain",
-                app_id,
-            )
 
     def _encode_first_chunk(
         self, exchange: Exchange, encoder: Encoder, head: ResponseHead, payload: bytes, done: bool
@@ -470,7 +401,7 @@ class Proxy(ExchangeHandler):
             routed.held.parts.append(payload)
             return
         if exchange.call is not None:
-            payload = self.router.calls.response_body(exchange, payload)
+            payload = exchange.call.handler.response_body(exchange, payload)
             if not payload:
                 return
         if routed is not None and routed.encoder is not None:
@@ -490,7 +421,7 @@ class Proxy(ExchangeHandler):
             routed.held.end = trailers, nominated
             return
         if exchange.call is not None:
-            rest = self.router.calls.response_end(exchange)
+            rest = exchange.call.handler.response_end(exchange)
             if rest is None:
                 return
             if rest:
@@ -527,13 +458,14 @@ class Proxy(ExchangeHandler):
                 "101 without a matching upgrade",
             )
         elif self.router.accept_response(exchange, head):
-            self._remove_host_limits(exchange, head)
+            self._headers.remove_host_limits(exchange, head)
             if exchange.call is not None:
-                self.router.calls.sanitize(exchange, head)
+                exchange.call.handler.sanitize(exchange, head)
             routed = exchange.routed
             if routed is not None and routed.plugins:
                 self._plugins.response(exchange, routed, head, b"", False)
-            self._add_gateway_headers(exchange, head)
+            exchange.begin_response(head.status)
+            self._headers.add(exchange, head)
             if exchange.subprotocol and headers.first_value(head.lines, SUBPROTOCOLS) is None:
                 # Browsers fail the connection if the response selects no subprotocol.
                 head.lines.append(b"Sec-WebSocket-Protocol: " + exchange.subprotocol)
@@ -556,7 +488,7 @@ class Proxy(ExchangeHandler):
             exchange.exceeded_limit = pool.reached_limit()
             if exchange.exceeded_limit is not None:
                 # The request never left our queue, so neither the app nor a peer is to blame.
-                self.router.end_attempt(exchange, None)
+                self.chooser.end_attempt(exchange, None)
                 self.fail(exchange, Reason.OVERLOADED)
                 return
         self.targets.fence.abandon(exchange)
@@ -566,7 +498,7 @@ class Proxy(ExchangeHandler):
 
     def fail(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
         self.router.drop(exchange)
-        self.router.end_attempt(exchange, OUTCOMES.get(reason))
+        self.chooser.end_attempt(exchange, OUTCOMES.get(reason))
         if exchange.status:
             exchange.reason = reason
             if reason is not Reason.CLIENT_STALLED and is_grpc_stream(exchange):
@@ -642,7 +574,7 @@ class Proxy(ExchangeHandler):
             if line.startswith(b"Content-Length:"):
                 line = b"Content-Length: %d" % len(body)
             elif line[:11].lower() == b"set-cookie:":
-                line = self._narrow_cookie(exchange, line)
+                line = self._headers.narrow_cookie(exchange, line)
             lines.append(line)
         self._send_local_reply(exchange, response.status, lines, body, response.close)
 
@@ -694,9 +626,9 @@ class Proxy(ExchangeHandler):
         if exchange.vhost is not None and not exchange.vhost.app_id:
             self._api_responses.release(exchange)
         if exchange.call is not None:
-            self.router.calls.settle(exchange)
+            exchange.call.handler.settle(exchange)
         if exchange.attempts is not None:
-            self.router.end_attempt(exchange, None)
+            self.chooser.end_attempt(exchange, None)
         duration = self._loop.time() - exchange.started
         self._count(exchange, duration)
         if self._log is not None and not exchange.is_probe:
@@ -740,7 +672,7 @@ class Proxy(ExchangeHandler):
 
     def _fail(self, exchange: Exchange) -> None:
         # Do not count this against the peer that is handling the request.
-        self.router.end_attempt(exchange, None)
+        self.chooser.end_attempt(exchange, None)
         self.fail(exchange, Reason.INTERNAL_ERROR)
 
     def _abort(self, exchange: Exchange) -> None:

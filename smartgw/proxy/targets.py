@@ -5,15 +5,19 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.proxy import sticky, upstreams
+from smartgw.proxy.chooser import Chooser
 from smartgw.proxy.forwarded_charges import charge_line
 from smartgw.proxy.router import Router
 from smartgw.proxy.selection import Selector, StickySelector, TargetSource
+from smartgw.proxy.waiting import POLL_SECONDS, RestartWaiter
 from smartgw.proxy.write_fence import WriteFence, is_write
 from smartgw.routing.clusters.failover import Failover, RetryPlan, owner_elsewhere
 from smartgw.routing.clusters.placement import BEHIND_DETAIL, is_behind, write_refusal
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.snapshot import BALANCED, Snapshot, VirtualHost
 from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler
+from smartgw.transport.upstream.peer_pool import PeerPools
+from smartgw.transport.upstream.pool import Pools
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
@@ -33,34 +37,37 @@ class Targets(TargetSource):
         base_domains: the base domains, in configuration order.
         fence: pauses the writes of apps that are moving.
         selectors: indexed by `VirtualHost.selector`.
-        models: the selector of model calls, set by the feature that creates them.
+        models: the selector of model calls, replaced by the feature that creates them.
+        chooser: chooses the destination of each attempt.
+        waiter: holds the requests whose host is restarting.
+        router: runs the attempts.
     """
-
-    models: Selector
 
     def __init__(
         self,
         handler: ExchangeHandler,
-        router: Router,
+        pools: Pools,
+        peers: PeerPools | None,
         cluster: str,
         refresh_clusters: Callable[[], None] | None,
     ) -> None:
         """`refresh_clusters` is called when a host reports a newer cluster list."""
         self._handler = handler
-        self._router = router
         self._counters = handler.counters
-        self._failover = router.failover
-        self.pools = router.pools
-        self.peers = router.peers
+        self.pools = pools
+        self.peers = peers
         self._refresh_clusters = refresh_clusters
         self.snapshot = Snapshot()
         self.view = ClusterView(Mode.NONE, cluster)
         self.own_vhost: VirtualHost | None = None
         self.base_domains: tuple[bytes, ...] = ()
         self.fence = WriteFence(handler, self.pools.loop.time)
-        self.sticky = StickySelector(self, router.pools)
-        self.selectors = [Selector(self, router.pools), self.sticky]
-        router.targets = self
+        self.sticky = StickySelector(self, pools)
+        self.selectors = [Selector(self, pools), self.sticky]
+        self.models = self.selectors[BALANCED]
+        self.chooser = Chooser(self, pools, peers, handler.counters)
+        self.waiter = RestartWaiter(handler, self, self.chooser, pools)
+        self.router = Router(handler, self, self.chooser, self.waiter, pools.loop)
 
     def route(self, exchange: Exchange) -> None:
         """Send a request to the upstream of its route, or to a host of its app."""
@@ -70,13 +77,13 @@ class Targets(TargetSource):
         if vhost is self.own_vhost:
             exchange.target = vhost
             exchange.stop_buffering()
-            self._router.dispatch(exchange, None)
+            self.router.dispatch(exchange)
             return
         policy, routed, forward_token = vhost.policy, exchange.routed, exchange.forward_token
         if policy.idle_timeout is not None:
             exchange.idle_timeout = policy.idle_timeout
         if routed is not None and routed.deployed is not None:
-            self._failover.budget(vhost.app_id).count(exchange.started)
+            self.chooser.failover.budget(vhost.app_id).count(exchange.started)
         if forward_token is not None:
             # A forwarded request is served in this cluster, within its remaining time.
             self._counters.peer_requests_received[forward_token.kind] += 1
@@ -125,9 +132,14 @@ class Targets(TargetSource):
         if target is not None and not is_behind(target.policy, exchange.forward_token.owner_epoch):
             self._route_to(exchange, target)
         elif polls_left:
-            self._router.poll_later(exchange, self._await_epoch, polls_left - 1)
+            self._poll_later(exchange, self._await_epoch, polls_left - 1)
         else:
             self._handler.fail(exchange, Reason.NOT_READY, BEHIND_DETAIL)
+
+    def _poll_later(
+        self, exchange: Exchange, poll: Callable[[Exchange, int], None], polls_left: int
+    ) -> None:
+        self.pools.loop.call_later(POLL_SECONDS, self._handler.run, exchange, poll, polls_left)
 
     def route_to_next(self, exchange: Exchange) -> None:
         assert exchange.vhost is not None
@@ -136,7 +148,7 @@ class Targets(TargetSource):
         if isinstance(found, VirtualHost):
             self._route_to(exchange, found)
         else:
-            self._router.exhausted(exchange, found)
+            self.router.exhausted(exchange, found)
 
     def _route_to(self, exchange: Exchange, target: VirtualHost) -> None:
         """Send a request to the cluster that owns this upstream's app, or to one of its hosts."""
@@ -155,7 +167,7 @@ class Targets(TargetSource):
             return
         if not self.admit(exchange):
             return
-        self._failover.budget(target.app_id).count(exchange.started)
+        self.chooser.failover.budget(target.app_id).count(exchange.started)
         if not self.selector(exchange).reroute(exchange, target):
             self.send_to_owner(exchange, target, only_here=False)
 
@@ -178,16 +190,18 @@ class Targets(TargetSource):
                     self._handler.fail(exchange, refusal[0], refusal[1])
                     return
             if token is None and not only_here:
-                owner = self._failover.owner(view, target.app_id, target.policy.owner)
+                owner = self.chooser.failover.owner(view, target.app_id, target.policy.owner)
         if owner is None:
-            self._router.dispatch(exchange, None)
+            self.router.dispatch(exchange)
             return
-        plan = exchange.track_attempts().plan = new_plan(exchange, target, view, self._failover)
+        plan = exchange.track_attempts().plan = new_plan(
+            exchange, target, view, self.chooser.failover
+        )
         local = bool(target.hosts) or (
             self.peers is not None and bool(self.peers.siblings.serving(target.app_id))
         )
         first = plan.to_owner(owner, exchange.response_deadline, exchange.started, local=local)
-        self._router.forward(exchange, first)
+        self.router.forward(exchange, first)
 
     def admit(self, exchange: Exchange) -> bool:
         if self.fence.cutoffs and self.fence.blocks(exchange):
@@ -196,7 +210,7 @@ class Targets(TargetSource):
             reason = Reason.NO_UPSTREAM  # another gateway would go by the app's ID alone
         else:
             return True
-        self._router.end_attempt(exchange, None)
+        self.chooser.end_attempt(exchange, None)
         self._handler.fail(exchange, reason)
         return False
 
@@ -234,9 +248,9 @@ class Targets(TargetSource):
         attempt = plan.follow(self.view, exchange.response_deadline, self.pools.loop.time(), pinned)
         if attempt is not None:
             exchange.view = self.view
-            self._router.dispatch(exchange, attempt)
+            self.router.dispatch(exchange, attempt)
         elif polls_left:
-            self._router.poll_later(exchange, self._poll_for_owner, polls_left - 1)
+            self._poll_later(exchange, self._poll_for_owner, polls_left - 1)
         else:
             self._handler.fail(exchange, Reason.OWNER_MISMATCH)
 
@@ -247,7 +261,7 @@ class Targets(TargetSource):
         pinned = exchange.call is not None and exchange.call.pinned_host is not None
         if pinned or (deployed is not None and not deployed.remote):
             return None
-        return new_plan(exchange, target, view, self._failover)
+        return new_plan(exchange, target, view, self.chooser.failover)
 
     def selector(self, exchange: Exchange) -> Selector:
         # A model call keeps its selector while it falls back from one target to the next.

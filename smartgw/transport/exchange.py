@@ -16,6 +16,7 @@ from smartgw.base.errors import Reason
 from smartgw.routing.canary import RolloutVariant
 from smartgw.routing.clusters.failover import Attempt, RetryPlan
 from smartgw.routing.clusters.forward_tokens import ForwardToken
+from smartgw.routing.clusters.retries import Failure, Replay, RequestKind, may_retry
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.consumer import Consumer, ValidCredential
 from smartgw.routing.rules.routed import DeployedCall, PluginResponse, Routed
@@ -464,12 +465,65 @@ CallCost = tuple[
 ]
 
 
+class CallHandler(ABC):
+    """Receives the events of each exchange with a `PricedCall`, in the order of these methods."""
+
+    @abstractmethod
+    def request_body(self, exchange: "Exchange", payload: bytes) -> bool:
+        """Inspect a part of the request body. Return True if the proxy must not send it."""
+
+    @abstractmethod
+    def request_end(self, exchange: "Exchange") -> None:
+        """Continue a call that has been `holding` its body."""
+
+    @abstractmethod
+    def reserve(self, exchange: "Exchange") -> bool:
+        """Charge the call before a host of this cluster gets it.
+
+        Returns:
+            False if the call was refused, or if `Router.dispatch` will be called later.
+        """
+
+    @abstractmethod
+    def for_host(
+        self, exchange: "Exchange", request: RequestHead, pending: list[bytes] | None
+    ) -> tuple[RequestHead, list[bytes] | None]:
+        """Return the request head and buffered body to send to a local host."""
+
+    @abstractmethod
+    def response(
+        self, exchange: "Exchange", head: ResponseHead, payload: bytes, done: bool
+    ) -> None:
+        """Retry the call, or pass its final response to `Proxy.deliver`."""
+
+    @abstractmethod
+    def sanitize(self, exchange: "Exchange", head: ResponseHead) -> None:
+        """Remove the response headers that neither plugins nor the client may see."""
+
+    @abstractmethod
+    def response_start(
+        self, exchange: "Exchange", head: ResponseHead, payload: bytes, done: bool
+    ) -> bytes:
+        """Adjust the head that the client gets, and return the first bytes of its body."""
+
+    @abstractmethod
+    def response_body(self, exchange: "Exchange", payload: bytes) -> bytes:
+        """Read more of the response body, and return the bytes that the client gets now."""
+
+    @abstractmethod
+    def response_end(self, exchange: "Exchange") -> bytes | None:
+        """Return the last bytes for the client, or None if the response was held back."""
+
+    @abstractmethod
+    def settle(self, exchange: "Exchange") -> None:
+        """Charge the final cost, and release the resources of the call."""
+
+
 class PricedCall(ABC):
     """What the proxy knows about a metered request. A feature's filter attaches it to an exchange.
 
-    The proxy then passes the events of that exchange to the hooks in `proxy/hooks.py`.
-
     Attributes:
+        handler: receives the later events of the exchange.
         is_model: the app serves models, so the call may fall back to other model servers.
         format_name: the API whose tokens are counted, or empty if the price is fixed.
         units: the fixed price, or the units that are reserved.
@@ -491,6 +545,7 @@ class PricedCall(ABC):
         "backlogged",
         "declined",
         "format_name",
+        "handler",
         "holding",
         "is_model",
         "paid",
@@ -502,7 +557,10 @@ class PricedCall(ABC):
         "units",
     )
 
-    def __init__(self, *, is_model: bool, format_name: str, units: int) -> None:
+    def __init__(
+        self, handler: CallHandler, *, is_model: bool, format_name: str, units: int
+    ) -> None:
+        self.handler = handler
         self.is_model = is_model
         self.format_name = format_name
         self.units = units
@@ -771,6 +829,19 @@ class Exchange:
     def ended(self) -> bool:
         """Whether the exchange has ended, so that later events are ignored."""
         return self.response_state is _ENDED
+
+    def may_retry(self, failure: Failure) -> bool:
+        """Return whether the request may be sent again after a failure."""
+        kind = RequestKind.WRITE
+        if self.request.method in SAFE_METHODS:
+            kind = RequestKind.READ
+        elif self.call is not None and self.call.repeatable:
+            kind = RequestKind.REPEATABLE
+        replay = Replay.IMPOSSIBLE
+        if self.replayable and self.response_state is _WAITING:
+            uploading = not self.request_done and self.sent is not _NONE
+            replay = Replay.UPLOADING if uploading else Replay.READY
+        return may_retry(failure, kind, replay, self.track_attempts().tunnel_failures)
 
     def end_request(self) -> None:
         self.request_state = _BUFFERED if self.replayable else _STREAMED

@@ -8,7 +8,6 @@ from typing import Any
 
 from smartgw.base.errors import Reason
 from smartgw.base.persistent_map import PersistentMap
-from smartgw.proxy.router import Router
 from smartgw.proxy.targets import Targets
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.siblings import SiblingTable
@@ -79,6 +78,8 @@ class ScriptedPool(ConnectionPool):
         self.tunneled = bool(host_id) and script.scenario.tunneled
         self._script = script
         self._siblings = [self]
+        self.ejected = False
+        self.reconnecting = False
 
     def acquire(self, exchange: Exchange) -> None:
         destination = "peer" if self.cluster_id else "host"
@@ -93,13 +94,13 @@ class ScriptedPool(ConnectionPool):
         self.outstanding -= 1
 
     def is_ejected(self) -> bool:
-        return False
+        return self.ejected
 
     def is_cut_off(self) -> bool:
         return self.tunneled
 
     def is_reconnecting(self) -> bool:
-        return False
+        return self.reconnecting
 
     def for_app(self, app_id: str, request: object) -> "ScriptedPool":
         return self
@@ -148,11 +149,16 @@ class Script:
             loop=loop, pool_for=self._hosts.get, recent_cutoff=lambda now: now - 5
         )
         handler: Any = self
-        self.router = Router(handler, pools, peers)
-        self.router.restarts.timeout = scenario.restart_timeout
-        self.targets = Targets(handler, self.router, "c1", None)
+        self.targets = Targets(handler, pools, peers, "c1", None)
+        self.targets.waiter.restarts.timeout = scenario.restart_timeout
+        self.router = self.targets.router
         self.targets.view = view or ClusterView(Mode.FRESH, "c1", _CLUSTERS)
         self.add_request()
+
+    @property
+    def hosts(self) -> list[ScriptedPool]:
+        """The pools of the local hosts."""
+        return list(self._hosts.values())
 
     def add_request(self, tenant: str = "") -> None:
         """Route a new request, to which the following events apply."""

@@ -382,7 +382,7 @@ class LocalDataPlane:
 
     def _set_siblings(self, siblings: SiblingTable) -> None:
         self.links.siblings = siblings
-        self.proxy.router.restarts.siblings_changed(siblings, self.pools.loop.time())
+        self.proxy.targets.waiter.restarts.siblings_changed(siblings, self.pools.loop.time())
 
     def _set_clusters(self, view: ClusterView) -> None:
         self.proxy.targets.view = view

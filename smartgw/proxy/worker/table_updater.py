@@ -125,8 +125,8 @@ class TableUpdater:
         self.table = RoutingTable(settings.base_domains, settings.hostnames)
         self.encryptor = load_encryptor(settings)
         self.changes = ChangeQueue(self, self.table, self.encryptor)
-        self.urls = UrlUpstreams(proxy.router.pools, self.table)
-        proxy.router.restarts.hosts_of = self.table.hosts_of
+        self.urls = UrlUpstreams(proxy.targets.pools, self.table)
+        proxy.targets.waiter.restarts.hosts_of = self.table.hosts_of
         self._proxy = proxy
         self._server = server
         self._platform = proxy.filters.platform
@@ -176,8 +176,8 @@ class TableUpdater:
     def _update_hosts(self, changes: Mapping[str, HostUpdate | None]) -> None:
         """Apply host changes. Removals take effect immediately, and additions incrementally."""
         updates, removed = topics.partition(changes)
-        pools = self._proxy.router.pools
-        restarts = self._proxy.router.restarts
+        pools = self._proxy.targets.pools
+        restarts = self._proxy.targets.waiter.restarts
         self._flush()
         for host in updates:
             restarts.host_changed(self.table.entry(host.host_id), host, pools.loop.time())

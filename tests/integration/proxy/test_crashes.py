@@ -266,4 +266,4 @@ async def test_a_failed_request_gets_a_gateway_error(rig: Rig) -> None:
     assert len(logged) == 3
     assert "'nobody'" in logged[0]
     # The peer that the requests would have gone to is not marked as failing.
-    assert rig.traffic.local.proxy.router.failover.open_circuits() == ()
+    assert rig.traffic.local.proxy.chooser.failover.open_circuits() == ()

@@ -78,7 +78,7 @@ async def test_a_single_tenant_keeps_the_full_capacity(tenant: str | None) -> No
 async def test_more_apps_give_a_tenant_no_more_requests(quiet: str | None, scarce: str) -> None:
     async with running(limits={"requests": 100} if scarce == "requests" else {}) as gateway:
         if scarce == "connections":
-            gateway.proxy.router.pools.set_max_connections(100)
+            gateway.proxy.targets.pools.set_max_connections(100)
             gateway.proxy.counters.upstream_connections = 100
         gateway.put_app("shop", quiet)
         for number in range(100):
@@ -95,7 +95,7 @@ async def test_long_lived_connections_leave_room_for_other_tenants(
 ) -> None:
     async with running(limits={"connections": 100} if scarce == "clients" else {}) as gateway:
         proxy = gateway.proxy
-        proxy.router.pools.set_max_connections(100 if scarce == "upstreams" else 10_000)
+        proxy.targets.pools.set_max_connections(100 if scarce == "upstreams" else 10_000)
         listener = Listener(
             gateway.settings, proxy, asyncio.get_running_loop(), Mock(), HeadLimits()
         )

@@ -10,6 +10,7 @@ import pytest
 
 from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.proxy.proxy import Proxy
+from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.policy import AppPolicy
 from smartgw.routing.rules.routed import PluginResponse, Routed
@@ -66,10 +67,9 @@ class EntryGateway:
         loop = asyncio.get_running_loop()
         settings = Settings.model_validate(SETTINGS)
         pools = Pools(settings, loop, DeadlineChecker(loop, 1.0), HeadLimits(), lambda _: None)
-        self.path = Proxy(settings, pools, Counters(), None)
         self.link = StalledPool(cluster_id="c2")
-        peers: Any = SimpleNamespace(get=lambda _: self.link, siblings=SimpleNamespace(apps={}))
-        self.path.router.peers = peers
+        peers: Any = SimpleNamespace(get=lambda _: self.link, siblings=SiblingTable({}))
+        self.path = Proxy(settings, pools, Counters(), None, peers=peers)
         clusters = (entry(f"c{n}", f"http://127.0.0.1:{n}") for n in (1, 2))
         listed = parse(list_text(*clusters))
         self.view = self.path.targets.view = ClusterView(Mode.FRESH, "c1", listed)
@@ -77,7 +77,7 @@ class EntryGateway:
 
     @property
     def open_circuits(self) -> tuple[str, ...]:
-        return self.path.router.failover.open_circuits()
+        return self.path.chooser.failover.open_circuits()
 
     def write(self, elapsed: float = 0.0, vhost: VirtualHost | None = None) -> Exchange:
         """Start a write for another app of c2, as if it was sent `elapsed` seconds ago."""
@@ -182,7 +182,7 @@ async def test_request_stays_stopped_while_a_plugin_handles_its_error() -> None:
     charge = limits._charge_for(exchange.vhost, exchange.client)
     charge.exchange = exchange
     limits._resume(charge, charge.admit(1, 0))
-    gateway.path.router._poll_for_host(exchange)
+    gateway.path.targets.waiter._poll(exchange, gateway.path.router.dispatch)
     assert not exchange.ended
 
 

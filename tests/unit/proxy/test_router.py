@@ -100,7 +100,7 @@ def test_script(scenario: Scenario, events: str, destinations: str, result: int 
 def test_only_a_served_request_ends_an_outage(status: str, outages: list[str]) -> None:
     script = Script(RESTART_WRITE)
     script.play(f"refuse poll send {status}")
-    assert list(script.router.restarts.outages) == outages
+    assert list(script.targets.waiter.restarts.outages) == outages
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from smartgw.routing.access_policy import (
     UnitBudgets,
 )
 from smartgw.routing.consumer import Consumer
-from smartgw.transport.exchange import CallCost, Exchange, PricedCall
+from smartgw.transport.exchange import CallCost, CallHandler, Exchange, PricedCall
 
 _NO_WEIGHTS: Final = TokenWeights()
 _NO_BUDGETS: Final = UnitBudgets()
@@ -89,12 +89,14 @@ class MeteredCall(PricedCall):
 
     def __init__(
         self,
+        handler: CallHandler,
         terms: AccessPolicy,
         operation: CallFormat | int,
         consumer: Consumer | None,
         group: BudgetGroup | None = None,
     ) -> None:
         super().__init__(
+            handler,
             is_model=terms.llm is not None,
             format_name="" if isinstance(operation, int) else operation.name,
             units=operation if isinstance(operation, int) else 0,

@@ -54,7 +54,6 @@ class Metering(Extension):
         models = ModelRouter(proxy, self._catalogs.cooldowns)
         responses = StoredResponses(proxy.targets, load_response_keys(settings, random_key))
         self.calls = CallMeter(settings, proxy, self._catalogs, responses, models)
-        proxy.router.calls = self.calls
         proxy.targets.models = models
         proxy.filters.receive_deployment = self._catalogs.receive
         proxy.filters.add(Filter("price", self.calls.begin, explain=self._explain))

@@ -73,7 +73,6 @@ from smartgw.features.models.data.stored_responses import (
 )
 from smartgw.features.models.data.usage import UsageReader, is_event_stream
 from smartgw.proxy.forwarded_charges import PAID
-from smartgw.proxy.hooks import CallHandler
 from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.proxy import Proxy
@@ -92,7 +91,7 @@ from smartgw.routing.model_catalog import ModelCatalog
 from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw.settings.core import Settings
 from smartgw.transport.body_memory import BodyMemory
-from smartgw.transport.exchange import Exchange, FilterAction, ResponseState, Sent
+from smartgw.transport.exchange import CallHandler, Exchange, FilterAction, ResponseState, Sent
 from smartgw.transport.headers import first_value, make_chunked, with_lines
 from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
 
@@ -150,7 +149,7 @@ class CallMeter(CallHandler):
         if terms is None and exchange.consumer is None:
             return None
         if terms is not None and exchange.request.target == BUDGETS_PATH:
-            free_call = MeteredCall(terms, 0, exchange.consumer, self._group_of(exchange))
+            free_call = MeteredCall(self, terms, 0, exchange.consumer, self._group_of(exchange))
             known = self.budgets(exchange, free_call)
             reader = BalanceReader(self._proxy, known, is_catalog=terms.catalog is not None)
             return reader.begin(exchange)
@@ -201,7 +200,7 @@ class CallMeter(CallHandler):
         if terms.is_free and group is None and (consumer is None or consumer.budget is None):
             return None
         if terms.protocol is _HTTP:
-            return MeteredCall(terms, 1, consumer, group)
+            return MeteredCall(self, terms, 1, consumer, group)
         # A forwarded request has the upstream's path, so the sending peer specifies the operation.
         operation = forwarded_operation(exchange.routed)
         if operation is None:
@@ -216,7 +215,7 @@ class CallMeter(CallHandler):
             model = model_in(terms, target) or model
         if model is not None and not may_use_model(consumer, model):
             return _forbidden_model(exchange, model)
-        return MeteredCall(terms, operation, consumer, group)
+        return MeteredCall(self, terms, operation, consumer, group)
 
     def _group_of(self, exchange: Exchange) -> BudgetGroup | None:
         consumer = exchange.consumer
@@ -512,7 +511,7 @@ class CallMeter(CallHandler):
         if self._proxy.targets.refresh(exchange) is None:
             self._proxy.fail(exchange, Reason.NO_UPSTREAM)
         else:
-            self._proxy.router.dispatch(exchange, None)
+            self._proxy.router.dispatch(exchange)
 
     def _charge(self, exchange: Exchange, call: MeteredCall, budgets: CallerBudgets) -> bool:
         result = self._meter.begin(budgets.charge(call.units), self._on_charged, exchange)
@@ -643,8 +642,7 @@ class CallMeter(CallHandler):
         call = call_of(exchange)
         call.refusal = None
         if fits and self._correct_cap(exchange, call, refusal):
-            assert exchange.pool is not None
-            self._proxy.router.resend(exchange, exchange.pool)
+            self._proxy.router.repeat(exchange)
             return
         if done and refusal.head.length < 0:
             refusal.head.length = len(refusal.body)
@@ -667,7 +665,7 @@ class CallMeter(CallHandler):
             cap=planned.cap,
             now=time.monotonic(),
         )
-        if not self._proxy.router.may_retry(exchange, Failure.CAP_REFUSED):
+        if not exchange.may_retry(Failure.CAP_REFUSED):
             # Only the client may retry a call that stores state. Its retry gets the corrected cap.
             if first_value(refusal.head.lines, SHOULD_RETRY.lower()) is None:
                 refusal.head.lines.append(b"%b: true" % SHOULD_RETRY)

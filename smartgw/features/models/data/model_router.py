@@ -16,8 +16,8 @@ from smartgw.features.models.data.fallback import (
     cooldown_seconds,
 )
 from smartgw.features.models.data.response_ids import NO_CLUSTER, tag_of
+from smartgw.proxy.chooser import MAX_HOSTS_TRIED
 from smartgw.proxy.proxy import Proxy
-from smartgw.proxy.router import MAX_HOSTS_TRIED
 from smartgw.proxy.selection import Selector
 from smartgw.routing.clusters.failover import Outcome, RetryPlan
 from smartgw.routing.clusters.forward_status import parse
@@ -43,13 +43,13 @@ class ModelRouter(Selector):
     """Adds stored responses, fallback and cooldowns to the selector of a model call's target."""
 
     def __init__(self, proxy: Proxy, cooldowns: Cooldowns) -> None:
-        super().__init__(proxy.targets, proxy.router.pools)
+        super().__init__(proxy.targets, proxy.targets.pools)
         self.falls_back = True
         self._proxy = proxy
         self._targets = proxy.targets
         self._sessions = proxy.targets.sticky.sessions
         self._router = proxy.router
-        self._loop = proxy.router.pools.loop
+        self._loop = proxy.targets.pools.loop
         self._cooldowns = cooldowns
 
     def reroute(self, exchange: Exchange, target: VirtualHost) -> bool:
@@ -79,7 +79,7 @@ class ModelRouter(Selector):
             return True
         assert exchange.view is not None
         read = exchange.request.method in SAFE_METHODS
-        plan = RetryPlan(router.failover, exchange.view, target.app_id, read=read)
+        plan = RetryPlan(self._proxy.chooser.failover, exchange.view, target.app_id, read=read)
         exchange.track_attempts().plan = plan
         router.forward(
             exchange, plan.only_at(stored.peer, exchange.response_deadline, self._loop.time())
@@ -209,7 +209,7 @@ class ModelRouter(Selector):
                 deployed.others = [*deployed.others, *fallback.abandoned]
         if not self._take_retry(exchange, FallbackCause.RESET):
             return False
-        self._router.end_attempt(exchange, Outcome.BROKEN, peer_replied=peer_replied)
+        self._proxy.chooser.end_attempt(exchange, Outcome.BROKEN, peer_replied=peer_replied)
         fallback.reset_locally = exchange.forward is None
         fallback.reset = reason if peer_replied or fallback.reset_locally else PEER_REASONS[reason]
         self.fall_back(exchange)
@@ -269,7 +269,7 @@ class ModelRouter(Selector):
         router = self._router
         assert exchange.vhost is not None
         if (
-            not router.may_retry(exchange, Failure.MODEL_FAILED)
+            not exchange.may_retry(Failure.MODEL_FAILED)
             or router.is_overdue(exchange)
             or not self._has_next_server(exchange, exchange.pool)
             or not router.take_retry(exchange, Failure.MODEL_FAILED, exchange.vhost.app_id)
@@ -293,23 +293,14 @@ class ModelRouter(Selector):
 
     def fall_back(self, exchange: Exchange) -> None:
         """Abandon the current model server without charging for it, and try the next one."""
-        router, pool, plan = self._router, exchange.pool, exchange.plan
-        assert pool is not None
         _fallback_of(exchange).reading = None
         call_of(exchange).attempts = 0
-        router.cancel_attempt(exchange)
-        if exchange.forward is None:
-            router.exclude(exchange, pool, Reason.NO_UPSTREAM)
-            router.dispatch(exchange, None)
-        elif plan is not None and (attempt := plan.next(self._loop.time())) is not None:
-            router.dispatch(exchange, attempt)
-        else:
-            router.exhausted(exchange, router.error_reason(exchange, Reason.NO_UPSTREAM))
+        self._router.skip(exchange)
 
     def exhausted(self, exchange: Exchange, reason: Reason, detail: str) -> bool:
         """Try the next deployment. After the last one, return a server's last response, if any."""
         router, fallback, routed = self._router, _fallback_of(exchange), exchange.routed
-        unsent = exchange.sent is Sent.NONE and router.may_retry(exchange, Failure.NOT_SERVED)
+        unsent = exchange.sent is Sent.NONE and exchange.may_retry(Failure.NOT_SERVED)
         if not unsent or router.is_overdue(exchange) or reason not in UNSERVED:
             return False
         if fallback.failure is None and reason is not Reason.NO_UPSTREAM:
@@ -335,7 +326,7 @@ class ModelRouter(Selector):
 
     def _replay(self, exchange: Exchange, saved: SavedResponse) -> None:
         """Send the client a saved error response, as if no other server had been tried."""
-        self._router.end_attempt(exchange, None, peer_replied=exchange.forward is not None)
+        self._proxy.chooser.end_attempt(exchange, None, peer_replied=exchange.forward is not None)
         self._router.cancel_attempt(exchange)
         call = call_of(exchange)
         call.replayed_from = saved.host_id, saved.cluster_id

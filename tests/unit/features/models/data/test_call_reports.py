@@ -61,7 +61,8 @@ def report(
     assert catalog is not None
     assert catalog.catalog is not None
     chat = FORMATS[b"/v1/chat/completions"]
-    call = MeteredCall(access, chat, None)
+    unused_handler: Any = None
+    call = MeteredCall(unused_handler, access, chat, None)
     assert access.llm is not None
     call.llm = replace(access.llm, **catalog.catalog.models["m"][0].overrides)
     call.model = model

@@ -1,0 +1,300 @@
+"""Chooses where each attempt of a request goes: a local host, a sibling or another cluster.
+
+The router has no access to the pools, so every attempt, even one at the same host, is chosen here.
+A `Selector` balances among the local hosts, and a `RetryPlan` orders the clusters.
+"""
+
+import logging
+import random
+from typing import Final, cast
+
+from smartgw.base.errors import Reason
+from smartgw.proxy.selection import TargetSource
+from smartgw.routing.clusters.failover import (
+    Attempt,
+    AttemptTarget,
+    Failover,
+    NextAction,
+    Outcome,
+    RetryPlan,
+)
+from smartgw.routing.clusters.retries import (
+    LOCAL_REASONS,
+    NO_HOST,
+    PEER_REASONS,
+    Failure,
+)
+from smartgw.routing.clusters.view import Mode
+from smartgw.telemetry.counters import Counters
+from smartgw.telemetry.labels import TokenKind
+from smartgw.transport.exchange import (
+    SAFE_METHODS,
+    ConnectionPool,
+    Exchange,
+    Sent,
+)
+from smartgw.transport.upstream.peer_pool import PeerPools
+from smartgw.transport.upstream.pool import HostPool, Pools
+
+MAX_HOSTS_TRIED: Final = 4
+"""Maximum number of local hosts that are tried for a request."""
+
+_log = logging.getLogger(__name__)
+
+
+class Chooser:
+    """Chooses destinations, and never sends or fails a request.
+
+    `peer_replied` means that a peer gateway reported the result of the attempt, which shows that
+    the peer is reachable.
+
+    Attributes:
+        failover: the circuit breakers of peers, and the retry budgets of apps.
+    """
+
+    def __init__(
+        self, targets: TargetSource, pools: Pools, peers: PeerPools | None, counters: Counters
+    ) -> None:
+        """`peers` holds the connections to other gateways, and is None if there are none."""
+        self._targets = targets
+        self._pools = pools
+        self._peers = peers
+        self._loop = pools.loop
+        self._counters = counters
+        self.failover = Failover()
+
+    # ---- hosts and siblings ----
+
+    def next_pool(self, exchange: Exchange, attempt: Attempt | None) -> ConnectionPool | None:
+        """Return the next pool in the cluster of `attempt`, or None if none is left there.
+
+        In this cluster, which is also meant if `attempt` is None, hosts come before siblings.
+        """
+        if exchange.forward is not None:
+            assert attempt is not None
+            peer = None if self._peers is None else self._peers.get(attempt.cluster)
+            return None if peer is None else peer.for_app(exchange.app_id, exchange.request)
+        pool = self._next_host(exchange)
+        if pool is not None and not pool.suspect:
+            return pool
+        sibling, token = self._sibling_pool(exchange), exchange.forward_token
+        if sibling is None or (token is not None and token.kind is TokenKind.SIBLING):
+            return pool
+        return sibling
+
+    def retry_pool(self, exchange: Exchange, failure: Failure) -> ConnectionPool | None:
+        """Return the pool for a retry in the same cluster, which may be the pool that failed."""
+        pool = exchange.pool
+        assert pool is not None
+        if failure is Failure.SILENT:
+            return self._responsive_pool(exchange, pool)
+        if failure is Failure.UNPROCESSED:
+            # Another gateway in the peer's cluster may have a host for the app.
+            peer = None if self._peers is None else self._peers.get(pool.cluster_id)
+            return None if peer is None else peer.had_no_host(exchange)
+        if failure is Failure.CAP_REFUSED:
+            return pool
+        return self._after_tunnel_failure(exchange, cast("HostPool", pool))
+
+    def retry_sibling(self, exchange: Exchange) -> ConnectionPool | None:
+        """Return the siblings that may get a request whose tunnel or sibling has failed it."""
+        if exchange.forward is TokenKind.SIBLING:
+            attempts = exchange.track_attempts()
+            attempts.siblings |= {attempts.peer_url}
+        elif exchange.forward is not None or exchange.forward_token is not None:
+            return None
+        return self._sibling_pool(exchange)
+
+    def exclude_siblings(self, exchange: Exchange) -> None:
+        """Record that no sibling accepts connections, so that none is chosen again."""
+        assert self._peers is not None
+        exchange.track_attempts().siblings = frozenset(self._peers.siblings.apps)
+
+    def has_usable_host(self, exchange: Exchange) -> bool:
+        """Return whether a host or a sibling could take the request, even one that failed it."""
+        if exchange.forward_token is None and self._sibling_pool(exchange) is not None:
+            return True
+        return bool(self._targets.selector(exchange).untried(exchange, set()))
+
+    def probe_other_host(self, exchange: Exchange, now: float) -> None:
+        """Probe a second host while the first is slow to respond.
+
+        If both are unresponsive, a retry can then skip the second host without waiting.
+        """
+        target = self._targets.refresh(exchange)
+        hosts = () if target is None else target.hosts
+        if len(hosts) > 1 and exchange.request.method in SAFE_METHODS:
+            index = random.randrange(len(hosts))
+            pool = self._pools.pool_for(hosts[index])
+            if pool is exchange.pool:
+                pool = self._pools.pool_for(hosts[index - 1])
+            pool.check_liveness(now)
+
+    def _next_host(self, exchange: Exchange) -> ConnectionPool | None:
+        """Return the connection pool of the next local host, or None if none is left."""
+        selector = self._targets.selector(exchange)
+        hosts = selector.shortlist(exchange)
+        if hosts is not None:
+            return selector.choose(exchange, hosts)
+        attempts, target = exchange.attempts, exchange.target
+        if attempts is not None:
+            if attempts.tried is not None:
+                if len(attempts.tried) >= MAX_HOSTS_TRIED or self._should_fail_over(exchange):
+                    return None
+                return selector.choose(exchange, selector.untried(exchange, attempts.tried))
+            if attempts.plan is not None:
+                # The target may have changed while another cluster had the request.
+                target = self._targets.refresh(exchange)
+                selector = self._targets.selector(exchange)
+        return None if target is None else selector.first(exchange, target)
+
+    def _after_tunnel_failure(self, exchange: Exchange, host: HostPool) -> ConnectionPool | None:
+        """Return the same host if it has another tunnel or is opening one, or else another host."""
+        selector = self._targets.selector(exchange)
+        others = selector.untried(exchange, exchange.track_attempts().tried_with(host))
+        if not host.is_ejected() or host.is_reconnecting():
+            return host
+        return selector.choose(exchange, others) if others else None
+
+    def _responsive_pool(self, exchange: Exchange, silent: ConnectionPool) -> ConnectionPool | None:
+        """Return an untried host that has responded recently, or a peer with such a gateway."""
+        since = self._pools.recent_cutoff(self._loop.time())
+        if exchange.forward is not None:
+            return silent if silent.has_other_endpoint(since) else None
+        selector = self._targets.selector(exchange)
+        hosts = selector.untried(exchange, exchange.track_attempts().tried_with(silent))
+        hosts = [host for host in hosts if self._pools.pool_for(host).last_response > since]
+        return selector.choose(exchange, hosts)
+
+    def _sibling_pool(self, exchange: Exchange) -> ConnectionPool | None:
+        """Return the pool of the untried siblings that reach hosts which this process cannot.
+
+        A host that is busy or whose app is down would be no better through another gateway.
+        """
+        if self._peers is None or not self._peers.siblings.apps:
+            return None
+        target, deployed = exchange.target, exchange.deployed
+        tried = exchange.track_attempts().siblings
+        if target is None or len(tried) >= MAX_HOSTS_TRIED:
+            return None
+        if deployed is not None and not deployed.local:
+            return None
+        if not self._targets.selector(exchange).is_cut_off(exchange, target):
+            return None
+        deployment = "" if deployed is None else deployed.deployment_id
+        return self._peers.sibling_pool(target, deployment, tried)
+
+    # ---- upstreams and clusters ----
+
+    def has_next_upstream(self, exchange: Exchange) -> bool:
+        """Return whether the request falls back to the route's next upstream if no host is left.
+
+        Only the cluster that is meant to serve the request makes this decision. Failover to other
+        clusters applies only to the last upstream.
+        """
+        routed, plan = exchange.routed, exchange.plan
+        if routed is None or not routed.fallbacks or (plan is not None and plan.attempt_count >= 2):
+            return False
+        return exchange.may_retry(Failure.NOT_SERVED)
+
+    def next_cluster(
+        self, exchange: Exchange, outcome: Outcome | None, reason: Reason, *, peer_replied: bool
+    ) -> Attempt | None:
+        """End a failed attempt, and return the attempt at the next cluster or None.
+
+        Args:
+            outcome: how this attempt ended, which decides whether another one follows. None if the
+                client caused the failure.
+            reason: the error to report, unless an earlier attempt has failed.
+        """
+        if outcome is None:
+            self.end_attempt(exchange, None, peer_replied=peer_replied)
+            return None
+        plan, attempts = self.failover_plan(exchange), exchange.track_attempts()
+        if plan is None:
+            return None
+        peer_at_fault = peer_replied or reason not in LOCAL_REASONS
+        self.end_attempt(exchange, outcome if peer_at_fault else None, peer_replied=peer_replied)
+        if attempts.failure is None:
+            at_peer = exchange.forward is not None and not peer_replied
+            attempts.failure = PEER_REASONS.get(reason, reason) if at_peer else reason
+            if reason is Reason.NO_UPSTREAM:
+                exchange.detail = _owner_has_no_host(exchange, plan, peer_replied=peer_replied)
+        if plan.next_action(outcome) is not NextAction.NEXT:
+            return None
+        sent = exchange.sent is not Sent.NONE and not (peer_replied and reason in NO_HOST)
+        unserved = outcome in (Outcome.NOTHING, Outcome.REFUSED)
+        retryable = exchange.may_retry(Failure.NOT_SERVED if unserved else Failure.CLUSTER_FAILED)
+        attempt = plan.next(self._loop.time(), replayable=retryable, sent=sent)
+        if attempt is not None and sent:
+            self._counters.retries += 1
+        return attempt
+
+    def skip_cluster(self, exchange: Exchange) -> Attempt | None:
+        """Return the attempt after a peer that a selector gave up on. It costs no retry budget."""
+        return None if exchange.plan is None else exchange.plan.next(self._loop.time())
+
+    def failover_plan(self, exchange: Exchange) -> RetryPlan | None:
+        """Return the request's plan, or start one after the local hosts.
+
+        Returns:
+            None if the request may not go to other clusters.
+        """
+        attempts, view = exchange.track_attempts(), exchange.view
+        if attempts.plan is not None:
+            return attempts.plan
+        if view is None or view.mode is Mode.NONE or exchange.forward_token is not None:
+            return None
+        plan = attempts.plan = self._targets.failover_plan(exchange, view)
+        if plan is not None:
+            attempted = exchange.pool is not None or attempts.tried is not None
+            plan.after_local(exchange.response_deadline, attempted=attempted)
+        return plan
+
+    def has_next_cluster(self, exchange: Exchange, now: float) -> bool:
+        """Return whether a read could fail over to another cluster now."""
+        plan = self.failover_plan(exchange)
+        retryable = exchange.may_retry(Failure.CLUSTER_FAILED)
+        return plan is not None and plan.has_next(
+            now, replayable=retryable, sent=exchange.sent is not Sent.NONE
+        )
+
+    def _should_fail_over(self, exchange: Exchange) -> bool:
+        """Return whether a read has waited on unresponsive hosts long enough to fail over."""
+        now = self._loop.time()
+        if exchange.started > self._pools.recent_cutoff(now):
+            return False
+        return exchange.request.method in SAFE_METHODS and self.has_next_cluster(exchange, now)
+
+    def end_attempt(
+        self, exchange: Exchange, outcome: Outcome | None, *, peer_replied: bool = False
+    ) -> None:
+        """Report the end of an attempt at a peer to its circuit breaker, if one is under way.
+
+        Args:
+            outcome: None if the result says nothing about the peer, as when the client left.
+        """
+        plan = exchange.plan
+        if plan is None or not plan.in_flight:
+            return
+        if plan.end(outcome, self._loop.time(), responded=peer_replied):
+            assert plan.attempt is not None
+            self._counters.peer_circuit_opens += 1
+            _log.warning(
+                "circuit opened for cluster %s after repeated failures", plan.attempt.cluster
+            )
+
+
+def _owner_has_no_host(exchange: Exchange, plan: RetryPlan, *, peer_replied: bool) -> str:
+    """Return the error detail if the app's owner reported having no host, or "".
+
+    A peer that was merely removed from the cluster list does not count as having reported this.
+    """
+    attempt, view = plan.attempt, exchange.view
+    pinned = None if exchange.target is None else exchange.target.policy.owner
+    if attempt is None or view is None or (pinned is None and not view.affinity):
+        return ""
+    reported = peer_replied or attempt.target is AttemptTarget.LOCAL
+    if not reported or view.owner(exchange.app_id, pinned) != attempt.cluster:
+        return ""
+    return f"cluster {attempt.cluster} owns this app and has no healthy host for it"

@@ -1,0 +1,94 @@
+"""Adds the gateway's headers to a host's response, and removes those that a host may not set."""
+
+import logging
+from functools import partial
+from typing import Final
+
+from smartgw.proxy import upstreams
+from smartgw.proxy.limits.filter import Limits
+from smartgw.proxy.local_reply import add_forward_status
+from smartgw.proxy.targets import Targets
+from smartgw.routing import cors
+from smartgw.transport import headers
+from smartgw.transport.exchange import Exchange
+from smartgw_hosts.http.heads import ResponseHead
+
+_MAX_COOKIE_WARNINGS: Final = 100
+
+_log = logging.getLogger(__name__)
+
+
+class ResponseHeaders:
+    """Edits the rate limit, cookie, CORS and request ID headers of responses."""
+
+    def __init__(self, targets: Targets, limits: Limits, cluster: str) -> None:
+        self._targets = targets
+        self._limits = limits
+        self._cluster = cluster
+        self._warned_of_cookies: set[str] = set()
+
+    def add(self, exchange: Exchange, head: ResponseHead) -> None:
+        """Add the gateway's headers to a response head."""
+        if head.marked:
+            self.strip_wide_cookie_domains(exchange, head)
+        lines, vhost = head.lines, exchange.vhost
+        assert vhost is not None
+        if exchange.forward is None:
+            # A forwarded response already has the serving cluster's rate limit headers.
+            if exchange.limits is not None:
+                exchange.limits.add_to(lines)
+            if exchange.target is not None and exchange.target.policy.sticky is not None:
+                self._targets.sticky.add_headers(exchange, self._cluster, lines)
+        if exchange.forward_token is None:
+            if exchange.routed is not None or exchange.variant is not None:
+                lines += upstreams.caller_cookie_headers(exchange, head.status, lines)
+            if exchange.routed is None or not exchange.routed.public_cors:
+                origin = exchange.request.captured.get(headers.ORIGIN)
+                cors.apply_policy(vhost.policy, origin, lines, head.marked)
+            lines.append(b"X-Request-Id: " + exchange.request_id)
+            return
+        # The client-facing gateway adds the remaining headers.
+        view = exchange.view or self._targets.view
+        if view.epoch != exchange.forward_token.epoch or exchange.call is not None:
+            add_forward_status(exchange, exchange.forward_token, view, lines)
+
+    def remove_host_limits(self, exchange: Exchange, head: ResponseHead) -> None:
+        """Remove a host's rate limit headers, unless the gateway has no limit to report."""
+        indexes = headers.rate_limit_indexes(head)
+        if not indexes:
+            return
+        limits = exchange.limits or self._limits.headers_for(exchange)
+        if limits.policy.limit or exchange.call is not None:
+            headers.remove_lines(head, indexes)
+
+    def strip_wide_cookie_domains(self, exchange: Exchange, head: ResponseHead) -> None:
+        """Apply `narrow_cookie` to each cookie of a response."""
+        lines = head.lines
+        for index in head.marked:
+            lines[index] = self.narrow_cookie(exchange, lines[index])
+
+    def narrow_cookie(self, exchange: Exchange, line: bytes) -> bytes:
+        """Remove the Domain of a cookie that browsers would send to another tenant's app."""
+        if line.lower().find(b"domain") < 0:
+            return line
+        vhost = exchange.vhost
+        snapshot = self._targets.snapshot
+        is_shared = partial(snapshot.covers_other_tenants, "" if vhost is None else vhost.tenant)
+        if vhost is not None and vhost.policy.wide_cookies and not snapshot.parents.tenant_labels:
+            narrowed = headers.without_wide_domain(line, (), is_shared)
+        else:
+            narrowed = headers.without_wide_domain(line, self._targets.base_domains, is_shared)
+        if vhost is not None and narrowed != line:
+            self._warn_of_cookie(vhost.app_id)
+        return narrowed
+
+    def _warn_of_cookie(self, app_id: str) -> None:
+        warned = self._warned_of_cookies
+        if app_id not in warned and len(warned) < _MAX_COOKIE_WARNINGS:
+            warned.add(app_id)
+            _log.warning(
+                "removed the Domain of a cookie from app %a, so other hostnames will not receive "
+                "it; to share a login, give the apps hostnames in a domain that contains neither "
+                "a base domain nor another tenant's hostname, and set the cookie for that domain",
+                app_id,
+            )

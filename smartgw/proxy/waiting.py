@@ -1,0 +1,161 @@
+"""Lets a request wait for a host that is restarting, instead of failing it."""
+
+from collections.abc import Callable
+from typing import Final
+
+from smartgw.base.errors import Reason
+from smartgw.proxy import upstreams
+from smartgw.proxy.chooser import Chooser
+from smartgw.proxy.selection import TargetSource
+from smartgw.routing.clusters.failover import (
+    Outcome,
+)
+from smartgw.routing.clusters.retries import (
+    OUTCOMES,
+)
+from smartgw.routing.restarts import Restarts
+from smartgw.telemetry.labels import TokenKind
+from smartgw.telemetry.traffic_counts import adjust_count
+from smartgw.transport import headers
+from smartgw.transport.exchange import (
+    PENDING_LIMIT,
+    Destination,
+    Exchange,
+    ExchangeHandler,
+)
+from smartgw.transport.upstream.pool import HostPool, Pools
+from smartgw_hosts.http.heads import CHUNKED
+
+POLL_SECONDS: Final = 0.05
+"""The shortest pause between two polls of a waiting request."""
+PEER_SLACK: Final = 0.05
+"""A peer has its own clock, so it may report the deadline this many seconds early."""
+_POLL_BACKOFF: Final = 0.1
+"""The pause between two polls for a host, as a fraction of the time that the request has waited."""
+_CROWD: Final = 2_000
+"""With this many waiting requests, each request of a tenant polls only once per second."""
+_RESTART_REASONS = (
+    Reason.NO_UPSTREAM,
+    Reason.UPSTREAM_REFUSED,
+    Reason.UPSTREAM_RESET,
+    Reason.UPSTREAM_UNVERIFIED,
+)
+"""The ways in which a host fails requests while it restarts or moves to another address."""
+
+
+class RestartWaiter:
+    """Decides whether a request waits for a host, and polls on its behalf.
+
+    A waiting request keeps its admission slot, so the app's share of capacity limits how many
+    requests wait.
+
+    Attributes:
+        restarts: knows which hosts should be back soon.
+    """
+
+    def __init__(
+        self, handler: ExchangeHandler, targets: TargetSource, chooser: Chooser, pools: Pools
+    ) -> None:
+        self._handler = handler
+        self._targets = targets
+        self._chooser = chooser
+        self._pools = pools
+        self._loop = pools.loop
+        self.restarts = Restarts()
+        self._waiting_by_tenant: dict[str, int] = {}
+
+    def note_failure(self, exchange: Exchange, reason: Reason) -> None:
+        """Remember the local hosts that have just failed a request, if one should be back soon."""
+        attempts = exchange.track_attempts()
+        is_candidate = attempts.restarting is None and reason in _RESTART_REASONS
+        if is_candidate and self._expects_host(exchange):
+            attempts.restarting = Destination(exchange)
+
+    def keeps_sticky_host(self, exchange: Exchange, pool: HostPool) -> bool:
+        """Return whether a caller waits for its host's next tunnel, so that its session lasts."""
+        target = exchange.target
+        if target is None or target.policy.sticky is None:
+            return False
+        return pool.is_reconnecting() and self._expects_host(exchange)
+
+    def may_wait(self, exchange: Exchange, reason: Reason) -> bool:
+        """Return whether a request that has nowhere else to go should wait at this gateway."""
+        attempts = exchange.track_attempts()
+        if attempts.waits_at_peer or OUTCOMES.get(reason) is Outcome.SUSPENDED:
+            return False
+        if attempts.resets > 1:
+            return False  # the request itself may be what crashes the app
+        return not _sender_can_retry(exchange)
+
+    def wait(self, exchange: Exchange, resume: Callable[[Exchange], None]) -> None:
+        """Call `resume` once the request has a usable host, or once none is expected.
+
+        The request fails instead if its app goes away, and a write follows the app's new owner.
+        """
+        attempts = exchange.track_attempts()
+        now = self._loop.time()
+        if attempts.waiting_since is None:
+            attempts.waiting_since = now
+            self._handler.counters.restart_waits += 1
+        delay = self._poll_delay(exchange, now)
+        adjust_count(self._waiting_by_tenant, exchange.tenant, 1)
+        self._loop.call_later(delay, self._handler.run, exchange, self._poll, resume)
+
+    def _poll(self, exchange: Exchange, resume: Callable[[Exchange], None]) -> None:
+        adjust_count(self._waiting_by_tenant, exchange.tenant, -1)
+        if exchange.stopped:
+            return
+        target = self._targets.refresh(exchange)
+        if target is None:
+            self._handler.fail(exchange, Reason.NO_UPSTREAM)
+        elif (inactive := upstreams.INACTIVE_REASONS.get(target.policy.state)) is not None:
+            self._handler.fail(exchange, inactive)
+        elif self._targets.has_new_owner(exchange):
+            if self._chooser.failover_plan(exchange) is None:
+                self._handler.fail(exchange, Reason.OWNER_MISMATCH)
+            else:
+                self._targets.follow_owner(exchange)
+        elif self._chooser.has_usable_host(exchange) or not self._expects_host(exchange):
+            resume(exchange)
+        else:
+            self.wait(exchange, resume)
+
+    def _poll_delay(self, exchange: Exchange, now: float) -> float:
+        """Return the seconds until the next poll. Thousands of fast polls would delay all apps."""
+        crowded = min(1.0, self._waiting_by_tenant.get(exchange.tenant, 0) / _CROWD)
+        return max(POLL_SECONDS, _POLL_BACKOFF * _waited(exchange, now), crowded)
+
+    def _expects_host(self, exchange: Exchange) -> bool:
+        target = self._targets.refresh(exchange)
+        deployed = exchange.deployed
+        if target is None or target.external or not target.app_id:
+            return False
+        if deployed is not None and not deployed.local:
+            return False
+        now = self._loop.time()
+        if now + self._poll_delay(exchange, now) + PEER_SLACK >= exchange.response_deadline:
+            return False  # the client should learn that there is no host, and not just time out
+        deployment_id = "" if deployed is None else deployed.deployment_id
+        forwarded = exchange.forward_token is not None
+        restarting = self.restarts.expects_host(target, deployment_id, now, forwarded=forwarded)
+        if restarting and _waited(exchange, now) < self.restarts.timeout:
+            return True
+        return any([self._pools.pool_for(host).is_reconnecting() for host in target.hosts])
+
+
+def _waited(exchange: Exchange, now: float) -> float:
+    since = exchange.track_attempts().waiting_since
+    return 0.0 if since is None else now - since
+
+
+def _sender_can_retry(exchange: Exchange) -> bool:
+    """Return whether a peer has forwarded the request, and may still send it somewhere else."""
+    request = exchange.request
+    if exchange.forward_token is None or headers.WAIT in request.captured:
+        return False
+    if exchange.call is not None and exchange.call.has_body:
+        return True
+    if request.length == CHUNKED:
+        # The body may outgrow the sender's buffer, and only the owner can take a write anyway.
+        return exchange.forward_token.kind is TokenKind.FAILOVER
+    return request.length <= PENDING_LIMIT
