@@ -15,6 +15,7 @@ from smartgw.features.apps.domain_keys import without_claims
 from smartgw.features.apps.facts import is_fact, with_facts, with_narrower_facts
 from smartgw.features.apps.queries import (
     apps_of_keys,
+    effective_rules,
     get_app,
     policies_using,
     policy_keys_of,
@@ -45,7 +46,7 @@ from smartgw.features.rollouts.records import (
     pieces_of,
     rollouts_in,
 )
-from smartgw.features.tenants.grants import Grant, shared_deployments
+from smartgw.features.tenants.grants import Grant, rewrites_paths, shared_deployments
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken
@@ -197,6 +198,8 @@ def check_pins(desired: ConfigState, change: StateChange) -> None:
                     raise NameTaken.claimed_by(name, holder)
         if (app_id := _shared_catalog_in_policy_rollout(desired, pinned, change)) is not None:
             raise _pinned_error(app_key(app_id), rollout.id)
+        if (app_id := _rewritten_grant(desired, pinned, change)) is not None:
+            raise _pinned_error(app_key(app_id), rollout.id)
         if deleted := {app_of_key(key) for key, record in pinned.change.items() if record is None}:
             for app_id in deleted.intersection(_newly_referenced_apps(desired, change)):
                 raise _pinned_error(app_key(str(app_id)), rollout.id)
@@ -263,6 +266,22 @@ def _shared_catalog_in_policy_rollout(
     return next(
         (app for app in apps_of_keys(change) if reach(after, app) - reach(desired, app)), None
     )
+
+
+def _rewritten_grant(desired: ConfigState, pinned: Pinned, change: StateChange) -> str | None:
+    """Return a catalog whose paths a change rewrites while a rollout gives it shared hosts.
+
+    The checks of this write cannot see the grant, and the grant was checked against the old rules.
+    """
+    for key, app in pinned.change.items():
+        if not isinstance(app, App) or not shared_deployments(desired, app):
+            continue
+        granted, _ = desired.with_change({key: app})
+        after, _ = granted.with_change(change)
+        is_changed = effective_rules(granted, app.app_id) != effective_rules(after, app.app_id)
+        if is_changed and rewrites_paths(after, app.app_id):
+            return app.app_id
+    return None
 
 
 def _newly_referenced_apps(desired: ConfigState, change: StateChange) -> Iterator[str]:

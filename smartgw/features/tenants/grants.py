@@ -257,7 +257,7 @@ def _check_catalog(
     if _app_budget(new) > _app_budget(old):
         raise _platform_only_error(app_id, "raise or remove budget.app")
     if effective_rules(before, app_id) != effective_rules(after, app_id) and (
-        _rewrites_paths(before, app_id) or _rewrites_paths(after, app_id)
+        rewrites_paths(before, app_id) or rewrites_paths(after, app_id)
     ):
         raise _platform_only_error(app_id, "change rules that use rewrite, strip_path or python")
 
@@ -304,7 +304,7 @@ def _check_new_grants(
     if (
         not old
         and effective_rules(before, app_id) == effective_rules(after, app_id)
-        and _rewrites_paths(after, app_id)
+        and rewrites_paths(after, app_id)
     ):
         message = (
             f'The rules of app "{app_id}" rewrite paths, so they could reach any path on the hosts '
@@ -354,7 +354,8 @@ def _llm(catalog: App | None) -> LlmPolicy:
     return catalog.access.llm
 
 
-def _rewrites_paths(desired: ConfigState, app_id: str) -> bool:
+def rewrites_paths(desired: ConfigState, app_id: str) -> bool:
+    """Return whether an app's rules or policies can change the path of a request."""
     routes, plugins = rules_in(effective_rules(desired, app_id))
     strips = any(route.get("strip_path") for route in routes)
     return strips or not all(map(_REWRITING_PLUGINS.isdisjoint, plugins))

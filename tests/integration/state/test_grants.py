@@ -149,6 +149,21 @@ async def test_what_a_tenant_wrote_earlier_does_not_become_a_grant(writes: Tenan
     assert await writes.apply(OPERATOR, catalog(GRANT)) == "in_rollout"
 
 
+@pytest.mark.parametrize("steps", range(3))
+async def test_a_tenant_cannot_rewrite_paths_while_a_grant_is_rolled_out(
+    writes: TenantWrites, steps: int
+) -> None:
+    assert await writes.apply(OPERATOR, catalog()) == OK
+    assert await writes.apply(OPERATOR, catalog(GRANT), STAGED) == OK
+    for _ in range(steps):
+        await writes.step(writes.rollouts()[0].id)
+    for rules in (REWRITE, STRIP):
+        assert await writes.put("acme", {"rules": {"chat": rules}}) == "in_rollout"
+        assert await writes.apply("acme", {"rules": {"chat": rules}}) == "in_rollout"
+    assert await writes.put("acme", {"rules": {"chat": HEADERS}}) == OK
+    assert await writes.put("acme", {"rules": {"a1": REWRITE}}) == OK
+
+
 @pytest.mark.parametrize("author", ["acme", OPERATOR])
 @pytest.mark.parametrize("steps", range(5), ids=["new", "running", "paused", "last", "done"])
 async def test_a_rollout_does_not_move_the_name_of_a_suspended_app(
