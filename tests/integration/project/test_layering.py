@@ -78,6 +78,7 @@ PURE_PARTS = {
     "smartgw.proxy.plugins.rate_limit.RateLimitPlugin",
     "smartgw.transport.exchange.PricedCall",
     "smartgw.transport.exchange.CallCost",
+    "smartgw.transport.exchange.CallHandler",
     "smartgw.transport.exchange.Exchange",
     "socket.AF_INET",
     "socket.AF_INET6",
