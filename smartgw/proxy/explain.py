@@ -578,7 +578,7 @@ class Explanation:
                 "failing": pool.is_ejected() or is_failing(pool, vhost.app_id),
                 "error": self._address_refusal(host)
                 or pool.last_error
-                or (_TUNNELS_FULL if pool.tunneled and pool.is_ejected() else ""),
+                or (_TUNNELS_FULL if pool.is_busy() else ""),
             }
             for host, pool in pools
         ]

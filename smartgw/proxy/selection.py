@@ -80,18 +80,28 @@ class Selector:
         if target.external:
             # Unlike hosts, unhealthy URLs stay in the routing table.
             return self.choose(exchange, self.untried(exchange, set()))
-        return pick(target.hosts, self._pool_for, _random, target.app_id, target.shares)
+        pool = pick(target.hosts, self._pool_for, _random, target.app_id, target.shares)
+        if pool is not None and len(target.hosts) > 1 and pool.is_busy():
+            # The scan is rare or short, because `limits.requests` can fill only a few dozen hosts.
+            return self.choose(exchange, self.untried(exchange, set()))
+        return pool
 
     def choose(self, exchange: Exchange, hosts: list[HostEntry]) -> ConnectionPool | None:
         """Choose one of the remaining hosts."""
         return pick(hosts, self._pool_for, _random, exchange.app_id)
 
     def untried(self, exchange: Exchange, tried: set[ConnectionPool]) -> list[HostEntry]:
-        """Return the usable hosts of the request's target that are not in `tried`."""
+        """Return the usable hosts of the request's target that are not in `tried`.
+
+        Hosts at which the request would have to wait are returned only if no other is left.
+        """
         target = self._source.refresh(exchange)
         hosts = () if target is None else self._eligible(exchange, target)
         pools = [(host, self._pool_for(host)) for host in hosts]
-        return [host for host, pool in pools if pool not in tried and not pool.is_ejected()]
+        pools = [
+            (host, pool) for host, pool in pools if pool not in tried and not pool.is_ejected()
+        ]
+        return [host for host, pool in pools if not pool.is_busy()] or [host for host, _ in pools]
 
     def is_cut_off(self, exchange: Exchange, target: VirtualHost) -> bool:
         """Return whether this process reaches none of the hosts that could serve a request."""

@@ -96,6 +96,9 @@ class ScriptedPool(ConnectionPool):
     def is_ejected(self) -> bool:
         return self.ejected
 
+    def is_busy(self) -> bool:
+        return False
+
     def is_cut_off(self) -> bool:
         return self.tunneled
 

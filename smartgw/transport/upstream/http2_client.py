@@ -7,6 +7,7 @@ first request.
 import asyncio
 import logging
 import select
+from abc import abstractmethod
 from typing import Final, Protocol, cast
 
 from smartgw.base.errors import Reason
@@ -697,7 +698,36 @@ _NO_SHARES: Shares[UpstreamConnection] = Shares()
 _log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
 
 
-class Http2HostPool(HostPool):
+class StreamPool(HostPool):
+    """The pool of a host whose requests wait for HTTP/2 streams instead of connections."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def open_stream(self, exchange: Exchange) -> ClientStream | None:
+        """Return a stream for a request, or None if the request has to wait."""
+
+    def acquire(self, exchange: Exchange) -> UpstreamStream | None:
+        stream = None if self.waiting else self.open_stream(exchange)
+        if stream is None:
+            self.enqueue(exchange)
+        return stream
+
+    def serve_waiting(self) -> None:
+        """Give the free streams to waiting requests, in the order of the fair queue."""
+        while (exchange := self._next()) is not None:
+            stream = self.open_stream(exchange)
+            if stream is None:
+                self.dial()
+                return
+            self.waiting.take(exchange)
+            self.pools.handler.stream_ready(exchange, stream)
+
+    def _next(self) -> Exchange | None:
+        return self.waiting.first(_NO_SHARES, 1)
+
+
+class Http2HostPool(StreamPool):
     """The HTTP/2 connections to one host.
 
     The oldest connection with a free stream gets the next request, so that newer connections become
@@ -712,13 +742,7 @@ class Http2HostPool(HostPool):
 
     # ---- assigning streams ----
 
-    def acquire(self, exchange: Exchange) -> UpstreamStream | None:
-        stream = self._stream()
-        if stream is None:
-            self.enqueue(exchange)
-        return stream
-
-    def _stream(self) -> ClientStream | None:
+    def open_stream(self, exchange: Exchange) -> ClientStream | None:
         for client in list(self._clients):
             if (stream := client.open_stream()) is not None:
                 return stream
@@ -728,16 +752,7 @@ class Http2HostPool(HostPool):
         """Give a free stream to the next waiting request."""
         if not self.retired:
             self.pools.with_idle[self] = None
-        while (exchange := self._next()) is not None:
-            stream = self._stream()
-            if stream is None:
-                self.dial()
-                return
-            self.waiting.take(exchange)
-            self.pools.handler.stream_ready(exchange, stream)
-
-    def _next(self) -> Exchange | None:
-        return self.waiting.first(_NO_SHARES, 1)
+        self.serve_waiting()
 
     # ---- opening ----
 

@@ -615,6 +615,10 @@ class HostPool(ExchangePool):
         """Return whether the pool is ejected. Unhealthy hosts leave the routing table instead."""
         return False
 
+    def is_busy(self) -> bool:
+        """Return whether the host's tunnels are full, so that a request would have to wait."""
+        return False
+
     def is_reconnecting(self) -> bool:
         """Return whether the host has no tunnel to this process, but is about to open one."""
         return False

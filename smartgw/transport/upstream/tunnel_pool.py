@@ -19,6 +19,7 @@ from smartgw.transport.upstream.http2_client import (
     ClientOwner,
     ClientStream,
     Http2Client,
+    StreamPool,
     VerifiedConnection,
 )
 from smartgw.transport.upstream.pool import HostPool, PoolEndpoint, Pools
@@ -198,6 +199,9 @@ class TunnelClient(Http2Client):
             self.cancel(stream)
 
     def leave(self) -> None:
+        if not self._draining:
+            # Waiting requests may have no tunnel left. The caller may be serving one of them.
+            self.loop.call_soon(self._tunnel_owner.stream_available)
         super().leave()
         if self._inventory is not None:
             self.poll_ended(self._inventory, None)  # an open poll would keep the tunnel open
@@ -239,6 +243,8 @@ class TunnelClient(Http2Client):
         super().data_received(data)
         if self._draining and self._inventory is not None:
             self.leave()
+        if self._draining or self._closing:
+            self._tunnel_owner.stream_available()  # waiting requests may have no tunnel left
 
     def expire(self, now: float) -> None:
         if self._closing or not self.ready or self._missed >= _MAX_MISSED_PINGS:
@@ -437,21 +443,24 @@ class ContainerStream(ClientStream):
 _NO_TUNNEL = "the host has no tunnel to this worker"
 
 
-class TunnelPool(HostPool):
+class TunnelPool(StreamPool):
     """The tunnels of one host. A request uses the least loaded tunnel.
 
-    A host without a tunnel is marked as suspect, and its requests go back to the router.
+    While all tunnels are full, requests wait in the pool's queue. A host without a tunnel is marked
+    as suspect, and its requests go back to the router.
 
     Attributes:
+        blocked: the containers whose requests wait for a stream, in the order of their turns.
         containers: the pools of an agent's containers.
         share: the streams that an agent's containers hold, by tenant and app.
     """
 
-    __slots__ = ("_reconnect_deadline", "_tunnels", "containers", "share")
+    __slots__ = ("_reconnect_deadline", "_tunnels", "blocked", "containers", "share")
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
         self.tunneled = True
+        self.blocked: dict[ContainerPool, None] = {}
         self.containers: dict[ContainerPool, None] = {}
         self.share = FairShare()
         self._tunnels: dict[TunnelClient, None] = {}
@@ -460,20 +469,11 @@ class TunnelPool(HostPool):
 
     # ---- requests ----
 
-    def acquire(self, exchange: Exchange) -> UpstreamStream | None:
-        stream = self._stream()
-        if stream is not None:
-            return stream
-        self.reject(exchange, self)
-        return None
-
-    def reject(self, exchange: Exchange, pool: HostPool) -> None:
-        """Handle a request that got no stream from `pool`, which is this pool or a container's."""
-        if not self.is_disconnected():
-            exchange.exceeded_limit = pool.reached_limit()
-            self.pools.handler.attempt_failed(exchange, Reason.SATURATED)
-        else:
+    def enqueue(self, exchange: Exchange) -> None:
+        if self.is_disconnected():
             self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
+        else:
+            super().enqueue(exchange)
 
     def is_disconnected(self) -> bool:
         """Return whether no tunnel accepts requests."""
@@ -493,7 +493,7 @@ class TunnelPool(HostPool):
         busy = any(tunnel.is_busy for tunnel in self._tunnels)
         return CapacityLimit.TUNNEL_STREAMS if busy else CapacityLimit.HOST_STREAMS
 
-    def _stream(self) -> UpstreamStream | None:
+    def open_stream(self, exchange: Exchange) -> ClientStream | None:
         """Return a stream on the least loaded tunnel, or None if all tunnels are full."""
         while True:
             best: TunnelClient | None = None
@@ -508,11 +508,34 @@ class TunnelPool(HostPool):
                 return stream
 
     def is_ejected(self) -> bool:
-        """Return whether a request would be refused now."""
-        return self.is_disconnected() or not any(tunnel.has_stream for tunnel in self._tunnels)
+        return self.is_disconnected()
+
+    def is_busy(self) -> bool:
+        for tunnel in self._tunnels:
+            if tunnel.has_stream:
+                return False
+        return not self.is_disconnected()
 
     def stream_available(self) -> None:
-        """Do nothing, because requests never queue for a stream."""
+        """Serve the waiting requests, or return them to the router if no tunnel is left."""
+        if not self.waiting and not self.blocked:
+            return
+        self.serve_waiting()
+        for container in list(self.blocked):
+            waiting = len(container.waiting)
+            container.serve_waiting()
+            if not container.waiting:
+                self.blocked.pop(container, None)
+            elif len(container.waiting) < waiting:
+                self.blocked[container] = self.blocked.pop(container, None)  # move it to the end
+        if self.is_disconnected():
+            self._fail_all_waiting(Reason.NO_UPSTREAM)
+
+    def _fail_all_waiting(self, reason: Reason) -> None:
+        blocked, self.blocked = self.blocked, {}
+        self.fail_waiting(reason)
+        for container in blocked:
+            container.fail_waiting(reason)
 
     def dial(self) -> None:
         """Do nothing, because the host opens the connections."""
@@ -529,6 +552,7 @@ class TunnelPool(HostPool):
         for other in list(self._tunnels):
             if other.boot < tunnel.boot:
                 other.finish(TunnelEnd.REPLACED)
+        self.stream_available()
 
     def remove_client(self, client: Http2Client) -> None:
         """Remove a tunnel that has ended."""
@@ -536,6 +560,7 @@ class TunnelPool(HostPool):
             if tunnel is client:
                 del self._tunnels[tunnel]
         self._check_tunnels()
+        self.stream_available()
         self.pools.forget_if_unused(self)
 
     def _check_tunnels(self) -> None:
@@ -567,6 +592,7 @@ class TunnelPool(HostPool):
     def retire(self, abort: bool) -> None:
         """Send the host no more requests. Its tunnels stay open, unless it lost its enrollment."""
         self._endpoint.retired = True
+        self.fail_waiting(Reason.NO_UPSTREAM)
         if abort:
             for tunnel in list(self._tunnels):
                 tunnel.abort(TunnelEnd.REVOKED)
@@ -598,6 +624,9 @@ class TunnelPool(HostPool):
         """Retry the requests of an unresponsive tunnel elsewhere, where that is safe."""
         if self.deprioritize():
             self._update_containers()
+        if self.is_cut_off():
+            # Do this first, so that no waiting request takes the stream of a retried one.
+            self._fail_all_waiting(Reason.CONNECT_TIMEOUT)
         self.pools.retry_elsewhere(list(tunnel.streams.values()))
 
     def is_cut_off(self) -> bool:
@@ -615,7 +644,7 @@ class TunnelPool(HostPool):
         self.outstanding += change
 
 
-class ContainerPool(HostPool):
+class ContainerPool(StreamPool):
     """The requests to one container, which travel on its agent's tunnels.
 
     Load, failures and the request limit are the container's own. The streams that the agent allows
@@ -646,13 +675,14 @@ class ContainerPool(HostPool):
 
     # ---- requests ----
 
-    def acquire(self, exchange: Exchange) -> UpstreamStream | None:
-        stream = self._stream(exchange)
-        if stream is None:
-            self._agent.reject(exchange, self)
-        return stream
+    def enqueue(self, exchange: Exchange) -> None:
+        if self._agent.is_disconnected():
+            self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
+        else:
+            self._agent.blocked[self] = None
+            super().enqueue(exchange)
 
-    def _stream(self, exchange: Exchange) -> UpstreamStream | None:
+    def open_stream(self, exchange: Exchange) -> ClientStream | None:
         """Return a stream on the least loaded tunnel, or None if the container may not have one."""
         tenant, app_id = exchange.tenant, exchange.app_id
         if (tenant, app_id) != self.holder:
@@ -688,8 +718,10 @@ class ContainerPool(HostPool):
         return CapacityLimit.TUNNEL_STREAMS if busy else CapacityLimit.HOST_STREAMS
 
     def is_ejected(self) -> bool:
-        """Return whether a request would be refused now."""
-        return self.retired or self._agent.is_disconnected() or self._next_tunnel() is None
+        return self.retired or self._agent.is_disconnected()
+
+    def is_busy(self) -> bool:
+        return self._next_tunnel() is None and not self.is_ejected()
 
     def is_reconnecting(self) -> bool:
         return self._agent.is_reconnecting()
@@ -746,6 +778,7 @@ class ContainerPool(HostPool):
 
     def forgotten(self) -> None:
         self._agent.containers.pop(self, None)
+        self._agent.blocked.pop(self, None)
         self.pools.forget_if_unused(self._agent)
 
 

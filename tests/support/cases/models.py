@@ -45,6 +45,9 @@ class IdleHost(ConnectionPool):
         self.last_error = ""
 
     def is_ejected(self) -> bool:
+        return False
+
+    def is_busy(self) -> bool:
         return self.full
 
     def acquire(self, exchange: Exchange) -> None:

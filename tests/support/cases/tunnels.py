@@ -130,8 +130,6 @@ def retries(file: Path) -> Iterator[Outcome]:
             found = others
         elif began == "yes":
             found = "break"
-        elif event == "no_stream" and others == "none" and began == "no":
-            found = "503:saturated"
         elif method in _READS:
             found = "502"
         else:

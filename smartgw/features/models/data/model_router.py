@@ -115,7 +115,7 @@ class ModelRouter(Selector):
         tried = exchange.track_attempts().tried or set()
         hosts = self.untried(exchange, tried) if len(tried) < MAX_HOSTS_TRIED else []
         if not hosts and not tried and not skips:
-            return None  # All hosts are full or gone. Their pools report the exact reason.
+            return None  # All hosts are gone. Their pools report the exact reason.
         return [host for host in hosts if host.host_id not in cooling] or hosts
 
     def is_answer(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> bool:

@@ -268,7 +268,7 @@ class Catalogs:
         full = False
         for host in vhost.hosts:
             pool = self._targets.pools.pool_for(host)
-            if not pool.is_ejected():
+            if not pool.is_ejected() and not pool.is_busy():
                 return AppAvailability.SERVING
             full = full or not pool.last_error
         if full and not vhost.external:

@@ -99,8 +99,12 @@ def test_a_slow_container_leaves_streams_for_the_others(
         for client in clients:
             client.send(f"GET /hold HTTP/1.1\r\nHost: {slow_app}.{BASE_DOMAIN}\r\n\r\n".encode())
         wait_until(lambda: len(slow.requests) - before == allowed)
-        assert write(gateway, slow_app) == 503
+        clients.append(stack.enter_context(gateway.downstream()))
+        clients[-1].send(f"GET / HTTP/1.1\r\nHost: {slow_app}.{BASE_DOMAIN}\r\n\r\n".encode())
+        in_flight = b"\nsmartgw_requests_in_flight %d\n" % len(clients)
+        wait_until(lambda: in_flight in gateway.internal("/metrics")[1])
         assert write(gateway, fast_app) == 200
+        assert len(slow.requests) - before == allowed
         release.set()
         assert {client.read_response().status for client in clients} == {200}
         assert write(gateway, slow_app) == 200

@@ -183,9 +183,10 @@ def test_full_tunnel_reports_its_limit(cluster: Cluster, gateway: Gateway) -> No
         for _ in range(2 * LIMIT):
             stack.enter_context(gateway.downstream()).send(get(host.hostname, "/"))
         wait_until(lambda: len(host.upstream.requests) == 3 * LIMIT)
-        assert_limit_is_reported(
-            gateway, gateway.request(host.hostname), "saturated", "tunnels.max_streams"
-        )
+        delayed = capacity_counter(gateway, "delayed", "tunnels.max_streams")
+        stack.enter_context(gateway.downstream()).send(get(host.hostname, "/"))
+        wait_until(lambda: capacity_counter(gateway, "delayed", "tunnels.max_streams") > delayed)
+        assert len(host.upstream.requests) == 3 * LIMIT
 
 
 def test_a_timeout_in_the_queue_does_not_blame_the_app(cluster: Cluster) -> None:

@@ -161,36 +161,6 @@ def test_host_that_disconnects_during_its_handshake(gateway: Gateway) -> None:
     assert "Traceback" not in gateway.log()
 
 
-def test_host_at_stream_limit_gets_no_more_requests(cluster: Cluster, gateway: Gateway) -> None:
-    """A request never waits for a free stream. It goes to another host or gets 503."""
-    release = threading.Event()
-
-    def hang(connection: Connection) -> None:
-        while True:
-            path = connection.request().raw_target
-            if path == b"/hang":
-                assert release.wait(WAIT_TIMEOUT)
-            connection.reply(b"served")
-
-    with tunneled_host(cluster, gateway, script=hang) as host:
-        wait_until(lambda: len(gateway.host_record(host.host_id)["tunnels"]) == 2)
-        blocked_clients = [gateway.downstream() for _ in range(8)]
-        for client in blocked_clients:
-            client.send(f"GET /hang HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-        wait_until(lambda: len(host.upstream.requests) == 8)
-        for _ in range(5):
-            answer = gateway.request(host.hostname, "/", "POST")
-            assert (answer.status, answer.header("retry-after")) == (503, "1")
-            assert b'"saturated"' in answer.body
-        with tunneled_host(cluster, gateway, app=host.app) as other:
-            assert {gateway.request(host.hostname).status for _ in range(10)} == {200}
-            assert len(other.upstream.requests) == 10
-        release.set()
-        for client in blocked_clients:
-            assert client.read_response().body == b"served"
-            client.close()
-
-
 def test_a_new_process_takes_over(cluster: Cluster, gateway: Gateway) -> None:
     """No read or write fails when a newer process replaces the current one."""
     statuses: list[int] = []
