@@ -75,8 +75,19 @@ FEATURES = (
 `control/context.py` lists what features provide in the other direction.
 """
 
-_REQUIRED = (ClustersFeature, AppsFeature, HostsFeature, ChangesFeature)
-"""The core cannot work without clusters, apps, hosts and the shared settings."""
+_REQUIRED = (
+    # The core cannot work without clusters, apps, hosts and the shared settings.
+    ClustersFeature,
+    AppsFeature,
+    HostsFeature,
+    ChangesFeature,
+    # These enforce what other gateways may have stored: suspensions, quotas (which count the
+    # changes in rollouts), model budgets and sign-in. No default could safely ignore that.
+    TenantsFeature,
+    RolloutsFeature,
+    ModelsFeature,
+    SignInFeature,
+)
 
 _log = logging.getLogger(__name__)
 

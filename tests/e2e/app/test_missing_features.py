@@ -20,8 +20,11 @@ NEEDED = {
     "DnsFeature": "DomainsFeature",
     "DomainsFeature": "ChangesFeature",
     "HostsFeature": "the gateway",
+    "ModelsFeature": "the gateway",
     "ProbesFeature": "StatusFeature",
-    "RolloutsFeature": "ChangesFeature",
+    "RolloutsFeature": "the gateway",
+    "SignInFeature": "the gateway",
+    "TenantsFeature": "the gateway",
     "TunnelsFeature": "DistributionFeature",
 }
 """The features that cannot be removed alone, and the first that is reported to need each."""
