@@ -22,7 +22,6 @@ if TYPE_CHECKING:
         PendingChanges,
         RecentTraffic,
     )
-    from smartgw.proxy.auth.jwt import Caller
     from smartgw.state.config_state import ConfigState
 
 
@@ -31,6 +30,20 @@ class Context(ApiServices):
 
     The members that `__init__` sets are how a feature serves the features below it. The providing
     feature replaces the default in its constructor, so read them only after all features exist.
+    If no default would be safe, `app.py` requires the providing feature.
+
+    Features also fill in these hooks of the core services:
+
+    - apps: `apps`
+    - changes: `changes.retain`
+    - clusters: `view`, `heartbeat.unreachable`
+    - credentials: `credentials.verify_api_token`
+    - dns: `drain.must_keep_accepting`
+    - gateways: `store.is_disk_full`, `monitor.runtime`
+    - hosts: `readiness.hosts`, the local dialer's `notice_for`
+    - remote: `shared`, `api.authenticate_gateway`, `api.is_served`
+    - tenants: `api.admission`, `credentials.is_tenant_deleted`
+    - tunnels: `handover.on_sync`
     """
 
     api: Api
@@ -61,8 +74,6 @@ class Context(ApiServices):
         # The remote feature
         self.remote_gateways: Callable[[], Mapping[str, Collection[str]]] = dict
         """Returns the tenants of each registered remote gateway, by its name."""
-        self.gateway_tenants: Callable[[Caller], Collection[str]] = lambda caller: ()
-        """Returns the tenants of the remote gateway that makes an API call."""
 
         # The rollouts feature
         self.pending_changes: PendingChanges = lambda state, tenant: ()

@@ -2,7 +2,6 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import asdict, replace
 from functools import partial
 from itertools import groupby
@@ -41,7 +40,6 @@ from smartgw.control.api.resources import (
 from smartgw.control.api.responses import ApiError, BadBody, bad_parameter, parameter, unknown
 from smartgw.control.api.revocation import commit_in_batches, revoked_effect
 from smartgw.control.context import Context
-from smartgw.control.providers import PendingChanges
 from smartgw.control.tenants.quotas import QUOTAS, Quota
 from smartgw.control.tenants.records import TENANTS, Tenant, tenant_in, tenant_key
 from smartgw.features.hosts.records import reserved_hosts
@@ -230,16 +228,9 @@ class TenantsApi(Endpoints, tag="tenants"):
     """Endpoints for tenants and their quotas."""
 
     def __init__(
-        self,
-        context: Context,
-        admission: TenantAdmission,
-        pending_changes: PendingChanges,
-        count_rollouts: Callable[[ConfigState, str], int],
-        containers: Counter[str],
+        self, context: Context, admission: TenantAdmission, containers: Counter[str]
     ) -> None:
         self._containers = containers
-        self._pending_changes = pending_changes
-        self._count_rollouts = count_rollouts
         self._context = context
         self._admission = admission
         self._ledger = Ledger()
@@ -279,10 +270,10 @@ class TenantsApi(Endpoints, tag="tenants"):
         call.allow(name)
         desired = loaded_store(self._context).state
         tenant = tenant_in(desired, name)
-        usage = self._ledger.usage(desired, name, self._pending_changes(desired, name))
+        usage = self._ledger.usage(desired, name, self._context.pending_changes(desired, name))
         usage.update(self._admission.usage(name))
         usage[Quota.HOSTS] = reserved_hosts(desired, name, time.time()) + self._containers[name]
-        usage[Quota.ROLLOUTS] = self._count_rollouts(desired, name)
+        usage[Quota.ROLLOUTS] = self._context.count_rollouts(desired, name)
         quotas = [
             QuotaUsage(
                 name=quota,

@@ -44,21 +44,12 @@ class TenantsFeature(Feature):
         super().__init__(context)
         self._hosts = hosts
         context.tenancy = StoredTenancy
-        self.admission = context.api.admission = TenantAdmission(
-            lambda: context.store, gateway_tenants=lambda caller: context.gateway_tenants(caller)
-        )
+        self._admission = context.api.admission = TenantAdmission(lambda: context.store)
         context.credentials.is_tenant_deleted = lambda name: is_tenant_deleted(context.state, name)
 
     def routes(self) -> Iterable[BoundOperation]:
-        context = self.context
-        tenants = TenantsApi(
-            context,
-            self.admission,
-            context.pending_changes,
-            context.count_rollouts,
-            self._hosts.dialed.table.active,
-        )
-        return (*tenants.routes(), *SecretsApi(context).routes())
+        tenants = TenantsApi(self.context, self._admission, self._hosts.dialed.table.active)
+        return (*tenants.routes(), *SecretsApi(self.context).routes())
 
     async def load(self) -> None:
         context = self.context

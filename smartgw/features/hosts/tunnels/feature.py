@@ -43,6 +43,7 @@ class TunnelsFeature(Feature):
             on_hosts=hosts.known.apply_tunneled,
         )
         context.token_of = self.service.tokens.token_of
+        context.has_tunnels = self.service.readiness.can_serve
         self._reported_replicas: tuple[tuple[str, str], ...] = ()
         context.heartbeat.reporters.append(self._report)
         context.handover.on_sync = self._sync

@@ -98,7 +98,6 @@ class HostTunnels:
             on_admitted=self._publish_and_poll,
         )
         self.readiness = TunnelReadiness(gateway, state, hosts, self.siblings)
-        gateway.has_tunnels = self.readiness.can_serve
         self.handover = TunnelHandover(hosts, self._grants.inherit)
         self._inventories = InventoryPoller(
             hosts,
