@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         PendingChanges,
         RecentTraffic,
     )
+    from smartgw.proxy.auth.jwt import Caller
     from smartgw.state.config_state import ConfigState
 
 
@@ -74,6 +75,8 @@ class Context(ApiServices):
         # The remote feature
         self.remote_gateways: Callable[[], Mapping[str, Collection[str]]] = dict
         """Returns the tenants of each registered remote gateway, by its name."""
+        self.gateway_tenants: Callable[[Caller], Collection[str]] = lambda caller: ()
+        """Returns the tenants of the remote gateway that makes an API call."""
 
         # The rollouts feature
         self.pending_changes: PendingChanges = lambda state, tenant: ()

@@ -9,7 +9,7 @@ from smartgw.control.api.operations import BoundOperation, Operation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter
 from smartgw.features.credentials.remote.authentication import calling_gateway
-from smartgw.features.credentials.tokens.records import TokenRole, gateway_key, tokens_in
+from smartgw.features.credentials.tokens.records import ApiToken, TokenRole, gateway_key, tokens_in
 from smartgw.features.remote.api import BundlesApi, RegistrationsApi
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.telemetry.problem import Finding
@@ -36,6 +36,7 @@ class RemoteFeature(Feature):
         super().__init__(context)
         self._state: RemoteState | None = None
         context.api.authenticate_gateway = self._authenticate
+        context.gateway_tenants = self._tenants_of
         context.remote_gateways = self._registered
         if context.settings.state.sources:
             # Imported late, because few gateways are remote.
@@ -80,3 +81,10 @@ class RemoteFeature(Feature):
     def _registered(self) -> dict[str, Collection[str]]:
         tokens = tokens_in(self.context.state, TokenRole.GATEWAY)
         return {token.name: token.tenants for token in tokens}
+
+    def _tenants_of(self, caller: Caller) -> Collection[str]:
+        durable = self.context.store
+        registration = (
+            None if durable is None else durable.state.record(gateway_key(caller.subject))
+        )
+        return registration.tenants if isinstance(registration, ApiToken) else ()

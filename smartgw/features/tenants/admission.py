@@ -7,7 +7,7 @@ import asyncio
 import math
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import cached_property
 from typing import Final
@@ -34,7 +34,6 @@ from smartgw.control.tenants.quotas import Quota, exceeded_message
 from smartgw.control.tenants.records import Tenant, tenant_in
 from smartgw.control.tenants.refusals import suspension_message
 from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
-from smartgw.features.credentials.tokens.records import ApiToken, gateway_key
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
@@ -53,13 +52,16 @@ class TenantAdmission(Admission):
     Args:
         store: Returns the state store with the tenant records, or None if there is none.
         listener_requests: In-flight requests per listener, if shared with another instance.
+        gateway_tenants: Returns the tenants that a remote gateway serves.
     """
 
     def __init__(
         self,
         durable: Callable[[], StateStore | None],
         listener_requests: Counter[bool] | None = None,
+        gateway_tenants: Callable[[Caller], Collection[str]] = lambda caller: (),
     ) -> None:
+        self._gateway_tenants = gateway_tenants
         self._durable = durable
         self._windows = Table(_MINUTE, _MAX_WINDOWS)
         self._in_progress: Counter[str] = Counter()
@@ -106,18 +108,12 @@ class TenantAdmission(Admission):
                 await durable.sync()
         return permissions.can_access(app_tenant(durable.state, app_id))
 
-    def _gateway_tenants(self, caller: Caller) -> frozenset[str]:
-        """Return the tenants of the remote gateway that makes an API call."""
-        durable = self._durable()
-        record = None if durable is None else durable.state.record(gateway_key(caller.subject))
-        return frozenset(record.tenants if isinstance(record, ApiToken) else ())
-
     @asynccontextmanager
     async def within_quotas(
         self, request: web.Request, operation: Operation, caller: Caller | None, *, internal: bool
     ) -> AsyncIterator[OnBytes]:
         if caller is not None and operation.access is Access.GATEWAY:
-            served = self._gateway_tenants(caller)
+            served = frozenset(self._gateway_tenants(caller))
             if served and DEFAULT_TENANT not in served:
                 set_account(request, served)
                 # Remote gateways are counted separately, because a write by any tenant makes them

@@ -44,7 +44,9 @@ class TenantsFeature(Feature):
         super().__init__(context)
         self._hosts = hosts
         context.tenancy = StoredTenancy
-        self._admission = context.api.admission = TenantAdmission(lambda: context.store)
+        self._admission = context.api.admission = TenantAdmission(
+            lambda: context.store, gateway_tenants=lambda caller: context.gateway_tenants(caller)
+        )
         context.credentials.is_tenant_deleted = lambda name: is_tenant_deleted(context.state, name)
 
     def routes(self) -> Iterable[BoundOperation]:
