@@ -93,7 +93,13 @@ class Chooser:
             peer = None if self._peers is None else self._peers.get(pool.cluster_id)
             return None if peer is None else peer.had_no_host(exchange)
         if failure is Failure.CAP_REFUSED:
-            return pool
+            return pool if self._still_serves(exchange, pool) else None
+        if failure is Failure.CLOSED:
+            # One closed connection is no reason to take a caller away from its session.
+            is_sticky = exchange.target is not None and exchange.target.policy.sticky is not None
+            if is_sticky and self._still_serves(exchange, pool):
+                return None
+            return self._other_host(exchange, pool)
         return self._after_tunnel_failure(exchange, cast("HostPool", pool))
 
     def retry_sibling(self, exchange: Exchange) -> ConnectionPool | None:
@@ -139,22 +145,35 @@ class Chooser:
         attempts, target = exchange.attempts, exchange.target
         if attempts is not None:
             if attempts.tried is not None:
-                if len(attempts.tried) >= MAX_HOSTS_TRIED or self._should_fail_over(exchange):
+                if len(attempts.tried) >= MAX_HOSTS_TRIED:
                     return None
-                return selector.choose(exchange, selector.untried(exchange, attempts.tried))
-            if attempts.plan is not None:
-                # The target may have changed while another cluster had the request.
-                target = self._targets.refresh(exchange)
-                selector = self._targets.selector(exchange)
+                hosts = selector.untried(exchange, attempts.tried)
+                if hosts and self._should_fail_over(exchange):
+                    assert attempts.plan is not None
+                    attempts.plan.postpone_local()
+                    return None
+                return selector.choose(exchange, hosts)
+            # The target may have changed while a peer, a sibling or an upstream had the request.
+            target = self._targets.refresh(exchange)
+            selector = self._targets.selector(exchange)
         return None if target is None else selector.first(exchange, target)
 
     def _after_tunnel_failure(self, exchange: Exchange, host: HostPool) -> ConnectionPool | None:
         """Return the same host if it has another tunnel or is opening one, or else another host."""
-        selector = self._targets.selector(exchange)
-        others = selector.untried(exchange, exchange.track_attempts().tried_with(host))
-        if not host.is_ejected() or host.is_reconnecting():
+        if (not host.is_ejected() or host.is_reconnecting()) and self._still_serves(exchange, host):
             return host
+        return self._other_host(exchange, host)
+
+    def _other_host(self, exchange: Exchange, failed: ConnectionPool) -> ConnectionPool | None:
+        selector = self._targets.selector(exchange)
+        others = selector.untried(exchange, exchange.track_attempts().tried_with(failed))
         return selector.choose(exchange, others) if others else None
+
+    def _still_serves(self, exchange: Exchange, pool: ConnectionPool) -> bool:
+        """Return whether a host that has had the request is still in the request's target."""
+        target = self._targets.refresh(exchange)
+        hosts = () if target is None else (*target.hosts, *target.drained)
+        return any(self._pools.pool_for(host) is pool for host in hosts)
 
     def _responsive_pool(self, exchange: Exchange, silent: ConnectionPool) -> ConnectionPool | None:
         """Return an untried host that has responded recently, or a peer with such a gateway."""

@@ -22,6 +22,7 @@ from smartgw.routing.clusters.failover import (
 )
 from smartgw.routing.clusters.forward_status import parse
 from smartgw.routing.clusters.retries import (
+    MAX_RESETS,
     NO_AVAILABLE_HOST,
     NO_HOST,
     OUTCOMES,
@@ -130,7 +131,7 @@ class Router:
                 return
             reason = Reason.UPSTREAM_REFUSED
             if exchange.forward is None:
-                reason = exchange.track_attempts().failure or Reason.NO_UPSTREAM
+                reason = exchange.track_attempts().local_failure or Reason.NO_UPSTREAM
                 self._waiter.note_failure(exchange, reason)
                 if self._chooser.has_next_upstream(exchange):
                     self._fall_back_to_next_upstream(exchange)
@@ -144,8 +145,10 @@ class Router:
     def repeat(self, exchange: Exchange) -> None:
         """Send a model call again after its server has refused the gateway's output cap."""
         pool = self._chooser.retry_pool(exchange, Failure.CAP_REFUSED)
-        assert pool is not None
-        self._resend(exchange, pool)
+        if pool is None:
+            self.skip(exchange)
+        else:
+            self._resend(exchange, pool)
 
     def skip(self, exchange: Exchange) -> None:
         """Leave a host or peer that a selector gave up on, and try the next one."""
@@ -178,7 +181,7 @@ class Router:
         """Continue as if a local host had failed, after a sibling did not serve a request."""
         attempts = exchange.track_attempts()
         attempts.siblings |= {attempts.peer_url}
-        attempts.failure = reason
+        attempts.failure = attempts.local_failure = reason
         self.cancel_attempt(exchange)
         exchange.forward = None
         self.dispatch(exchange)
@@ -314,6 +317,8 @@ class Router:
             if exchange.sent is not _NONE:
                 exchange.track_attempts().resets += 1
             self._waiter.note_failure(exchange, reason)
+            if reason is Reason.UPSTREAM_RESET and self._retry_at_other_host(exchange):
+                return
         outcome = _outcome(exchange, reason)
         attempt = self._chooser.next_cluster(exchange, outcome, reason, peer_replied=False)
         if attempt is None:
@@ -322,11 +327,25 @@ class Router:
             self.cancel_attempt(exchange)
             self.dispatch(exchange, attempt)
 
+    def _retry_at_other_host(self, exchange: Exchange) -> bool:
+        """Retry a read that a direct host closed without a response. Return True if so."""
+        pool = exchange.pool
+        if pool is None or pool.tunneled or exchange.track_attempts().resets >= MAX_RESETS:
+            return False
+        other = self._chooser.retry_pool(exchange, Failure.CLOSED)
+        if other is None or not self.take_retry(exchange, Failure.CLOSED, exchange.app_id):
+            return False
+        self._counters.retries += 1
+        self._exclude(exchange, pool, Reason.UPSTREAM_RESET)
+        self._resend(exchange, other)
+        return True
+
     def _exclude(self, exchange: Exchange, pool: ConnectionPool, reason: Reason) -> None:
         """Record that a local host has failed the request, so that it is not chosen again."""
         attempts = exchange.track_attempts()
         attempts.tried = attempts.tried_with(pool)
         attempts.failure = attempts.failure or reason
+        attempts.local_failure = attempts.local_failure or reason
         self._counters.upstream_attempt_failures += 1
 
     def on_unprocessed(self, exchange: Exchange) -> None:
@@ -577,7 +596,8 @@ class Router:
         self._chooser.end_attempt(exchange, None, peer_replied=exchange.forward is not None)
         self.cancel_attempt(exchange)
         attempts = exchange.track_attempts()
-        exchange.forward = attempts.plan = attempts.tried = attempts.failure = None
+        exchange.forward = attempts.plan = attempts.tried = None
+        attempts.failure = attempts.local_failure = None
         attempts.siblings = frozenset()
         self._targets.route_to_next(exchange)
 

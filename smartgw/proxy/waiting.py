@@ -11,6 +11,7 @@ from smartgw.routing.clusters.failover import (
     Outcome,
 )
 from smartgw.routing.clusters.retries import (
+    MAX_RESETS,
     OUTCOMES,
 )
 from smartgw.routing.restarts import Restarts
@@ -83,9 +84,7 @@ class RestartWaiter:
         attempts = exchange.track_attempts()
         if attempts.waits_at_peer or OUTCOMES.get(reason) is Outcome.SUSPENDED:
             return False
-        if attempts.resets > 1:
-            return False  # the request itself may be what crashes the app
-        return not _sender_can_retry(exchange)
+        return attempts.resets < MAX_RESETS and not _sender_can_retry(exchange)
 
     def wait(self, exchange: Exchange, resume: Callable[[Exchange], None]) -> None:
         """Call `resume` once the request has a usable host, or once none is expected.

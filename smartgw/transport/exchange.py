@@ -612,7 +612,7 @@ class Destination:
         attempts.plan = self.plan
         attempts.tried = None
         attempts.siblings = _NO_URLS
-        attempts.failure = None
+        attempts.failure = attempts.local_failure = None
 
 
 class Attempts:
@@ -624,6 +624,7 @@ class Attempts:
         plan: the attempts at several clusters, None while only this cluster is involved.
         tried: the local hosts that have failed the request. None before the first local failure.
         failure: the first failure, which is reported if no host is left.
+        local_failure: the first failure in this cluster, even if a peer has failed before.
         restarting: the first destination that failed the request because its host is restarting.
         waiting_since: monotonic time at which the request began to wait for a host, or None.
         waits_at_peer: the request has gone back to a peer, to wait for that peer's host.
@@ -635,6 +636,7 @@ class Attempts:
 
     __slots__ = (
         "failure",
+        "local_failure",
         "peer_url",
         "plan",
         "resets",
@@ -650,6 +652,7 @@ class Attempts:
         self.plan: RetryPlan | None = None
         self.tried: set[ConnectionPool] | None = None
         self.failure: Reason | None = None
+        self.local_failure: Reason | None = None
         self.restarting: Destination | None = None
         self.waiting_since: float | None = None
         self.waits_at_peer = False

@@ -60,9 +60,15 @@ class Scenario:
 
 @dataclass
 class SeenAttempt:
-    """An attempt as the network sees it. `may_have_run` is true if an app may have processed it."""
+    """An attempt as the network sees it.
+
+    Attributes:
+        name: the ID of the host, or else of the cluster.
+        may_have_run: an app may have processed the request.
+    """
 
     destination: str
+    name: str
     started: float
     may_have_run: bool = False
 
@@ -86,7 +92,10 @@ class ScriptedPool(ConnectionPool):
         if self.cluster_id == "c1":
             destination = "sibling"
             exchange.track_attempts().peer_url = f"gateway {len(self._script.attempts)}"
-        self._script.attempts.append(SeenAttempt(destination, self._script.now))
+        elif self.host_id:
+            assert self.host_id in self._script.enrolled, "a request went to a revoked host"
+        name = self.host_id or self.cluster_id
+        self._script.attempts.append(SeenAttempt(destination, name, self._script.now))
 
     def withdraw(self, exchange: Exchange) -> None: ...
 
@@ -124,6 +133,7 @@ class Script:
     """Routes one request, and stands in for the router's handler, clock and network.
 
     Attributes:
+        enrolled: the IDs of the local hosts that may still serve the app.
         result: the status or the error that the client got, or None while it is waiting.
     """
 
@@ -139,6 +149,8 @@ class Script:
             HostEntry(f"h{n}", "", key=None, weight=1): ScriptedPool(self, host_id=f"h{n}")
             for n in range(scenario.hosts)
         }
+        self.enrolled = [host.host_id for host in self._hosts]
+        self._owner = scenario.owner
         clusters = {name: ScriptedPool(self, cluster_id=name) for name in ("c1", "c2", "c3")}
         peers: Any = SimpleNamespace(
             get=clusters.get,
@@ -178,7 +190,9 @@ class Script:
         """Replace the routing table."""
         sticky = Sticky(StickyBy.ADDRESS) if self.scenario.sticky else None
         policy = AppPolicy(owner=owner, owner_epoch=epoch, sticky=sticky)
-        vhost = VirtualHost("shop", tuple(self._hosts), policy=policy, tenant=tenant)
+        hosts = tuple(host for host in self._hosts if host.host_id in self.enrolled)
+        vhost = VirtualHost("shop", hosts, policy=policy, tenant=tenant)
+        self._owner = owner
         apps = PersistentMap[str, VirtualHost]().edit()
         apps.put("shop", vhost)
         self.targets.snapshot = Snapshot(apps=apps.done())
@@ -227,7 +241,20 @@ class Script:
         # The deadline's timer never fires, as on an event loop that is too busy to run it.
         events["wait_15s"] = partial(setattr, self, "now", self.now + 15)
         events["new_owner"] = partial(self.publish, "c2")
+        if self.enrolled:
+            events["revoke"] = self._revoke
         return events
+
+    def _revoke(self) -> None:
+        """Revoke the host that has the request, which ends the attempt, or else the first host."""
+        exchange = self.exchange
+        host_id = "" if exchange.pool is None else exchange.pool.host_id
+        self.enrolled.remove(host_id or self.enrolled[0])
+        self.publish(self._owner)
+        if host_id and exchange.upstream is None:
+            self.router.on_connect_failed(exchange, Reason.NO_UPSTREAM)
+        elif host_id:
+            self.router.failed(exchange, Reason.UPSTREAM_RESET)
 
     def _send(self) -> None:
         self.router.send_on_stream(self.exchange, _STREAM)

@@ -464,6 +464,12 @@ class RetryPlan:
         self.attempt = Attempt(AttemptTarget.LOCAL, self._view.own_id)
         self.attempt_count = int(attempted)
 
+    def postpone_local(self) -> None:
+        """Return to this cluster after the peers, because some of its hosts were not tried."""
+        local = AttemptTarget.LOCAL, self._view.own_id
+        if local not in self._remaining():
+            self._remaining().append(local)
+
     def _remaining(self) -> deque[tuple[AttemptTarget, str]]:
         """Return the clusters that have not been tried, in order."""
         queue = self._queue

@@ -12,6 +12,10 @@ from smartgw.routing.clusters.failover import Outcome
 
 MAX_TUNNEL_FAILURES: Final = 4
 """A request is not retried after tunnels have failed it this many times."""
+MAX_RESETS: Final = 2
+"""A request that local hosts have dropped this many times may be what crashes the app, so it is
+not retried in this cluster.
+"""
 
 
 class RequestKind(Enum):
@@ -46,7 +50,7 @@ class Failure(Enum):
     TUNNEL_LOST = auto()
     """A tunnel broke, or reset the stream, after the request was sent."""
     CLOSED = auto()
-    """The last host closed the connection without a response, as a server does when it stops."""
+    """A host closed the connection without a response, as a server does when it stops."""
     SILENT = auto()
     """The host or peer received the request and then became unresponsive."""
     CLUSTER_FAILED = auto()

@@ -8,6 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from smartgw.base.errors import Reason
+from smartgw.proxy.chooser import MAX_HOSTS_TRIED
+from smartgw.routing.clusters.retries import MAX_RESETS, MAX_TUNNEL_FAILURES
 from tests.support.scripted_router import TIMEOUT, Scenario, Script, view_owned_by
 
 READ = Scenario(b"GET")
@@ -27,12 +29,20 @@ RESTART_WRITE = Scenario(b"POST", hosts=1, restart_timeout=10)
         # A read moves on after any failure, until the client has received something.
         (READ, "refuse refuse send 200", "host host peer", 200),
         (READ, "send silent send 200", "host host", 200),
-        (READ, "send reset send 500 send 200", "host peer peer", 200),
-        (READ, "send reset refuse refuse", "host peer peer", Reason.UPSTREAM_RESET),
+        (READ, "send reset send 200", "host host", 200),
+        (replace(READ, hosts=3), "send reset send reset send 200", "host host peer", 200),
+        (replace(READ, sticky=True), "send reset send 200", "host peer", 200),
+        (READ, "send reset refuse send 500 send 200", "host host peer peer", 200),
+        (READ, "send reset refuse refuse refuse", "host host peer peer", Reason.UPSTREAM_RESET),
         (READ, "send 500", "host", 500),
         (READ, "send 103 reset", "host", Reason.UPSTREAM_RESET),
         (replace(READ, owner="c2"), "refuse send 200", "peer host", 200),
+        (replace(READ, owner="c2"), "refuse refuse refuse send 200", "peer host host peer", 200),
         (replace(READ, tunneled=True), "send reset send 200", "host host", 200),
+        # A read that has waited for long tries the peers before the remaining local hosts.
+        (READ, "wait_15s refuse refuse refuse send 200", "host peer peer host", 200),
+        # No attempt goes to a host that has been revoked in the meantime.
+        (replace(READ, hosts=1, tunneled=True), "send revoke send 200", "host peer", 200),
         # A write moves on only if no app has processed it.
         (WRITE, "send unprocessed send app_refused send 200", "host host host", 200),
         (WRITE, "send reset", "host", Reason.UPSTREAM_RESET),
@@ -50,7 +60,7 @@ RESTART_WRITE = Scenario(b"POST", hosts=1, restart_timeout=10)
         (REMOTE_WRITE, "send no_host send no_host", "peer peer", Reason.NO_UPSTREAM),
         (replace(WRITE, owner="c9"), "", "", Reason.OWNER_UNLISTED),
         # A forwarded request stays in this cluster.
-        (replace(READ, forwarded=True), "send reset", "host", Reason.UPSTREAM_RESET),
+        (replace(READ, forwarded=True), "send reset " * 2, "host host", Reason.UPSTREAM_RESET),
         (replace(WRITE, forwarded=True), "send new_owner 421", "host", Reason.OWNER_MISMATCH),
         (replace(REMOTE_WRITE, forwarded=True), "", "", Reason.OWNER_MISMATCH),
         # Siblings come after the local hosts and before other clusters.
@@ -73,6 +83,12 @@ RESTART_WRITE = Scenario(b"POST", hosts=1, restart_timeout=10)
         (RESTART_WRITE, "refuse wait_15s poll refuse", "host host", Reason.UPSTREAM_REFUSED),
         (RESTART_WRITE, "send app_reset", "host", Reason.UPSTREAM_RESET),
         (RESTART_READ, "refuse send 200", "host peer", 200),
+        (
+            replace(RESTART_READ, owner="c2"),
+            "refuse refuse refuse poll send 200",
+            "peer host peer host",
+            200,
+        ),
         (RESTART_READ, "send reset refuse refuse poll send 200", "host peer peer host", 200),
         (
             RESTART_READ,
@@ -86,7 +102,12 @@ RESTART_WRITE = Scenario(b"POST", hosts=1, restart_timeout=10)
         (REMOTE_WRITE, "send reset_restarting", "peer", Reason.UPSTREAM_RESET),
         # One deadline covers all attempts.
         (WRITE, "wait_15s wait_15s refuse", "host", Reason.UPSTREAM_TIMEOUT),
-        (READ, "send wait_15s reset send wait_15s reset", "host peer", Reason.PEER_TIMEOUT),
+        (
+            READ,
+            "refuse send wait_15s reset send wait_15s reset",
+            "host host peer",
+            Reason.PEER_TIMEOUT,
+        ),
     ],
 )
 def test_script(scenario: Scenario, events: str, destinations: str, result: int | Reason) -> None:
@@ -149,7 +170,7 @@ def test_guarantees_hold_under_random_failures(scenario: Scenario, choices: byte
         if names := list(script.events()):
             played.append(names[choice % len(names)])
             script.play(played[-1])
-    assert_guarantees(script, played)
+    assert_guarantees(script, played + refuse_until_done(script))
 
 
 @pytest.mark.parametrize("owner", ["any", "c1", "c2", None])
@@ -169,6 +190,47 @@ def test_guarantees_hold_for_every_short_script(owner: str | None) -> None:
     explore(replace(CUT_OFF_WRITE, owner=owner), [])
 
 
+@pytest.mark.parametrize("owner", ["any", "c1", "c2", None])
+def test_read_tries_everything_after_every_short_script(owner: str | None) -> None:
+    def explore(scenario: Scenario, played: list[str], depth: int) -> None:
+        script = Script(scenario)
+        script.play(" ".join(played))
+        names = list(script.events())
+        assert_guarantees(script, played + refuse_until_done(script))
+        for name in names if depth else ():
+            explore(scenario, [*played, name], depth if name == "send" else depth - 1)
+
+    for hosts, tunneled, forwarded in product((0, 2), (False, True), (False, True)):
+        explore(Scenario(b"GET", owner, hosts, tunneled=tunneled, forwarded=forwarded), [], 2)
+    explore(replace(CUT_OFF_READ, owner=owner, hosts=1, tunneled=True), [], 2)
+
+
+def refuse_until_done(script: Script) -> list[str]:
+    """Fail every remaining attempt, and return the events that this took."""
+    played: list[str] = []
+    while events := script.events():
+        played.append(next(name for name in ("refuse", "reset", "poll") if name in events))
+        script.play(played[-1])
+    return played
+
+
+def untried_destinations(script: Script) -> set[str]:
+    """Return the hosts and clusters that a read could still have gone to."""
+    scenario = script.scenario
+    tried = {attempt.name for attempt in script.attempts}
+    untried = set() if scenario.forwarded else {"c2", "c3"} - tried
+    hosts_tried = {attempt.name for attempt in script.attempts if attempt.destination == "host"}
+    history = script.exchange.track_attempts()
+    at_limit = (
+        len(hosts_tried) >= MAX_HOSTS_TRIED
+        or history.tunnel_failures >= MAX_TUNNEL_FAILURES
+        or history.resets >= (1 if scenario.sticky else MAX_RESETS)
+    )
+    if not at_limit:
+        untried |= set(script.enrolled) - tried
+    return untried
+
+
 def assert_guarantees(script: Script, played: list[str]) -> None:
     scenario = script.scenario
     if scenario.method == b"POST":
@@ -178,6 +240,12 @@ def assert_guarantees(script: Script, played: list[str]) -> None:
         assert attempt.started < TIMEOUT, f"an attempt started after the deadline: {played}"
         if scenario.forwarded:
             assert attempt.destination == "host", f"a request was forwarded twice: {played}"
+    # A request cannot be sent again during its upload or after an interim response, and a host
+    # rejects only writes with 421.
+    may_fail = scenario.uploading or {"103", "421"} & set(played) or script.now >= TIMEOUT
+    if scenario.method == b"GET" and isinstance(script.result, Reason) and not may_fail:
+        untried = untried_destinations(script)
+        assert not untried, f"a read failed without trying {untried}: {scenario}, {played}"
 
 
 @pytest.mark.parametrize("owner", ["c1", "c2"])

@@ -162,22 +162,8 @@ def test_revoked_host_gets_no_new_requests(gateway: Gateway, make_any_host: Make
     assert len(host.upstream.requests) == 1
 
 
-RETRIES_ON_THE_SAME_HOST = pytest.mark.xfail(
-    strict=True,
-    raises=AssertionError,
-    reason="The router takes the aborted stream for a lost tunnel, and sends the read to the "
-    "same host again without checking that the host may still serve the app",
-)
-
-
-@pytest.mark.parametrize(
-    ("host_kind", "revoked"),
-    [
-        *product(["direct", "tunneled"], ["host"]),
-        ("direct", "app"),
-        pytest.param("tunneled", "app", marks=RETRIES_ON_THE_SAME_HOST),
-    ],
-)
+@pytest.mark.parametrize("revoked", ["host", "app"])
+@pytest.mark.parametrize("host_kind", ["direct", "tunneled"])
 def test_aborted_read_is_not_sent_to_the_revoked_host_again(
     gateway: Gateway, cluster: Cluster, make_any_host: MakeAnyHost, revoked: str
 ) -> None:
