@@ -34,11 +34,9 @@ async def wait_at_most(event: asyncio.Event, seconds: float | None) -> None:
             await event.wait()
 
 
-SHUTDOWN_TIMEOUT: Final = 300.0
-"""Default time, in seconds, for in-flight requests and streamed responses to finish."""
-UPGRADED_TIMEOUT: Final = 20.0
-"""Shutdown timeout for WebSockets and other upgraded connections. They rarely end by themselves, so
-waiting longer would only delay every restart.
+SHUTDOWN_TIMEOUT: Final = 5.0
+"""Default time, in seconds, for requests and streams to finish. It is short, because a host cannot
+restart until it has exited, and gateways hold new requests for only 10 seconds.
 """
 _MAX_TIMEOUT: Final = 86_400
 

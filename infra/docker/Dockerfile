@@ -66,8 +66,8 @@ COPY --from=build /opt/smartgw /opt/smartgw
 USER 10001
 ENV PATH=/opt/smartgw/bin LANG=C.UTF-8
 EXPOSE 8080 9080
-# Longer than processes.shutdown_delay and processes.stream_drain_timeout together is needed to end in order:
-# docker stop --time 325
+# Longer than processes.shutdown_delay and processes.drain_timeout together is needed to end in order:
+# docker stop --time 60
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s CMD \
   ["python", "-c", "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:9080/healthz', timeout=2)"]

@@ -12,8 +12,8 @@ name: smartgw
 x-smartgw: &smartgw
   image: smartgw
   restart: unless-stopped
-  # Long enough for requests and streams in flight to finish.
-  stop_grace_period: 325s
+  # Requests in flight get 5 seconds to finish, and then NATS and Valkey have to stop.
+  stop_grace_period: 60s
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]

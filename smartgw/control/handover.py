@@ -400,7 +400,7 @@ class Handover:
         """Stop accepting connections, because the next process has taken over."""
         context = self._context
         context.heartbeat.reporting = False
-        await context.drain.begin(wait=False, final=True)
+        await context.drain.begin(wait=False, final=True, replaced=True)
         # Do this first, or load balancers would see "not ready" while a slow feature is stopping.
         await self._api_listeners.close_internal()
         for feature in self._features():

@@ -1244,19 +1244,20 @@ class ProcessesConfig(Section):
         ),
     )
     drain_timeout: Seconds = Field(
-        default=20.0,
+        default=5.0,
         description=(
-            "Seconds that in-flight requests have to finish after the gateway stops accepting "
-            "connections. WebSockets receive a close frame shortly before the timeout."
+            "Seconds that requests and streams have to finish after a stopping gateway has stopped "
+            "accepting connections. A restart can take this much longer. WebSockets receive a "
+            "close frame shortly before the timeout. Set your service manager's stop timeout above "
+            "this plus `shutdown_delay`."
         ),
     )
     stream_drain_timeout: Wait = Field(
         default=300.0,
         description=(
-            "Drain timeout in seconds for model calls and responses that have already started, "
-            "such as event streams. It starts together with `drain_timeout`; 0 uses "
-            "`drain_timeout` instead. Set your service manager's stop timeout above this plus "
-            "`shutdown_delay`."
+            "Seconds that streams and other long requests have to finish when no restart is "
+            "waiting for them: after a new process has taken over in an upgrade, and after "
+            "`smartgw gateways drain`. They always get at least `drain_timeout`."
         ),
     )
 

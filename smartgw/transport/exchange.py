@@ -894,16 +894,6 @@ class Exchange:
         return self.ended or (self.routed is not None and self.routed.held is not None)
 
     @property
-    def long_lived(self) -> bool:
-        """Whether this is a streaming response or a model call, which a drain waits for."""
-        vhost = self.vhost
-        if vhost is None or not vhost.app_id:
-            return False
-        if self.status or self.deployed is not None:
-            return True
-        return vhost.policy.access is not None and vhost.policy.access.llm is not None
-
-    @property
     def caller(self) -> str:
         """The caller for counters: the consumer, or else the client address."""
         return client_ip_key(self.client) if self.consumer is None else self.consumer.text

@@ -6,13 +6,14 @@ import socket
 import struct
 import sys
 
+from smartgw_hosts import system
 from smartgw_hosts.http.writer import BufferedWriter
 
 
 def reset_on_close(transport: BufferedWriter) -> None:
     """Close the connection with a TCP reset."""
-    sock = transport.get_extra_info("socket")
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    if (sock := transport.get_extra_info("socket")) is not None:
+        system.reset_on_close(sock)
 
 
 # ioctl_tcp(7): SIOCOUTQ, the bytes that the other side has not acknowledged yet.

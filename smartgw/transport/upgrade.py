@@ -108,6 +108,12 @@ class WebSocketUpstreamEnd(RelayEnd):
             self.other.send(data)
             self._track_frames(self._unparsed + data)
 
+    def connection_lost(self, exc: Exception | None) -> None:
+        # A host that stops resets its connections, because it cannot tell where a frame ends.
+        if not self.ended and not self.relay.closed:
+            self.go_away()
+        super().connection_lost(exc)
+
     def set_paused(self, paused: bool) -> None:
         self._paused = paused
         super().set_paused(paused or bool(self._unparsed))

@@ -131,7 +131,6 @@ class SidecarConnection(asyncio.Protocol):
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
-        self.upgraded = False
         self.deadline = time.monotonic() + HEAD_TIMEOUT
         self._input = b""
 
@@ -473,7 +472,6 @@ class HttpConnection(SidecarConnection):
                 "app_malformed", "the app switched protocols before the request was complete"
             )
             return
-        self.upgraded = True
         app.become_relay()
         join(
             self.transport,

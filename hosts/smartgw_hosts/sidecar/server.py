@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, Generic, Self, TypeVar
 
 from smartgw_hosts import system
+from smartgw_hosts.http.relay import reset
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.servers import stop_listening
 from smartgw_hosts.sidecar.deployments import pool_for
@@ -23,7 +24,6 @@ from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.raw import RawConnection
 from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
-    UPGRADED_TIMEOUT,
     cancel_and_wait,
     check_shutdown_timeout,
     run_cleanup,
@@ -221,7 +221,6 @@ class Sidecar:
         await run_cleanup(self._shut_down(self._shutdown_timeout if grace is None else grace))
 
     async def _shut_down(self, grace: float) -> None:
-        upgraded_until = time.monotonic() + UPGRADED_TIMEOUT
         self.stopping = True
         if self._listener is not None:
             await stop_listening(self._listener)
@@ -233,8 +232,6 @@ class Sidecar:
                     for connection in self._slots.all():
                         if connection.idle:
                             connection.transport.close()
-                        elif connection.upgraded and time.monotonic() >= upgraded_until:
-                            connection.transport.abort()
                     self._empty.clear()
                     await wait_at_most(self._empty, 0.1)
         except TimeoutError:
@@ -242,7 +239,7 @@ class Sidecar:
         if self._slots:
             _log.warning("%d connections were aborted after %g s", len(self._slots), grace)
         for connection in self._slots.all():
-            connection.transport.abort()
+            reset(connection.transport)  # a response without a length must not look complete
         self.pool.close()
         await cancel_and_wait(*self._loops)
         await asyncio.sleep(0)  # the transports' last callbacks

@@ -27,7 +27,6 @@ from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.system import state_directory
 from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
-    UPGRADED_TIMEOUT,
     cancel_and_wait,
     check_shutdown_timeout,
     run_cleanup,
@@ -51,6 +50,8 @@ DIAL_TIMEOUT: Final = 10.0
 """Timeout for connecting and completing the tunnel handshake."""
 FIRST_CHECK_TIMEOUT: Final = 0.5
 """How long startup waits for the first check of the app."""
+SUPERSEDED_TIMEOUT: Final = 300.0
+"""Seconds that requests and streams have to finish while a newer process serves new requests."""
 LOG_INTERVAL_SECONDS: Final = 30.0
 
 
@@ -260,21 +261,17 @@ class TunnelClient(ABC):
         for tunnel in self._open:
             tunnel.leave()
         timeout = self._shutdown_timeout
-        await self._wait_until_closed(min(timeout, UPGRADED_TIMEOUT))
-        for tunnel in list(self._open):
-            tunnel.reset_upgraded()
-        await self._wait_until_closed(max(0.0, timeout - UPGRADED_TIMEOUT))
+        if self._superseded.is_set():
+            timeout = max(timeout, SUPERSEDED_TIMEOUT)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while self._open:
+                    self._wake.clear()
+                    await self._wake.wait()
         if self._open:
             _log.warning("%d tunnels were aborted after %g s", len(self._open), timeout)
         for tunnel in self._open:
             tunnel.abort()
-
-    async def _wait_until_closed(self, seconds: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                while self._open:
-                    self._wake.clear()
-                    await self._wake.wait()
 
     # ---- dialing ----
 

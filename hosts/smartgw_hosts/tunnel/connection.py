@@ -229,12 +229,6 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         """Return the names of the containers that have a request or WebSocket on this tunnel."""
         return {stream.container for stream in self._streams.values()}
 
-    def reset_upgraded(self) -> None:
-        """Abort the WebSockets and other upgraded connections on this tunnel."""
-        for stream in list(self._streams.values()):
-            if stream.upgraded:
-                stream.reset()
-
     def _end(self) -> None:
         if not self._closing:
             self._closing = True

@@ -31,7 +31,7 @@ spec:
     {{- $defaults := dict "priorityClassName" $priority }}
     {{- include "smartgw.pod" (dict "root" . "name" "smartgw-agent" "values" .Values.agent "defaults" $defaults) | nindent 4 }}
       serviceAccountName: {{ $name }}
-      # An agent drains its requests for up to 300 seconds.
+      # Longer than --shutdown-timeout, which can be long because the next agent does not wait for this one.
       terminationGracePeriodSeconds: 315
       containers:
         - name: agent
@@ -41,6 +41,7 @@ spec:
             - kubernetes
             - --node=$(NODE_NAME)
             - --join-file=/token/token
+            - --shutdown-timeout=300s
             {{- if include "smartgw.embedded" . }}
             - --tunnel=https://{{ include "smartgw.gateways" . }}:443
             {{- else if and .Values.gateways.enabled .Values.peers }}

@@ -32,8 +32,7 @@
 {{- end }}
 {{- $processes := $settings.processes }}
 {{- $unready := $processes.shutdown_delay | ceil }}
-{{- $drain := get $processes "drain_timeout" | default 20 | ceil }}
-{{- $streams := dig "stream_drain_timeout" 300 $processes | ceil }}
+{{- $drain := get $processes "drain_timeout" | default 5 | ceil }}
 {{- /* The gateways would not start with another domain or cluster, so stop before replacing them. */}}
 {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
 {{- if and $embedded $installed (dig "status" "readyReplicas" 0 $installed) }}
@@ -73,7 +72,7 @@ spec:
       automountServiceAccountToken: false
       {{- end }}
       # Allows for the shutdown delay plus the longer of the two drain timeouts.
-      terminationGracePeriodSeconds: {{ add $unready (max $drain $streams) 15 }}
+      terminationGracePeriodSeconds: {{ add $unready $drain 15 }}
       {{- if .Values.keys }}
       initContainers:
         # Copies the keys, because mounted Secrets are group-readable, which the gateway rejects.

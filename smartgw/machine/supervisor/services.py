@@ -125,7 +125,9 @@ class GatewayService(Service):
             self._watch(successor)
 
     async def stop(self, number: int = signal.SIGTERM) -> None:
-        """Drain the gateway, and wait for its predecessors to finish draining too."""
+        """Drain the gateway, and cut its predecessors' long drains short."""
+        for process in self._draining:
+            process.signal(number)
         predecessors = (process.wait_or_kill(self.STOP_SECONDS) for process in self._draining)
         await asyncio.gather(super().stop(number), *predecessors)
 

@@ -136,8 +136,6 @@ class ClientListeners:
                     listener.close()
             case DrainStep.CLOSE_IDLE:
                 self.server.close_idle_connections()
-            case DrainStep.ABORT_REQUESTS:
-                self.server.abort_short_lived()
             case DrainStep.ABORT_ALL:
                 self.server.abort_all()
             case DrainStep.RESUME:

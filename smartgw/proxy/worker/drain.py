@@ -1,6 +1,7 @@
 """Schedules the steps of a graceful drain.
 
-The order is: report not ready, stop accepting, finish requests, close WebSockets, finish streams.
+The order is: report not ready, stop accepting, close WebSockets, abort what is left. A process that
+stops without a successor waits only briefly, because it cannot restart until it has exited.
 """
 
 import asyncio
@@ -23,16 +24,14 @@ class DrainStep(StrEnum):
     """A step of a drain.
 
     RETIRE: close each connection after its response. STOP: stop accepting connections. RELEASE:
-    close the listening sockets. CLOSE_IDLE: close idle connections and WebSockets. ABORT_REQUESTS:
-    abort everything except streams and model calls. ABORT_ALL: abort the rest. RESUME: accept
-    connections again.
+    close the listening sockets. CLOSE_IDLE: close idle connections and WebSockets. ABORT_ALL: abort
+    the rest. RESUME: accept connections again.
     """
 
     RETIRE = "retire"
     STOP = "stop"
     RELEASE = "release"
     CLOSE_IDLE = "send_away"
-    ABORT_REQUESTS = "cut_short"
     ABORT_ALL = "cut"
     RESUME = "resume"
 
@@ -47,7 +46,6 @@ _DESCRIPTIONS = {
     DrainStep.STOP: "no longer accepting connections; finishing requests in flight",
     DrainStep.RELEASE: "closing the listening sockets",
     DrainStep.CLOSE_IDLE: "closing idle connections and WebSockets",
-    DrainStep.ABORT_REQUESTS: "aborting remaining requests, except streams and model calls",
     DrainStep.ABORT_ALL: "aborting all remaining requests",
     DrainStep.RESUME: "drain canceled; serving traffic again",
 }
@@ -61,23 +59,34 @@ class Drain:
         final: whether the process exits after the drain, which then cannot be canceled.
     """
 
-    __slots__ = ("_config", "_deadline", "_stopped_at", "final", "phase")
+    __slots__ = ("_config", "_deadline", "_replaced", "_stopped_at", "final", "phase")
 
     def __init__(self, config: ProcessesConfig) -> None:
         self._config = config
         self._deadline = 0.0
         self._stopped_at = 0.0
+        self._replaced = False
         self.phase = Phase.SERVING
         self.final = False
 
     def begin(
-        self, now: float, *, wait: bool = True, final: bool = False, keep_accepting: bool = False
+        self,
+        now: float,
+        *,
+        wait: bool = True,
+        final: bool = False,
+        replaced: bool = False,
+        keep_accepting: bool = False,
     ) -> list[DrainStep]:
-        """Start a drain. With `wait`, report not ready first so that load balancers notice.
+        """Start a drain, or make a running drain final, shorter or longer.
 
-        If a drain is already running, this can only make it final or skip the wait. For
-        `keep_accepting`, see `tick`.
+        Args:
+            wait: Report not ready first, so that load balancers notice.
+            final: Exit after the drain.
+            replaced: A successor is serving, so the exit can wait for long requests.
+            keep_accepting: See `tick`.
         """
+        self._replaced = replaced or (self._replaced and not final)
         steps: list[DrainStep] = []
         if final and not self.final and self.phase not in (Phase.SERVING, Phase.UNREADY):
             steps.append(DrainStep.RELEASE)
@@ -113,18 +122,14 @@ class Drain:
             self._deadline = now + self._config.drain_timeout
             steps += [DrainStep.STOP, DrainStep.RELEASE] if self.final else [DrainStep.STOP]
         if self.phase in (Phase.DRAINING, Phase.LEAVING):
-            final_deadline = self._stopped_at + max(
-                self._config.drain_timeout, self._config.stream_drain_timeout
-            )
+            timeout = self._config.drain_timeout
+            if self._replaced or not self.final:
+                timeout = max(timeout, self._config.stream_drain_timeout)
             if not connections and now >= self._stopped_at + SETTLE_SECONDS:
                 self.phase = Phase.DRAINED
-            elif now >= final_deadline:
+            elif self.phase is Phase.LEAVING and now >= self._stopped_at + timeout:
                 self.phase = Phase.DRAINED
                 steps.append(DrainStep.ABORT_ALL)
-            elif now >= self._deadline:
-                self.phase = Phase.LEAVING
-                self._deadline = final_deadline
-                steps.append(DrainStep.ABORT_REQUESTS)
             elif self.phase is Phase.DRAINING and now >= self._deadline - min(
                 CLOSE_GRACE_SECONDS, self._config.drain_timeout / 5
             ):
@@ -175,11 +180,16 @@ class DrainController:
         if self.phase is Phase.SERVING:
             self._drain = Drain(config)
 
-    async def begin(self, *, wait: bool = True, final: bool = False) -> None:
+    async def begin(
+        self, *, wait: bool = True, final: bool = False, replaced: bool = False
+    ) -> None:
         """Start a drain, and run the first steps. See `Drain.begin`."""
         now = asyncio.get_running_loop().time()
         keep = wait and self.must_keep_accepting()
-        await self._run_steps(self._drain.begin(now, wait=wait, final=final, keep_accepting=keep))
+        steps = self._drain.begin(
+            now, wait=wait, final=final, replaced=replaced, keep_accepting=keep
+        )
+        await self._run_steps(steps)
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._tick(), name="drain")
 

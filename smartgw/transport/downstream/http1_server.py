@@ -474,10 +474,13 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.transport.write(last_chunk(trailers))
         self._end(exchange)
 
-    def reset(self) -> None:
+    def _signal_truncation(self) -> None:
         if not self._chunked_out and not self._has_length:
             # Without a length, only a reset tells the client that the response is incomplete.
             reset_on_close(self.transport)
+
+    def reset(self) -> None:
+        self._signal_truncation()
         self._closing = True
         self.exchange = None
         self.transport.abort()
@@ -599,18 +602,13 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def abort(self) -> None:
         """Abort the connection and its exchange."""
+        if self.exchange is not None or self.transport.get_write_buffer_size():
+            self._signal_truncation()
         self.transport.abort()
 
     def exchanges(self) -> list[Exchange]:
         """Return the request in progress, if there is one."""
         return [] if self.exchange is None else [self.exchange]
-
-    def abort_short_lived(self) -> None:
-        """Abort the connection, unless its exchange is long-lived and is allowed to finish."""
-        if self.exchange is not None and self.exchange.long_lived:
-            self.exchange.request.keep_alive = False
-        else:
-            self.abort()
 
     def close_idle(self) -> None:
         """Close the connection, unless a request is in progress or has begun to arrive."""

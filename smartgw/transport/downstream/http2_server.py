@@ -277,21 +277,6 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         """Return the requests in progress."""
         return [stream.exchange for stream in self._streams.values() if stream.exchange is not None]
 
-    def abort_short_lived(self) -> None:
-        """Abort all but the long-lived streams, and close the connection when those end."""
-        streams = self._streams.values()
-        short_lived = [
-            stream
-            for stream in streams
-            if stream.exchange is None or not stream.exchange.long_lived
-        ]
-        if len(short_lived) == len(streams):
-            self.abort()
-            return
-        self.leave()
-        for stream in short_lived:
-            self._reset(stream.number, INTERNAL_ERROR)
-
     def abort(self) -> None:
         """Abort the connection and all streams."""
         self.transport.abort()
@@ -587,9 +572,6 @@ class Http2Stream(TimedDownstream):
     def exchanges(self) -> list[Exchange]:
         """Return nothing: the connection lists the requests of its streams."""
         return []
-
-    def abort_short_lived(self) -> None:
-        """Do nothing: the connection aborts its streams."""
 
     def abort(self) -> None:
         """Abort the connection, and with it the stream."""

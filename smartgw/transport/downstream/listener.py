@@ -61,9 +61,6 @@ class ClientConnection(Protocol):
     def close_idle(self) -> None:
         """Close the connection, unless a request is in progress or has begun to arrive."""
 
-    def abort_short_lived(self) -> None:
-        """Abort all but the long-lived exchanges, and close the connection when those end."""
-
     def abort(self) -> None:
         """Abort the connection and its exchanges."""
 
@@ -283,21 +280,12 @@ class Listener(Timing):
         for relay in list(self.relays):
             relay.go_away()
 
-    def abort_short_lived(self) -> None:
-        """Abort all requests except streams and model calls."""
-        self._abort_prefaces()
-        for connection in list(self._open):
-            connection.abort_short_lived()
-
     def abort_all(self) -> None:
         """Abort all remaining connections."""
-        self._abort_prefaces()
-        for connection in list(self._open):
-            connection.abort()
-
-    def _abort_prefaces(self) -> None:
         for preface in self.prefaces | self.peer_prefaces:
             preface.abort()
+        for connection in list(self._open):
+            connection.abort()
 
     def close(self) -> None:
         """Stop accepting, and abort all connections."""

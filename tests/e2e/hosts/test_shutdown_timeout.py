@@ -1,26 +1,23 @@
-"""A stopping host finishes its streams for as long as a gateway does."""
+"""Hosts and gateways wait for long streams only while a successor is serving."""
 
 from __future__ import annotations
 
 import contextlib
 import signal
 import threading
-import time
 from collections.abc import Iterator
 
 import pytest
 
-from smartgw.settings.core import ProcessesConfig
-from smartgw_hosts.sidecar import server
-from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, UPGRADED_TIMEOUT
-from smartgw_hosts.tunnel import agent
+from smartgw.settings.core import ProcessesConfig, UpstreamConfig
+from smartgw.transport.websocket import GOING_AWAY
+from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
 from tests.support.generations import exit_code
-from tests.support.hosts.sidecar_client import app_with_sidecar
 from tests.support.programs import run
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT, Server
-from tests.support.tunnel_hosts import TunnelHostProcess, tunneled_host
+from tests.support.tunnel_hosts import TunnelHostProcess
 from tests.support.upstreams import (
     HANDSHAKE,
     Connection,
@@ -42,6 +39,10 @@ class StreamingApp:
             accept_websocket(connection, request)
             connection.wait_closed(4 * WAIT_TIMEOUT)
             return
+        if request.raw_target == b"/download":
+            connection.send(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\na")
+            self.finish.wait(4 * WAIT_TIMEOUT)
+            return
         connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
         self.finish.wait(4 * WAIT_TIMEOUT)
         connection.send(b"1\r\nz\r\n0\r\n\r\n")
@@ -61,54 +62,88 @@ def start_stream(client: Downstream, hostname: str) -> None:
 
 
 @contextlib.contextmanager
-def stopping_host(
-    gateway: Gateway, kind: str, *options: str
-) -> Iterator[tuple[Server, StreamingApp, Downstream]]:
-    """Run `smartgw host`, and send it SIGTERM while a client reads a stream."""
-    cluster, app = gateway.cluster, StreamingApp()
-    upstream = Upstream(per_request(app))
-    app_id, host_id = cluster.new_app(), cluster.new_host_id()
-    host: Server
-    if kind == "sidecar":
-        host = Sidecar(cluster, host_id, [app_id], upstream.port, raw=False)
-        host.mode_flags = list(options)
-    else:
-        url = f"http://127.0.0.1:{gateway.port}"
-        host = TunnelHostProcess(cluster, app_id, host_id, upstream.port, url, *options)
-    with contextlib.closing(upstream), host, gateway.downstream() as client:
+def open_streams(gateway: Gateway, hostname: str) -> Iterator[None]:
+    """Open three kinds of streams, and assert after the block that all are visibly cut off."""
+    with (
+        gateway.downstream() as events,
+        gateway.downstream() as websocket,
+        gateway.downstream() as download,
+    ):
+        start_stream(events, hostname)
+        websocket.send(HANDSHAKE.format(hostname=hostname).encode())
+        assert websocket.head().status == 101
+        download.send(f"GET /download HTTP/1.0\r\nHost: {hostname}\r\n\r\n".encode())
+        assert (download.head().status, download.read_exactly(1)) == (200, b"a")
+        yield
+        assert events.read_to_end() == b""
+        assert websocket.read_exactly(len(GOING_AWAY)) == GOING_AWAY
+        with pytest.raises(ConnectionResetError):
+            download.socket.recv(1)
+
+
+@contextlib.contextmanager
+def streaming_app() -> Iterator[tuple[StreamingApp, Upstream]]:
+    app = StreamingApp()
+    with contextlib.closing(Upstream(per_request(app))) as upstream:
         try:
-            start_stream(client, f"{app_id}.{BASE_DOMAIN}")
-            host.signal(signal.SIGTERM)
-            yield host, app, client
+            yield app, upstream
         finally:
             app.finish.set()
 
 
-def test_defaults_match_the_gateways() -> None:
-    defaults = ProcessesConfig()
-    assert (defaults.stream_drain_timeout, defaults.drain_timeout) == (
-        SHUTDOWN_TIMEOUT,
-        UPGRADED_TIMEOUT,
-    )
+def test_a_default_stop_is_shorter_than_requests_wait_for_a_host() -> None:
+    assert ProcessesConfig().drain_timeout == SHUTDOWN_TIMEOUT < UpstreamConfig().restart_timeout
 
 
-@pytest.mark.parametrize("kind", ["sidecar", "tunnel"])
+@pytest.mark.parametrize("kind", ["sidecar", "raw", "tunnel"])
 @pytest.mark.smoke
-def test_shutdown_timeout_is_configurable(gateway: Gateway, kind: str) -> None:
-    with stopping_host(gateway, kind, "--shutdown-timeout", "2s") as (host, _, client):
-        assert exit_code(host) == 0
-        assert "were aborted after 2 s" in host.log()
-        assert client.closed()
+def test_a_stopping_host_ends_its_streams(gateway: Gateway, kind: str) -> None:
+    cluster, option = gateway.cluster, "--shutdown-timeout=1s"
+    app_id, host_id = cluster.new_app(), cluster.new_host_id()
+    with streaming_app() as (_, upstream):
+        host: Server
+        if kind == "tunnel":
+            url = f"http://127.0.0.1:{gateway.port}"
+            host = TunnelHostProcess(cluster, app_id, host_id, upstream.port, url, option)
+        else:
+            host = Sidecar(cluster, host_id, [app_id], upstream.port, raw=kind == "raw")
+            host.mode_flags = [*host.mode_flags, option]
+        with host, open_streams(gateway, f"{app_id}.{BASE_DOMAIN}"):
+            host.signal(signal.SIGTERM)
+            assert exit_code(host) == 0
+            assert "were aborted after 1 s" in host.log()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["sidecar", "tunnel"])
-def test_a_long_stream_finishes_by_default(gateway: Gateway, kind: str) -> None:
-    with stopping_host(gateway, kind) as (host, app, client):
-        time.sleep(2 * UPGRADED_TIMEOUT)
-        app.finish.set()
-        assert client.chunk() == b"z"
-        assert exit_code(host) == 0
+def test_a_replaced_host_finishes_its_streams(gateway: Gateway) -> None:
+    cluster, url = gateway.cluster, f"http://127.0.0.1:{gateway.port}"
+    app_id, host_id = cluster.new_app(), cluster.new_host_id()
+    with streaming_app() as (app, upstream), gateway.downstream() as client:
+        arguments = (cluster, app_id, host_id, upstream.port, url, "--shutdown-timeout=0s")
+        with TunnelHostProcess(*arguments) as old:
+            start_stream(client, f"{app_id}.{BASE_DOMAIN}")
+            with TunnelHostProcess(*arguments):
+                wait_until(lambda: "shutting down" in old.log())
+                assert not client.readable(0.3)
+                app.finish.set()
+                assert client.chunk() == b"z"
+                assert exit_code(old) == 0
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_stopping_gateway_ends_its_streams(cluster: Cluster, workers: int) -> None:
+    processes = {"shutdown_delay": 0, "drain_timeout": 1.0, "workers": workers}
+    gateway = cluster.gateway({"processes": processes})
+    app_id = cluster.new_app()
+    try:
+        with (
+            streaming_app() as (_, upstream),
+            Sidecar(cluster, cluster.new_host_id(), [app_id], upstream.port, raw=False),
+            open_streams(gateway, f"{app_id}.{BASE_DOMAIN}"),
+        ):
+            gateway.signal(signal.SIGTERM)
+            assert exit_code(gateway) == 0
+    finally:
+        gateway.stop()
 
 
 @pytest.mark.parametrize("value", ["-1", "nan", "inf", "5w"])
@@ -116,47 +151,3 @@ def test_an_invalid_timeout_is_a_usage_error(value: str) -> None:
     code, _, errors = run("host", "http://127.0.0.1:1", f"--shutdown-timeout={value}")
     assert code == 2
     assert "not a duration" in errors
-
-
-def test_a_tunnel_closes_websockets_before_streams(
-    cluster: Cluster, gateway: Gateway, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(agent, "UPGRADED_TIMEOUT", 0.1)
-    app = StreamingApp()
-    with (
-        tunneled_host(cluster, gateway, script=per_request(app)) as host,
-        gateway.downstream() as stream,
-        gateway.downstream() as websocket,
-    ):
-        start_stream(stream, host.hostname)
-        websocket.send(HANDSHAKE.format(hostname=host.hostname).encode())
-        assert websocket.head().status == 101
-        stop_thread = threading.Thread(target=host.stop)
-        stop_thread.start()
-        try:
-            websocket.read_to_end()
-        finally:
-            app.finish.set()
-        assert stream.chunk() == b"z"
-        wait_until(lambda: not stop_thread.is_alive())
-
-
-def test_a_sidecar_closes_websockets_before_streams(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "UPGRADED_TIMEOUT", 0.1)
-    app = StreamingApp()
-    with (
-        app_with_sidecar(per_request(app)) as (_, sidecar),
-        sidecar.connect() as stream,
-        sidecar.connect() as websocket,
-    ):
-        start_stream(stream, "app.test")
-        websocket.send(HANDSHAKE.format(hostname="app.test").encode())
-        assert websocket.head().status == 101
-        stop_thread = threading.Thread(target=sidecar.stop, args=(4 * WAIT_TIMEOUT,))
-        stop_thread.start()
-        try:
-            assert websocket.closed()
-        finally:
-            app.finish.set()
-        assert stream.chunk() == b"z"
-        wait_until(lambda: not stop_thread.is_alive())

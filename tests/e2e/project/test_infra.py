@@ -77,12 +77,12 @@ COMPOSE = (INFRA / "docker/compose.yaml").read_text()
 
 
 def test_stop_timeouts_cover_graceful_shutdown() -> None:
-    """systemd and Docker wait longer than the shutdown delay plus the stream drain."""
+    """systemd and Docker wait longer than the shutdown delay plus the drain."""
     processes = ProcessesConfig()
     text = (INFRA / "systemd/smartgw@.service").read_text()
     timeouts = re.findall(r"(?:TimeoutStopSec=|stop_grace_period: )(\d+)", text + COMPOSE)
     assert len(timeouts) == 2
-    assert min(map(int, timeouts)) > processes.shutdown_delay + processes.stream_drain_timeout
+    assert min(map(int, timeouts)) > processes.shutdown_delay + processes.drain_timeout
 
 
 def test_compose_commands_are_accepted() -> None:

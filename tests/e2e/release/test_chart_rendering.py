@@ -165,7 +165,7 @@ def test_objects_match_the_gateway_configuration(
     assert len(public_ports(objects, pod, settings)) == (5 if extra_values is ALL else 1)
     assert pod.get("imagePullSecrets") == extra_values.get("imagePullSecrets")
     times = settings.processes
-    shutdown_seconds = times.shutdown_delay + max(times.drain_timeout, times.stream_drain_timeout)
+    shutdown_seconds = times.shutdown_delay + times.drain_timeout
     assert pod["terminationGracePeriodSeconds"] > shutdown_seconds
     assert pod["enableServiceLinks"] is False
     assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"

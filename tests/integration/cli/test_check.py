@@ -73,7 +73,7 @@ def test_an_invalid_configuration_lists_every_error(
     assert main.main(["config", "check", "--config", str(file)]) == 1
     captured = capsys.readouterr()
     assert captured.out.splitlines() == [
-        (f"{file}:4: processes.drain_timeout: 0 is not greater than 0; write drain_timeout = 20.0"),
+        (f"{file}:4: processes.drain_timeout: 0 is not greater than 0; write drain_timeout = 5.0"),
         (
             f"{file}:6: limits.haeders: is not a known setting; did you mean limits.headers? "
             "Otherwise, remove it"

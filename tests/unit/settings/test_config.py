@@ -276,7 +276,7 @@ def test_all_errors_are_reported_with_line_numbers(tmp_path: Path) -> None:
         (13, "limits.feilds"),
     ]
     assert str(problems[1]) == (
-        f"{file}:9: processes.drain_timeout: 0 is not greater than 0; write drain_timeout = 20.0"
+        f"{file}:9: processes.drain_timeout: 0 is not greater than 0; write drain_timeout = 5.0"
     )
 
 

@@ -9,10 +9,10 @@ from smartgw.client.parser import Argument, Command, Handler, argument
 
 _GATEWAY_HELP = """\
 A drained gateway fails its readiness check, waits for processes.shutdown_delay, and stops accepting
-connections. Open requests get processes.drain_timeout to finish, and streams get
-processes.stream_drain_timeout. The process keeps running and stays drained until you run `smartgw
-gateways undrain` or restart it. A gateway that is listed in a GATEWAYS DNS record keeps accepting
-connections until it has been removed and the record's TTL has passed.
+connections. Open requests and streams get processes.stream_drain_timeout to finish. The process
+keeps running and stays drained until you run `smartgw gateways undrain` or restart it. A gateway
+that is listed in a GATEWAYS DNS record keeps accepting connections until it has been removed and
+the record's TTL has passed.
 
 While NATS is down or all gateways are drained, run `drain` and `undrain` on the gateway's machine,
 with --context local.

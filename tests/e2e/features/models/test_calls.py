@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 import threading
 import time
 from collections.abc import Iterator
@@ -13,10 +12,11 @@ from typing import Any
 import pytest
 from h2.settings import SettingCodes
 
+from smartgw.proxy.worker.drain import DrainStep
 from tests.support.api_keys import make_key
 from tests.support.budget_gateway import CHAT, BudgetGateway, model, remaining_budget, stream
 from tests.support.gateway import Host, wait_until
-from tests.support.generations import FAST_SHUTDOWN, exit_code, signal_and_wait
+from tests.support.generations import FAST_SHUTDOWN, drain, signal_and_wait
 from tests.support.http2 import Http2Client
 from tests.support.raw_http import RawResponse
 from tests.support.servers import WAIT_TIMEOUT
@@ -433,11 +433,8 @@ def test_usage_survives_gateway_restart(metered: BudgetGateway) -> None:
     assert [row["units"] for row in rows] == [15]
 
 
-def test_calls_and_streams_get_longer_drain_timeout(metered: BudgetGateway) -> None:
-    """Calls get a longer drain timeout, even on a shared HTTP/2 connection.
-
-    The gateway exits after the last call.
-    """
+def test_calls_and_streams_outlast_the_drain_timeout(metered: BudgetGateway) -> None:
+    """A gateway that an operator drains finishes them, also on a shared HTTP/2 connection."""
     release = threading.Event()
 
     def respond_when_released(connection: Connection, request: Request) -> None:
@@ -445,7 +442,7 @@ def test_calls_and_streams_get_longer_drain_timeout(metered: BudgetGateway) -> N
             connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
             release.wait(WAIT_TIMEOUT)
             connection.send(b"1\r\nb\r\n0\r\n\r\n")
-        elif release.wait(WAIT_TIMEOUT) and request.raw_target != b"/":
+        elif release.wait(WAIT_TIMEOUT):
             model(connection, request)
 
     llm, plain = (
@@ -458,22 +455,18 @@ def test_calls_and_streams_get_longer_drain_timeout(metered: BudgetGateway) -> N
     with (
         metered.gateway.changed_settings({"timeouts": {"keepalive": 3 * WAIT_TIMEOUT}}),
         stopping_gateway.downstream() as events,
-        stopping_gateway.downstream() as slow,
         Http2Client(stopping_gateway, plain.hostname) as shared,
     ):
-        for client, path in ((events, "/events"), (slow, "/")):
-            client.send(f"GET {path} HTTP/1.1\r\nHost: {plain.hostname}\r\n\r\n".encode())
+        events.send(f"GET /events HTTP/1.1\r\nHost: {plain.hostname}\r\n\r\n".encode())
         call = shared.request(
             CHAT, "POST", body=json.dumps(CHAT_REQUEST).encode(), hostname=llm.hostname
         )
-        plain_stream = shared.request("/")
         assert (events.head().status, events.chunk()) == (200, b"a")
-        wait_until(lambda: len(received_requests(llm) + received_requests(plain)) == 4)
-        stopping_gateway.signal(signal.SIGTERM)
-        assert slow.closed()
-        assert shared.read_response(plain_stream).reset is not None
+        wait_until(lambda: len(received_requests(llm) + received_requests(plain)) == 2)
+        drain(stopping_gateway)
+        wait_until(lambda: DrainStep.CLOSE_IDLE.description in stopping_gateway.log())
+        assert not events.readable(0.3)
         release.set()
         assert (events.chunk(), shared.read_response(call).status) == (b"b", 200)
-        assert exit_code(stopping_gateway) == 0
     assert "Traceback" not in stopping_gateway.log()
     stopping_gateway.stop()

@@ -12,22 +12,29 @@ DEFAULTS = ProcessesConfig()
 
 
 def test_the_order_of_sigterm() -> None:
-    """SIGTERM fails readiness, waits 10 s, then drains requests (20 s) and streams
-    (300 s).
-    """
+    """SIGTERM fails readiness, waits 10 s, then gives requests and streams 5 s."""
     drain = Drain(DEFAULTS)
     assert drain.begin(100.0, final=True) == [DrainStep.RETIRE]
     assert drain.phase is Phase.UNREADY
     assert drain.tick(109.9, 5) == []
     assert drain.tick(110.0, 5) == [DrainStep.STOP, DrainStep.RELEASE]
-    assert drain.tick(127.9, 5) == []
-    assert drain.tick(128.0, 5) == [DrainStep.CLOSE_IDLE]
-    assert drain.tick(129.9, 1) == []
-    assert drain.tick(130.0, 1) == [DrainStep.ABORT_REQUESTS]
-    assert drain.tick(409.9, 1) == []
-    assert drain.tick(410.0, 1) == [DrainStep.ABORT_ALL]
+    assert drain.tick(113.9, 5) == []
+    assert drain.tick(114.0, 5) == [DrainStep.CLOSE_IDLE]
+    assert drain.tick(114.9, 1) == []
+    assert drain.tick(115.0, 1) == [DrainStep.ABORT_ALL]
     assert drain.tick(500.0, 0) == []
     assert drain.phase.value == "drained"
+
+
+@pytest.mark.parametrize("replaced", [True, False], ids=["handover", "operator"])
+@pytest.mark.parametrize("stopped", [True, False])
+def test_a_drain_is_long_until_a_restart_waits_for_it(replaced: bool, stopped: bool) -> None:
+    drain = Drain(DEFAULTS)
+    drain.begin(0.0, wait=False, final=replaced, replaced=replaced)
+    assert drain.tick(4.0, 1) == [DrainStep.CLOSE_IDLE]
+    assert drain.tick(299.9, 1) == []
+    steps = drain.begin(299.9, final=True) if stopped else drain.tick(300.0, 1)
+    assert DrainStep.ABORT_ALL in steps
 
 
 def test_the_wait_lasts_while_clients_are_expected() -> None:
@@ -43,8 +50,8 @@ def test_streams_never_have_less_than_requests() -> None:
     """With `stream_drain_timeout = 0`, streams end together with requests."""
     drain = Drain(ProcessesConfig(stream_drain_timeout=0))
     drain.begin(0.0, wait=False)
-    assert drain.tick(19.9, 1) == [DrainStep.CLOSE_IDLE]
-    assert drain.tick(20.0, 1) == [DrainStep.ABORT_ALL]
+    assert drain.tick(4.9, 1) == [DrainStep.CLOSE_IDLE]
+    assert drain.tick(5.0, 1) == [DrainStep.ABORT_ALL]
 
 
 def test_drain_ends_with_the_last_connection() -> None:
@@ -123,10 +130,8 @@ def test_any_order_of_calls(calls: list[tuple[str, float, int]]) -> None:
                 steps = drain.tick(now, connections)
         stopped = now if DrainStep.STOP in steps else stopped
         released = released or DrainStep.RELEASE in steps
-        if DrainStep.ABORT_REQUESTS in steps:
-            assert now >= stopped + 20.0
         if DrainStep.ABORT_ALL in steps:
-            assert now >= stopped + 300.0
+            assert now >= stopped + (5.0 if drain.final else 300.0)
         if DrainStep.RESUME in steps:
             assert before is not Phase.SERVING
             assert not released
