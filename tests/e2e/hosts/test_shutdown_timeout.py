@@ -9,11 +9,18 @@ from collections.abc import Iterator
 
 import pytest
 
+from smartgw.proxy.worker.drain import DrainStep
 from smartgw.settings.core import ProcessesConfig, UpstreamConfig
 from smartgw.transport.websocket import GOING_AWAY
 from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
-from tests.support.generations import exit_code
+from tests.support.generations import (
+    Successor,
+    clean_up_gateways,
+    exit_code,
+    gateway_with_handover,
+    signal_and_wait,
+)
 from tests.support.programs import run
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT, Server
@@ -144,6 +151,30 @@ def test_a_stopping_gateway_ends_its_streams(cluster: Cluster, workers: int) -> 
             assert exit_code(gateway) == 0
     finally:
         gateway.stop()
+
+
+def test_a_replaced_gateway_keeps_its_streams_until_it_is_stopped() -> None:
+    cluster = Cluster()
+    old = gateway_with_handover(cluster, {"processes": {"drain_timeout": 0.2}})
+    new = Successor(old)
+    cluster.gateways = [old]
+    app_id = cluster.new_app()
+    try:
+        with (
+            streaming_app() as (_, upstream),
+            Sidecar(cluster, cluster.new_host_id(), [app_id], upstream.port, raw=False),
+            old.downstream() as client,
+        ):
+            start_stream(client, f"{app_id}.{BASE_DOMAIN}")
+            cluster.gateways = [new.start()]
+            wait_until(lambda: DrainStep.CLOSE_IDLE.description in old.log())
+            assert not client.readable(0.5)
+            assert signal_and_wait(old) == 0
+            assert client.read_to_end() == b""
+    finally:
+        cluster.gateways = []
+        clean_up_gateways(new, old)
+        cluster.stop()
 
 
 @pytest.mark.parametrize("value", ["-1", "nan", "inf", "5w"])
