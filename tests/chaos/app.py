@@ -5,6 +5,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
 from aiohttp import web
@@ -14,6 +15,8 @@ from tests.chaos.topology import CALL_TOKENS, STREAM_EVENTS
 LEDGER = "ledger"
 _WRITE_SECONDS = 0.5
 """Writes are slow, so that faults hit some of them between the effect and the response."""
+_SHUTDOWN_SECONDS = 2
+"""With the SDK, the app's own server decides how long open streams delay a restart."""
 
 
 def create_app(name: str) -> web.Application:
@@ -38,12 +41,13 @@ def _record(line: str) -> None:
 
 
 async def _respond(request: web.Request, request_id: str) -> web.StreamResponse:
-    if request.path == "/stream":
+    if request.path in ("/stream", "/feed"):
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await response.prepare(request)
-        for number in range(STREAM_EVENTS):
+        is_endless = request.path == "/feed"
+        for number in count() if is_endless else range(STREAM_EVENTS):
             await response.write(f"data: {request_id} {number}\n\n".encode())
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(2 if is_endless else 0.5)
         return response
     if request.path == "/v1/chat/completions":
         usage = {"prompt_tokens": 10, "completion_tokens": CALL_TOKENS - 10}
@@ -79,7 +83,13 @@ def main() -> None:
     app = create_app(options.name)
     if options.join:
         _join_with_sdk(app, options.join, f"http://{options.address}:{options.port}")
-    web.run_app(app, host=options.address, port=options.port, access_log=None)
+    web.run_app(
+        app,
+        host=options.address,
+        port=options.port,
+        access_log=None,
+        shutdown_timeout=_SHUTDOWN_SECONDS,
+    )
 
 
 if __name__ == "__main__":

@@ -21,6 +21,8 @@ DETECTION_SECONDS = 15
 """How long a new fault may affect requests that have a healthy alternative."""
 RECOVERY_SECONDS = 20
 """How long a machine may take to return to service after a fault has healed."""
+RESTART_SECONDS = 15
+"""An orderly restart must interrupt new requests for less than this."""
 PROPAGATION_SECONDS = 2
 """How long a change may take to reach a connected gateway."""
 LASTING_SECONDS = 30
@@ -28,6 +30,7 @@ LASTING_SECONDS = 30
 BUDGET_COPY_SECONDS = 10
 """The most recent charges that a Valkey failure may lose: one interval to save, and one to copy."""
 
+_RESTARTS = ("restart-gateway", "restart-host")
 _OUTAGES = frozenset(
     (
         "kill-gateway",
@@ -43,6 +46,7 @@ _OUTAGES = frozenset(
         "join",
         "leave",
         "revoke-host",
+        *_RESTARTS,
     )
 )
 """Steps during which a machine need not serve. Faults of NATS, Valkey and disks are no excuse."""
@@ -102,12 +106,15 @@ def responses(history: History) -> Verdicts:
         if request.app == "api" or request.status != 200:
             continue
         expected = str(request.id)
-        if request.kind == "stream":
-            numbers = range(topology.STREAM_EVENTS)
+        if request.kind in ("stream", "feed"):
+            # A feed never ends, so there is always one more event.
+            is_feed = request.kind == "feed"
+            numbers = range(request.body.count("\n\n") + 1 if is_feed else topology.STREAM_EVENTS)
             expected = "".join(f"data: {request.id} {number}\n\n" for number in numbers)
         elif request.error:
             continue
-        intact = expected.startswith(request.body) if request.error else request.body == expected
+        is_partial = request.error or request.abandoned
+        intact = expected.startswith(request.body) if is_partial else request.body == expected
         yield _verdict(intact, request.start, f"{request} received {request.body!r}")
 
 
@@ -206,9 +213,21 @@ def budgets(history: History) -> Verdicts:
 
 
 def availability(history: History) -> Verdicts:
-    """A read succeeds if it has a healthy path, and a write or change if nothing is disturbed."""
+    """A read succeeds if it has a healthy path, and a write or change if nothing is disturbed.
+
+    A burst loses no client and disturbs nothing. An orderly restart is only a short interruption.
+    """
+    for event in history.events:
+        if event.step.kind in _RESTARTS:
+            seconds = _interruption(history, event)
+            violation = f"{event.step} interrupted new requests for {seconds:.1f} s"
+            yield _verdict(seconds < RESTART_SECONDS, event.start, violation)
+        elif event.step.kind == "burst" and not _disturbances(history, event.start, event.end):
+            errors = Counter(event.lost).most_common(3)
+            violation = f"{event.step} lost {len(event.lost)} clients: {errors}"
+            yield _verdict(not event.lost, event.start, violation)
     for request in history.requests:
-        events = history.during(request.start - RECOVERY_SECONDS, request.end)
+        events = _disturbances(history, request.start, request.end)
         required = _has_healthy_path(request, events) if request.kind == "read" else not events
         if required:
             yield _verdict(not request.failed, request.start, f"{request} failed")
@@ -327,6 +346,24 @@ def check(history: History) -> dict[str, Result]:
     return results
 
 
+def _disturbances(history: History, start: float, end: float) -> list[Event]:
+    """Return the events that may cause errors in a period."""
+    events = history.during(start - RECOVERY_SECONDS, end)
+    return [event for event in events if event.step.kind != "burst"]
+
+
+def _interruption(history: History, restart: Event) -> float:
+    """Return the seconds from the first to the last new request that only a restart has failed."""
+    starts = [
+        request.start
+        for request in history.of_kind("read", "write", "stream")
+        if request.failed
+        and request.start >= restart.start
+        and _disturbances(history, request.start, request.end) == [restart]
+    ]
+    return max(starts) - min(starts) if starts else 0.0
+
+
 def _gateways_of(cluster: str) -> list[str]:
     return [name for name in GATEWAYS if GATEWAYS[name] == cluster]
 
@@ -370,15 +407,16 @@ def _must_know(history: History, gateways: Iterable[str], changed_at: float, now
 
 
 def _disturbs_replication(step: Step) -> bool:
-    harmless = step.kind.endswith("valkey") or step.kind in ("move", "rollout", "clock-step")
-    return step.machine in GATEWAYS and not harmless
+    if step.kind.endswith("valkey") or step.kind in ("move", "rollout", "clock-step", "burst"):
+        return False
+    return step.machine in GATEWAYS
 
 
 def _disturbs_counters(step: Step) -> bool:
     """Return whether a step can interrupt the Valkey of `east`, or the connections to it."""
     if step.machine in HOSTS or step.kind.endswith("nats"):
         return False
-    if step.kind in ("move", "rollout", "restore", "clock-step", "kill-worker"):
+    if step.kind in ("move", "rollout", "restore", "clock-step", "kill-worker", "burst"):
         return False
     return step.kind == "rotate" or GATEWAYS[step.machine] == "east"
 
@@ -401,7 +439,8 @@ def _has_healthy_path(read: Request, events: list[Event]) -> bool:
         if _is_outage(step):
             down.add(step.machine)
         cut |= {frozenset((step.machine, peer)) for peer in step.peers}
-        is_sudden = step.kind not in ("join", "leave") and (_is_outage(step) or step.peers)
+        is_orderly = step.kind in ("join", "leave", *_RESTARTS)
+        is_sudden = not is_orderly and (_is_outage(step) or step.peers)
         if is_sudden and read.start < event.start + DETECTION_SECONDS:
             return False
 

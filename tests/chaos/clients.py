@@ -5,7 +5,7 @@ import json
 import ssl
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from itertools import count
+from itertools import count, product
 from random import Random
 from typing import Any, NamedTuple
 
@@ -17,6 +17,7 @@ from tests.chaos.topology import (
     BASE_DOMAIN,
     CALL_TOKENS,
     CUSTOM_DOMAIN,
+    FEED_APPS,
     HOSTS,
     OPEN_APPS,
     RATE_LIMITS,
@@ -24,6 +25,8 @@ from tests.chaos.topology import (
 
 CLIENT_ERRORS = (aiohttp.ClientError, OSError)
 _TIMEOUT = aiohttp.ClientTimeout(total=20, sock_connect=5)
+_FEED_TIMEOUT = aiohttp.ClientTimeout(sock_connect=5, sock_read=20)
+_RECONNECT_SECONDS = 2
 _KEYS = "/api/v3/keys"
 _EXPECTED_PROBLEMS = ("clients_rate_limited", "not_compiled")
 """Problems that the workload or the checkout causes, and no fault."""
@@ -78,6 +81,8 @@ class Clients:
         async with asyncio.TaskGroup() as tasks:
             for action, interval in intervals.items():
                 tasks.create_task(repeat(action, interval))
+            for gateway, app in product(self._installation.members, FEED_APPS):
+                tasks.create_task(self._follow_feed(gateway, app))
 
     def stop(self) -> None:
         self._stopping = True
@@ -165,6 +170,13 @@ class Clients:
     async def _stream(self) -> None:
         await self._send(self._new("stream", self._random.choice(OPEN_APPS)), "GET", "/stream")
 
+    async def _follow_feed(self, gateway: str, app: str) -> None:
+        """Keep an endless stream open, and reconnect when it breaks, as a browser does."""
+        while not self._stopping:
+            await self._send(self._new("feed", app, gateway=gateway), "GET", "/feed")
+            if not self._stopping:
+                await asyncio.sleep(_RECONNECT_SECONDS)
+
     async def _call_limited(self) -> None:
         await self._send(self._new("limited", "limited"), "GET", "/read")
 
@@ -227,8 +239,8 @@ class Clients:
         request.key = created["id"]
         return ApiKey(created["id"], created["key"])
 
-    def _new(self, kind: RequestKind, app: str, key: str = "") -> Request:
-        gateway = self._random.choice(self._installation.members.copy())
+    def _new(self, kind: RequestKind, app: str, key: str = "", *, gateway: str = "") -> Request:
+        gateway = gateway or self._random.choice(self._installation.members.copy())
         request = Request(next(self._ids), kind, app, gateway, start=self._clock(), key=key)
         self._history.requests.append(request)
         return request
@@ -255,6 +267,9 @@ class Clients:
                 if response.ok:
                     async for chunk in response.content.iter_any():
                         request.body += chunk.decode()
+                        if request.kind == "feed" and self._stopping:
+                            request.abandoned = True
+                            break
                 else:
                     request.detail = await response.text()
                     with suppress(ValueError, KeyError):
@@ -285,7 +300,7 @@ class Clients:
         # Connections are pooled by address, so each hostname needs a session for its TLS name.
         if hostname not in self._sessions:
             connector = aiohttp.TCPConnector(ssl=self._tls, limit=0)
-            session = aiohttp.ClientSession(connector=connector, timeout=_TIMEOUT)
+            session = aiohttp.ClientSession(connector=connector)
             session._retry_connection = False  # aiohttp has no public option for this.
             self._sessions[hostname] = session
         return await self._sessions[hostname].request(
@@ -294,4 +309,5 @@ class Clients:
             headers={"Host": hostname, **(headers or {})},
             json=body,
             server_hostname=hostname,
+            timeout=_FEED_TIMEOUT if path == "/feed" else _TIMEOUT,
         )

@@ -9,7 +9,7 @@ from pydantic import TypeAdapter
 from tests.chaos.schedule import Step
 
 RequestKind = Literal[
-    "read", "write", "stream", "limited", "model", "create-key", "use-key", "revoke-key"
+    "read", "write", "stream", "feed", "limited", "model", "create-key", "use-key", "revoke-key"
 ]
 _REJECTIONS = {"limited": (429,), "model": (401, 429), "use-key": (401,), "revoke-key": (404,)}
 """The statuses that the workload provokes. A key can be unknown because a restore removed it."""
@@ -27,6 +27,7 @@ class Request:
         body: The body of an app's successful response, as far as it arrived.
         key: The ID of the API key that the request uses, creates or revokes.
         dropped: The app was told to apply this write and then drop the connection.
+        abandoned: The client closed this feed, which is an endless stream, at the end of the run.
     """
 
     id: int
@@ -42,6 +43,7 @@ class Request:
     body: str = ""
     key: str = ""
     dropped: bool = False
+    abandoned: bool = False
 
     @property
     def succeeded(self) -> bool:
@@ -76,6 +78,7 @@ class Event:
         error: Why the step could not be completed.
         revoked: For `revoke-host`, the period in which the host had no enrollment.
         rewound: For `restore`, the period between the backup and the restore.
+        lost: For `burst`, the error of each client that was not served.
     """
 
     step: Step
@@ -84,6 +87,7 @@ class Event:
     error: str = ""
     revoked: tuple[float, float] | None = None
     rewound: tuple[float, float] | None = None
+    lost: list[str] = field(default_factory=list)
 
     def overlaps(self, start: float, end: float) -> bool:
         return self.start <= end and start <= self.end

@@ -127,6 +127,7 @@ class Installation:
                 "SMARTGW_REDIS__TIMEOUT": "1",
             }
             machine.power_on()
+        internet.add_machine("crowd")  # Bursts come from another address than the other clients.
 
     def close(self) -> None:
         """Save the logs and delete the disks."""

@@ -18,7 +18,11 @@ from smartgw_hosts.joining.token import JoinToken
 from tests.chaos.history import Event
 from tests.chaos.installation import Installation, retry
 from tests.chaos.schedule import Step
-from tests.chaos.topology import HOSTS, MEMBERS
+from tests.chaos.topology import BASE_DOMAIN, BURST_CLIENTS, HOSTS, MEMBERS
+from tests.support.gateway import wait_until
+
+_STOP_SECONDS = 90
+"""How long systemd waits for a service to exit by default."""
 
 
 class Nemesis:
@@ -57,6 +61,10 @@ class Nemesis:
                 self._set_clock(step.machine, 0)
             case ["upgrade"]:
                 self._run(step, "smartgw upgrade")
+            case ["restart", _]:
+                self._restart(step.machine)
+            case ["burst"]:
+                event.lost = self._connect_at_once(step.machine)
             case ["rotate"]:
                 self._run(step, "smartgw gateways rotate")
             case ["join"]:
@@ -82,6 +90,24 @@ class Nemesis:
 
     def _run(self, step: Step, line: str) -> None:
         self._installation.administer(line, (step.machine,))
+
+    def _restart(self, name: str) -> None:
+        """Do what `systemctl restart` does: start a service once its old process has exited."""
+        role = "host" if name in HOSTS else "supervisor"
+        pid = self._installation.send_signal(name, role, signal.SIGTERM)
+        process = Path(f"/proc/{pid}")
+        wait_until(lambda: not process.exists(), timeout=_STOP_SECONDS, description="the exit")
+        if name in HOSTS:
+            self._installation.start_host(name)
+        else:
+            self._installation.start_services(name)
+
+    def _connect_at_once(self, gateway: str) -> list[str]:
+        """Send a burst of new clients to a gateway, and return the errors of those that failed."""
+        script = Path(__file__).with_name("burst.py")
+        address = self._installation[gateway].address
+        line = f"python -I {script} {address} shop.{BASE_DOMAIN} {BURST_CLIENTS}"
+        return self._installation["crowd"].run(line).splitlines()
 
     def _kill_host(self, step: Step) -> None:
         installation = self._installation

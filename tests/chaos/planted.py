@@ -72,6 +72,20 @@ BUGS = {
         step="blackout",
         check="changes",
     ),
+    "drain-gateway-slowly": Bug(
+        path="smartgw/settings/core.py",
+        correct="drain_timeout: Seconds = Field(\n        default=5.0,",
+        wrong="drain_timeout: Seconds = Field(\n        default=25.0,",
+        step="restart-gateway:gw-1",
+        check="availability",
+    ),
+    "drain-host-slowly": Bug(
+        path="hosts/smartgw_hosts/tasks.py",
+        correct="SHUTDOWN_TIMEOUT: Final = 5.0",
+        wrong="SHUTDOWN_TIMEOUT: Final = 35.0",
+        step="restart-host:sidecar-1",
+        check="availability",
+    ),
 }
 
 

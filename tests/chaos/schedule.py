@@ -52,11 +52,16 @@ OPERATIONS = {
     "revoke-host": _HOSTS,
 }
 """The machines on which each kind of operation can run."""
-TARGETS = FAULTS | OPERATIONS
+ROUTINE = {"burst": MEMBERS, "restart-host": _HOSTS, "restart-gateway": MEMBERS}
+"""Everyday events, and their machines. They run without faults, which would excuse their errors."""
+TARGETS = FAULTS | OPERATIONS | ROUTINE
 BLACKOUT = "blackout"
 """An episode in which all machines lose power at once, and return in a random order."""
 KINDS = (*TARGETS, BLACKOUT)
 _BLACKOUT_INTERVAL = 5
+_ROUTINE_POSITION = 2
+_ROUTINE_DELAYS = (0, 15, 45)
+"""When each step of `ROUTINE` starts, so that the previous one's machine has recovered."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +95,9 @@ Episode = list[Step]
 
 
 def generate(seed: int, episodes: int) -> list[Episode]:
-    """Return episodes of two faults and one operation, with a blackout as every fifth episode.
+    """Return episodes of two faults and one operation.
 
+    Of every five episodes, the second has the routine steps instead, and the last is a blackout.
     A longer schedule extends a shorter one.
     """
     random = Random(seed)
@@ -101,6 +107,10 @@ def generate(seed: int, episodes: int) -> list[Episode]:
     for number in range(1, episodes + 1):
         if number % _BLACKOUT_INTERVAL == 0:
             schedule.append(_blackout(random, schedule))
+            continue
+        if number % _BLACKOUT_INTERVAL == _ROUTINE_POSITION:
+            steps = zip(ROUTINE, _ROUTINE_DELAYS, strict=True)
+            schedule.append([_step(random, kind, delay, duration=0) for kind, delay in steps])
             continue
         first = _step(random, next(faults), delay=0, duration=random.randint(30, 36))
         while True:
@@ -175,7 +185,7 @@ def _step(random: Random, kind: str, delay: int, duration: int, machine: str = "
         amount = random.choice((5, 10, 20))
     elif kind == "clock-step":
         amount = random.choice((-90, -20, 20, 90))
-    if kind in INSTANT_FAULTS or kind in OPERATIONS:
+    if kind in INSTANT_FAULTS or kind not in FAULTS:
         duration = 0
     return Step(kind, machine, delay, duration, tuple(peers), amount)
 

@@ -26,6 +26,10 @@ HOSTS = {
 }
 OPEN_APPS = ("shop", "blog", "docs", "wiki")
 """The apps that get reads, writes and streams. Only `shop` has more than one host."""
+FEED_APPS = ("blog", "docs", "wiki")
+"""The apps that always have an endless stream open through each member, one app for each host."""
+BURST_CLIENTS = 1_000
+"""Twice the number of TLS handshakes that a process works on at once."""
 
 RATE_LIMITS = {"limited": 2, "busy": 250}
 """Requests per `RATE_WINDOW` seconds, by app. Only a limit of up to 100 is exact."""

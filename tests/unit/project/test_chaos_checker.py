@@ -137,6 +137,38 @@ def test_availability(app: str, event: Event, excused: bool) -> None:
     assert found == ([] if excused else ["availability"])
 
 
+def test_a_feed_ends_only_with_an_error_or_when_its_client_leaves() -> None:
+    feed = request("feed", body="data: 1 0\n\ndata: 1 1\n\n")
+    assert violated(requests=[feed]) == ["responses"]
+    assert violated(requests=[replace(feed, abandoned=True)]) == []
+    broken = replace(feed, error="ClientPayloadError")
+    assert violated(requests=[broken]) == ["availability"]
+    assert violated(requests=[broken], events=[fault("restart-host", "sdk-1")]) == []
+
+
+def test_a_burst_loses_no_client_and_excuses_nothing() -> None:
+    burst = fault("burst", "gw-1")
+    assert violated(events=[burst]) == []
+    assert violated(events=[replace(burst, lost=["ConnectionResetError()"])]) == ["availability"]
+    assert violated(events=[burst], requests=[request("write", status=503)]) == ["availability"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "machine"), [("restart-gateway", "gw-1"), ("restart-host", "sidecar-1")]
+)
+@pytest.mark.parametrize(("seconds", "expected"), [(14, []), (15, ["availability"])])
+def test_a_restart_is_a_short_interruption(
+    kind: str, machine: str, seconds: int, expected: list[str]
+) -> None:
+    failures = [request("read", start, app="blog", status=503) for start in (81, 81 + seconds)]
+    assert violated(requests=failures, events=[fault(kind, machine)]) == expected
+
+
+def test_a_restart_does_not_excuse_a_read_that_has_another_host() -> None:
+    events = [fault("restart-host", "sidecar-1")]
+    assert violated(requests=[request("read", 81, status=503)], events=events) == ["availability"]
+
+
 def test_status_names_the_right_machine_and_then_clears() -> None:
     """Lasting faults are reported, and healed ones are not."""
     events = [fault("power-loss", "gw-2", duration=30)]
