@@ -4,6 +4,7 @@ API clients receive JSON with the technical cause. Browsers receive the page in 
 """
 
 import json
+import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,8 @@ from smartgw.transport import headers
 
 if TYPE_CHECKING:
     from smartgw.transport.exchange import Exchange
+
+_UNPRINTABLE = re.compile("[^ -~]")
 
 
 def prefers_html(exchange: "Exchange") -> bool:
@@ -108,7 +111,7 @@ def proxy_status(reason: Reason, detail: str) -> bytes:
     value = b"smartgw" if error is None else b"smartgw; error=" + error.encode()
     if detail:
         # A structured string (RFC 9651 3.3.3): printable ASCII with backslashes and quotes escaped.
-        text = "".join(c if " " <= c <= "~" else "?" for c in detail)
+        text = _UNPRINTABLE.sub("?", detail)
         value += b'; details="' + text.replace("\\", "\\\\").replace('"', '\\"').encode() + b'"'
     return value
 

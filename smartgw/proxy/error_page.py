@@ -78,8 +78,11 @@ def wants_html(accept: bytes | None) -> bool:
 
     Browsers list text/html, while API clients send */*, JSON or no header.
     """
+    accept = (accept or b"").lower()
+    if b"html" not in accept:
+        return False
     best_weight, prefers_html = 0.0, False
-    for choice in split_header_list((accept or b"").lower(), _MAX_MEDIA_TYPES):
+    for choice in split_header_list(accept, _MAX_MEDIA_TYPES):
         media_type, *parameters = split_header_list(choice, _MAX_PARAMETERS, b";")
         is_html = media_type in (b"text/html", b"application/xhtml+xml")
         weight = _weight(parameters)

@@ -9,8 +9,9 @@ from http import HTTPStatus
 from typing import Final, cast
 
 from smartgw.base.errors import ERROR_SPECS, PARSE_ERROR_REASONS, Reason
+from smartgw.base.fair_share import connection_key
 from smartgw.transport import scheduling
-from smartgw.transport.downstream.listener import Listener
+from smartgw.transport.downstream.listener import Listener, slows_connection
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
     Exchange,
@@ -68,6 +69,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         "_linger_end",
         "_listener",
         "_processing",
+        "_refused",
         "_write_paused",
         "nonce",
         "transport",
@@ -97,6 +99,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._linger_end = 0.0
         self._processing = False
         self._has_length = True
+        self._refused = False  # the next request has to wait for its turn
 
     # ---- asyncio.Protocol ----
 
@@ -133,6 +136,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 self._buffer += data
                 self._pause()
                 return
+            if self._refused:
+                self._await_turn(self._buffer + data)
+                return
             if self._buffer:
                 buffered, self._buffer = self._buffer, b""
                 data, received = buffered + data, data
@@ -157,6 +163,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def eof_received(self) -> bool | None:
         while self._deferred:
             self._process_deferred()
+        if self._refused:
+            self.run_step()
         exchange = self.exchange
         if exchange is not None and not exchange.ended:
             if not exchange.request_done:
@@ -175,6 +183,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         exchange = self.exchange
         if exchange is not None and not exchange.ended:
             self._handler.run(exchange, self._client_disconnected)
+        self._listener.refused.discard(connection_key(self.client_address.peer), self)
         self._listener.remove(self)
 
     def pause_writing(self) -> None:
@@ -211,6 +220,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 start = self._next_request(data, start)
                 if start < 0 or self._closing:
                     return
+                if self._refused and start < len(data):
+                    self._await_turn(data[start:])
+                    return
                 parsed += 1
                 if parsed == scheduling.MAX_REQUESTS and start < len(data):
                     # Let other connections run before the remaining pipelined requests.
@@ -226,6 +238,19 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._handler.crashed(self.exchange, error)
         finally:
             self._processing = False
+
+    def _await_turn(self, data: bytes) -> None:
+        """Hold the bytes that follow a refused request, and stop reading until `run_step`."""
+        self._buffer = data
+        self._pause()
+        self._listener.refused.add(connection_key(self.client_address.peer), self)
+
+    def run_step(self) -> None:
+        """Process the request that has waited for its turn."""
+        if self._refused and not self._closing:
+            self._refused = False
+            self.deadline = self._listener.loop.time() + self._listener.timeouts.head
+            self._process_next()
 
     def _buffer_pipelined(self, pipelined: bytes) -> None:
         """Buffer the bytes after the current request, and pause reading if there are too many."""
@@ -555,6 +580,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             exchange.request.keep_alive = False
         if exchange.request.keep_alive:
             self.deadline = listener.loop.time() + listener.timeouts.keepalive
+            self._refused = slows_connection(exchange)
             self._process_next()
             return
         self._closing = True
@@ -581,6 +607,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def _process_next(self) -> None:
         """Process the next request, unless the client has stopped reading its responses."""
         if self._write_paused or self._closing or self.exchange is not None:
+            return
+        if self._refused and self._buffer:
+            self._await_turn(self._buffer)
             return
         if self.paused:
             self._resume()

@@ -7,7 +7,7 @@ from typing import Final, cast
 from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
 from smartgw.base.fair_share import connection_key
 from smartgw.transport.client_address import ClientAddress
-from smartgw.transport.downstream.listener import Listener
+from smartgw.transport.downstream.listener import Listener, slows_connection
 from smartgw.transport.exchange import (
     Exchange,
     UpstreamStream,
@@ -46,6 +46,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     Attributes:
         progressed: a request or body data has arrived since this connection was last scheduled.
+        refused: a request was refused, so the next frames have to wait for their turn.
         finished: bytes in the largest chunks of complete responses that are still unsent. The
             library retains a whole chunk until its last byte is sent.
     """
@@ -63,6 +64,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         "handler",
         "listener",
         "progressed",
+        "refused",
     )
 
     def __init__(self, listener: Listener, address: ClientAddress) -> None:
@@ -77,7 +79,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.listener = listener
         self.client_address = address
         self.deadline = 0.0
-        self.progressed = False
+        self.progressed = self.refused = False
         self._frames = ReceivedFrames()
         self._head_deadline = NEVER
         self._deferred = b""
@@ -109,6 +111,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if self._deferred:
             self._deferred += data
             self.transport.pause_reading()
+        elif self.refused:
+            self._deferred = data
+            self._await_turn()
         elif not self._closing:
             self._process(data)
 
@@ -121,19 +126,24 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             return
         if frames.incomplete != (self._head_deadline < NEVER):
             self._await_head(frames.incomplete)
-        if size < len(data):
-            self._deferred = data[size:]
-            data = data[:size]
-            self.listener.scheduler.add(connection_key(self.client_address.peer), self)
-        super().data_received(data)
+        self._deferred = data[size:]
+        super().data_received(data[:size])
+        if self._deferred:
+            self._await_turn()
+
+    def _await_turn(self) -> None:
+        scheduler = self.listener.refused if self.refused else self.listener.scheduler
+        scheduler.add(connection_key(self.client_address.peer), self)
 
     def credit(self) -> None:
         """Allow one more request without delay, because a response has finished."""
-        self._frames.credit()
+        if not self.refused:
+            self._frames.credit()
 
     def run_step(self) -> None:
         """Process the next batch of deferred frames."""
         deferred, self._deferred = self._deferred, b""
+        self.refused = False
         if not self._closing:
             self._process(deferred)
         if self.progressed and self._reads_responses():
@@ -152,7 +162,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.listener.remove(self)
         self._count_unread(0)
         if self._deferred:
-            self.listener.scheduler.discard(connection_key(self.client_address.peer), self)
+            for scheduler in (self.listener.scheduler, self.listener.refused):
+                scheduler.discard(connection_key(self.client_address.peer), self)
         self._end()
 
     # ---- received frames ----
@@ -535,6 +546,8 @@ class Http2Stream(TimedDownstream):
 
     def _finish(self, exchange: Exchange) -> None:
         self.response_done = True
+        if slows_connection(exchange):
+            self._connection.refused = True
         self._connection.finished += self._largest_chunk
         self._connection.account_buffered()
         self._release()

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from smartgw.base.capacity import CapacityLimit
+from smartgw.base.errors import Reason
 from smartgw.base.fair_share import (
     MemoryPressure,
     can_acquire_share,
@@ -46,7 +47,21 @@ _BATCH_HEADROOM = 32 * ACCEPT_BATCH_SIZE
 _PEER_GRACE_SECONDS = 0.5
 _MAX_UNREAD_BYTES = 1 << 30
 
+_LOAD_REASONS = frozenset((Reason.RATE_LIMITED, Reason.OVERLOADED, Reason.SATURATED))
+
 _log = logging.getLogger(__name__)
+
+
+def slows_connection(exchange: Exchange) -> bool:
+    """Return whether a finished exchange makes its connection wait for a turn in `refused`.
+
+    A client that retries at once would otherwise keep the process busy with refusals. Proxies and
+    peers are not slowed, because their next request may be another client's.
+    """
+    if exchange.reason is None or exchange.reason not in _LOAD_REASONS:
+        return False
+    address = exchange.downstream.client_address
+    return not (address.trusted or address.cdn or address.verified_peer)
 
 
 class ClientConnection(Protocol):
@@ -82,6 +97,10 @@ class Listener(Timing):
         super().__init__(loop, watch, Timeouts(settings.timeouts))
         self.handler = handler
         self.scheduler = FairScheduler(loop)
+        self.refused = FairScheduler(loop)
+        """Paces the connections whose last request was refused. It is separate from `scheduler`,
+        so that they do not delay the other connections of their address.
+        """
         self.bounds = bounds
         self.peer_bounds = bounds_for_peers(bounds)
         self.token_verifier = ForwardVerifier(loop, handler.counters, self.release_address)
