@@ -54,6 +54,7 @@ class _Endpoint:
     ) -> None:
         self._loop = loop
         self._socket = sock
+        self.port: int = sock.getsockname()[1]
         self._protocol_factory = protocol_factory
         self._shared = shared
         self._takes_turns = shared
@@ -160,6 +161,12 @@ class Acceptor:
             self._paused_until = now + _PAUSE_SECONDS
             for endpoint in self._endpoints:
                 endpoint.pause(_PAUSE_SECONDS)
+
+    def pause_port(self, port: int, seconds: float) -> None:
+        """Leave new connections to a port in the kernel's backlog, or to other workers."""
+        for endpoint in self._endpoints:
+            if endpoint.port == port:
+                endpoint.pause(seconds)
 
     def batch_if_queued(self) -> None:
         """Accept in batches for a few seconds on each socket where connections are queuing."""

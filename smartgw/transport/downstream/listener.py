@@ -181,6 +181,10 @@ class Listener(Timing):
         """Stop accepting. Queued connections stay in the sockets for other processes."""
         self._acceptor.close()
 
+    def pause_port(self, port: int, seconds: float) -> None:
+        """Stop accepting on one port for a while."""
+        self._acceptor.pause_port(port, seconds)
+
     def has_capacity(self, count: int = 0) -> bool:
         """Return whether there is capacity for a client that already has `count` connections."""
         if self._idle and self._timer is not None:

@@ -6,28 +6,67 @@ Handshakes are limited and scheduled, so that a flood of them does not delay req
 import asyncio
 import ssl
 from collections.abc import Callable
+from itertools import islice
 from typing import Final, cast
 
-from smartgw.base.fair_share import can_acquire_share, connection_key
+from smartgw.base.fair_share import FairShare, can_acquire_share, connection_key
 from smartgw.base.os import descriptors
 from smartgw.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import remote_address
 from smartgw.transport.downstream.certificates import ServerTls, has_hello
 from smartgw.transport.downstream.listener import Listener
+from smartgw.transport.sockets import has_unread
+from smartgw.transport.timeouts import NEVER
 from smartgw_hosts.http.tls import BATCH_BYTES, TlsLayer
 
 MAX_HANDSHAKES: Final = 500
-"""Maximum number of unfinished client handshakes in a process. Each takes 50 KiB."""
+"""Maximum number of handshakes in progress on a listener. Each takes 50 KiB of TLS state."""
+MAX_UNFINISHED: Final = 4_096
+"""Maximum number of client connections that are in a handshake or waiting to start one."""
+_ACCEPT_HEADROOM: Final = 64
+"""Accepting pauses this far below the limit, because it cannot stop exactly."""
+_QUEUE_SECONDS: Final = 10.0
+"""How long it takes to work through the unfinished handshakes if every client stalls."""
+_CHECK_SECONDS: Final = 0.05
+_MAX_STEPS: Final = 8
+"""A client that needs more steps than this is sending its handshake a few bytes at a time."""
+_MAX_HELLO_BYTES: Final = 20_480
+"""The most that a client may send before our first response: a full record and some early data."""
 _MAX_BUFFERED_BYTES: Final = 65_536
 _ANSWERED: Final = "+"
 """Suffix of the queue key for clients that have replied, which skip ahead of new handshakes."""
+
+_Group = dict["TlsTransport", None]
+"""Connections in order of arrival."""
+
+
+def grace_seconds(unfinished: int) -> float:
+    """Return how long a client may keep us waiting while others need its place.
+
+    The time shrinks as the queue grows, so that stalled clients cannot add up to a long delay.
+    """
+    return _QUEUE_SECONDS * MAX_HANDSHAKES / max(unfinished, 2 * MAX_HANDSHAKES)
+
+
+def _leave(groups: dict[str, _Group], connection: "TlsTransport") -> None:
+    group = groups.get(connection.client_key)
+    if group is not None:
+        group.pop(connection, None)
+        if not group:
+            del groups[connection.client_key]
 
 
 class Handshakes:
     """The client connections with an unfinished handshake.
 
-    A handshake costs as much as several requests, so it waits in the fair scheduler. When there are
-    too many, a new connection evicts the oldest from its own address, or else the oldest overall.
+    A connection has no TLS state until its ClientHello has arrived and it gets one of the
+    `MAX_HANDSHAKES` slots, for which addresses take turns. Its steps then run in the fair
+    scheduler, because a handshake costs as much as several requests.
+
+    Once too many connections are waiting, new ones stay in the kernel's backlog. The backlog is
+    first come, first served, so one address must not be able to cause that: it gets only a share of
+    the places. Only a client that keeps us waiting is evicted. Otherwise, clients that retry at
+    once would evict each other, and no handshake would finish.
     """
 
     def __init__(self, listener: Listener) -> None:
@@ -36,39 +75,129 @@ class Handshakes:
         self.loop = listener.loop
         self.flush_queue = listener.handler.flush_queue
         self._prefaces = listener.prefaces
-        self._unfinished: dict[TlsTransport, None] = {}
-        self._by_client: dict[str, dict[TlsTransport, None]] = {}
+        self._unfinished: _Group = {}
+        self._by_client: dict[str, _Group] = {}
+        self._silent: _Group = {}
+        """The connections without a complete ClientHello."""
+        self._waiting: dict[str, _Group] = {}
+        """The connections that wait for a slot, by address, in the order of their turns."""
+        self._started: _Group = {}
+        self._slots = FairShare()
+        self._paused_ports: set[int] = set()
+        self._congested_since = NEVER
+        """Since when connections have been waiting for a slot or in the backlog."""
 
-    def begin(self, connection: "TlsTransport") -> None:
-        """Add a new connection, possibly evicting another."""
-        if not self._listener.has_capacity():
-            self._counters.connections_rejected += 1
-            self._counters.capacity_rejected[self._listener.exceeded_limit()] += 1
+    def begin(self, connection: "TlsTransport", address: str) -> None:
+        """Add a new connection from an IP address, or close it if there is no room."""
+        if not self._make_room(connection, address):
             connection.transport.abort()
             return
-        if candidates := self._eviction_candidates(connection.client_key):
-            self.fail(next(iter(candidates)), HandshakeFault.OVERLOADED)
         self._unfinished[connection] = None
         self._by_client.setdefault(connection.client_key, {})[connection] = None
+        self._silent[connection] = None
         self._prefaces.add(connection.transport)
-        connection.deadline = self._listener.loop.time() + self._listener.timeouts.head
+        self.wait_for_client(connection)
         self._listener.checker.add(connection)
+        if self._is_full():
+            port = connection.transport.get_extra_info("sockname")[1]
+            self._paused_ports.add(port)
+            self._listener.pause_port(port, 2 * _CHECK_SECONDS)
+            self._check_soon()
 
-    def _eviction_candidates(self, client_key: str) -> dict["TlsTransport", None] | None:
-        """Return the connections to evict from to make room for this client, or None."""
-        from_client = self._by_client.get(client_key)
-        pending = 0 if from_client is None else len(from_client)
-        fair = can_acquire_share(MAX_HANDSHAKES, len(self._unfinished), pending)
-        return (
-            None
-            if fair and self._listener.has_capacity(pending)
-            else from_client or self._unfinished
-        )
+    def _is_full(self) -> bool:
+        return len(self._unfinished) >= MAX_UNFINISHED - _ACCEPT_HEADROOM
+
+    def _make_room(self, connection: "TlsTransport", address: str) -> bool:
+        """Return whether a new connection fits, possibly after evicting another."""
+        listener = self._listener
+        if not listener.has_capacity():
+            self._counters.connections_rejected += 1
+            self._counters.capacity_rejected[listener.exceeded_limit()] += 1
+            return False
+        own = self._by_client.get(connection.client_key)
+        held = 0 if own is None or listener.forwarded.trusts(address) else len(own)
+        fair = can_acquire_share(MAX_UNFINISHED, len(self._unfinished), held)
+        if (fair and listener.has_capacity(held)) or self._evict_oldest(own or self._unfinished):
+            return True
+        self._counters.tls_handshake_failures[HandshakeFault.OVERLOADED] += 1
+        return False
+
+    def _evict_oldest(self, group: _Group) -> bool:
+        """Evict a group's oldest connection if it keeps us waiting. Return whether it did."""
+        oldest = next(iter(group))
+        grace = 0.0 if oldest in self._silent else grace_seconds(len(self._unfinished))
+        stalled = oldest.is_stalled(self.loop.time() - grace)
+        if stalled:
+            self.fail(oldest, HandshakeFault.OVERLOADED)
+        return stalled
+
+    def wait_for_client(self, connection: "TlsTransport") -> None:
+        """Record that it is the client's turn to send."""
+        connection.waiting_since = self.loop.time()
+        connection.deadline = connection.waiting_since + self._listener.timeouts.head
 
     def queue(self, connection: "TlsTransport", answered: bool) -> None:
         """Schedule the next step of a connection's handshake."""
         client_key = connection.client_key
-        self._listener.scheduler.add(client_key + _ANSWERED if answered else client_key, connection)
+        if answered:
+            self._listener.scheduler.add(client_key + _ANSWERED, connection)
+        elif connection in self._silent:
+            del self._silent[connection]
+            connection.waiting_since = NEVER
+            connection.deadline = NEVER
+            self._waiting.setdefault(client_key, {})[connection] = None
+            self._start_waiting()
+
+    def _has_slot(self, client_key: str) -> bool:
+        return self._slots.allows(MAX_HANDSHAKES, "", client_key)
+
+    def _start_waiting(self) -> None:
+        """Give the free slots to the waiting addresses in turn."""
+        while self._waiting and len(self._started) < MAX_HANDSHAKES:
+            client_key = next(filter(self._has_slot, self._waiting), None)
+            if client_key is None:
+                break
+            group = self._waiting.pop(client_key)
+            connection = next(iter(group))
+            del group[connection]
+            if group:
+                self._waiting[client_key] = group
+            self._started[connection] = None
+            self._slots.add("", client_key)
+            self._listener.scheduler.add(client_key, connection)
+        if self._waiting:
+            self._check_soon()
+
+    def _check_soon(self) -> None:
+        if self._congested_since == NEVER:
+            self._congested_since = self.loop.time()
+            self.loop.call_later(_CHECK_SECONDS, self._check)
+
+    def _check(self) -> None:
+        """Make room and keep accepting paused, for as long as connections are waiting."""
+        now = self.loop.time()
+        # Clients that connect all at once are often slow themselves at first.
+        if now - self._congested_since >= grace_seconds(0):
+            self._evict_stalled(now - grace_seconds(len(self._unfinished)))
+        if not self._is_full():
+            self._paused_ports.clear()
+        for port in self._paused_ports:
+            self._listener.pause_port(port, 2 * _CHECK_SECONDS)
+        if self._waiting or self._paused_ports:
+            self.loop.call_later(_CHECK_SECONDS, self._check)
+        else:
+            self._congested_since = NEVER
+
+    def _evict_stalled(self, cutoff: float) -> None:
+        """Evict the clients that have kept us waiting since `cutoff` and are in others' way."""
+        for connection in list(self._started):
+            in_the_way = bool(self._waiting) and not self._has_slot(connection.client_key)
+            if in_the_way and connection.is_stalled(cutoff):
+                self.fail(connection, HandshakeFault.OVERLOADED)
+        if self._paused_ports:
+            for connection in list(islice(self._silent, MAX_HANDSHAKES)):
+                if connection.is_stalled(cutoff):
+                    self.fail(connection, HandshakeFault.OVERLOADED)
 
     def fail(self, connection: "TlsTransport", reason: HandshakeFault) -> None:
         """Close a connection after a failed handshake."""
@@ -93,21 +222,25 @@ class Handshakes:
         if connection not in self._unfinished:
             return
         del self._unfinished[connection]
+        self._silent.pop(connection, None)
+        _leave(self._by_client, connection)
+        _leave(self._waiting, connection)
         self._listener.checker.discard(connection)
         self._prefaces.discard(connection.transport)
         self._listener.scheduler.discard(connection.client_key, connection)
         self._listener.scheduler.discard(connection.client_key + _ANSWERED, connection)
-        from_client = self._by_client[connection.client_key]
-        del from_client[connection]
-        if not from_client:
-            del self._by_client[connection.client_key]
+        if connection in self._started:
+            del self._started[connection]
+            self._slots.remove("", connection.client_key)
+            self._start_waiting()
 
 
 class PeerHandshakes(Handshakes):
     """Handshakes on the peer listener, which has its own file descriptor budget.
 
     A peer opens hundreds of connections at once, so one address may use the whole budget. Above the
-    limit, the address with the most handshakes loses its oldest.
+    limit, the address with the most handshakes loses its oldest if that one keeps us waiting, and
+    otherwise its newest. A peer then dials again with fewer connections at a time.
     """
 
     def __init__(self, listener: Listener) -> None:
@@ -115,10 +248,21 @@ class PeerHandshakes(Handshakes):
         self._prefaces = listener.peer_prefaces
         self._limit = descriptors.auxiliary_file_limit()
 
-    def _eviction_candidates(self, client_key: str) -> dict["TlsTransport", None] | None:
+    def _is_full(self) -> bool:
+        # Accepting never pauses, because one address could then keep all peers in the backlog.
+        return False
+
+    def _make_room(self, connection: "TlsTransport", address: str) -> bool:
         if len(self._unfinished) < self._limit:
-            return None
-        return max(self._by_client.values(), key=len)
+            return True
+        largest = max(self._by_client.values(), key=len)
+        if self._evict_oldest(largest):
+            return True
+        if len(largest) > len(self._by_client.get(connection.client_key, ())) + 1:
+            self.fail(next(reversed(largest)), HandshakeFault.OVERLOADED)
+            return True
+        self._counters.tls_handshake_failures[HandshakeFault.OVERLOADED] += 1
+        return False
 
 
 class TlsTransport(TlsLayer):
@@ -130,7 +274,16 @@ class TlsTransport(TlsLayer):
         client: the address that a trusted load balancer reported, or None to use the socket's.
     """
 
-    __slots__ = ("_accept", "_handshakes", "_hello", "_protocol_factory", "client_key", "deadline")
+    __slots__ = (
+        "_accept",
+        "_handshakes",
+        "_hello",
+        "_protocol_factory",
+        "_steps",
+        "client_key",
+        "deadline",
+        "waiting_since",
+    )
 
     def __init__(
         self,
@@ -146,11 +299,14 @@ class TlsTransport(TlsLayer):
         self._hello = b""
         self.client_key = client or ""
         self.deadline = 0.0
+        self.waiting_since = 0.0
+        self._steps = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self.client_key = connection_key(self.client_key or remote_address(transport))
-        self._handshakes.begin(self)
+        address = self.client_key or remote_address(transport)
+        self.client_key = connection_key(address)
+        self._handshakes.begin(self, address)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._handshakes.remove(self)
@@ -158,14 +314,26 @@ class TlsTransport(TlsLayer):
 
     def _handshake(self, data: bytes) -> None:
         self._hello += data
+        if self._tls is None and len(self._hello) > _MAX_HELLO_BYTES:
+            self._handshakes.fail(self, HandshakeFault.MALFORMED)
+            return
         if len(self._hello) > _MAX_BUFFERED_BYTES:
             # A client may send any amount of data along with its last handshake message.
             self.transport.pause_reading()
         if self._tls is not None or has_hello(self._hello):
             self._handshakes.queue(self, self._tls is not None)
 
+    def is_stalled(self, cutoff: float) -> bool:
+        """Return whether we have been waiting for the client since `cutoff`, in loop time."""
+        if self.waiting_since > cutoff:
+            return False
+        if self._steps > _MAX_STEPS or self.transport.is_closing():
+            return True
+        return not ((self._tls is not None and self._hello) or has_unread(self.transport))
+
     def run_step(self) -> None:
         """Continue the handshake with the received data."""
+        self._steps += 1
         data, self._hello = self._hello, b""
         if len(data) > _MAX_BUFFERED_BYTES:
             self.transport.resume_reading()
@@ -178,6 +346,8 @@ class TlsTransport(TlsLayer):
         try:
             tls.do_handshake()
         except ssl.SSLWantReadError:
+            if self._steps == 1 or (self._outgoing.pending and self._steps <= _MAX_STEPS):
+                self._handshakes.wait_for_client(self)
             self._flush()
             if rest:
                 self.data_received(rest)

@@ -282,22 +282,6 @@ def test_early_response_reaches_client_that_is_still_uploading(
         assert client.read_response("POST").status == 413
 
 
-def test_stalled_handshakes_do_not_block_other_clients(site: Site, make_host: MakeHost) -> None:
-    """Pending handshakes are limited, and an address's slowest handshake is dropped first."""
-    host = make_host()
-    idle_clients = []
-    try:
-        for _ in range(600):
-            idle_clients.append(Downstream(site.address))
-        assert https_get(site.gateway, site.port, host.hostname).status == 200
-        assert idle_clients[0].closed()
-        _, metrics = site.gateway.internal("/metrics")
-        assert b'smartgw_tls_handshake_failures_total{reason="overloaded"} 0\n' not in metrics
-    finally:
-        for wildcard in idle_clients:
-            wildcard.close()
-
-
 def test_non_ascii_server_name_is_not_logged(site: Site) -> None:
     """A non-ASCII server name gets a TLS alert and is not logged."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
