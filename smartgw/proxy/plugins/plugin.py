@@ -100,7 +100,7 @@ class Plugin(PluginEntry):
     """A plugin configured on an app, a route or the platform.
 
     Attributes:
-        handles_responses: whether the plugin processes responses.
+        handles_responses: whether `response` is called. Set it if you override that method.
         is_platform: whether it is one of the operator's platform-wide plugins.
         depends_on: what the plugin's operation decides, as `explain` reports it.
     """
