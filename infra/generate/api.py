@@ -116,6 +116,8 @@ def operations() -> str:
         resource = request.partition("/api/v3/")[2].partition("/")[0]
         tag = resource if resource in _RESOURCES else operation["tags"][0]
         title = _TITLES.get(tag, tag.capitalize())
+        if tag not in descriptions:
+            raise LookupError(f"add the tag {tag!r} to Feature.api_tags")
         section = sections.setdefault(title, [f"## {title}", prose(descriptions[tag])])
         section += _operation(request, operation)
     return paragraphs(part for title in sorted(sections, key=str.lower) for part in sections[title])

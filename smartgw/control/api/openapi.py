@@ -67,7 +67,11 @@ _ETAG: Final = {"description": "The version of the resource.", "schema": {"type"
 def document(
     operations: Iterable[Operation], features: Sequence[ApiHooks], *, internal: bool
 ) -> dict[str, Any]:
-    """Return the OpenAPI document for the operations of the internal or the public listener."""
+    """Return the OpenAPI document for the operations of the internal or the public listener.
+
+    Raises:
+        LookupError: No feature describes one of an operation's path parameters.
+    """
     operations = tuple(operations)
     tags = (*_TAGS, *(tag for feature in features for tag in feature.api_tags))
     parameters = {
@@ -75,6 +79,8 @@ def document(
     }
     paths: dict[str, dict[str, Any]] = {}
     for operation in operations:
+        if missing := [name for name in operation.parameters if name not in parameters]:
+            raise LookupError(f"{operation.name}: add {missing[0]!r} to Feature.path_parameters")
         entry = _operation(operation, parameters, internal)
         paths.setdefault(operation.path, {})[operation.method.lower()] = entry
     used = {operation.tag for operation in operations}

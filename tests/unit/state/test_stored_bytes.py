@@ -21,9 +21,9 @@ def kind_id(value: object) -> str:
 
 
 def test_every_kind_has_a_golden_record() -> None:
-    """If this fails, add a record of the new kind or version to tests/data/records.txt."""
     stored = {(kind_of(key), json.loads(value)["v"]) for key, value in SHARED}
-    assert {(kind.prefix, kind.version) for kind in all_kinds()} - stored == set()
+    missing = {(kind.prefix, kind.version) for kind in all_kinds()} - stored
+    assert not missing, "add a record of each new kind or version to tests/data/records.txt"
 
 
 @pytest.mark.parametrize(("key", "value"), SHARED, ids=kind_id)
