@@ -32,7 +32,7 @@ _MIN_IDLE_SECONDS = 1.0
 _SWEEP_SECONDS = 1.0
 _RETRY_DELAY = 0.1
 """Delay before retrying a message that was deferred because the time budget was exhausted."""
-_BACKLOG = 256
+_BACKLOG = 4_096
 _UDP_BUFFER = 4 << 20
 # Linux constants; the first two are not exposed before Python 3.12 and 3.14.
 _IP_PKTINFO, _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_OMIT = 8, 10, 23, 5

@@ -5,6 +5,7 @@ handled and a quarter for responses that are being read. Anonymous callers may u
 for each, so some always remain for the operator.
 """
 
+from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
 from smartgw.base.os import descriptors
@@ -22,13 +23,19 @@ def anonymous_limit() -> int:
 
 
 class Allowance(Generic[T]):
-    """At most `limit` items. When it is full, the holder with the most items loses its oldest.
+    """At most `limit` items. When it is full, the holder with most stalled items loses its oldest.
 
-    Rejecting the new item instead would let a few stalled clients lock everyone else out.
+    Rejecting the new item instead would let a few stalled clients lock everyone else out. Items
+    that are waiting for us are kept, because clients that retry at once would otherwise evict each
+    other forever. Only a holder with more than half of all items loses its newest to another.
+
+    Args:
+        is_stalled: returns whether an item is waiting for its client.
     """
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, is_stalled: Callable[[T], bool] = lambda _: True) -> None:
         self._limit = limit
+        self._is_stalled = is_stalled
         self._holders: dict[T, str] = {}
         self._items: dict[str, dict[T, None]] = {}
 
@@ -37,15 +44,24 @@ class Allowance(Generic[T]):
         return len(self._items.get(holder, ()))
 
     def add(self, item: T, holder: str) -> T | None:
-        """Add an item. Return the item that was evicted for it, which the caller must end."""
+        """Add an item. Return the item that the caller must end, which may be the new one."""
         evicted = None
         if len(self._holders) >= self._limit:
-            largest = max(self._items.values(), key=len)
-            evicted = next(iter(largest))
+            evicted = self._choose_eviction(holder)
+            if evicted is None:
+                return item
             self.discard(evicted)
         self._holders[item] = holder
         self._items.setdefault(holder, {})[item] = None
         return evicted
+
+    def _choose_eviction(self, holder: str) -> T | None:
+        groups = self._items.values()
+        if stalled := max((list(filter(self._is_stalled, group)) for group in groups), key=len):
+            return stalled[0]
+        largest = max(groups, key=len)
+        is_unfair = len(largest) > max(self._limit // 2, self.usage(holder) + 1)
+        return next(reversed(largest)) if is_unfair else None
 
     def discard(self, item: T) -> None:
         """Remove an item. Unknown items are ignored."""

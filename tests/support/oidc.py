@@ -99,6 +99,9 @@ class ScriptedProvider(ThreadingHTTPServer):
         self.issuer = f"http://127.0.0.1:{self.server_port}"
         self.posts: list[tuple[str, dict[str, str]]] = []
         """The Authorization header and the fields of each request to the token endpoint."""
+        self.responsive = threading.Event()
+        """While this is cleared, the token endpoint does not respond."""
+        self.responsive.set()
         self.metadata: dict[str, Any] = {
             "issuer": self.issuer,
             "authorization_endpoint": f"{self.issuer}/authorize",
@@ -137,6 +140,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         form = self.rfile.read(int(self.headers["Content-Length"])).decode()
         self.server.posts.append((self.headers.get("Authorization", ""), dict(parse_qsl(form))))
+        self.server.responsive.wait()
         self.do_GET()
 
     def log_message(self, format: str, *args: Any) -> None:

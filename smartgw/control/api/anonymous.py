@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from aiohttp import web
@@ -15,34 +16,50 @@ from smartgw.control.api.responses import ApiError, Handler
 _LEAVE: web.RequestKey[Callable[[], None]] = web.RequestKey("leave_anonymous_allowance")
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class _Place:
+    request: web.Request
+    eviction: asyncio.Timeout
+
+    def awaits_body(self) -> bool:
+        return not self.request.content.is_eof()
+
+
+def _too_many() -> ApiError:
+    message = "too many requests without a valid token are in progress; try again"
+    return ApiError(429, "rate_limited", message, headers={"Retry-After": "1"})
+
+
 def anonymous_allowance() -> Middleware:
     """Return middleware that counts every request until `leave_anonymous_allowance` is called."""
-    allowance = Allowance[asyncio.Timeout](anonymous_limit())
+    allowance = Allowance[_Place](anonymous_limit(), _Place.awaits_body)
 
     @web.middleware
     async def limit_anonymous(request: web.Request, handler: Handler) -> web.StreamResponse:
-        eviction = asyncio.timeout(None)
+        place = _Place(request, asyncio.timeout(None))
         try:
-            async with eviction:
-                evicted = allowance.add(eviction, connection_key(request[CLIENT]))
+            async with place.eviction:
+                evicted = allowance.add(place, connection_key(request[CLIENT]))
+                if evicted is place:
+                    raise _too_many()
                 if evicted is not None:
-                    evicted.reschedule(0)
-                on_leave: Callable[[], None] = partial(leave, eviction)
+                    evicted.eviction.reschedule(0)
+                on_leave: Callable[[], None] = partial(leave, place)
                 request[_LEAVE] = on_leave
                 return await handler(request)
         except TimeoutError:
-            if not eviction.expired():
+            if not place.eviction.expired():
                 raise
-            message = "too many requests without a valid token are in progress; try again"
-            raise ApiError(429, "rate_limited", message, headers={"Retry-After": "1"}) from None
+            raise _too_many() from None
         finally:
             request.pop(_LEAVE, None)
-            allowance.discard(eviction)
+            allowance.discard(place)
 
-    def leave(eviction: asyncio.Timeout) -> None:
-        allowance.discard(eviction)
-        if not eviction.expired():
-            eviction.reschedule(None)  # an eviction may be scheduled, and must not hit a write
+    def leave(place: _Place) -> None:
+        allowance.discard(place)
+        if not place.eviction.expired():
+            # An eviction may be scheduled, and must not hit a write.
+            place.eviction.reschedule(None)
 
     return limit_anonymous
 

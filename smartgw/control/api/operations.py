@@ -723,7 +723,7 @@ async def _read_json_body(
         raise ApiError(415, "bad_content_type", "send Content-Type: application/json")
     if "Content-Encoding" in request.headers:
         raise ApiError(415, "bad_content_type", "send the body without Content-Encoding")
-    data = await _read_limited(request, MAX_BODY, on_bytes)
+    data = await read_limited(request, MAX_BODY, on_bytes)
     fields = json_object(data)
     # In a handwritten body, a read-only field such as `internal` is a mistake that must not pass.
     if fields.keys() & read_only & {"etag", "updated_at"}:
@@ -759,10 +759,10 @@ async def _read_raw_body(
         raise ApiError(415, "bad_content_type", f"send Content-Type: {' or '.join(media_types)}")
     if "Content-Encoding" in request.headers:
         raise ApiError(415, "bad_content_type", "send the body without Content-Encoding")
-    return await _read_limited(request, max_bytes, on_bytes)
+    return await read_limited(request, max_bytes, on_bytes)
 
 
-async def _read_limited(request: web.Request, max_bytes: int, on_bytes: OnBytes) -> bytes:
+async def read_limited(request: web.Request, max_bytes: int, on_bytes: OnBytes) -> bytes:
     """Return the whole body. Raises ApiError if it is too large or incomplete."""
     data = bytearray()
     seconds = BODY_SECONDS + max_bytes // _MIN_BYTES_PER_SECOND

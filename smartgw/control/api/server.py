@@ -107,6 +107,8 @@ _PLACEHOLDER_METHOD: Final = b"SEARCH"
 """A method that the parser accepts but no operation uses."""
 
 
+_BACKLOG: Final = 4_096
+"""Holds the connections of several workers. A full Unix socket fails a connection at once."""
 _CHECK_SECONDS: Final = 1.0
 """The interval between progress checks."""
 _DRAIN_SECONDS: Final = 2.0
@@ -175,7 +177,7 @@ async def serve_on(
     """Serve an application on a bound socket. `cleanup()` stops it and leaves the socket open."""
     runner = Runner(application, timeouts, max_connections)
     await runner.setup()
-    await web.SockSite(runner, sock.dup()).start()
+    await web.SockSite(runner, sock.dup(), backlog=_BACKLOG).start()
     return runner
 
 
@@ -491,7 +493,7 @@ class ApiListeners:
             await self._public.setup()
             # Use a new path, so that the old socket keeps serving until the data path has switched.
             self._path = str(self._scratch_dir() / f"api-{next(self._numbers)}.sock")
-            await web.UnixSite(self._public, self._path).start()
+            await web.UnixSite(self._public, self._path, backlog=_BACKLOG).start()
             self._served = served
         return self._path
 

@@ -18,6 +18,7 @@ from urllib.parse import quote, urlencode
 from aiohttp import web
 
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.control.api.operations import read_limited
 from smartgw.control.api.quotas import CLIENT
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
@@ -44,6 +45,7 @@ _ATTEMPTS_PER_MINUTE: Final = 300
 """Per client address, which a whole office may share."""
 _MAX_GROUP_BYTES: Final = 2_000
 """Keeps a session within the 4,096 bytes that browsers allow for a cookie."""
+_MAX_CONSENT_BYTES: Final = 65_536
 _FAILURE_SECONDS: Final = 900
 """How long a failure is reported, because the next sign-in may reach another gateway."""
 _INVALID: Final = "this sign-in has expired or began in another browser; open the app again"
@@ -154,7 +156,8 @@ class SignInPages:
         return _page(200, f"Sign in to {app_id}?", text, form)
 
     async def _consent(self, request: web.Request) -> web.Response:
-        sealed = (await request.read()).decode("latin-1").removeprefix("consent=")
+        body = await read_limited(request, _MAX_CONSENT_BYTES, lambda *_: None)
+        sealed = body.decode("latin-1").removeprefix("consent=")
         ticket, _ = self._resume(request, Purpose.CONSENT, sealed)
         if request.headers.get("Origin") != ticket.api:
             raise _rejected("another site cannot agree to a sign-in for you")

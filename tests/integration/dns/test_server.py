@@ -226,6 +226,19 @@ async def test_connections_are_limited_per_network(monkeypatch: pytest.MonkeyPat
             assert (await read_dns_response(reader)).answer
 
 
+async def test_twice_the_limit_is_served_if_clients_retry_at_once() -> None:
+    async def query(dns_server: Server, source: str) -> None:
+        while True:
+            with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
+                async with connected(dns_server, source) as (reader, writer):
+                    writer.write(framed_query())
+                    assert (await read_dns_response(reader)).answer
+                    return
+
+    async with serving(connections=20) as dns_server, asyncio.timeout(WAIT_TIMEOUT):
+        await asyncio.gather(*(query(dns_server, f"127.0.{number}.1") for number in range(40)))
+
+
 @pytest.mark.parametrize("grace_period", [0.0, 60.0])
 async def test_the_longest_idle_connection_is_evicted_at_the_limit(
     monkeypatch: pytest.MonkeyPatch, grace_period: float

@@ -139,7 +139,7 @@ class Tunnels(Extension):
         self._proxy = plane.proxy
         self._replica_id = plane.process.replica_id
         self._control = plane.control
-        self._arriving = Allowance[Exchange](_MAX_HANDSHAKES)
+        self._arriving = Allowance[Exchange](_MAX_HANDSHAKES, lambda held: not held.request_done)
         self._verifying = FairShare()
         self._handshakes: set[asyncio.Task[None]] = set()
         self._poll_results: dict[int, PollResult] = {}
@@ -256,6 +256,8 @@ class Tunnels(Extension):
             evicted = self._arriving.add(exchange, client_ip_key(exchange.client))
             if evicted is not None and not evicted.ended:
                 self._refuse(evicted, HandshakeReason.OVERLOADED, _TOO_MANY_HANDSHAKES)
+            if evicted is exchange:
+                return
             task = self.pools.loop.create_task(
                 self._complete_handshake(exchange, downstream), name="tunnel handshake"
             )

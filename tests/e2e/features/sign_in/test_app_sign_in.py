@@ -2,9 +2,12 @@
 
 import json
 import re
+import select
 import time
 from collections import defaultdict
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
@@ -413,6 +416,29 @@ def test_an_event_stream_ends_whatever_the_client_accepts(site: Site, browser: B
         assert not client.readable(0.7)
         site.put(f"apps/{app.id}/rules", {"plugins": [ONLY_BOB]})
         assert b"data: 1" not in client.read_to_end()
+
+
+def test_strangers_do_not_interrupt_a_sign_in(site: Site, app: App, browser: Browser) -> None:
+    """Uploads that stall evict only each other, and aborting them logs no traceback."""
+    head = (
+        "POST /sign-in HTTP/1.1\r\nHost: api.test\r\nX-Forwarded-Proto: https\r\n"
+        "X-Forwarded-For: 192.0.2.{}\r\nContent-Length: 9\r\n\r\n"
+    )
+    url = browser.approve(browser.begin(app.url()))
+    posts = len(site.provider.posts)
+    site.provider.responsive.clear()
+    with ThreadPoolExecutor() as executor, ExitStack() as stack:
+        stack.callback(site.provider.responsive.set)
+        callback = executor.submit(browser.open, url)
+        wait_until(lambda: len(site.provider.posts) > posts)
+        strangers = [stack.enter_context(browser.gateway.downstream()) for _ in range(64)]
+        for number, stranger in enumerate(strangers):
+            stranger.send(head.format(number).encode())
+        sockets = [stranger.socket for stranger in strangers]
+        wait_until(lambda: len(select.select(sockets, [], [], 0)[0]) > 32)
+    assert callback.result().status == 303
+    assert Browser(site).sign_in(app.url()).status == 200
+    assert "Traceback" not in browser.gateway.log()
 
 
 def test_sessions_outlast_the_provider(site: Site, app: App, browser: Browser) -> None:
