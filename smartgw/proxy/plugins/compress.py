@@ -163,8 +163,6 @@ _GATEWAY_ETAG: Final = re.compile(rb'(?:W/)?("[^"]*)' + _SUFFIX + rb'(gzip|br|zs
 class CompressPlugin(Plugin):
     """Compresses with zstd, Brotli or gzip, as the client prefers."""
 
-    handles_responses = True
-
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         """Restore the app's original ETags in the request's conditional headers."""
         old = exchange.request

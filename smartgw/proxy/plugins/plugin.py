@@ -100,18 +100,18 @@ class Plugin(PluginEntry):
     """A plugin configured on an app, a route or the platform.
 
     Attributes:
-        handles_responses: whether `response` is called. Set it if you override that method.
+        handles_responses: whether `response` is called, by default if a subclass overrides it.
         is_platform: whether it is one of the operator's platform-wide plugins.
         depends_on: what the plugin's operation decides, as `explain` reports it.
     """
 
-    handles_responses = False
     is_platform = False
     depends_on = "the result of a plugin"
 
     def __init__(self, settings: PluginSettings) -> None:
         """Read the settings, recording any errors in `settings`."""
         super().__init__(settings.name, settings.entry)
+        self.handles_responses = type(self).response is not Plugin.response
 
     def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
         """Modify, respond to or reject a request."""

@@ -69,8 +69,6 @@ class ErrorPlugin(Plugin):
     A JSON body replaces the JSON errors, and any other body replaces the page for browsers.
     """
 
-    handles_responses = True
-
     def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._bodies: dict[int, tuple[bytes, list[bytes]]] = {}

@@ -67,7 +67,6 @@ class PythonPlugin(Plugin):
 
     guard = True
     rewrites = True
-    handles_responses = True
 
     def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
