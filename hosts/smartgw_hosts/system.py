@@ -200,11 +200,21 @@ def readable_check(descriptor: int) -> Callable[[], object]:
 def limit_unsent(sock: Any, size: int) -> None:
     """Limit the bytes that wait in the kernel, if the system and the type of socket support it.
 
-    Unlike a small send buffer, this does not limit the data in flight.
+    Unlike a small send buffer, this does not limit the data in flight. The limit holds only for a
+    writer that checks `is_writable`: Linux accepts up to 64 KiB more, and macOS any amount.
     """
     if _TCP_NOTSENT_LOWAT and sock is not None:
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size)
+
+
+def is_writable(sock: Any) -> bool:
+    """Return whether a socket is below the limit of `limit_unsent`, or has no such limit."""
+    if sys.platform == "win32":
+        return True
+    poll = select.poll()
+    poll.register(sock.fileno(), select.POLLOUT)
+    return bool(poll.poll(0))
 
 
 def reset_on_close(sock: Any) -> None:

@@ -6,6 +6,7 @@ data cannot be overtaken, so `SendLimit` keeps the queues of the transport and t
 """
 
 import contextlib
+import time
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 from typing import Any, Final
@@ -13,12 +14,17 @@ from typing import Any, Final
 from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.buffer_budget import BufferBudget, BufferingStream
 
-MIN_SEND_BYTES: Final = 16_384
+MIN_SEND_BYTES: Final = 4_096
+INITIAL_SEND_BYTES: Final = 16_384
 MAX_SEND_BYTES: Final = 524_288
 _QUEUE_SECONDS: Final = 0.01
 """How long the link should take to send the data that waits in the kernel."""
 _SAMPLE_LIMITS: Final = 8
 """The length of one measurement of the link's speed, as a multiple of the limit."""
+_EXPIRY_SECONDS: Final = 1.0
+"""How long a measurement of a fast link is trusted, because the link may have become slow."""
+_MAX_BUSY_SECONDS: Final = 0.1
+"""How much of a pause may be blamed on a busy event loop instead of the link."""
 
 
 class SendLimit:
@@ -27,26 +33,40 @@ class SendLimit:
     The `size` follows the link's speed, because small writes waste CPU time on a fast link.
     """
 
-    __slots__ = ("_paused_at", "_waited", "_written", "size")
+    __slots__ = ("_burst_at", "_cpu_at_pause", "_paused_at", "_waited", "_written", "size")
 
     def __init__(self) -> None:
-        self.size = MIN_SEND_BYTES
+        self.size = INITIAL_SEND_BYTES
+        self._burst_at = 0.0
+        self._cpu_at_pause = 0.0
         self._paused_at: float | None = None
         self._waited = 0.0
         self._written = 0
 
     def pause(self, now: float) -> None:
         """Record that the socket is full."""
-        self._paused_at = now
+        if self._paused_at is None:
+            self._paused_at = now
+            self._cpu_at_pause = time.process_time()
 
     def resume(self, now: float) -> None:
         """Record that the socket accepts data again."""
         if self._paused_at is not None:
-            self._waited += now - self._paused_at
+            busy = min(time.process_time() - self._cpu_at_pause, _MAX_BUSY_SECONDS)
+            self._waited += max(now - self._paused_at - busy, 0.0)
             self._paused_at = None
 
-    def record_burst(self, written: int) -> bool:
+    def expire(self, now: float) -> bool:
+        """Start over if a fast link has not been measured lately. Return if `size` changed."""
+        if self.size <= INITIAL_SEND_BYTES or now - self._burst_at < _EXPIRY_SECONDS:
+            return False
+        self.size = INITIAL_SEND_BYTES
+        self._written = 0
+        return True
+
+    def record_burst(self, written: int, now: float) -> bool:
         """Record writes that reached the limit or filled the socket. Return if `size` changed."""
+        self._burst_at = now
         self._written += written
         if (
             self._written < _SAMPLE_LIMITS * self.size

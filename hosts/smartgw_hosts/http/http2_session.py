@@ -7,6 +7,7 @@ Both sides pass the received frames on to their streams.
 """
 
 import asyncio
+import os
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
@@ -28,9 +29,9 @@ from smartgw_hosts.http.http2_library import (
     TrailersReceived,
     WindowUpdated,
 )
-from smartgw_hosts.http.http2_scheduler import BodyScheduler, end_stream
-from smartgw_hosts.http.writer import UNBUFFERED, BufferedWriter, FlushQueue
-from smartgw_hosts.system import limit_unsent
+from smartgw_hosts.http.http2_scheduler import MIN_SEND_BYTES, BodyScheduler, end_stream
+from smartgw_hosts.http.writer import JOIN_LIMIT, UNBUFFERED, BufferedWriter, FlushQueue
+from smartgw_hosts.system import is_writable, limit_unsent
 from smartgw_hosts.token_bucket import TokenBucket
 
 # Buffered body bytes at which the sender is paused and resumed.
@@ -98,7 +99,10 @@ class Http2Session(asyncio.Protocol):
         "_h2",
         "_pending_resets",
         "_scheduler",
+        "_transport_full",
+        "_unchecked_bytes",
         "_unread_budget",
+        "_watched_descriptor",
         "_window_update_credit",
         "_write_paused",
         "flush_queue",
@@ -147,6 +151,9 @@ class Http2Session(asyncio.Protocol):
         self._flushing = self._write_paused = self._closing = self._draining = False
         self._close_reason_known = False
         self._frame_bytes_left = 0
+        self._transport_full = False
+        self._unchecked_bytes = 0  # written since the last check of the kernel's queue
+        self._watched_descriptor: int | None = None
         self._scheduler: BodyScheduler | None = None
         self._unread_budget: BufferBudget | None = None
 
@@ -158,7 +165,11 @@ class Http2Session(asyncio.Protocol):
         self._unread_budget = unread
         self._scheduler = BodyScheduler(self._h2, unsent)
         self.transport.set_write_buffer_limits(UNBUFFERED)
-        limit_unsent(self.transport.get_extra_info("socket"), self._scheduler.limit.size)
+        self._limit_unsent(self._scheduler.limit.size)
+
+    def _limit_unsent(self, size: int) -> None:
+        if not self.transport.is_closing():
+            limit_unsent(self.transport.get_extra_info("socket"), size)
 
     def _enforce_soon(self, budget: BufferBudget) -> None:
         # Eviction waits, because the caller may be processing the stream that has to go.
@@ -204,15 +215,49 @@ class Http2Session(asyncio.Protocol):
         return None
 
     def pause_writing(self) -> None:
-        self._write_paused = True
-        if self._scheduler is not None:
-            self._scheduler.limit.pause(self.loop.time())
+        self._transport_full = True
+        self._update_write_paused()
 
     def resume_writing(self) -> None:
-        self._write_paused = False
+        self._transport_full = False
+        self._update_write_paused()
+
+    # ---- waiting for the link ----
+
+    def _update_write_paused(self) -> None:
+        self._write_paused = self._transport_full or self._watched_descriptor is not None
         if self._scheduler is not None:
-            self._scheduler.limit.resume(self.loop.time())
+            limit = self._scheduler.limit
+            record = limit.pause if self._write_paused else limit.resume
+            record(self.loop.time())
         self.flush_soon()
+
+    def _pause_unless_writable(self) -> bool:
+        """Pause writing while the kernel's queue is over its limit. Return whether it is."""
+        self._unchecked_bytes = 0
+        sock = None if self.transport.is_closing() else self.transport.get_extra_info("socket")
+        if sock is None or is_writable(sock):
+            return False
+        try:
+            # The event loop refuses to watch a descriptor that belongs to a transport.
+            descriptor = os.dup(sock.fileno())
+        except OSError:
+            return False  # out of descriptors, so write until the transport is full
+        self._watched_descriptor = descriptor
+        self.loop.add_writer(descriptor, self._on_writable)
+        self._update_write_paused()
+        return True
+
+    def _on_writable(self) -> None:
+        self._stop_watching()
+        self._update_write_paused()
+
+    def _stop_watching(self) -> None:
+        """Close the duplicate descriptor, which would keep a closed connection open."""
+        if self._watched_descriptor is not None:
+            self.loop.remove_writer(self._watched_descriptor)
+            os.close(self._watched_descriptor)
+            self._watched_descriptor = None
 
     # ---- receiving ----
 
@@ -334,6 +379,12 @@ class Http2Session(asyncio.Protocol):
     def send_body(self, stream: SessionStream, data: bytes) -> None:
         """Send a part of a body, and pause its sender if too much is waiting."""
         scheduler = self._scheduler
+        if (
+            scheduler is not None
+            and len(data) >= MIN_SEND_BYTES
+            and scheduler.limit.expire(self.loop.time())
+        ):
+            self._limit_unsent(scheduler.limit.size)
         if scheduler is not None and (
             self._write_paused
             or stream.number in scheduler.backlogs
@@ -378,6 +429,8 @@ class Http2Session(asyncio.Protocol):
         batch = min(limit, _WRITE_BATCH_BYTES)
         written = 0
         while not self._closing and not self._write_paused:
+            if self._unchecked_bytes >= batch and self._pause_unless_writable():
+                break
             if scheduler is None or h2.queued_body_size() > limit:
                 data = h2.data_to_send(batch)
             else:
@@ -388,17 +441,22 @@ class Http2Session(asyncio.Protocol):
                 break
             self._add_window_update_credit(len(data) // 1_024)
             written += len(data)
+            if scheduler is not None:
+                self._unchecked_bytes += len(data)
             if len(data) < batch:
                 self.transport.post(data)
                 break
             self.transport.write(data)
+            if len(data) < JOIN_LIMIT:
+                # TLS holds a small write back, so the socket can be checked only after the flush.
+                self.flush_soon()
+                break
         if (
             scheduler is not None
             and (written >= limit or self._write_paused)
-            and scheduler.limit.record_burst(written)
-            and not self.transport.is_closing()
+            and scheduler.limit.record_burst(written, self.loop.time())
         ):
-            limit_unsent(self.transport.get_extra_info("socket"), scheduler.limit.size)
+            self._limit_unsent(scheduler.limit.size)
 
     def _flush(self) -> None:
         self._flushing = False
@@ -625,6 +683,7 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
 
     def _close_streams(self) -> None:
         """Notify all streams that the connection is closing."""
+        self._stop_watching()
         streams, self._streams = self._streams, {}
         # Break the reference cycle, so that unsent data is freed without waiting for garbage
         # collection.
@@ -756,6 +815,7 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
 
     def _remove_streams(self) -> list[ResponseT]:
         """Remove and return all streams when the connection closes."""
+        self._stop_watching()
         streams, self.streams = self.streams, {}
         self._blocked.clear()  # break the reference cycle
         for stream in streams.values():

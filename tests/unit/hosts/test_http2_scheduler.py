@@ -16,7 +16,12 @@ from ngh2.events import DataReceived, StreamReset, TrailersReceived
 from smartgw.transport.upstream.http2_client import Http2Client
 from smartgw_hosts.http.buffer_budget import BufferBudget
 from smartgw_hosts.http.heads import HeadLimits
-from smartgw_hosts.http.http2_scheduler import MAX_SEND_BYTES, MIN_SEND_BYTES, SendLimit
+from smartgw_hosts.http.http2_scheduler import (
+    INITIAL_SEND_BYTES,
+    MAX_SEND_BYTES,
+    MIN_SEND_BYTES,
+    SendLimit,
+)
 from smartgw_hosts.http.writer import UNBUFFERED, BufferedWriter, FlushQueue
 from smartgw_hosts.system import limit_unsent
 from smartgw_hosts.tunnel.connection import TunnelConnection
@@ -24,6 +29,15 @@ from smartgw_hosts.tunnel.windows import WindowBudget
 
 POST: Any = [(b":method", b"POST"), (b":scheme", b"http"), (b":authority", b"a"), (b":path", b"/")]
 BULK = os.urandom(200_000)
+_INVALID_DESCRIPTOR = 1 << 30
+"""A poll returns at once for it, so the session never waits for the mock socket."""
+
+
+@pytest.fixture(autouse=True)
+def cpu_clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr("smartgw_hosts.http.http2_scheduler.time", Mock(process_time=clock))
+    return clock
 
 
 class Link:
@@ -33,7 +47,7 @@ class Link:
         self.now = 0.0
         self.events: list[Any] = []
         self.windows = WindowBudget()
-        self.socket = Mock(fileno=lambda: 0)
+        self.socket = Mock(fileno=lambda: _INVALID_DESCRIPTOR)
         self.transport = Mock(write=self._write, is_closing=lambda: False)
         self.transport.get_extra_info.return_value = self.socket
         self.peer = ngh2.Connection(ngh2.Role.CLIENT if end == "host" else ngh2.Role.SERVER)
@@ -104,7 +118,7 @@ def test_a_small_message_overtakes_any_number_of_transfers(link: Link) -> None:
 
 def test_new_streams_do_not_starve_a_transfer(link: Link) -> None:
     transfer = link.send(BULK)
-    for _ in range(30):
+    for _ in range(120):
         link.send(bytes(MIN_SEND_BYTES))
         link.run(1)
     assert link.received(transfer) == BULK
@@ -112,12 +126,27 @@ def test_new_streams_do_not_starve_a_transfer(link: Link) -> None:
 
 def test_little_waits_below_the_scheduler_until_the_link_proves_fast(link: Link) -> None:
     link.transport.set_write_buffer_limits.assert_called_once_with(UNBUFFERED)
-    assert link.socket.setsockopt.call_args.args[2] == MIN_SEND_BYTES
+    assert link.socket.setsockopt.call_args.args[2] == INITIAL_SEND_BYTES
     link.transport.write = link.peer.receive_data
     for _ in range(10):
         link.send(5 * BULK)
         link.run(1)
     assert link.socket.setsockopt.call_args.args[2] == MAX_SEND_BYTES
+
+
+def test_a_link_that_was_fast_must_prove_it_again_after_a_break(link: Link) -> None:
+    slow_write, link.transport.write = link.transport.write, link.peer.receive_data
+    for _ in range(10):
+        link.send(5 * BULK)
+        link.run(1)
+    link.transport.write = slow_write
+    link.run(20)
+    transfer = link.send(2 * BULK)
+    link.run(1)
+    page = link.send(b"page")
+    link.run(2)
+    assert link.received(page) == b"page"
+    assert len(link.received(transfer)) <= 3 * INITIAL_SEND_BYTES
 
 
 @pytest.mark.parametrize("reopened_by", ["SETTINGS", "WINDOW_UPDATE"])
@@ -132,7 +161,7 @@ def test_a_body_and_its_trailers_wait_for_the_window(link: Link, reopened_by: st
         link.set_window(1 << 20)
     else:
         link.peer.set_local_window_size(1 << 20, stream_id=stream.number)
-    link.run(20)
+    link.run(60)
     assert link.received(stream) == BULK + b"last"
     assert type(link.events[-1]) is TrailersReceived
     assert link.windows.unsent.used == 0
@@ -172,28 +201,41 @@ def test_the_app_that_buffers_the_most_loses_its_streams() -> None:
 
 def test_the_send_limit_follows_the_speed_of_the_link() -> None:
     limit = SendLimit()
-    for megabits, size in ((10_000, MAX_SEND_BYTES), (10, MIN_SEND_BYTES), (100, 65_536)):
+    for megabits, size in ((10_000, MAX_SEND_BYTES), (2, MIN_SEND_BYTES), (100, 65_536)):
         for _ in range(50):
             limit.pause(0.0)
             limit.resume(limit.size / (megabits * 125_000))
-            limit.record_burst(limit.size)
+            limit.record_burst(limit.size, 0.0)
         assert limit.size == size
+
+
+@pytest.mark.parametrize(("pause", "size"), [(0.05, MAX_SEND_BYTES), (1.0, MIN_SEND_BYTES)])
+def test_a_busy_process_tells_a_slow_link_from_its_own_delay(
+    cpu_clock: Mock, pause: float, size: int
+) -> None:
+    limit = SendLimit()
+    for _ in range(50):
+        limit.pause(0.0)
+        cpu_clock.return_value += pause
+        limit.resume(pause)
+        limit.record_burst(limit.size, 0.0)
+    assert limit.size == size
 
 
 def test_a_socket_without_the_option_is_left_alone() -> None:
     with socket.socket(socket.AF_UNIX) as sock:
-        limit_unsent(sock, MIN_SEND_BYTES)
+        limit_unsent(sock, INITIAL_SEND_BYTES)
 
 
-@pytest.mark.parametrize("window", [MIN_SEND_BYTES, 1 << 20])
+@pytest.mark.parametrize("window", [INITIAL_SEND_BYTES, 1 << 20])
 def test_the_reset_after_an_early_response_does_not_overtake_its_trailers(window: int) -> None:
     """A gRPC server ends calls whose clients are still sending, on a full socket or window."""
     link = Link("host")
     link.set_window(window)
-    streams = [link.send(bytes(MIN_SEND_BYTES - missing)) for missing in range(20)]
+    streams = [link.send(bytes(INITIAL_SEND_BYTES - missing)) for missing in range(20)]
     for stream in streams:
         stream.on_end([b"grpc-status: 0"])
-    link.run(40)
+    link.run(120)
     link.set_window(1 << 20)
     link.run(3)
     for kind in (TrailersReceived, StreamReset):
