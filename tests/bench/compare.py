@@ -346,7 +346,7 @@ def _version(name: str) -> str:
     return match[0] if match else ""
 
 
-def _compile() -> str:
+def compile_data_path() -> str:
     """Compile the data path from the current source and return a description of it."""
     process = subprocess.run(
         [sys.executable, "-m", "smartgw", "compile"], capture_output=True, text=True
@@ -354,7 +354,7 @@ def _compile() -> str:
     return COMPILED if process.returncode == 0 else f"as Python ({process.stderr.strip()[-200:]})"
 
 
-def _commit() -> str:
+def commit() -> str:
     """Return the checkout's commit, with a suffix if tracked files have been changed."""
     command = ["git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"]
     try:
@@ -422,7 +422,7 @@ def main(argv: Sequence[str]) -> int:
     publishing = parsed.chart or parsed.docs
     origin = {
         "command": shlex.join(["./run", "bench", *argv]),
-        "commit": _commit(),
+        "commit": commit(),
         "release": version("smart-gateway"),
         "date": datetime.now(UTC).date().isoformat(),
     }
@@ -439,7 +439,7 @@ def main(argv: Sequence[str]) -> int:
             if run.has_http:
                 program("wrk")
                 report_progress("compiling the data path")
-                data_path["data path"] = build = _compile()
+                data_path["data path"] = build = compile_data_path()
                 if publishing and build != COMPILED:
                     raise MissingDependency(f"only a compiled gateway is published, not {build}")
             os.sched_setaffinity(0, {run.cores.load})

@@ -1,7 +1,7 @@
 """Runs the setup of docs/guides/production.md as one process tree, so that all of it is measured.
 
 This program starts the machines with `smartgw init` and `smartgw join`, and then replaces itself
-with the tunneled host. Only the addresses, ports and the app's rate limit differ from the defaults.
+with the tunneled host. Only the addresses, ports and two limits differ from the defaults.
 """
 
 import argparse
@@ -26,6 +26,8 @@ from tests.support.servers import free_port
 _SMARTGW = (sys.executable, "-m", "smartgw")
 _RATE_LIMIT = 1_000_000
 """Requests per minute. Every request is counted, but none is rejected."""
+_ONE_CLIENT_ADDRESS = "limits.connections_per_address=10000"
+"""The load generator opens all of its connections from one address."""
 _HOME_VARIABLES = ("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME")
 """Overridden to keep the host's key and the CLI's contexts out of the user's home directory."""
 
@@ -139,7 +141,7 @@ def main() -> None:
     supervisors = []
     for directory in directories:
         if directory == first:
-            command = ["init", "--domain", BASE_DOMAIN]
+            command = ["init", "--domain", BASE_DOMAIN, "--set", _ONE_CLIENT_ADDRESS]
         else:
             command = ["join", invite(first, "gateway")]
         # The other proxies also run one worker.

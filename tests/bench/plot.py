@@ -97,12 +97,12 @@ def svg(rows: Sequence[Row]) -> str:
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {height}" '
         'font-family="sans-serif" font-size="13">',
         f'<rect width="{_WIDTH}" height="{height}" fill="white"/>',
-        _text(8, 22, _TITLE),
-        _text(8, height - 10, _LEGEND + (_NOISY if noisy else "")),
+        text(8, 22, _TITLE),
+        text(8, height - 10, _LEGEND + (_NOISY if noisy else "")),
     ]
     for index, (heading, setups) in enumerate(GROUPS.items()):
         y = _TOP + index * _GROUP_HEIGHT
-        parts.append(_text(8, y, heading, bold=True))
+        parts.append(text(8, y, heading, bold=True))
         parts += _section(rows, setups, top=y + _HEADING_HEIGHT)
     return "\n".join([*parts, "</svg>", ""])
 
@@ -114,12 +114,12 @@ def _section(rows: Sequence[Row], setups: Sequence[Setup], *, top: int) -> list[
     column_width = (_WIDTH - _LEFT) // len(setups)
     scale = (column_width - _LABEL_WIDTH) / (highest or 1)
     parts = [
-        _text(8, top + line * _LINE_HEIGHT + 14, name, bold=proxy == OURS)
+        text(8, top + line * _LINE_HEIGHT + 14, name, bold=proxy == OURS)
         for line, (proxy, name) in enumerate(PROXIES.items())
     ]
     for column, setup in enumerate(setups):
         x = _LEFT + column * column_width
-        parts.append(_text(x, top - 8, setup.title))
+        parts.append(text(x, top - 8, setup.title))
         nginx = bars.get((setup, "nginx"))
         baseline = nginx.cpu_us if nginx else None
         for line, proxy in enumerate(PROXIES):
@@ -127,7 +127,7 @@ def _section(rows: Sequence[Row], setups: Sequence[Setup], *, top: int) -> list[
             if row := bars.get((setup, proxy)):
                 parts += _bar(row, x=x, y=y, scale=scale, baseline=baseline)
             else:
-                parts.append(_text(x, y + 14, "no result"))
+                parts.append(text(x, y + 14, "no result"))
     return parts
 
 
@@ -140,10 +140,10 @@ def _bar(row: Row, *, x: int, y: int, scale: float, baseline: float | None) -> l
     return [
         f'<rect x="{x}" y="{y}" width="{round(median * scale)}" height="18" fill="{color}"/>',
         f'<line x1="{low}" y1="{y + 9}" x2="{high}" y2="{y + 9}" stroke="black"/>',
-        _text(high + 5, y + 14, label),
+        text(high + 5, y + 14, label),
     ]
 
 
-def _text(x: int, y: int, text: str, *, bold: bool = False) -> str:
+def text(x: int, y: int, content: str, *, bold: bool = False) -> str:
     weight = ' font-weight="bold"' if bold else ""
-    return f'<text x="{x}" y="{y}"{weight}>{escape(text)}</text>'
+    return f'<text x="{x}" y="{y}"{weight}>{escape(content)}</text>'

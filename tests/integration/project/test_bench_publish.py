@@ -46,7 +46,7 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(REPO / name, tmp_path / name)
     monkeypatch.setattr(bench, "ROOT", tmp_path)
-    monkeypatch.setattr(bench, "_compile", lambda: bench.COMPILED)
+    monkeypatch.setattr(bench, "compile_data_path", lambda: bench.COMPILED)
     monkeypatch.setattr(bench, "_acquire_run_lock", contextlib.nullcontext)
     monkeypatch.setattr(bench, "machine", lambda: {"cores": "2"})
     monkeypatch.setattr(bench, "program", Mock())
@@ -163,7 +163,7 @@ def test_an_uncompiled_or_empty_run_changes_nothing(
     """The published results stay as they are."""
     before = contents(root)
     assert run_chart([]) == 1
-    monkeypatch.setattr(bench, "_compile", lambda: "as Python (no compiler)")
+    monkeypatch.setattr(bench, "compile_data_path", lambda: "as Python (no compiler)")
     assert run_chart(ROWS) == 1
     assert contents(root) == before
 
