@@ -640,10 +640,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         return [] if self.exchange is None else [self.exchange]
 
     def close_idle(self) -> None:
-        """Close the connection, unless a request is in progress or has begun to arrive."""
-        if self.exchange is not None or self._buffer or self._closing:
-            return
-        if not has_unread(self.transport):
+        """Close the connection now, or after a request that has begun to arrive is answered."""
+        if self.exchange is not None:
+            # A response that began before the drain did not announce `Connection: close`.
+            self.exchange.request.keep_alive = False
+        elif not (self._buffer or self._closing or has_unread(self.transport)):
             self._closing = True
             self.transport.close()
 

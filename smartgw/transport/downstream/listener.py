@@ -74,7 +74,7 @@ class ClientConnection(Protocol):
         """Handle an expired deadline."""
 
     def close_idle(self) -> None:
-        """Close the connection, unless a request is in progress or has begun to arrive."""
+        """Close the connection now, or after a request that has begun to arrive is answered."""
 
     def abort(self) -> None:
         """Abort the connection and its exchanges."""

@@ -177,6 +177,32 @@ def test_a_replaced_gateway_keeps_its_streams_until_it_is_stopped() -> None:
         cluster.stop()
 
 
+def test_a_replaced_gateway_takes_no_request_after_a_long_response() -> None:
+    """The response began before the handover, so its headers promised to keep the connection."""
+    cluster = Cluster()
+    old = gateway_with_handover(cluster, {"processes": {"drain_timeout": 0.2}})
+    new = Successor(old)
+    cluster.gateways = [old]
+    app_id = cluster.new_app()
+    try:
+        with (
+            streaming_app() as (app, upstream),
+            Sidecar(cluster, cluster.new_host_id(), [app_id], upstream.port, raw=False),
+            old.downstream() as client,
+        ):
+            start_stream(client, f"{app_id}.{BASE_DOMAIN}")
+            cluster.gateways = [new.start()]
+            wait_until(lambda: DrainStep.CLOSE_IDLE.description in old.log())
+            assert not client.readable(0.5)
+            app.finish.set()
+            assert client.read_to_end() == b"1\r\nz\r\n0\r\n\r\n"
+            assert exit_code(old) == 0
+    finally:
+        cluster.gateways = []
+        clean_up_gateways(new, old)
+        cluster.stop()
+
+
 @pytest.mark.parametrize("value", ["-1", "nan", "inf", "5w"])
 def test_an_invalid_timeout_is_a_usage_error(value: str) -> None:
     code, _, errors = run("host", "http://127.0.0.1:1", f"--shutdown-timeout={value}")
