@@ -105,3 +105,10 @@ def test_a_waiting_write_moves_when_its_host_leaves(full: FullHost, event: str) 
     assert waiting.read_response().status == 200
     assert [request.raw_target for request in other.upstream.requests] == [b"/write"]
     assert b"/write" not in full.targets()
+
+
+def test_a_waiting_write_gets_the_stream_of_a_canceled_request(full: FullHost) -> None:
+    waiting = full.send("/write", in_flight=3)
+    full.clients[0].reset()
+    assert waiting.read_response().status == 200
+    assert full.targets()[CAPACITY:] == [b"/write"]
