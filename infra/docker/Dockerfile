@@ -66,7 +66,7 @@ COPY --from=build /opt/smartgw /opt/smartgw
 USER 10001
 ENV PATH=/opt/smartgw/bin LANG=C.UTF-8
 EXPOSE 8080 9080
-# Longer than processes.shutdown_delay and processes.drain_timeout together is needed to end in order:
+# A graceful stop takes up to processes.shutdown_delay plus processes.drain_timeout, so allow for both:
 # docker stop --time 60
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s CMD \

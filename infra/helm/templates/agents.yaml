@@ -31,7 +31,7 @@ spec:
     {{- $defaults := dict "priorityClassName" $priority }}
     {{- include "smartgw.pod" (dict "root" . "name" "smartgw-agent" "values" .Values.agent "defaults" $defaults) | nindent 4 }}
       serviceAccountName: {{ $name }}
-      # Longer than --shutdown-timeout, which can be long because the next agent does not wait for this one.
+      # Allows for --shutdown-timeout. A long timeout is harmless, because the new agent is already serving.
       terminationGracePeriodSeconds: 315
       containers:
         - name: agent

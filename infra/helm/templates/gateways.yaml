@@ -71,8 +71,8 @@ spec:
       {{- else }}
       automountServiceAccountToken: false
       {{- end }}
-      # Allows for the shutdown delay plus the longer of the two drain timeouts.
-      terminationGracePeriodSeconds: {{ add $unready $drain 15 }}
+      # Allows for the shutdown delay, the drain timeout, and the wait for DNS caches to expire.
+      terminationGracePeriodSeconds: {{ add $unready $drain 105 }}
       {{- if .Values.keys }}
       initContainers:
         # Copies the keys, because mounted Secrets are group-readable, which the gateway rejects.
