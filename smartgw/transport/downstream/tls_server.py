@@ -117,15 +117,22 @@ class Handshakes:
         own = self._by_client.get(connection.client_key)
         held = 0 if own is None or listener.forwarded.trusts(address) else len(own)
         fair = can_acquire_share(MAX_UNFINISHED, len(self._unfinished), held)
-        if (fair and listener.has_capacity(held)) or self._evict_oldest(own or self._unfinished):
+        if fair and listener.has_capacity(held):
+            return True
+        if self._evict_oldest(own or self._unfinished, for_same_client=own is not None):
             return True
         self._counters.tls_handshake_failures[HandshakeFault.OVERLOADED] += 1
         return False
 
-    def _evict_oldest(self, group: _Group) -> bool:
-        """Evict a group's oldest connection if it keeps us waiting. Return whether it did."""
+    def _evict_oldest(self, group: _Group, *, for_same_client: bool) -> bool:
+        """Evict a group's oldest connection if it keeps us waiting. Return whether it did.
+
+        A silent connection yields to another client at once. It does not yield to its own client's
+        next connection, because a client may open all of its connections before it writes to any.
+        """
         oldest = next(iter(group))
-        grace = 0.0 if oldest in self._silent else grace_seconds(len(self._unfinished))
+        yields_at_once = oldest in self._silent and not for_same_client
+        grace = 0.0 if yields_at_once else grace_seconds(len(self._unfinished))
         stalled = oldest.is_stalled(self.loop.time() - grace)
         if stalled:
             self.fail(oldest, HandshakeFault.OVERLOADED)
@@ -256,9 +263,10 @@ class PeerHandshakes(Handshakes):
         if len(self._unfinished) < self._limit:
             return True
         largest = max(self._by_client.values(), key=len)
-        if self._evict_oldest(largest):
+        own = self._by_client.get(connection.client_key, {})
+        if self._evict_oldest(largest, for_same_client=largest is own):
             return True
-        if len(largest) > len(self._by_client.get(connection.client_key, ())) + 1:
+        if len(largest) > len(own) + 1:
             self.fail(next(reversed(largest)), HandshakeFault.OVERLOADED)
             return True
         self._counters.tls_handshake_failures[HandshakeFault.OVERLOADED] += 1

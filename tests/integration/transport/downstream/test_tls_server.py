@@ -71,10 +71,11 @@ class Server:
             tls.do_handshake()
         return outgoing.read()
 
-    def stall(self, source: str, data: bytes) -> None:
+    def stall(self, source: str, data: bytes) -> socket.socket:
         """Connect, send some data, and then do nothing."""
         client = socket.create_connection(self._socket.getsockname(), source_address=(source, 0))
         self._stack.enter_context(client).sendall(data)
+        return client
 
     async def attempts(self, source: str) -> int:
         """Return how many attempts a client needs if it retries at once."""
@@ -128,6 +129,19 @@ async def test_clients_that_retry_at_once_waste_no_handshake(
     await server.start(kind)
     await asyncio.gather(*map(server.attempts, sources))
     assert server.counters.tls_handshakes == len(sources)
+
+
+async def test_a_client_may_open_all_connections_before_it_writes(server: Server) -> None:
+    """Load generators do this. If their new connections evicted the old, none would finish."""
+    await server.start()
+    first = server.stall("127.0.1.1", b"")
+    for _ in range(2 * PLACES):
+        server.stall("127.0.1.1", b"")
+    assert await server.attempts("127.0.2.1") == 1
+    first.sendall(server.hello())
+    first.setblocking(False)
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        assert await asyncio.get_running_loop().sock_recv(first, 1)
 
 
 @pytest.mark.parametrize("kind", [Handshakes, PeerHandshakes])
