@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Self
@@ -38,6 +38,8 @@ class Result:
     p50_us: float
     p99_us: float
     errors: int
+    socket_errors: int = field(default=0, compare=False)
+    """The part of `errors` that got no response, and so is not included in `requests`."""
 
 
 def parse_wrk(text: str) -> Result:
@@ -50,14 +52,16 @@ def parse_wrk(text: str) -> Result:
         return match[1]
 
     errors = sum(map(int, re.findall(r"Non-2xx or 3xx responses: (\d+)", text)))
+    socket_errors = 0
     for line in re.findall(r"Socket errors: (.*)", text):
-        errors += sum(map(int, re.findall(r"\d+", line)))
+        socket_errors += sum(map(int, re.findall(r"\d+", line)))
     return Result(
         requests=int(extract(r"^\s*(\d+) requests in ")),
         rps=float(extract(r"^Requests/sec:\s+([\d.]+)")),
         p50_us=microseconds(extract(r"^\s+50%\s+(\S+)")),
         p99_us=microseconds(extract(r"^\s+99%\s+(\S+)")),
-        errors=errors,
+        errors=errors + socket_errors,
+        socket_errors=socket_errors,
     )
 
 

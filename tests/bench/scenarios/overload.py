@@ -60,8 +60,9 @@ def _measure(rig: Rig) -> Results:
 
 
 def _successful(result: Result) -> float:
-    """Return the successful requests per second, counting each socket error as a failed one."""
-    return result.rps * max(0, 1 - result.errors / max(1, result.requests))
+    """Return the successful requests per second."""
+    failed = result.errors - result.socket_errors
+    return result.rps * (1 - failed / max(1, result.requests))
 
 
 def _p99_ms(result: Result) -> float:
