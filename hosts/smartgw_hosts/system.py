@@ -201,20 +201,40 @@ def limit_unsent(sock: Any, size: int) -> None:
     """Limit the bytes that wait in the kernel, if the system and the type of socket support it.
 
     Unlike a small send buffer, this does not limit the data in flight. The limit holds only for a
-    writer that checks `is_writable`: Linux accepts up to 64 KiB more, and macOS any amount.
+    writer that uses `watch_until_writable`: Linux accepts up to 64 KiB more, and macOS any amount.
     """
     if _TCP_NOTSENT_LOWAT and sock is not None:
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size)
 
 
-def is_writable(sock: Any) -> bool:
-    """Return whether a socket is below the limit of `limit_unsent`, or has no such limit."""
+def watch_until_writable(
+    loop: "asyncio.AbstractEventLoop", sock: Any, callback: Callable[[], None]
+) -> Callable[[], None] | None:
+    """Call `callback` when a socket has fallen below the limit of `limit_unsent`.
+
+    Returns:
+        A function that ends the watch. Call it once, from the callback or when the connection
+        closes, because the watch keeps the socket open. None if there is no need or no way to wait.
+    """
     if sys.platform == "win32":
-        return True
+        return None
     poll = select.poll()
     poll.register(sock.fileno(), select.POLLOUT)
-    return bool(poll.poll(0))
+    if poll.poll(0):
+        return None
+    try:
+        # The event loop refuses to watch a descriptor that belongs to a transport.
+        descriptor = os.dup(sock.fileno())
+    except OSError:
+        return None
+    loop.add_writer(descriptor, callback)
+
+    def end_watch() -> None:
+        loop.remove_writer(descriptor)
+        os.close(descriptor)
+
+    return end_watch
 
 
 def reset_on_close(sock: Any) -> None:

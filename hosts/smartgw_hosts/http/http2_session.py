@@ -7,9 +7,8 @@ Both sides pass the received frames on to their streams.
 """
 
 import asyncio
-import os
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
 from smartgw_hosts.http import http2_library
@@ -31,7 +30,7 @@ from smartgw_hosts.http.http2_library import (
 )
 from smartgw_hosts.http.http2_scheduler import MIN_SEND_BYTES, BodyScheduler, end_stream
 from smartgw_hosts.http.writer import JOIN_LIMIT, UNBUFFERED, BufferedWriter, FlushQueue
-from smartgw_hosts.system import is_writable, limit_unsent
+from smartgw_hosts.system import limit_unsent, watch_until_writable
 from smartgw_hosts.token_bucket import TokenBucket
 
 # Buffered body bytes at which the sender is paused and resumed.
@@ -94,6 +93,7 @@ class Http2Session(asyncio.Protocol):
         "_closing",
         "_control",
         "_draining",
+        "_end_watch",
         "_flushing",
         "_frame_bytes_left",
         "_h2",
@@ -102,7 +102,6 @@ class Http2Session(asyncio.Protocol):
         "_transport_full",
         "_unchecked_bytes",
         "_unread_budget",
-        "_watched_descriptor",
         "_window_update_credit",
         "_write_paused",
         "flush_queue",
@@ -153,7 +152,7 @@ class Http2Session(asyncio.Protocol):
         self._frame_bytes_left = 0
         self._transport_full = False
         self._unchecked_bytes = 0  # written since the last check of the kernel's queue
-        self._watched_descriptor: int | None = None
+        self._end_watch: Callable[[], None] | None = None
         self._scheduler: BodyScheduler | None = None
         self._unread_budget: BufferBudget | None = None
 
@@ -225,7 +224,7 @@ class Http2Session(asyncio.Protocol):
     # ---- waiting for the link ----
 
     def _update_write_paused(self) -> None:
-        self._write_paused = self._transport_full or self._watched_descriptor is not None
+        self._write_paused = self._transport_full or self._end_watch is not None
         if self._scheduler is not None:
             limit = self._scheduler.limit
             record = limit.pause if self._write_paused else limit.resume
@@ -236,15 +235,11 @@ class Http2Session(asyncio.Protocol):
         """Pause writing while the kernel's queue is over its limit. Return whether it is."""
         self._unchecked_bytes = 0
         sock = None if self.transport.is_closing() else self.transport.get_extra_info("socket")
-        if sock is None or is_writable(sock):
+        if sock is None:
             return False
-        try:
-            # The event loop refuses to watch a descriptor that belongs to a transport.
-            descriptor = os.dup(sock.fileno())
-        except OSError:
-            return False  # out of descriptors, so write until the transport is full
-        self._watched_descriptor = descriptor
-        self.loop.add_writer(descriptor, self._on_writable)
+        self._end_watch = watch_until_writable(self.loop, sock, self._on_writable)
+        if self._end_watch is None:
+            return False
         self._update_write_paused()
         return True
 
@@ -253,11 +248,9 @@ class Http2Session(asyncio.Protocol):
         self._update_write_paused()
 
     def _stop_watching(self) -> None:
-        """Close the duplicate descriptor, which would keep a closed connection open."""
-        if self._watched_descriptor is not None:
-            self.loop.remove_writer(self._watched_descriptor)
-            os.close(self._watched_descriptor)
-            self._watched_descriptor = None
+        if self._end_watch is not None:
+            self._end_watch()
+            self._end_watch = None
 
     # ---- receiving ----
 
