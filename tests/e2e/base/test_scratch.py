@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.os.scratch import PREFIX, ScratchFolder
-from tests.support.gateway import Cluster, Gateway
+from tests.support.gateway import Cluster, Gateway, wait_until
 
 _CREATE_FOLDER_SCRIPT = """
 import sys
@@ -107,13 +107,18 @@ def test_repeated_kills_do_not_accumulate_files(isolated_gateway: IsolatedTempGa
     """Sockets, tokens and partially written files are cleaned up."""
     isolated_gateway.start()
     files, folders = isolated_gateway.files(), len(list(isolated_gateway.temporary.iterdir()))
+
+    def added_files() -> set[str]:
+        return {name.partition("-")[0] for name in isolated_gateway.files() - files}
+
     for _ in range(2):
         isolated_gateway.signal(signal.SIGKILL)
         isolated_gateway.kill()
         for partial_file in ("snapshot.new", "identity.seed.new", "operator.json.new"):
             (isolated_gateway.folder / "state" / partial_file).touch()
         isolated_gateway.start()
-        assert {name.partition("-")[0] for name in isolated_gateway.files() - files} <= STATE_FILES
+        # The running gateway may be in the middle of replacing a file.
+        wait_until(lambda: added_files() <= STATE_FILES, description=added_files)
         assert len([*(isolated_gateway.folder / "state").glob("desired.changes-*")]) <= 2
         assert len(list(isolated_gateway.temporary.iterdir())) == folders
     isolated_gateway.terminate()
