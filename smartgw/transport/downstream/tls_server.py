@@ -119,19 +119,20 @@ class Handshakes:
         fair = can_acquire_share(MAX_UNFINISHED, len(self._unfinished), held)
         if fair and listener.has_capacity(held):
             return True
-        if self._evict_oldest(own or self._unfinished, for_same_client=own is not None):
+        # A client may open all of its connections before it writes to any of them. If its new
+        # connections evicted its silent ones at once, none would finish.
+        if self._evict_oldest(own or self._unfinished, wait_for_silent=own is not None):
             return True
         self._counters.tls_handshake_failures[HandshakeFault.OVERLOADED] += 1
         return False
 
-    def _evict_oldest(self, group: _Group, *, for_same_client: bool) -> bool:
+    def _evict_oldest(self, group: _Group, *, wait_for_silent: bool = False) -> bool:
         """Evict a group's oldest connection if it keeps us waiting. Return whether it did.
 
-        A silent connection yields to another client at once. It does not yield to its own client's
-        next connection, because a client may open all of its connections before it writes to any.
+        A connection without a ClientHello gets a grace period only if `wait_for_silent` is true.
         """
         oldest = next(iter(group))
-        yields_at_once = oldest in self._silent and not for_same_client
+        yields_at_once = oldest in self._silent and not wait_for_silent
         grace = 0.0 if yields_at_once else grace_seconds(len(self._unfinished))
         stalled = oldest.is_stalled(self.loop.time() - grace)
         if stalled:
@@ -263,10 +264,9 @@ class PeerHandshakes(Handshakes):
         if len(self._unfinished) < self._limit:
             return True
         largest = max(self._by_client.values(), key=len)
-        own = self._by_client.get(connection.client_key, {})
-        if self._evict_oldest(largest, for_same_client=largest is own):
+        if self._evict_oldest(largest):
             return True
-        if len(largest) > len(own) + 1:
+        if len(largest) > len(self._by_client.get(connection.client_key, ())) + 1:
             self.fail(next(reversed(largest)), HandshakeFault.OVERLOADED)
             return True
         self._counters.tls_handshake_failures[HandshakeFault.OVERLOADED] += 1
