@@ -61,7 +61,7 @@ def slows_connection(exchange: Exchange) -> bool:
     if exchange.reason is None or exchange.reason not in _LOAD_REASONS:
         return False
     address = exchange.downstream.client_address
-    return not (address.trusted or address.cdn or address.verified_peer)
+    return address.edge is None and not (address.trusted or address.cdn or address.verified_peer)
 
 
 class ClientConnection(Protocol):

@@ -4,10 +4,15 @@ import signal
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from ipaddress import ip_network
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from smartgw.base.errors import Reason
+from smartgw.transport.client_address import ClientAddress
+from smartgw.transport.downstream.listener import slows_connection
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.http2 import Http2Client
 from tests.support.process_logs import read_json_log
@@ -67,6 +72,23 @@ def test_retries_of_refused_requests_do_not_delay_another_client(
 
         wait_until(lambda: len(order()) == len(responses))
         assert order().index("/other") < CONNECTIONS // 2
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        ("trusted", True),
+        ("cdn", True),
+        ("verified_peer", True),
+        ("edge", [ip_network("10.0.0.0/8")]),
+    ],
+)
+def test_a_connection_that_clients_share_is_not_slowed(kind: str, value: object) -> None:
+    address = ClientAddress(Mock(), Mock(), b"http")
+    exchange = Mock(reason=Reason.RATE_LIMITED, downstream=Mock(client_address=address))
+    assert slows_connection(exchange)
+    setattr(address, kind, value)
+    assert not slows_connection(exchange)
 
 
 def test_pipelined_requests_are_answered_after_a_refusal(cluster: Cluster) -> None:
