@@ -6,7 +6,7 @@ from typing import Final, cast
 
 from smartgw.base.errors import Reason
 from smartgw.proxy import sticky
-from smartgw.proxy.load_balancer import FAILURE_THRESHOLD, pick
+from smartgw.proxy.load_balancer import FAILURE_THRESHOLD, is_failing, pick
 from smartgw.routing.clusters.failover import RetryPlan, owner_elsewhere
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.snapshot import HostEntry, VirtualHost
@@ -93,7 +93,7 @@ class Selector:
     def untried(self, exchange: Exchange, tried: set[ConnectionPool]) -> list[HostEntry]:
         """Return the usable hosts of the request's target that are not in `tried`.
 
-        Hosts at which the request would have to wait are returned only if no other is left.
+        Hosts at which the request would have to wait are left out if a working host has room.
         """
         target = self._source.refresh(exchange)
         hosts = () if target is None else self._eligible(exchange, target)
@@ -101,7 +101,12 @@ class Selector:
         pools = [
             (host, pool) for host, pool in pools if pool not in tried and not pool.is_ejected()
         ]
-        return [host for host, pool in pools if not pool.is_busy()] or [host for host, _ in pools]
+        # A broken host always has room, so it would otherwise get every request that has to wait.
+        has_room = any(
+            not (pool.is_busy() or pool.suspect or is_failing(pool, exchange.app_id))
+            for _, pool in pools
+        )
+        return [host for host, pool in pools if not (has_room and pool.is_busy())]
 
     def is_cut_off(self, exchange: Exchange, target: VirtualHost) -> bool:
         """Return whether this process reaches none of the hosts that could serve a request."""

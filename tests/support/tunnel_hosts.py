@@ -144,6 +144,16 @@ class TunneledHost:
             self._started.set()
             await self._stop_requested.wait()
 
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Block the host's event loop during the block, so that it responds to nothing."""
+        thawed = threading.Event()
+        self._loop.call_soon_threadsafe(thawed.wait)
+        try:
+            yield
+        finally:
+            thawed.set()
+
     def stop(self) -> None:
         """Disconnect from the gateways and wait for all requests to finish."""
         with contextlib.suppress(RuntimeError):  # The loop is already closed.

@@ -6,12 +6,14 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.gateway import Cluster, Gateway, wait_until
+from smartgw.proxy.load_balancer import FAILURE_THRESHOLD
+from tests.support.container_agent import container, scripted_agent
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.state_stores import BUCKET
 from tests.support.tunnel_hosts import TunneledHost, invited_host, revoke
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.upstreams import Connection, Request, Script, Upstream, per_request, serve
 
 CAPACITY = 2
 """The requests that a host takes at once: one on each of its two tunnels."""
@@ -22,10 +24,21 @@ def gateway() -> Iterator[Gateway]:
     nats = Nats(jetstream=True).start()
     cluster = Cluster(nats=nats)
     try:
-        yield cluster.gateway({"tunnels": {"max_streams": 1}, "state": {"bucket": BUCKET}})
+        yield cluster.gateway(
+            {
+                "tunnels": {"max_streams": 1},
+                "state": {"bucket": BUCKET},
+                "upstream": {"probe_after": 0.5, "challenge_timeout": 4.0},
+            }
+        )
     finally:
         cluster.stop()
         nats.stop()
+
+
+def in_flight(gateway: Gateway) -> int:
+    metrics = gateway.internal("/metrics")[1]
+    return int(metrics.partition(b"\nsmartgw_requests_in_flight ")[2].split()[0])
 
 
 class FullHost:
@@ -52,8 +65,7 @@ class FullHost:
         return [request.raw_target for request in self.host.upstream.requests]
 
     def await_in_flight(self, count: int) -> None:
-        line = b"\nsmartgw_requests_in_flight %d\n" % count
-        wait_until(lambda: line in self.gateway.internal("/metrics")[1])
+        wait_until(lambda: in_flight(self.gateway) == count)
 
     def send(self, target: str, in_flight: int, app: int = 0) -> Downstream:
         """Send a write, and wait until the gateway has `in_flight` requests."""
@@ -63,8 +75,8 @@ class FullHost:
         self.await_in_flight(in_flight)
         return client
 
-    def start_second_host(self) -> TunneledHost:
-        other = invited_host(self.gateway, app=self.apps[0])
+    def start_second_host(self, script: Script = serve) -> TunneledHost:
+        other = invited_host(self.gateway, script, self.apps[0])
         self.stack.callback(other.stop)
         return other
 
@@ -86,9 +98,29 @@ def test_apps_take_turns_and_a_client_that_leaves_is_skipped(full: FullHost) -> 
 
 
 def test_a_host_with_room_is_preferred(full: FullHost) -> None:
-    other = full.start_second_host()
-    assert {full.gateway.request(other.hostname).status for _ in range(20)} == {200}
-    assert len(other.upstream.requests) == 20
+    """Event streams leave a host room, although they make it the more loaded of the two."""
+
+    def stream(connection: Connection, _: Request) -> None:
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n")
+
+    other = full.start_second_host(per_request(stream))
+    for count in range(1, 2 * CAPACITY + 2):
+        assert full.send("/events", in_flight=CAPACITY + count).socket.recv(1)
+        assert len(other.upstream.requests) == count
+
+
+def test_waiting_is_preferred_to_a_host_that_keeps_failing(full: FullHost) -> None:
+    script = per_request(lambda connection, _: connection.reply(b"", "500 Broken"))
+    failing = full.start_second_host(script)
+    for _ in range(FAILURE_THRESHOLD):
+        assert full.gateway.request(failing.hostname).status == 500
+    clients = [full.stack.enter_context(full.gateway.downstream()) for _ in range(20)]
+    for client in clients:
+        client.send(f"POST / HTTP/1.1\r\nHost: {failing.hostname}\r\n\r\n".encode())
+    # The failing host still gets a few requests, so that it can recover.
+    wait_until(lambda: in_flight(full.gateway) >= CAPACITY + len(clients) // 2)
+    full.release.release()
+    assert [client.read_response().status for client in clients].count(200) >= len(clients) // 2
 
 
 @pytest.mark.parametrize("event", ["drained", "revoked"])
@@ -105,6 +137,45 @@ def test_a_waiting_write_moves_when_its_host_leaves(full: FullHost, event: str) 
     assert waiting.read_response().status == 200
     assert [request.raw_target for request in other.upstream.requests] == [b"/write"]
     assert b"/write" not in full.targets()
+
+
+def test_a_waiting_write_moves_when_its_host_falls_silent(full: FullHost) -> None:
+    waiting = full.send("/write", in_flight=3)
+    other = full.start_second_host()
+    with full.host.frozen():
+        assert waiting.read_response().status == 200
+        # The silent host still has its tunnels, and the writes that were sent are not replayed.
+        assert in_flight(full.gateway) == CAPACITY
+        assert [request.raw_target for request in other.upstream.requests] == [b"/write"]
+
+
+@pytest.mark.parametrize("event", ["agent drained", "container removed"])
+def test_a_waiting_write_moves_when_its_container_leaves(gateway: Gateway, event: str) -> None:
+    app, release = gateway.cluster.new_app(), threading.Event()
+
+    def hold(connection: Connection, _: Request) -> None:
+        assert release.wait(2 * WAIT_TIMEOUT)
+        connection.reply()
+
+    with scripted_agent(gateway.cluster.new_host_id(), gateway) as agent, ExitStack() as stack:
+        slow = Upstream(per_request(hold))
+        stack.callback(slow.close)
+        stack.callback(release.set)
+        agent.serve(container("slow", app, slow))
+        wait_until(lambda: len(gateway.host_record(agent.agent_id)["tunnels"]) == CAPACITY)
+        wait_until(lambda: in_flight(gateway) == 0)
+        for count in range(1, CAPACITY + 2):
+            waiting = stack.enter_context(gateway.downstream())
+            waiting.send(f"POST / HTTP/1.1\r\nHost: {app}.{BASE_DOMAIN}\r\n\r\n".encode())
+            wait_until(lambda count=count: in_flight(gateway) == count)  # type: ignore[misc]
+        other = invited_host(gateway, app=app)
+        stack.callback(other.stop)
+        if event == "container removed":
+            agent.publish()
+        else:
+            threading.Thread(target=agent.stop).start()
+        assert waiting.read_response().status == 200
+        assert (len(slow.requests), len(other.upstream.requests)) == (CAPACITY, 1)
 
 
 def test_a_waiting_write_gets_the_stream_of_a_canceled_request(full: FullHost) -> None:
