@@ -265,8 +265,6 @@ class ContainerAgent(TunnelClient):
             await wait_at_most(self._changed, due - time.monotonic())
 
     def _close_idle_connections(self) -> None:
-        for backend in self._backends.values():
-            backend.connections.prune()
         for backend in self._retired:
             if isinstance(backend.pool, Http2AppPool):
                 backend.pool.close_idle()

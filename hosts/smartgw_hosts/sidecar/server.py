@@ -274,7 +274,6 @@ class Sidecar:
         for connection in self._slots.all():
             if connection.deadline <= now:
                 connection.expire()
-        self.pool.prune()
 
     async def _sweep_forever(self) -> None:
         while True:

@@ -163,7 +163,10 @@ IDLE_TIMEOUT: Final = 1.5
 timeout, because a request that races with the server's close is lost, and local connections are
 cheap.
 """
-MAX_IDLE_CONNECTIONS: Final = 64
+MAX_IDLE_CONNECTIONS: Final = 1_024
+"""Responses arrive in batches, so most connections of a busy host are idle at once for a moment.
+With a limit below its number of concurrent requests, a host would reconnect for many of them.
+"""
 CONNECT_PROBE_INTERVAL: Final = 5.0
 """Interval between connection probes when no new connections have been made."""
 DOWN_PROBE_INTERVAL: Final = 0.1
@@ -633,6 +636,7 @@ class AppPool:
         self.first_result = asyncio.Event()
         self._open: set[AppConnection] = set()
         self._idle: list[AppConnection] = []
+        self._prune_timer: asyncio.TimerHandle | None = None
         self._closed = False
         self._connected_at = float("-inf")
         self._restarting_until = -math.inf
@@ -655,7 +659,7 @@ class AppPool:
 
     def take(self) -> AppConnection | None:
         """Return the most recently used idle connection that is still open, or None."""
-        self.prune()
+        self._prune()
         if self._has_health_check and not self.up:
             return None
         while self._idle:
@@ -837,8 +841,18 @@ class AppPool:
             return
         connection.idle_since = time.monotonic()
         self._idle.append(connection)
+        self._prune_later()
 
-    def prune(self) -> None:
+    def _prune_later(self) -> None:
+        if self._idle and self._prune_timer is None:
+            self._prune_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT, self._prune_due)
+
+    def _prune_due(self) -> None:
+        self._prune_timer = None
+        self._prune()
+        self._prune_later()
+
+    def _prune(self) -> None:
         """Close connections that were idle for too long, oldest first."""
         limit = time.monotonic() - IDLE_TIMEOUT
         while self._idle and self._idle[0].idle_since < limit:

@@ -13,6 +13,7 @@ import pytest
 
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import PATH
+from smartgw_hosts.sidecar import upstream
 from smartgw_hosts.sidecar.server import Sidecar
 from tests.support.gateway import wait_until
 from tests.support.hosts.challenges import is_valid_proof, new_challenge, responder
@@ -417,6 +418,39 @@ def test_app_connections_are_reused() -> None:
             client.send(GET)
             assert client.read_response().status == 200
         assert app.accepted == 2
+
+
+def test_app_connections_outlast_a_batch_of_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy host does not reconnect just because many responses have ended at once."""
+    monkeypatch.setattr(upstream, "IDLE_TIMEOUT", 3600.0)
+    count = 100
+    barrier = threading.Barrier(count)
+
+    def respond_together(connection: Connection, _: Request) -> None:
+        barrier.wait(WAIT_TIMEOUT)
+        connection.reply()
+
+    with (
+        app_with_sidecar(per_request(respond_together), 4 * count) as (app, running),
+        contextlib.ExitStack() as stack,
+    ):
+        clients = []
+        for _ in range(count):
+            clients.append(stack.enter_context(running.connect()))
+            assert_answers_challenge(clients[-1])
+        for _ in range(2):
+            for client in clients:
+                client.send(GET)
+            assert all(client.read_response().status == 200 for client in clients)
+        assert app.accepted == count
+
+
+def test_idle_app_connections_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upstream, "IDLE_TIMEOUT", 0.05)
+    with app_with_sidecar() as (_, running), running.connect() as client:
+        client.send(GET)
+        client.read_response()
+        wait_until(lambda: not running.sidecar.pool.in_use)
 
 
 def test_app_down(caplog: pytest.LogCaptureFixture) -> None:
