@@ -71,7 +71,11 @@ class FairScheduler:
 
     def credit(self, client_key: str) -> None:
         """Record that work for an address had a useful result, such as a handshake or a request."""
-        self._set_debt(client_key, self._debts.get(client_key, 0) - _CREDIT)
+        self.charge(client_key, -_CREDIT)
+
+    def charge(self, client_key: str, steps: int) -> None:
+        """Add unproductive steps to an address's debt, or cancel some if `steps` is negative."""
+        self._set_debt(client_key, self._debts.get(client_key, 0) + steps)
         self._schedule()
 
     def _set_debt(self, client_key: str, debt: int) -> None:
@@ -83,6 +87,8 @@ class FairScheduler:
         new_lane = self._lane(client_key)
         if new_lane is not old_lane and client_key in old_lane:
             new_lane[client_key] = old_lane.pop(client_key)
+        if len(self._debts) > _MAX_CLIENTS:
+            self._set_debt(next(iter(self._debts)), 0)
 
     def _lane(self, client_key: str) -> _Lane:
         return self._fast if self._debts.get(client_key, 0) < _SLOW_LANE_DEBT else self._slow
@@ -111,8 +117,6 @@ class FairScheduler:
             # Move this address behind all others.
             lane[client_key] = group
         self._set_debt(client_key, self._debts.get(client_key, 0) + 1)
-        if len(self._debts) > _MAX_CLIENTS:
-            self._set_debt(next(iter(self._debts)), 0)
         started = self._clock()
         try:
             connection.run_step()

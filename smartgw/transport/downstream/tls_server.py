@@ -64,9 +64,10 @@ class Handshakes:
     scheduler, because a handshake costs as much as several requests.
 
     Once too many connections are waiting, new ones stay in the kernel's backlog. The backlog is
-    first come, first served, so one address must not be able to cause that: it gets only a share of
-    the places. Only a client that keeps us waiting is evicted. Otherwise, clients that retry at
-    once would evict each other, and no handshake would finish.
+    first come, first served, so one address must not be able to cause that: beyond its share of
+    the places, it only borrows free ones, and loses them when others need them. Apart from that,
+    only a client that keeps us waiting is evicted. Otherwise, clients that retry at once would
+    evict each other, and no handshake would finish.
     """
 
     def __init__(self, listener: Listener) -> None:
@@ -81,6 +82,8 @@ class Handshakes:
         """The connections without a complete ClientHello."""
         self._waiting: dict[str, _Group] = {}
         """The connections that wait for a slot, by address, in the order of their turns."""
+        self._borrowers: _Group = {}
+        """The connections beyond their address's share that do not have a slot yet."""
         self._started: _Group = {}
         self._slots = FairShare()
         self._paused_ports: set[int] = set()
@@ -105,7 +108,7 @@ class Handshakes:
             self._check_soon()
 
     def _is_full(self) -> bool:
-        return len(self._unfinished) >= MAX_UNFINISHED - _ACCEPT_HEADROOM
+        return len(self._unfinished) - len(self._borrowers) >= MAX_UNFINISHED - _ACCEPT_HEADROOM
 
     def _make_room(self, connection: "TlsTransport", address: str) -> bool:
         """Return whether a new connection fits, possibly after evicting another."""
@@ -116,15 +119,25 @@ class Handshakes:
             return False
         own = self._by_client.get(connection.client_key)
         held = 0 if own is None or listener.forwarded.trusts(address) else len(own)
-        fair = can_acquire_share(MAX_UNFINISHED, len(self._unfinished), held)
-        if fair and listener.has_capacity(held):
+        if listener.has_capacity(held) and self._take_place(connection, held):
             return True
         # A client may open all of its connections before it writes to any of them. If its new
         # connections evicted its silent ones at once, none would finish.
         if self._evict_oldest(own or self._unfinished, wait_for_silent=own is not None):
-            return True
+            return self._take_place(connection, held)
         self._counters.tls_handshake_failures[HandshakeFault.OVERLOADED] += 1
         return False
+
+    def _take_place(self, connection: "TlsTransport", held: int) -> bool:
+        """Return whether a connection gets a place, given how many its address holds."""
+        is_free = len(self._unfinished) < MAX_UNFINISHED
+        if can_acquire_share(MAX_UNFINISHED, len(self._unfinished) - len(self._borrowers), held):
+            if not is_free:
+                self.fail(self._borrowers.popitem()[0], HandshakeFault.OVERLOADED)
+            return True
+        if is_free:
+            self._borrowers[connection] = None
+        return is_free
 
     def _evict_oldest(self, group: _Group, *, wait_for_silent: bool = False) -> bool:
         """Evict a group's oldest connection if it keeps us waiting. Return whether it did.
@@ -138,6 +151,14 @@ class Handshakes:
         if stalled:
             self.fail(oldest, HandshakeFault.OVERLOADED)
         return stalled
+
+    def defer_charge(self, connection: "TlsTransport") -> None:
+        """Count a handshake's first step as unproductive only if the handshake is abandoned.
+
+        A burst has many first steps before its first result, which must not put it into the slow
+        lane. The slots limit how many steps an address gets on trust.
+        """
+        self._listener.scheduler.charge(connection.client_key, -1)
 
     def wait_for_client(self, connection: "TlsTransport") -> None:
         """Record that it is the client's turn to send."""
@@ -170,6 +191,7 @@ class Handshakes:
             del group[connection]
             if group:
                 self._waiting[client_key] = group
+            self._borrowers.pop(connection, None)
             self._started[connection] = None
             self._slots.add("", client_key)
             self._listener.scheduler.add(client_key, connection)
@@ -221,9 +243,9 @@ class Handshakes:
     def finish(self, connection: "TlsTransport") -> None:
         """Remove a connection after its handshake, so that HTTP can begin."""
         self._counters.tls_handshakes += 1
+        self.remove(connection)
         self._listener.scheduler.credit(connection.client_key)
         self._listener.scheduler.credit(connection.client_key + _ANSWERED)
-        self.remove(connection)
 
     def remove(self, connection: "TlsTransport") -> None:
         """Remove a connection. Unknown connections are ignored."""
@@ -231,6 +253,7 @@ class Handshakes:
             return
         del self._unfinished[connection]
         self._silent.pop(connection, None)
+        self._borrowers.pop(connection, None)
         _leave(self._by_client, connection)
         _leave(self._waiting, connection)
         self._listener.checker.discard(connection)
@@ -239,6 +262,8 @@ class Handshakes:
         self._listener.scheduler.discard(connection.client_key + _ANSWERED, connection)
         if connection in self._started:
             del self._started[connection]
+            # This is the deferred charge. If the handshake has succeeded, `finish` cancels it.
+            self._listener.scheduler.charge(connection.client_key, 1)
             self._slots.remove("", connection.client_key)
             self._start_waiting()
 
@@ -348,6 +373,7 @@ class TlsTransport(TlsLayer):
         self._incoming.write(data[:BATCH_BYTES])
         rest = data[BATCH_BYTES:]
         if self._tls is None:
+            self._handshakes.defer_charge(self)
             # Created this late because hundreds of connections may be accepted in one iteration.
             self._tls = self._accept(data, self._incoming, self._outgoing)
         tls = cast("ServerTls", self._tls)

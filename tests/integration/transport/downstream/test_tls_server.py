@@ -114,7 +114,7 @@ def addresses(count: int) -> list[str]:
     return [f"127.0.1.{number + 1}" for number in range(count)]
 
 
-@pytest.mark.parametrize("sources", [["127.0.1.1"] * 2 * SLOTS, addresses(2 * PLACES)])
+@pytest.mark.parametrize("sources", [["127.0.1.1"] * PLACES, addresses(2 * PLACES)])
 async def test_a_burst_is_served_without_retries(server: Server, sources: list[str]) -> None:
     await server.start()
     assert set(await asyncio.gather(*map(server.attempts, sources))) == {1}
@@ -129,6 +129,27 @@ async def test_clients_that_retry_at_once_waste_no_handshake(
     await server.start(kind)
     await asyncio.gather(*map(server.attempts, sources))
     assert server.counters.tls_handshakes == len(sources)
+
+
+@pytest.mark.parametrize("abandons", [False, True])
+async def test_only_abandoned_handshakes_lead_to_the_slow_lane(
+    server: Server, monkeypatch: pytest.MonkeyPatch, abandons: bool
+) -> None:
+    """A burst has many handshakes in progress before the first one finishes."""
+    monkeypatch.setattr(tls_server, "MAX_HANDSHAKES", PLACES)
+    await server.start()
+    scheduler = server.listener.scheduler
+    clients = [server.stall("127.0.1.1", server.hello()) for _ in range(SLOTS)]
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        for client in clients:
+            client.setblocking(False)
+            assert await asyncio.get_running_loop().sock_recv(client, 1)
+        if abandons:
+            for client in clients:
+                client.close()
+            while server.listener.prefaces:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+    assert (scheduler._lane("127.0.1.1") is scheduler._slow) == abandons
 
 
 async def test_a_client_may_open_all_connections_before_it_writes(server: Server) -> None:
@@ -155,6 +176,7 @@ async def test_one_stalling_address_delays_no_other(
         server.stall("127.0.1.1", server.hello()[:sent])
     assert await server.attempts("127.0.2.1") == 1
     assert server.counters.tls_handshake_failures[HandshakeFault.OVERLOADED]
+    assert server.peak <= PLACES
 
 
 @pytest.mark.parametrize("sent", [0, 10, None], ids=["silent", "partial hello", "hello"])
