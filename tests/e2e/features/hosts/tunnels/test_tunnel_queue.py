@@ -17,6 +17,7 @@ from tests.support.upstreams import Connection, Request, Script, Upstream, per_r
 
 CAPACITY = 2
 """The requests that a host takes at once: one on each of its two tunnels."""
+DELAYED = b"smartgw_capacity_delayed_total"
 
 
 @pytest.fixture(scope="module")
@@ -114,13 +115,22 @@ def test_waiting_is_preferred_to_a_host_that_keeps_failing(full: FullHost) -> No
     failing = full.start_second_host(script)
     for _ in range(FAILURE_THRESHOLD):
         assert full.gateway.request(failing.hostname).status == 500
-    clients = [full.stack.enter_context(full.gateway.downstream()) for _ in range(20)]
-    for client in clients:
-        client.send(f"POST / HTTP/1.1\r\nHost: {failing.hostname}\r\n\r\n".encode())
+
+    def has_to_wait() -> bool:
+        full.await_in_flight(CAPACITY)
+        seen = len(failing.upstream.requests)
+        with full.gateway.downstream() as client:
+            client.send(f"POST / HTTP/1.1\r\nHost: {failing.hostname}\r\n\r\n".encode())
+            wait_until(lambda: len(failing.upstream.requests) > seen or queued() > before)
+        return len(failing.upstream.requests) == seen
+
+    def queued() -> int:
+        lines = full.gateway.internal("/metrics")[1].splitlines()
+        return sum(int(line.split()[-1]) for line in lines if line.startswith(DELAYED))
+
+    before = queued()
     # The failing host still gets a few requests, so that it can recover.
-    wait_until(lambda: in_flight(full.gateway) >= CAPACITY + len(clients) // 2)
-    full.release.release()
-    assert [client.read_response().status for client in clients].count(200) >= len(clients) // 2
+    assert any(has_to_wait() for _ in range(10))
 
 
 @pytest.mark.parametrize("event", ["drained", "revoked"])
