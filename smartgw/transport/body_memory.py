@@ -1,6 +1,6 @@
 """Shares the memory for buffered bodies among tenants and clients."""
 
-from smartgw.base.fair_share import FairShare
+from smartgw.base.fair_share import FairShare, can_acquire_share
 
 
 class BodyMemory:
@@ -9,6 +9,25 @@ class BodyMemory:
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self._share = FairShare()
+        self._announced = FairShare()
+
+    def announce(self, client: str, size: int, tenant: str = "") -> bool:
+        """Begin a body of `size` bytes, unless it would displace the client's earlier bodies.
+
+        Bytes that have not arrived count only against their own client, because announcing them
+        costs nothing.
+        """
+        earlier = self._announced.member_usage(client)
+        ahead = max(0, earlier + size - self._share.member_usage(client))
+        total, usage = self._share.total + ahead, self._share.usage(tenant, client) + ahead
+        if earlier and not can_acquire_share(self.limit, total, usage):
+            return False
+        self._announced.add("", client, size)
+        return True
+
+    def withdraw(self, client: str, size: int) -> None:
+        """Forget an announced body that is no longer buffered."""
+        self._announced.remove("", client, size)
 
     def reserve(self, client: str, size: int, tenant: str = "") -> bool:
         """Reserve `size` bytes. Return False if the client or its tenant has used its share."""

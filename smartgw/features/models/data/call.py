@@ -37,6 +37,7 @@ class MeteredCall(PricedCall):
         budget: the budget limits that apply to this caller.
         body: the buffered body of a model call, until its response starts.
         body_replaced: whether `body` no longer matches the length and encoding in the request head.
+        announced_bytes: the length of the buffered body as the client sent it, or 0 if unknown.
         buffered_bytes: the call's share of the memory limit for buffered bodies.
         plan: the reservation and the changes to the request body.
         renamed: the model name sent to the host in a fixed-price call, or None.
@@ -59,6 +60,7 @@ class MeteredCall(PricedCall):
     """
 
     __slots__ = (
+        "announced_bytes",
         "body",
         "body_replaced",
         "budget",
@@ -110,7 +112,7 @@ class MeteredCall(PricedCall):
         self.charge_started = self.complete = False
         self.body: HeldBody | None = None
         self.body_replaced = False
-        self.buffered_bytes = 0
+        self.announced_bytes = self.buffered_bytes = 0
         self.plan: CallPlan | None = None
         self.renamed: str | None = None
         self.refits = 0

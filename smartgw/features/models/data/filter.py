@@ -237,6 +237,11 @@ class CallMeter(CallHandler):
         if call.stored is not None:
             is_json = True
             layout = RESPONSES
+        length = max(0, exchange.request.length)
+        if not self._body_memory.announce(connection_key(exchange.client), length, exchange.tenant):
+            exchange.exceeded_limit = CapacityLimit.HELD_BYTES
+            return Reason.OVERLOADED
+        call.announced_bytes = length
         call.body = HeldBody(
             is_json=is_json, layout=layout, content_type=media_type, coding=CODINGS.get(encoding)
         )
@@ -761,9 +766,9 @@ class CallMeter(CallHandler):
         """Release the buffered body of a call."""
         body, call.body = call.body, None
         if body is not None:
-            self._body_memory.release(
-                connection_key(exchange.client), call.buffered_bytes, exchange.tenant
-            )
+            client = connection_key(exchange.client)
+            self._body_memory.release(client, call.buffered_bytes, exchange.tenant)
+            self._body_memory.withdraw(client, call.announced_bytes)
 
 
 def _estimator(call: MeteredCall) -> StreamEstimator | None:

@@ -4,7 +4,7 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -15,6 +15,7 @@ from tests.support.budget_gateway import CHAT, BudgetGateway
 from tests.support.gateway import BASE_DOMAIN, Gateway
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.upstreams import Connection, Request, per_request
+from tests.support.upstreams import serve as serve_echo
 
 MIB = 1 << 20
 _LINE = b'She said \\"hello\\", and went on with what she had to say about the weather.\\n'
@@ -48,6 +49,27 @@ def test_large_prompts_are_forwarded_intact_or_rejected(tmp_path: Path) -> None:
     assert outcomes.keys() == {"served", "overloaded"}
     assert same == [True] * outcomes["served"]
     assert growth_mib <= 1.1 * bound
+
+
+def test_new_prompts_do_not_displace_those_that_have_begun(tmp_path: Path) -> None:
+    body = _prompt(300_000)
+    settings = {"limits": {"buffered_body_bytes": 2 * MIB}}
+    with BudgetGateway(tmp_path, settings) as metered, ExitStack() as stack:
+        host = metered.app(serve_echo, budget={"app": None, "caller": None})
+        head = f"POST {CHAT} HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: {len(body)}\r\n"
+
+        for _ in range(2):  # the second round shows that the first has released its share
+            clients = [stack.enter_context(metered.gateway.downstream()) for _ in range(8)]
+            statuses = []
+            for client in clients:
+                client.send(f"{head}Expect: 100-continue\r\n\r\n".encode())
+                statuses.append(client.head().status)
+            assert statuses == [100] * 3 + [503] * 5
+            for client in clients[:3]:
+                client.send(body[:-1])
+            for client in clients[:3]:
+                client.send(body[-1:])
+                assert client.read_response("POST").status == 200
 
 
 def _prompt(size: int) -> bytes:
