@@ -9,9 +9,10 @@ from ipaddress import ip_network
 
 _RESERVED_FILES = 28
 """File descriptors reserved for logs, NATS, disk files, listening sockets and libraries."""
-_AUXILIARY_COMPONENTS = 6
+_AUXILIARY_COMPONENTS = 7
 """The number of components that each get an `auxiliary_limit`: the internal listener, the API's
-Unix socket, DNS over TCP, resolver queries, hostname lookups and peer handshakes.
+Unix socket, DNS over TCP, resolver queries, hostname lookups, peer handshakes and client
+connections that wait for admission.
 """
 
 

@@ -116,6 +116,12 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._closing = True
             self.transport.abort()
             return
+        self._refused = listener.postpone(self)
+        if not self._refused:
+            self._admit()
+
+    def _admit(self) -> None:
+        listener = self._listener
         self.deadline = listener.loop.time() + listener.timeouts.head
         if not listener.admit(self):
             # The response is small and the socket buffer is empty, so it is sent despite the close.
@@ -246,7 +252,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._listener.refused.add(connection_key(self.client_address.peer), self)
 
     def run_step(self) -> None:
-        """Process the request that has waited for its turn."""
+        """Process the connection or request that has waited for its turn."""
+        if self in self._listener.postponed:
+            self._admit()
         if self._refused and not self._closing:
             self._refused = False
             self.deadline = self._listener.loop.time() + self._listener.timeouts.head

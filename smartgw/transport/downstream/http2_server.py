@@ -98,6 +98,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if not self.client_address.connected(transport):
             self.handler.counters.connections_total += 1
             self._end()
+        elif self.listener.postpone(self):
+            self.refused = True
         elif not self.listener.admit(self):
             self._terminate()
 
@@ -144,7 +146,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         """Process the next batch of deferred frames."""
         deferred, self._deferred = self._deferred, b""
         self.refused = False
-        if not self._closing:
+        if self in self.listener.postponed and not self.listener.admit(self):
+            self._terminate()
+        if deferred and not self._closing:
             self._process(deferred)
         if self.progressed and self._reads_responses():
             self.listener.scheduler.credit(connection_key(self.client_address.peer))

@@ -83,6 +83,11 @@ class ClientConnection(Protocol):
         """Return the requests in progress."""
 
 
+class _NewConnection(ClientConnection, Protocol):
+    def run_step(self) -> None:
+        """Continue after waiting for a turn."""
+
+
 class Listener(Timing):
     """The state that all client connections of a process share."""
 
@@ -127,6 +132,9 @@ class Listener(Timing):
         """
         self._count_by_client: dict[str, int] = {}
         self._open: set[ClientConnection] = set()
+        self.postponed: set[ClientConnection] = set()
+        """New connections that exceed a limit, and wait for their turn in `refused`."""
+        self._max_postponed = descriptors.auxiliary_file_limit()
         self._acceptor = Acceptor(loop, shared=settings.processes.workers > 1)
         self.configure(settings)
 
@@ -204,15 +212,37 @@ class Listener(Timing):
                 return CapacityLimit.CONNECTIONS_PER_ADDRESS
         return self._total_limit
 
+    def _has_room(self, address: ClientAddress, count: int) -> bool:
+        within_limit = count < self._per_address or address.cdn
+        fair = within_limit and can_acquire_share(self._max_connections, len(self._open), count)
+        return self.has_capacity() and (fair or address.trusted)
+
+    def postpone(self, connection: _NewConnection) -> bool:
+        """Return whether a new connection has to wait for `run_step` before it calls `admit`.
+
+        Another connection may close in the meantime. If none does, the wait keeps a client that
+        reconnects at once from occupying the process with refusals.
+        """
+        address = connection.client_address
+        client_key = connection_key(address.peer)
+        if (
+            self._has_room(address, self._count_by_client.get(client_key, 0))
+            or self._pressure.high
+            or len(self.postponed) >= self._max_postponed
+        ):
+            return False
+        self.postponed.add(connection)
+        self.refused.add(client_key, connection)
+        return True
+
     def admit(self, connection: ClientConnection) -> bool:
         """Count a new connection. Return False if it exceeds a limit."""
+        self.postponed.discard(connection)
         counters = self.handler.counters
         counters.connections_total += 1
         client_key = connection_key(connection.client_address.peer)
         count = self._count_by_client.get(client_key, 0)
-        within_limit = count < self._per_address or connection.client_address.cdn
-        fair = within_limit and can_acquire_share(self._max_connections, len(self._open), count)
-        if not self.has_capacity() or not (fair or connection.client_address.trusted):
+        if not self._has_room(connection.client_address, count):
             counters.connections_rejected += 1
             counters.capacity_rejected[self.exceeded_limit(connection.client_address)] += 1
             return False
@@ -268,6 +298,7 @@ class Listener(Timing):
         if connection.client_address.cluster:
             self.peer_connections.discard(connection)
         if connection not in self._open:
+            self.postponed.discard(connection)
             return
         self._open.discard(connection)
         self.handler.counters.connections -= 1
@@ -307,7 +338,7 @@ class Listener(Timing):
         """Abort all remaining connections."""
         for preface in self.prefaces | self.peer_prefaces:
             preface.abort()
-        for connection in list(self._open):
+        for connection in self._open | self.postponed:
             connection.abort()
 
     def close(self) -> None:
