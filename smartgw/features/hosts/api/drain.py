@@ -124,8 +124,11 @@ class DrainApi(Endpoints, tag="gateway"):
         else:
             phases = await self._drain_other(body.gateway, action)
         result = {"phase": phases["after"]}
-        subject = {"target_gateway": body.gateway} if body.gateway else {}
-        await self._gateway.audit.record(call, action, subject, {"phase": phases["before"]}, result)
+        # Clients repeat the request to wait for the drain, which changes nothing.
+        if phases["before"] != phases["after"]:
+            subject = {"target_gateway": body.gateway} if body.gateway else {}
+            before = {"phase": phases["before"]}
+            await self._gateway.audit.record(call, action, subject, before, result)
         return Reply(result)
 
     async def _drain_self(self, *, undo: bool) -> dict[str, str]:

@@ -232,6 +232,13 @@ def test_a_drain_is_in_the_audit_log(cluster: Cluster, gateways: list[Gateway]) 
     assert [line["before"]["state"] for line in lines] == ["healthy", "drained"]
 
 
+def test_a_drain_that_changes_nothing_is_not_audited(gateways: list[Gateway]) -> None:
+    """`gateways leave` repeats the request twice a second for as long as the drain takes."""
+    before = len(audit(gateways[0]))
+    assert Service(gateways[0]).call("POST", "/api/v3/drain", {"undo": True}).status == 200
+    assert "drain.undo" not in [line["action"] for line in audit(gateways[0])[before:]]
+
+
 def test_reload_removes_control_api_from_public_listener(cluster: Cluster, tmp_path: Path) -> None:
     """The control API can be disabled on the public listener without a restart."""
     settings = issuing.settings(tmp_path)
