@@ -32,7 +32,7 @@ from smartgw_hosts.protocol.ids import check_app_ids, check_cluster_id, check_id
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait, run_cleanup
-from smartgw_hosts.version import own_release
+from smartgw_hosts.version import own_release, python_changed
 from smartgw_hosts.write_guard import WriteGuard
 
 FIRST_CHALLENGE_SECONDS: Final = 10.0
@@ -414,6 +414,8 @@ class HostAgent:
             # Add jitter so that hosts started together do not stay in sync. Never exceed the
             # interval, because three missed heartbeats expire the lease.
             await asyncio.sleep(self._heartbeat * random.uniform(0.9, 1.0))
+            if python_changed() != self._description.python_changed:
+                self._description = replace(self._description, python_changed=python_changed())
             self._send(MessageKind.HEARTBEAT)
 
     async def _watch_challenges(self) -> None:

@@ -1,6 +1,8 @@
-"""Reads the version of Smart Gateway that this process runs."""
+"""Reads the version of Smart Gateway that this process runs, and watches its interpreter."""
 
 import json
+import os
+import sys
 from contextlib import suppress
 from functools import cache
 from importlib import metadata
@@ -32,3 +34,19 @@ def _commit_suffix(distribution: metadata.Distribution) -> str:
     except (OSError, ValueError, KeyError):
         return ""
     return f"+{commit[:7]}" if commit else ""
+
+
+def _find_python() -> str | None:
+    path = sys.executable or ""
+    return os.path.realpath(path) if os.path.exists(path) else None
+
+
+_PYTHON_AT_START: Final = _find_python()
+
+
+def python_changed() -> bool:
+    """Return whether this process's interpreter is gone, or its name now leads to another one.
+
+    An update that replaces the interpreter under the same name keeps environments working.
+    """
+    return _find_python() != _PYTHON_AT_START

@@ -5,13 +5,13 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import smartgw_hosts
-from smartgw.base.build import record
+from smartgw.base.build import installer, record
 from smartgw.client.errors import CommandError
 from smartgw_hosts import system
 from smartgw_hosts.system import sync_path
@@ -30,7 +30,7 @@ StartLimitIntervalSec=0
 
 [Service]
 Type={kind}
-ExecStart={command}
+{prestart}ExecStart={command}
 Restart=on-failure
 User={user}
 UMask=0077
@@ -65,7 +65,7 @@ def unit_file(
     *,
     comment: str,
     description: str,
-    command: Iterable[str],
+    command: Sequence[str],
     user: str,
     settings: str,
     kind: str = "exec",
@@ -74,11 +74,24 @@ def unit_file(
     return _UNIT.format(
         comment=comment,
         description=description,
+        prestart=_prestart(Path(command[0]).parent.parent),
         command=command_line(command),
         kind=kind,
         user=user,
         settings=settings,
     )
+
+
+def _prestart(environment: Path) -> str:
+    """Return the setting that repairs an installer's environment once its Python is removed."""
+    script = environment / installer.PRESTART
+    if not script.exists():
+        return ""
+    # "+" runs it as root, outside the sandbox. If anyone else can replace the script, it runs as
+    # the service's user instead, and only prints the command that repairs the environment.
+    statuses = [path.stat() for path in (script, *script.parents)]
+    is_trusted = all(status.st_uid == 0 and not status.st_mode & 0o022 for status in statuses)
+    return f"ExecStartPre={'+' if is_trusted else ''}{command_line([str(script)])} %n\n"
 
 
 def code_directories() -> set[Path]:

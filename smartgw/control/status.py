@@ -10,6 +10,7 @@ from typing import Any
 from smartgw.base.build import native
 from smartgw.control.health.capacity import exhaustion_findings
 from smartgw.control.health.compiled import compilation_findings
+from smartgw.control.health.problems import PYTHON_CHANGED
 from smartgw.control.health.redis_health import RedisHealth
 from smartgw.control.readiness import ReadinessTracker
 from smartgw.control.services import Services
@@ -19,6 +20,7 @@ from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.telemetry.outcomes import totals
 from smartgw.telemetry.problem import Finding
+from smartgw_hosts.version import python_changed
 
 
 class GatewayHealth:
@@ -62,6 +64,8 @@ class GatewayHealth:
             checkout=self._is_checkout,
             platform=sys.platform,
         )
+        if python_changed():
+            yield Finding(PYTHON_CHANGED, {"machines": "the gateway"})
         for feature in context.features:
             yield from feature.findings()
         yield from bucket_findings(context.nats_client, context.shared.findings())

@@ -120,6 +120,7 @@ class Description:
         unready_reason: a key of `UNREADY_REASONS`. It has no meaning while `ready` is true.
         agent: the tunnel host serves no app itself, but lists containers.
         release: the version of Smart Gateway that the host claims to run, or empty.
+        python_changed: the host's interpreter was removed or replaced after the host started.
     """
 
     address: str
@@ -133,6 +134,7 @@ class Description:
     unready_reason: str = APP_UNREACHABLE
     agent: bool = False
     release: str = ""
+    python_changed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -342,6 +344,8 @@ def description_to_json(description: Description) -> dict[str, object]:
         document["agent"] = True
     if description.release:
         document["release"] = description.release
+    if description.python_changed:
+        document["python_changed"] = True
     return document
 
 
@@ -376,7 +380,18 @@ def read_description(document: dict[str, object]) -> Description:
         raise HostMessageRefused(RejectionReason.BAD_ADDRESS, f"address: {error}") from None
     release = read_release(document.get("release"))
     return Description(
-        address, apps, key, weight, region, version, ready, http2, reason, agent, release
+        address,
+        apps,
+        key,
+        weight,
+        region,
+        version,
+        ready,
+        http2,
+        reason,
+        agent,
+        release,
+        python_changed=document.get("python_changed") is True,
     )
 
 

@@ -40,7 +40,7 @@ from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.pins import PinnedKeys
 from smartgw_hosts.tunnel.replicas import MAX_MISSED_DIALS, TunnelPlan
 from smartgw_hosts.tunnel.windows import WindowBudget
-from smartgw_hosts.version import own_release
+from smartgw_hosts.version import own_release, python_changed
 from smartgw_hosts.write_guard import WriteGuard
 
 _log = logging.getLogger(__name__)
@@ -53,6 +53,7 @@ FIRST_CHECK_TIMEOUT: Final = 0.5
 SUPERSEDED_TIMEOUT: Final = 300.0
 """Seconds that requests and streams have to finish while a newer process serves new requests."""
 LOG_INTERVAL_SECONDS: Final = 30.0
+PYTHON_CHECK_SECONDS: Final = 5.0
 
 
 class Superseded(Exception):
@@ -203,6 +204,13 @@ class TunnelClient(ABC):
         self._plan.renew()
         self._wake.set()
 
+    async def _watch_python(self) -> None:
+        while True:
+            await asyncio.sleep(PYTHON_CHECK_SECONDS)
+            if python_changed() != self._description.python_changed:
+                self._description = replace(self._description, python_changed=python_changed())
+                self._replace_tunnels()
+
     async def attempt(self, gateway: int | None = None) -> None:
         """Open and close a tunnel to test whether a gateway accepts this host.
 
@@ -234,6 +242,7 @@ class TunnelClient(ABC):
         self._tasks.append(
             asyncio.create_task(self._maintain_tunnels(), name="smartgw-host-tunnels")
         )
+        self._tasks.append(asyncio.create_task(self._watch_python(), name="smartgw-host-python"))
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -3,7 +3,8 @@
 
 The installer reads a *bundle*: this script, the wheels and the lock files, all listed with their
 SHA-256 in a manifest. Each bundle gets a virtual environment of its own, which is never modified.
-Services refer to their environment by its full path, so a new version cannot disturb them.
+Services refer to their environment by its full path, so a new version cannot disturb them. An
+environment keeps its bundle, from which it is built again if its interpreter is removed.
 
 This file runs before anything is installed, so it uses only the standard library. Its syntax is
 that of Python 3.8, so that an old Python can print the version error.
@@ -36,6 +37,8 @@ SCRIPT = "installer.py"
 LOCKS = ("build.lock", "host.lock", "gateway.lock")
 DIRECTORY_VARIABLE = "SMARTGW_INSTALL_DIR"
 UNITS = Path("/etc/systemd/system")
+PRESTART = "bin/prestart"
+"""The script in each environment that a unit runs before it starts, with the unit's name."""
 
 _SYSTEM_DIRECTORY = Path("/opt/smartgw")
 _USER_DIRECTORY = ".local/share/smartgw-install"
@@ -49,6 +52,29 @@ _SETUP_SECONDS = 120.0
 """A command that fails later than this was serving, so its installation is kept."""
 _TRIAL_SECONDS = 3.0
 """How long an upgraded host must keep running."""
+_PRESTART_SCRIPT = """\
+#!/bin/sh
+test -x {python} && exit
+echo {message} >&2
+# systemd sets HOME to the service's directory, from which root must not take settings or code.
+test "$(id -u)" = 0 && HOME=/root {launcher} --repair "$1" && exit
+# systemd would try again within seconds, and flood the journal.
+sleep 60
+exit 1
+"""
+_COMMAND_SCRIPT = """\
+#!/bin/sh
+''':'
+# The shell runs these lines, and Python skips them as a string.
+test -x {python} && exec {python} "$0" "$@"
+echo {message} >&2
+exit 1
+'''
+from smartgw.__main__ import main
+
+raise SystemExit(main())
+"""
+_PYTHON_REMOVED = "smartgw: the Python that it was installed with has been removed. To repair it: "
 _EXAMPLES = f"""\
 examples:
   sudo ./install init --domain apps.example.com   install, and create the first gateway
@@ -94,10 +120,34 @@ def choose_wheel(names: Iterable[str], *, abi: str, machine: str, glibc: int) ->
     return next(name for name in names if name.endswith("-py3-none-any.whl"))
 
 
+def is_older(version: str, other: str) -> bool:
+    """Return whether a version precedes another. The commits of one version have no order."""
+
+    def order(text: str) -> tuple[list[int], int, list[int]]:
+        release, *suffix = re.split(r"(dev|a|b|rc)", text.partition("+")[0], maxsplit=1)
+        phase, number = suffix or ("final", "")
+        return _numbers(release), ("dev", "a", "b", "rc", "final").index(phase), _numbers(number)
+
+    return order(version) < order(other)
+
+
+def _numbers(text: str) -> list[int]:
+    return [int(digits) for digits in re.findall(r"\d+", text)]
+
+
+def _interpreter() -> str:
+    """Return this Python by its versioned name, which stays when `python3` moves to a newer one."""
+    name = f"python3.{sys.version_info[1]}{getattr(sys, 'abiflags', '')}"
+    versioned = Path(sys.base_prefix, "bin", name)
+    return str(versioned) if versioned.exists() else sys.executable
+
+
 class _Bundle:
     """A trusted manifest, and a function that returns the untrusted content of its files."""
 
-    def __init__(self, fetch: Callable[[str], bytes]) -> None:
+    def __init__(
+        self, fetch: Callable[[str], bytes], has_file: Callable[[str], bool] = lambda name: True
+    ) -> None:
         self._fetch = fetch
         self._manifest = fetch(MANIFEST)
         libc = re.match(r"glibc 2\.(\d+)", " ".join(platform.libc_ver()))
@@ -107,14 +157,18 @@ class _Bundle:
             self.version: str = document["version"]
             self._files: dict[str, str] = document["files"]
             self.wheel = choose_wheel(
-                self._files, abi=abi, machine=platform.machine(), glibc=int(libc[1]) if libc else 0
+                filter(has_file, self._files),
+                abi=abi,
+                machine=platform.machine(),
+                glibc=int(libc[1]) if libc else 0,
             )
         except (ValueError, LookupError, TypeError, StopIteration):
             raise InstallError(f"{MANIFEST} is damaged; download the release again") from None
         if not all(re.fullmatch(r"\w[\w.+-]*", name) for name in (self.version, *self._files)):
             raise InstallError(f"{MANIFEST} contains an invalid name; download the release again")
-        # An environment stops working when the system moves to another version of Python.
-        self._digest = hashlib.sha256(self._manifest + abi.encode()).hexdigest()[:10]
+        # An environment works only with the interpreter that created it.
+        identity = self._manifest + os.fsencode(abi + _interpreter())
+        self._digest = hashlib.sha256(identity).hexdigest()[:10]
 
     def environment_name(self, role: str) -> str:
         return f"{self.version}-{self._digest}-{role}"
@@ -124,7 +178,8 @@ class _Bundle:
         out.mkdir(parents=True)
         (out / MANIFEST).write_bytes(self._manifest)
         for name, expected in self._files.items():
-            if role == "host" and name.endswith(".whl") and name != self.wheel:
+            # A host keeps the pure wheel too, because it fits the system's next Python.
+            if role == "host" and "-manylinux_" in name and name != self.wheel:
                 continue
             content = self._fetch(name)
             if hashlib.sha256(content).hexdigest() != expected:
@@ -135,9 +190,24 @@ class _Bundle:
             (out / name).write_bytes(content)
 
 
+def _own_folder() -> Path:
+    return Path(__file__).resolve().parent
+
+
+def _offered_version(fetch: Callable[[str], bytes] | None) -> str:
+    """Return the version of the bundle without building it, or "" if it is missing."""
+    if fetch:
+        return _Bundle(fetch).version
+    if (_own_folder() / MANIFEST).exists():
+        return _read_bundle(_own_folder()).version
+    project = _own_folder().parent.parent.parent / "pyproject.toml"
+    text = project.read_text("utf-8") if project.exists() else ""
+    return text.partition('\nversion = "')[2].partition('"')[0]
+
+
 def _local_bundle(work: Path) -> _Bundle:
     """Return the bundle beside this script, or build the bundle of its clone in `work`."""
-    folder = Path(__file__).resolve().parent
+    folder = _own_folder()
     if not (folder / MANIFEST).exists():
         source = folder.parent.parent.parent
         if not (source / "pyproject.toml").exists():
@@ -148,14 +218,18 @@ def _local_bundle(work: Path) -> _Bundle:
         _run(python, "-IBm", "hatchling", "build", "-t", "wheel", "-d", work, cwd=source)
         folder = work / BUNDLE
         write_bundle(source, list(work.glob("*.whl")), folder)
-    return _Bundle(lambda name: (folder / name).read_bytes())
+    return _read_bundle(folder)
+
+
+def _read_bundle(folder: Path) -> _Bundle:
+    return _Bundle(lambda name: (folder / name).read_bytes(), lambda name: (folder / name).exists())
 
 
 def _create_environment(environment: Path, *locks: Path) -> None:
     """Create a virtual environment with the packages of some lock files, in their order."""
     options = ["--without-pip"] if shutil.which("uv") else []
     try:
-        _run(sys.executable, "-Im", "venv", *options, environment)
+        _run(_interpreter(), "-Im", "venv", *options, environment)
     except InstallError as error:
         _check_disk_full(error, environment)
         if "ensurepip is not" not in str(error):  # Debian's message
@@ -210,10 +284,43 @@ def _populate(environment: Path, bundle: _Bundle, role: str) -> None:
     with suppress(InstallError):  # a package may contain files for other versions of Python
         _run(python, "-Im", "compileall", "-qq", "-x", tools, environment / "lib")
     _run(python, "-Im", "smartgw", "version", "--verify")
+    if sys.platform != "win32":
+        _write_scripts(environment, is_root=os.geteuid() == 0)
     if sys.platform == "linux":
         # uv copies the permissions that a file had when it entered the cache.
         _run("chmod", "-R", "a+rX,go-w", environment)
         _run("sync", "-f", environment)
+
+
+def _write_scripts(environment: Path, *, is_root: bool) -> None:
+    """Write the command and the units' check, as shell scripts because they outlive Python."""
+    python = shlex.quote(str(_program(environment, "python")))
+    launcher = shlex.quote(str(environment.parents[1] / "install"))
+    command = f"sudo {launcher}" if is_root else launcher
+    text = _COMMAND_SCRIPT.format(python=python, message=shlex.quote(_PYTHON_REMOVED + command))
+    _write(_program(environment, "smartgw"), text, mode=0o755)
+    message = _PYTHON_REMOVED + (command if is_root else _install_as_root(environment))
+    text = _PRESTART_SCRIPT.format(python=python, launcher=launcher, message=shlex.quote(message))
+    _write(environment / PRESTART, text, mode=0o755)
+
+
+def _install_as_root(environment: Path) -> str:
+    """Return the command that moves the services from a user's environment to one of root's."""
+    script = shlex.quote(str(environment / BUNDLE / SCRIPT))
+    return f"sudo python3 {script} --role {_role_of(environment)}"
+
+
+def _has_lost_python(environment: Path) -> bool:
+    python = _program(environment, "python")
+    return python.is_symlink() and not python.exists()
+
+
+def _version_of(environment: Path) -> str:
+    return environment.name.rsplit("-", 2)[0]
+
+
+def _role_of(environment: Path) -> str:
+    return "gateway" if _is_gateway(environment) else "host"
 
 
 def _program(environment: Path, name: str) -> Path:
@@ -304,7 +411,12 @@ class _Installation:
         """Make an environment the current one, unless it would take commands away."""
         history = self.history()
         if _is_gateway(environment) or not any(map(_is_gateway, history[:1])):
-            self.set_history([environment, *(path for path in history if path != environment)][:2])
+            # The same bundle for another Python must not displace the previous version.
+            manifest = (environment / BUNDLE / MANIFEST).read_bytes()
+            others = [
+                path for path in history if (path / BUNDLE / MANIFEST).read_bytes() != manifest
+            ]
+            self.set_history([environment, *others][:2])
 
     def set_history(self, history: Sequence[Path]) -> None:
         """Record the environments to keep, and point the commands at the first."""
@@ -349,6 +461,12 @@ class _Installation:
             return environment.parent == self.versions
         root = environment.parent.parent
         return root in (self.root, _SYSTEM_DIRECTORY) or root.match(_USER_DIRECTORY)
+
+    def hosts(self) -> dict[Path, Path]:
+        """Return the environment of each host unit that upgrading this machine concerns."""
+        units = sorted(UNITS.glob("smartgw-host@?*.service"))
+        found = {unit: _environment_of(_unit_command(unit)) for unit in units}
+        return {unit: path for unit, path in found.items() if self.manages(path)}
 
     def gateways(self) -> set[tuple[Path, Path]]:
         """Return the machine directory and environment of each running or installed gateway."""
@@ -458,7 +576,9 @@ def _unit_command(unit: Path) -> list[str]:
         return []
 
 
-def _upgrade(installation: _Installation, environment: Path, role: str) -> None:
+def _upgrade(
+    installation: _Installation, environment: Path, role: str, *, rollback: bool = False
+) -> None:
     """Move the host services to an environment, and the gateway too if that is the role."""
     _require_root_for_services(installation, environment, role)
     gateways = installation.gateways()
@@ -466,7 +586,7 @@ def _upgrade(installation: _Installation, environment: Path, role: str) -> None:
     # An upgrade continues in the supervisor, so stopping here would only lose track of it.
     with _on_signals(lambda number: _say("Finishing the upgrade first ...")):
         for directory in sorted(outdated):
-            _say(f"Upgrading the gateway in {directory} ...")
+            _say(f"{'Rolling back' if rollback else 'Upgrading'} the gateway in {directory} ...")
             try:
                 _say(_run(*_smartgw(environment), "upgrade", "--dir", directory))
             except InstallError:
@@ -475,9 +595,10 @@ def _upgrade(installation: _Installation, environment: Path, role: str) -> None:
                 raise
         if role == "gateway" or not gateways:
             installation.activate(environment)
-        for unit in sorted(UNITS.glob("smartgw-host@?*.service")):
-            old = _environment_of(_unit_command(unit))
-            if installation.manages(old) and old != environment and os.access(UNITS, os.W_OK):
+        for unit, old in installation.hosts().items():
+            if not rollback and is_older(_version_of(environment), _version_of(old)):
+                _say(f"{unit.name} keeps its newer version.")
+            elif old != environment and os.access(UNITS, os.W_OK):
                 _upgrade_host(unit, old, environment)
     for pid, words in _processes().items():
         old = _environment_of(words)
@@ -502,17 +623,20 @@ def _require_root_for_services(installation: _Installation, environment: Path, r
         old = _environment_of(_unit_command(unit))
         is_outdated = old.name.rpartition("-")[0] != environment.name.rpartition("-")[0]
         if installation.manages(old) and is_outdated and not os.access(UNITS, os.W_OK):
-            raise InstallError(
-                f"only root can upgrade {unit.name}; put sudo in front of the command"
-            )
+            fix = "put sudo in front of the command"
+            if _has_lost_python(old):
+                fix = f"run: {_install_as_root(old)}"
+            raise InstallError(f"only root can upgrade {unit.name}; {fix}")
 
 
 def _upgrade_host(unit: Path, old: Path, new: Path) -> None:
     """Restart a host service in a new environment, and go back if it does not keep running."""
-    _say(f"Upgrading {unit.name} ...")
+    _say(f"Moving {unit.name} to version {_version_of(new)} ...")
     text = unit.read_text("utf-8")
     main_pid = ("systemctl", "show", "--property=MainPID", "--value", unit.name)
-    was_running = _run(*main_pid) != "0"
+    # A service that waits for a repair has only a control process.
+    control_pid = ("systemctl", "show", "--property=ControlPID", "--value", unit.name)
+    was_running = _run(*main_pid) != "0" or _run(*control_pid) != "0"
 
     def switch(content: str) -> None:
         _write(unit, content, mode=0o644)
@@ -528,6 +652,8 @@ def _upgrade_host(unit: Path, old: Path, new: Path) -> None:
             if pid == "0" or _run(*main_pid) != pid:
                 raise InstallError("the new version did not keep running")
     except InstallError as error:
+        if _has_lost_python(old):
+            raise InstallError(f"{error}\nSee: journalctl -u {unit.name}") from None
         switch(text)
         raise InstallError(
             f"{error}\n{unit.name} is back on its previous version; see: journalctl -u {unit.name}"
@@ -542,12 +668,12 @@ def _default_role(command: Sequence[str], history: Sequence[Path]) -> str:
     return "gateway" if all(map(_is_gateway, history[:1])) else "host"
 
 
-def _prepare(installation: _Installation, role: str, fetch: Callable[[str], bytes] | None) -> Path:
-    """Return an environment that has the bundle, creating the environment if necessary."""
+def _prepare(installation: _Installation, role: str, bundle: _Bundle | None) -> Path:
+    """Return an environment with a bundle, by default this script's. Create it if necessary."""
     installation.versions.mkdir(exist_ok=True)
     # /tmp may forbid running programs. Here, the next run also prunes what a killed run has left.
     with tempfile.TemporaryDirectory(prefix=".build-", dir=installation.versions) as work:
-        bundle = _Bundle(fetch) if fetch else _local_bundle(Path(work))
+        bundle = bundle or _local_bundle(Path(work))
         for candidate in ("gateway", role):  # a gateway has everything that a host needs
             environment = installation.versions / bundle.environment_name(candidate)
             if (environment / _COMPLETE).exists() and _program(environment, "python").exists():
@@ -557,6 +683,44 @@ def _prepare(installation: _Installation, role: str, fetch: Callable[[str], byte
             _populate(environment, bundle, role)
     _write(environment / _COMPLETE, str(os.getpid()), mode=0o644)
     return environment
+
+
+def _rebuild_if_broken(installation: _Installation, environment: Path) -> Path:
+    """Return an environment, or its equivalent for this Python if it has lost its own."""
+    if not _has_lost_python(environment):
+        return environment
+    return _prepare(installation, _role_of(environment), _read_bundle(environment / BUNDLE))
+
+
+def _repair(installation: _Installation, unit: Path) -> None:
+    """Give a unit that is starting a working environment of the same version.
+
+    systemd waits for this, so it must not start or stop anything.
+    """
+    with installation.lock():
+        old = _environment_of(_unit_command(unit))
+        if old.parent != installation.versions:
+            raise InstallError(f"{unit.name} does not run from {installation.root}")
+        try:
+            new = _rebuild_if_broken(installation, old)
+        except InstallError as error:
+            # This is repeated every minute, so leave out most of pip's output.
+            raise InstallError("\n".join(str(error).splitlines()[-2:])) from None
+        if installation.history()[:1] == [old]:
+            installation.activate(new)
+        _write(unit, unit.read_text("utf-8").replace(str(old), str(new)), mode=0o644)
+        _run("systemctl", "daemon-reload")
+        _say(f"Repaired {unit.name}, which now uses Python {platform.python_version()}.")
+
+
+def _newer_version(installation: _Installation, fetch: Callable[[str], bytes] | None) -> str | None:
+    """Return a version that the command or a host service uses, if the bundle's is older."""
+    current = installation.history()[:1]
+    if not fetch and _own_folder().parent in current:
+        return None  # a host may be ahead of its machine's gateway
+    offered = _offered_version(fetch)
+    in_use = map(_version_of, (*current, *installation.hosts().values()))
+    return next((version for version in in_use if offered and is_older(offered, version)), None)
 
 
 def _install(
@@ -577,10 +741,16 @@ def _install(
             _say("This machine already has a gateway, so the command runs in its version.")
             environment = before[0]
         else:
-            environment = _prepare(installation, role, fetch)
+            newer = _newer_version(installation, fetch)
+            if newer and (upgrades or role == "gateway"):
+                raise InstallError(
+                    f"this machine has version {newer}, and this release is older. To replace the "
+                    "newer version, run this installer with --rollback and without a command"
+                )
+            environment = _prepare(installation, role, _Bundle(fetch) if fetch else None)
             if upgrades:
                 _upgrade(installation, environment, role)
-            elif not has_gateway:
+            elif not has_gateway and not (newer and before):
                 installation.activate(environment)
             _report(installation, environment)
         if not command:
@@ -620,9 +790,11 @@ def _wait(process: subprocess.Popen[bytes]) -> int:
 
 
 def _report(installation: _Installation, environment: Path) -> None:
-    if installation.history()[:1] != [environment]:
-        _say("The `smartgw` command stays on the version of this machine's gateway.")
-        _say("To upgrade both, run the installer with only: --role gateway")
+    current = installation.history()[0]
+    if current != environment:
+        _say(f"The `smartgw` command stays on version {_version_of(current)}.")
+        if not is_older(_version_of(environment), _version_of(current)):
+            _say("To upgrade it and the gateway, run the installer with only: --role gateway")
         return
     _say(f"Installed {installation.link}")
     if str(installation.link.parent) not in os.get_exec_path():
@@ -634,16 +806,24 @@ def _report(installation: _Installation, environment: Path) -> None:
             _say(note)
 
 
-def _roll_back(installation: _Installation) -> None:
+def _roll_back(
+    installation: _Installation, role: str | None, fetch: Callable[[str], bytes] | None
+) -> None:
+    """Go back to the bundle if it is older than what is installed, or else to the previous one."""
     with installation.lock():
         history = installation.history()
-        if len(history) < 2 or _is_gateway(history[0]) != _is_gateway(history[1]):
+        role = role or _default_role((), history)
+        if _newer_version(installation, fetch):
+            environment = _prepare(installation, role, _Bundle(fetch) if fetch else None)
+        elif len(history) == 2 and _is_gateway(history[0]) == _is_gateway(history[1]):
+            environment = _rebuild_if_broken(installation, history[1])
+        else:
             raise InstallError(
-                f"{installation.root} has no previous version; run ./install in the clone or "
-                "release that you want"
+                f"{installation.root} has no previous version; run ./install --rollback in the "
+                "clone or release that you want"
             )
-        _upgrade(installation, history[1], "gateway" if _is_gateway(history[1]) else "host")
-        _say(f"Rolled back to {history[1]}")
+        _upgrade(installation, environment, role, rollback=True)
+        _say(f"Rolled back to {environment}")
 
 
 def _uninstall(installation: _Installation) -> None:
@@ -745,15 +925,22 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         allow_abbrev=False,
     )
     action = parser.add_mutually_exclusive_group()
-    action.add_argument(
+    parser.add_argument(
         "--role",
         choices=("gateway", "host"),
         help="what to install (default: what the command needs, or what is installed)",
     )
-    action.add_argument("--rollback", action="store_true", help="go back to the previous version")
+    action.add_argument(
+        "--rollback",
+        action="store_true",
+        help="go back to this release if it is older, or else to the previous version",
+    )
+    action.add_argument("--repair", metavar="UNIT", help=argparse.SUPPRESS)
     action.add_argument("--uninstall", action="store_true", help="remove every installed version")
     parser.add_argument("command", nargs=argparse.REMAINDER, help="the `smartgw` command to run")
     args = parser.parse_args(argv)
+    if args.role and args.uninstall:
+        parser.error("--uninstall removes every role")
     if args.command and (args.rollback or args.uninstall):
         parser.error("--rollback and --uninstall take no command")
     if args.command[:1] in (["init"], ["join"]) and sys.platform != "linux":
@@ -777,7 +964,9 @@ def main(argv: Sequence[str], fetch: Callable[[str], bytes] | None = None) -> in
     try:
         with _on_signals(_interrupt):
             if args.rollback:
-                _roll_back(installation)
+                _roll_back(installation, args.role, fetch)
+            elif args.repair:
+                _repair(installation, UNITS / args.repair)
             elif args.uninstall:
                 _uninstall(installation)
             else:

@@ -40,6 +40,7 @@ _REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id")
 _FILE_OPTIONS: Final = ("upstream-ca", "gateway-ca", "token-file", "header-file")
 _SETTINGS: Final = """\
 RestartSec=2
+TimeoutStartSec=300
 TimeoutStopSec={stop_timeout}
 StateDirectory=smartgw-host/{host_id}
 StateDirectoryMode=0700

@@ -196,6 +196,13 @@ REPORTS_DENIED = ProblemType(
         "infra/nats/nats.conf."
     ),
 )
+PYTHON_CHANGED = ProblemType(
+    id="python_changed",
+    severity=Severity.WARNING,
+    message="The Python that runs {machines} has been removed or replaced.",
+    effect="Traffic continues, but the next start needs a package index to repair the service.",
+    next="On each affected machine, run the installer again: sudo /opt/smartgw/install",
+)
 RESTART_REQUIRED = ProblemType(
     id="restart_required",
     severity=Severity.INFO,
@@ -253,6 +260,7 @@ CORE_PROBLEMS = (
     NOT_COMPILED,
     PLUGIN_FAILING,
     PORTS_EXHAUSTED,
+    PYTHON_CHANGED,
     REPORTS_DENIED,
     RESTART_REQUIRED,
     SETTING_MISSING,

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from smartgw.control.health.events import summarize_names
+from smartgw.control.health.problems import PYTHON_CHANGED
 from smartgw.features.hosts.problems import HOSTS_OUTDATED
 from smartgw.features.hosts.registry.discovery import Discovery
 from smartgw.features.hosts.registry.records import HostRecord, HostState
@@ -40,7 +41,10 @@ async def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:
 
 
 def outdated_findings(hosts: Sequence[HostRecord], cluster: str, release: str) -> Iterator[Finding]:
-    """Yield one finding for all healthy hosts that report a version before `release`."""
+    """Yield a finding for the hosts with a version before `release`, and one for a new Python."""
+    if changed := sorted(host.host_id for host in hosts if host.python_changed):
+        machines = f"{'host' if len(changed) == 1 else 'hosts'} {summarize_names(changed)}"
+        yield Finding(PYTHON_CHANGED, {"machines": machines}, Subject(SubjectKind.CLUSTER, cluster))
     outdated = sorted(
         host.host_id
         for host in hosts

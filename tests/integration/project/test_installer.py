@@ -4,11 +4,13 @@ tests/e2e/guides/test_upgrade_and_backup.py runs it with the real package under 
 """
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
 import tomllib
 import zipfile
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,7 @@ from packaging.utils import canonicalize_name
 
 from infra.release import artifacts
 from smartgw.base.build import installer
+from smartgw.client.systemd import unit_file
 from tests.support.gateway import wait_until
 from tests.support.lock_files import pins
 from tests.support.paths import REPO
@@ -285,7 +288,8 @@ def test_a_host_service_is_never_skipped_silently(
     """Whoever installed the service's code, root upgrades it and other users are told so."""
     installation = installer._Installation()
     environment = installation.versions / "2-0123456789-host"
-    environment.mkdir(parents=True)
+    (environment / installer.BUNDLE).mkdir(parents=True)
+    (environment / installer.BUNDLE / installer.MANIFEST).touch()
     unit = tmp_path / "smartgw-host@a.service"
     unit.write_text(f"[Service]\nExecStart={folder}/versions/1-0123456789-host/bin/python\n")
     monkeypatch.delenv(installer.DIRECTORY_VARIABLE)
@@ -308,3 +312,75 @@ def test_a_launcher_refuses_other_users(tmp_path: Path, monkeypatch: pytest.Monk
     installation.versions.mkdir(parents=True)
     installation.set_history([installation.versions / "1"])
     assert "belongs to another user" in run(installation.launcher, "--uninstall", code=1)
+
+
+@pytest.mark.parametrize(
+    ("older", "newer"),
+    list(pairwise(["0.9.0", "0.10.0.dev3", "0.10.0a2", "0.10.0rc2", "0.10.0rc10", "0.10.0", "1"])),
+)
+def test_versions_are_ordered(older: str, newer: str) -> None:
+    assert installer.is_older(older, newer)
+    assert not installer.is_older(newer, older)
+    assert not installer.is_older(older, f"{older}+bd8ce34")
+
+
+@pytest.mark.slow
+def test_an_older_release_replaces_a_newer_one_only_in_a_rollback(root: Path) -> None:
+    older = release(root, "9")
+    run(release(root, "10"), "--role=host")
+    assert "with --rollback" in run(older, code=1)
+    assert "with --rollback" in run(older, "init", code=1)
+    assert run(older, "host").startswith("9\n")
+    assert current(root) == "10"
+    run(older, "--role=host", "--rollback")
+    assert current(root) == "9"
+
+
+def remove_python(root: Path) -> None:
+    """Leave the environments as if another interpreter had created them, and was then removed."""
+    history = root / "history"
+    for environment in list(root.glob("versions/*")):
+        version, digest, role = environment.name.split("-")
+        name = f"{version}-{digest[::-1]}-{role}"
+        for script in (history, root / "install", *environment.glob("bin/[ps][rm]*")):
+            script.write_text(script.read_text().replace(environment.name, name))
+        python = environment.rename(environment.with_name(name)) / "bin/python"
+        python.unlink()
+        python.symlink_to(root / "removed")
+    (root / "bin/smartgw").unlink()
+    (root / "bin/smartgw").symlink_to(installer._Installation().history()[0] / "bin/smartgw")
+
+
+@pytest.mark.slow
+def test_the_command_names_its_repair_after_python_is_removed(root: Path) -> None:
+    run(release(root, "1"), "--role=host")
+    run(release(root, "2"))
+    remove_python(root)
+    result = subprocess.run([root / "bin/smartgw"], capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    run(Path(shlex.split(result.stderr.partition("To repair it: ")[2])[-1]))
+    assert (current(root), kept(root)) == ("2", ["1", "2"])
+    run(root / "install", "--rollback")
+    assert current(root) == "1"
+
+
+def test_a_unit_repairs_its_environment(
+    root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run(release(root, "1"), "--role=host")
+    (environment,) = root.glob("versions/*")
+    assert (environment / "bin/python").readlink().name == f"python3.{sys.version_info[1]}"
+    subprocess.run([environment / installer.PRESTART], check=True)
+    remove_python(root)
+    (broken,) = root.glob("versions/*")
+    unit = tmp_path / "smartgw-host@a.service"
+    command = [str(broken / "bin/python")]
+    unit.write_text(unit_file(comment="", description="", command=command, user="a", settings=""))
+    # Anyone can write to a parent of the directory, so root must not run the script.
+    assert f'ExecStartPre="{broken / installer.PRESTART}" %n' in unit.read_text()
+    (tmp_path / "systemctl").symlink_to("/bin/true")
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(installer, "UNITS", tmp_path)
+    assert installer.main(["--repair", unit.name]) == 0
+    assert installer._unit_command(unit) == [str(environment / "bin/python")]
+    assert (current(root), kept(root)) == ("1", ["1"])

@@ -321,6 +321,7 @@ class Pool:
             region=description.region,
             version=description.version,
             release=description.release,
+            python_changed=description.python_changed,
             state=_PROVISIONAL,
             reason=str(grant) if isinstance(grant, RejectionReason) else "unverified",
             since=now,
@@ -366,6 +367,7 @@ class Pool:
                 region=description.region,
                 version=description.version,
                 release=description.release,
+                python_changed=description.python_changed,
                 http2=description.http2,
             )
             self._set_apps(host, grant)

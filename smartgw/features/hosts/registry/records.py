@@ -55,6 +55,7 @@ class HostRecord:
         agent: it serves no app itself, but has containers that are hosts of their own.
         deployment: the only model deployment whose calls it gets, or empty.
         release: the version of Smart Gateway that it claims to run, or empty.
+        python_changed: it reports that its interpreter was removed or replaced.
         policy: the named policy that its join token or its label requires, or empty.
     """
 
@@ -79,6 +80,7 @@ class HostRecord:
     agent: bool = False
     deployment: str = ""
     release: str = ""
+    python_changed: bool = False
     policy: str = ""
 
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,8 +22,9 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.ids import to_label
 from smartgw_hosts.tunnel.agent import TunnelAgent
+from tests.support import servers
 from tests.support.cli.host import host
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, wait_until
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, identity_of, wait_until
 from tests.support.rules_clusters import TlsServer
 from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
@@ -373,3 +374,31 @@ def test_outdated_hosts_are_listed_until_they_are_upgraded(
     with host(*argv):
         wait_until(lambda: '"0.0.7"' not in output("hosts"))
         assert "Outdated" not in smartgw(tunnel_setup, capsys, "hosts", "list")
+
+
+def test_a_removed_python_is_reported_before_the_next_start(
+    tunnel_setup: TunnelSetup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    python = tmp_path / "bin/python"
+    python.parent.mkdir()
+    python.symlink_to(Path(sys.executable).resolve())
+    for name in ("pyvenv.cfg", "lib"):
+        (tmp_path / name).symlink_to(Path(sys.prefix, name))
+    hostname = tunnel_setup.enroll("tunneled", tmp_path / "key")
+    tunnel_setup.cluster.enroll("direct", ["direct"])
+    argv = (tunnel_setup.app.address, "--app=tunneled", "--id=tunneled", f"--key={tmp_path}/key")
+    monkeypatch.setattr(sys, "executable", str(python))
+    monkeypatch.setattr(servers, "can_fork", lambda command: False)
+    with ExitStack() as running:
+        cluster = Cluster(nats=running.enter_context(Nats(jetstream=True)))
+        running.callback(cluster.stop)
+        gateway = cluster.gateway()
+        direct = Sidecar(tunnel_setup.cluster, "direct", ["direct"], tunnel_setup.app.port)
+        running.callback(direct.start().stop)
+        running.enter_context(host(*argv, "--tunnel", tunnel_setup.url, "--pin", tunnel_setup.pin))
+        wait_until(lambda: tunnel_setup.serves(hostname))
+        assert "python_changed" not in gateway.problems() | tunnel_setup.gateway.problems()
+        python.unlink()
+        wait_until(lambda: "python_changed" in gateway.problems())
+        wait_until(lambda: "hosts direct, tunneled" in str(tunnel_setup.gateway.problems()))
+        assert tunnel_setup.serves(hostname)
