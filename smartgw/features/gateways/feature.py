@@ -22,6 +22,7 @@ from smartgw.features.gateways.join_api import JoinApi
 from smartgw.features.gateways.lifecycle import MachineLifecycle
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.nats_health import MIN_FREE_BYTES, NatsHealth
+from smartgw.features.gateways.local.receipts import load_confirmations
 from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.machines_api import MachinesApi
 from smartgw.features.gateways.membership import Membership
@@ -30,6 +31,7 @@ from smartgw.features.gateways.problems import (
     MACHINE_DOWN,
     MACHINE_EXCLUDED,
     MACHINE_FAILING,
+    MACHINE_OUTDATED,
     QUORUM_LOST,
     ROTATION_STALLED,
     SECONDARY_KEY,
@@ -57,6 +59,7 @@ class GatewaysFeature(Feature):
         MACHINE_DOWN,
         MACHINE_EXCLUDED,
         MACHINE_FAILING,
+        MACHINE_OUTDATED,
         QUORUM_LOST,
         ROTATION_STALLED,
         SECONDARY_KEY,
@@ -153,6 +156,16 @@ class GatewaysFeature(Feature):
     def _membership(self) -> Membership | None:
         return None if self._directory is None else self._membership_of(self.context.state)
 
+    def _outdated_machines(self, directory: MachineDirectory) -> Iterable[Finding]:
+        if not self._nats_health.down or (membership := self._membership()) is None:
+            return
+        stopped = load_confirmations(directory, membership).keys() & self._nats_health.down
+        for machine in membership.trusted:
+            if machine.id in stopped:
+                subject = Subject("machine", machine.id)
+                facts = {"machine": machine.id, "cluster": machine.cluster}
+                yield Finding(MACHINE_OUTDATED, facts, subject, affects=frozenset((subject,)))
+
     def _choose_counters(self, state: ConfigState) -> None:
         """Count rate limits in memory while no other gateway uses the cluster's Valkey."""
         if self._directory is None or (membership := membership_of(state)) is None:
@@ -175,7 +188,7 @@ class GatewaysFeature(Feature):
         self._nats_health = NatsHealth.load(self._directory)
         status = read_status(self._directory)
         self._lifecycle.tick(self._membership())
-        findings = []
+        findings = list(self._outdated_machines(self._directory))
         if status is not None and status.address_change:
             findings.append(Finding(ADDRESS_CHANGED, status.address_change))
         if status is not None and status.errors:

@@ -30,8 +30,9 @@ from smartgw.control.api.responses import ApiError, BadBody, not_stored
 from smartgw.control.context import Context
 from smartgw.features.gateways import changes
 from smartgw.features.gateways.lifecycle import Placement, current_membership
-from smartgw.features.gateways.local import removals
+from smartgw.features.gateways.local import peer_check
 from smartgw.features.gateways.local.directory import MachineDirectory
+from smartgw.features.gateways.local.peer_check import PeerAnswer, PeerQuery
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.ownership import choice_required, forecast_moves
 from smartgw.features.gateways.records import (
@@ -44,6 +45,7 @@ from smartgw.features.gateways.records import (
 )
 from smartgw.features.gateways.rotation.plan import check_not_switching
 from smartgw.features.gateways.sealing import seal
+from smartgw.features.gateways.service import membership_of
 from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.tunnels.anonymous_limit import HandshakeLimiter
@@ -122,18 +124,6 @@ class JoinStatus(Model):
 
     state: MachineState | Literal["absent"] = Field(examples=["active"])
     local: bool = Field(default=False, description="Whether this gateway runs on that machine.")
-
-
-class RemovalQuery(Model):
-    """Identifies machines by hashes that only current and former members can compute."""
-
-    ids: list[str] = Field(max_length=removals.MAX_NOTICES, examples=[["0" * 32]])
-
-
-class RemovalNotices(Model):
-    """The responding machine's signed confirmations that machines were removed."""
-
-    notices: dict[str, str] = Field(examples=[{}], description="The signatures, by requested ID.")
 
 
 class JoinApi(Endpoints, tag="gateways"):
@@ -244,20 +234,28 @@ class JoinApi(Endpoints, tag="gateways"):
 
     @endpoint(
         "POST",
-        removals.NOTICES_PATH,
-        ResponseSpec(200, "The notices for those machines that were removed.", RemovalNotices),
+        peer_check.PATH,
+        PeerAnswer,
+        ResponseSpec(404, "The installation was not created with `smartgw init`."),
         access=Access.OPEN,
         documented=False,
     )
-    async def read_removal_notices(self, call: ApiRequest, body: RemovalQuery) -> Reply:
-        """Check whether machines were removed.
+    async def check_peer(self, call: ApiRequest, body: PeerQuery) -> Reply:
+        """Check whether a machine was removed, or has an outdated or copied disk.
 
         Used by machines that are starting or have lost contact with another machine. It works
         even while the shared state is unavailable.
         """
-        signed = {} if self._directory is None else removals.load_notices(self._directory)
-        notices = {name: signed[name] for name in body.ids if name in signed}
-        return Reply(RemovalNotices(notices=notices))
+        if self._directory is None or (membership := self._saved_membership()) is None:
+            raise ApiError(404, "no_installation", "no supervisor runs this gateway")
+        return Reply(peer_check.answer(self._directory, membership, body))
+
+    def _saved_membership(self) -> Membership | None:
+        """Return the gateway's membership, or the supervisor's while it has no shared state."""
+        saved = membership_of(self._context.state)
+        if saved is None and self._directory is not None:
+            _, saved = self._directory.load() or ("", None)
+        return saved
 
     async def _validate(self, call: ApiRequest, body: JoinRequest) -> Machine:
         """Authenticate a request, run the checks of a join, and return the machine's record."""

@@ -16,10 +16,17 @@ from pydantic import Field
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.features.gateways import changes, nats_users
+from smartgw.features.gateways.local.receipts import receipt_of
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.nats_plan import membership_settled
 from smartgw.features.gateways.ownership import forecast_moves, pin_apps
-from smartgw.features.gateways.records import CLUSTERS, MACHINES, Machine
+from smartgw.features.gateways.records import (
+    CLUSTERS,
+    INSTALLATION_KEY,
+    MACHINES,
+    FormerMachine,
+    Machine,
+)
 from smartgw.features.gateways.rotation.plan import after_removal, gateway_token_revocation
 from smartgw.features.gateways.service import membership_of
 from smartgw.features.hosts.records import TOKENS, token_key
@@ -41,6 +48,7 @@ Placement = Annotated[
     ),
 ]
 _EXPIRY_CHECK_SECONDS: Final = 10.0
+_MAX_FORMER_MACHINES: Final = 16
 _log = logging.getLogger(__name__)
 
 
@@ -176,6 +184,13 @@ def _deletion(state: ConfigState, machine: Machine) -> StateChange:
         MACHINES.key(machine): None,
         **after_removal(membership, machine),
     }
+    if receipt := receipt_of(machine):
+        installation = membership.installation
+        former = FormerMachine(
+            address=machine.external_address, port=machine.ports.peers, receipt=receipt
+        )
+        latest = (*installation.former_machines, former)[-_MAX_FORMER_MACHINES:]
+        change[INSTALLATION_KEY] = replace(installation, former_machines=latest)
     cluster = membership.cluster(machine.cluster)
     if cluster is not None and len(membership.machines_in(cluster.id)) == 1:
         change[CLUSTERS.key(cluster)] = None

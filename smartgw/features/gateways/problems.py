@@ -26,6 +26,17 @@ MACHINE_DOWN = ProblemType(
         "gateways` there, because it may have removed this machine. Only if it no longer exists: "
         "smartgw gateways remove {machine}"
     ),
+    symptom=True,
+)
+MACHINE_OUTDATED = ProblemType(
+    id="machine_outdated",
+    severity=Severity.WARNING,
+    message="Machine {machine} has stopped because it was started from an outdated disk.",
+    effect="It serves no requests, and counts as down until it joins again.",
+    next=(
+        "Run `smartgw gateways remove {machine}` and `smartgw invite gateway` here. Then run on "
+        "{machine}: `smartgw gateways leave` and `smartgw join TOKEN --cluster {cluster}`"
+    ),
 )
 QUORUM_LOST = ProblemType(
     id="quorum_lost",

@@ -33,6 +33,15 @@ _Port = Annotated[int, Field(ge=1, le=65_535)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FormerMachine:
+    """A former member's peer listener, and the receipt that stops it if an old disk starts."""
+
+    address: str
+    port: _Port
+    receipt: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Installation:
     """The identity of an installation, and what a joining machine needs to set itself up.
 
@@ -46,6 +55,7 @@ class Installation:
         nats_system_account: The public key of the NATS system account.
         revoked_users: The NATS users of the most recently revoked hosts, oldest first.
         revocation_count: How many NATS users have ever been revoked.
+        former_machines: The machines whose records were deleted most recently, oldest first.
     """
 
     id: Id
@@ -57,6 +67,9 @@ class Installation:
     nats_system_account: str
     revoked_users: Annotated[tuple[str, ...], OPTIONAL] = ()
     revocation_count: Annotated[int, OPTIONAL] = 0
+    former_machines: Annotated[
+        tuple[Annotated[FormerMachine, Codec(FormerMachine)], ...], OPTIONAL
+    ] = ()
 
     @property
     def api_hostname(self) -> str:

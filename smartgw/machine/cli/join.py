@@ -25,6 +25,7 @@ from smartgw.features.gateways.changes import machine_ports
 from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import PrivateKeys, load_keys
+from smartgw.features.gateways.local.status import Departure, explain_departure, read_departure
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import MACHINE_CODEC, Machine
 from smartgw.machine.cli import setup
@@ -127,6 +128,8 @@ def _resume(
     machine_id, membership = saved
     machine = MembershipOverrides(directory).with_addresses(membership).machine(machine_id)
     start_over = f"run `smartgw gateways leave --dir {directory.root}` first"
+    if read_departure(directory) in (Departure.OUTDATED, Departure.COPY):
+        raise CommandError(explain_departure(directory))
     if machine is None or machine.state in ("leaving", "removed"):
         raise CommandError(f"this machine still has the files of an installation; {start_over}")
     is_same_installation = gateway.hostname == membership.installation.api_hostname and any(

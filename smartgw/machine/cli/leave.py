@@ -12,7 +12,7 @@ from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.gateways.changes import check_not_last
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.nats_health import NatsHealth
-from smartgw.features.gateways.local.status import read_status
+from smartgw.features.gateways.local.status import Departure, read_departure, read_status
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine
 from smartgw.machine.cli.options import DIR, PLACEMENT_OPTIONS, existing_directory_from
@@ -50,7 +50,8 @@ def run(args: argparse.Namespace) -> int:
             return print_result(args, {"left": None}, [text])
         machine_id, membership = saved
         machine = membership.machine(machine_id)
-        if args.delete_installation is not None or not directory.left.exists():
+        departure = read_departure(directory)
+        if args.delete_installation is not None or departure is None:
             _check_deletion(membership, machine, confirmed=args.delete_installation)
         local_only = args.force or args.delete_installation is not None
         if machine is not None and not local_only and not _is_gone(directory, membership, machine):
@@ -61,7 +62,13 @@ def run(args: argparse.Namespace) -> int:
             f"{error.filename or directory.root}: {error.strerror}; run this command as root, or "
             "as the user that runs the gateway"
         ) from None
-    return print_result(args, {"left": machine_id}, _summary(args, membership, machine_id))
+    lines = list(_summary(args, membership, machine_id))
+    if departure in (Departure.OUTDATED, Departure.COPY):
+        # The machine's record and DNS records may belong to another disk that is still in use.
+        lines = [
+            f'This disk\'s keys and data of "{machine_id}" were deleted. It can now join again.'
+        ]
+    return print_result(args, {"left": machine_id}, lines)
 
 
 def _check_deletion(

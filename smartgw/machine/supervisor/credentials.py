@@ -1,7 +1,8 @@
-"""The step that maintains the files with which a machine authenticates itself and the others."""
+"""The steps that maintain the files with which a machine authenticates itself and the others."""
 
 import time
 
+from smartgw.features.gateways.local import receipts
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import load_keys, write_if_changed
 from smartgw.features.gateways.local.nats_auth import gateway_credentials
@@ -35,6 +36,18 @@ class CredentialsStep:
 
     async def reconcile(self, machine: LocalMachine) -> None:
         write_credentials(machine.directory, machine.membership, machine.record, now=time.time())
+
+    async def close(self) -> None:
+        pass
+
+
+class ReceiptStep:
+    """Publishes the receipt with which other machines can stop an earlier copy of this disk."""
+
+    name = receipts.STEP
+
+    async def reconcile(self, machine: LocalMachine) -> str:
+        return receipts.issue(machine.directory, machine.membership, machine.record)
 
     async def close(self) -> None:
         pass

@@ -9,13 +9,19 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
+from itertools import count
 from typing import Final
 
 from smartgw.base.os import notify
 from smartgw.client.client import ApiEndpoint
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.features.gateways.local.status import SupervisorStatus, acquire_lock, write_status
+from smartgw.features.gateways.local.status import (
+    SupervisorStatus,
+    acquire_lock,
+    mark_departure,
+    write_status,
+)
 from smartgw.features.gateways.membership import Membership
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import native, upgrade
@@ -23,7 +29,7 @@ from smartgw.machine.supervisor.address_change import AddressFollower
 from smartgw.machine.supervisor.backup_step import BackupKeyStep
 from smartgw.machine.supervisor.cluster_list import ClusterListStep
 from smartgw.machine.supervisor.container import LoadBalancerStep, LogEchoStep, TokenStoreStep
-from smartgw.machine.supervisor.credentials import CredentialsStep
+from smartgw.machine.supervisor.credentials import CredentialsStep, ReceiptStep
 from smartgw.machine.supervisor.local_hosts import LocalHostsStep
 from smartgw.machine.supervisor.nats.step import NatsStep
 from smartgw.machine.supervisor.pace import ROUND_SECONDS, Pace
@@ -43,6 +49,7 @@ from smartgw_hosts.version import own_release
 STEPS: Final[Sequence[Callable[[], Step]]] = (
     # The steps run in this order, and the gateway starts after the first round.
     CredentialsStep,
+    ReceiptStep,
     ClusterListStep,
     ValkeyStep,  # before NATS, which can take a long time
     NatsStep,
@@ -60,7 +67,8 @@ _STARTUP_ROUND_SECONDS: Final = 0.2
 _STARTUP_SECONDS: Final = 15.0
 _PROBE_SECONDS: Final = 10.0
 _RECLAIM_SECONDS: Final = 10.0
-_REMOVAL_CHECK_SECONDS: Final = 3.0
+_PEER_CHECK_SECONDS: Final = 3.0
+_IDLE_PEER_CHECK_TICKS: Final = 3
 
 _log = logging.getLogger(__name__)
 
@@ -178,9 +186,9 @@ class Supervisor:
     # ---- rounds ----
 
     async def _repeat_rounds(self) -> None:
-        # This precedes the start of NATS, because removed machines could form their own quorum.
-        await self._check_removal()
-        self._spawn("removals", self._repeat_removal_checks)
+        # This precedes the start of NATS, because former members could form their own quorum.
+        await self._check_peers()
+        self._spawn("peers", self._repeat_peer_checks)
         started_at = time.monotonic()
         while not self._directory.left.exists():
             async with self._round:
@@ -266,18 +274,18 @@ class Supervisor:
 
     # ---- work that must not wait for a slow step ----
 
-    async def _repeat_removal_checks(self) -> None:
-        while True:
-            await next_tick(_REMOVAL_CHECK_SECONDS)
-            if self._pace.is_awake() or self._round.locked():
-                await self._check_removal()
+    async def _repeat_peer_checks(self) -> None:
+        for tick in count():
+            await next_tick(_PEER_CHECK_SECONDS)
+            if self._pace.is_awake() or self._round.locked() or tick % _IDLE_PEER_CHECK_TICKS == 0:
+                await self._check_peers()
 
-    async def _check_removal(self) -> None:
-        async with self._attempt("removals"):
-            if witness := await self._sync.exchange_removals():
-                _log.warning("%s confirms that this machine was removed; stopping", witness.id)
+    async def _check_peers(self) -> None:
+        async with self._attempt("peers"):
+            reason = await self._sync.check_peers(address_lost=self._addresses.lost)
+            if reason is not None:
                 self.stop()  # even if the disk is full
-                self._directory.deliver(self._directory.left)
+                mark_departure(self._directory, reason)
 
     async def _repeat_housekeeping(self) -> None:
         while True:

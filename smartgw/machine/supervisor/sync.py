@@ -1,6 +1,8 @@
 """Exchanges the membership and the machine's progress with the local gateway."""
 
 import asyncio
+import logging
+import secrets
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -9,14 +11,18 @@ from typing import Any
 
 from smartgw.client.client import ApiEndpoint, ApiResponse, Body, Unreachable, send_api_request
 from smartgw.client.errors import CommandError
-from smartgw.features.gateways.local import removals
+from smartgw.features.gateways.local import peer_check, receipts, removals
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.nats_health import NatsHealth
+from smartgw.features.gateways.local.peer_check import PeerAnswer, PeerQuery
+from smartgw.features.gateways.local.status import Departure, mark_departure
 from smartgw.features.gateways.membership import MEMBERSHIP_PATH, PROGRESS_PATH, Membership
 from smartgw.features.gateways.records import Machine
 from smartgw.features.gateways.service import with_report
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor.config import read_initial_settings
+
+_log = logging.getLogger(__name__)
 
 
 class Verdict(Enum):
@@ -121,8 +127,14 @@ class MembershipSync:
             settings = {"settings": read_initial_settings(self._directory)}
             await _request(api, "PUT", MEMBERSHIP_PATH, self.membership.to_json() | settings)
         elif verdict is Verdict.LEAVE:
-            self._directory.deliver(self._directory.left)
+            mark_departure(self._directory, Departure.REMOVED)
         elif verdict is Verdict.ADOPT and seen is not None:
+            # This comes first, because the next report would replace the receipt.
+            if await self._is_outdated(
+                receipts.receipt_of(seen.machine(self.machine_id) or self.record)
+            ):
+                mark_departure(self._directory, Departure.OUTDATED)
+                return
             if seen != self.membership:
                 gone = departed(self.membership, seen, state_revision=revision)
                 removals.sign_notices(self._directory, seen.installation, gone)
@@ -130,11 +142,11 @@ class MembershipSync:
                 self.membership = seen
             self.live = live
 
-    async def exchange_removals(self) -> Machine | None:
-        """Sign pending removals, and return a machine that confirms the removal of this one.
+    async def check_peers(self, *, address_lost: bool) -> Departure | None:
+        """Exchange evidence with the machines outside NATS, and return why this one must stop.
 
         Raises:
-            OSError, KeyFileError: A notice cannot be stored.
+            OSError, KeyFileError: A file cannot be read or written.
         """
         directory = self._directory
         overrides = MembershipOverrides(directory)
@@ -142,12 +154,75 @@ class MembershipSync:
         removed = (machine for machine in membership.machines if machine.state == "removed")
         removals.sign_notices(directory, membership.installation, removed)
         health = NatsHealth.load(directory)
-        if self.live and health.quorum and not (health.down or health.excluded):
-            return None  # NATS would deliver the removal
-        responses = await removals.fetch_notices(overrides.with_addresses(membership), self.record)
+        if self.live and health.quorum and not (health.down or health.excluded or address_lost):
+            receipts.forget_confirmations(directory)
+            await self._query_former_machines()
+            return None  # NATS would deliver a removal or a receipt
+        known = receipts.load_confirmations(directory, membership)
+        answers, is_copy, _ = await asyncio.gather(
+            self._query_members(*known.values()), self._is_copy(), self._query_former_machines()
+        )
         # A machine that has responded may have been removed in the meantime.
         membership = overrides.with_removals(self.membership)
-        return removals.find_witness(membership, self.record, responses)
+        notices = {machine_id: answer.notices for machine_id, answer in answers.items()}
+        if is_copy:
+            return Departure.COPY
+        if witness := removals.find_witness(membership, self.record, notices):
+            _log.warning("%s confirms that this machine was removed; stopping", witness.id)
+            return Departure.REMOVED
+        if await self._is_outdated(*(answer.receipt for answer in answers.values())):
+            return Departure.OUTDATED
+        for answer in answers.values():
+            receipts.store_confirmations(directory, membership, answer.confirmations)
+        return None
+
+    async def _is_outdated(self, *candidates: str) -> bool:
+        """Return whether a receipt proves that this disk is outdated. If so, tell the others."""
+        checked = (receipts.confirm_outdated(self._directory, receipt) for receipt in candidates)
+        if confirmations := set(filter(None, checked)):
+            await self._query_members(*confirmations)
+        return bool(confirmations)
+
+    async def _query_members(self, *confirmations: str) -> dict[str, PeerAnswer]:
+        """Return the unverified answers of the other machines, by machine ID."""
+        overrides = MembershipOverrides(self._directory)
+        membership = overrides.with_addresses(overrides.with_removals(self.membership))
+        installation = membership.installation
+        ids = [removals.notice_id(installation, machine) for machine in membership.trusted]
+
+        async def query(peer: Machine) -> tuple[str, PeerAnswer]:
+            message = PeerQuery(
+                sender=removals.notice_id(installation, self.record),
+                ids=ids,
+                receipt=receipts.receipt_of(peer),
+                confirmations=list(confirmations),
+            )
+            address = peer.address_from(self.record.cluster)
+            return peer.id, await self._send(address, peer.ports.peers, message)
+
+        peers = (peer for peer in membership.trusted if peer.id != self.machine_id)
+        return dict(await asyncio.gather(*map(query, peers)))
+
+    async def _query_former_machines(self) -> None:
+        """Stop any former member that runs from a disk too old to know whom to ask."""
+        queries = (
+            self._send(former.address, former.port, PeerQuery(receipt=former.receipt))
+            for former in self.membership.installation.former_machines
+        )
+        await asyncio.gather(*queries)
+
+    async def _is_copy(self) -> bool:
+        """Return whether another instance of this machine runs at the address in its record."""
+        challenge = secrets.token_hex(16)
+        record = self.record
+        answer = await self._send(
+            record.address, record.ports.peers, PeerQuery(challenge=challenge)
+        )
+        return receipts.is_other_instance(self._directory, challenge, answer.instance)
+
+    async def _send(self, address: str, port: int, query: PeerQuery) -> PeerAnswer:
+        hostname = self.membership.installation.api_hostname
+        return await peer_check.send((address, port), hostname, query)
 
     async def report(
         self, api: ApiEndpoint | None, progress: Mapping[str, str], version: str, in_use: Machine

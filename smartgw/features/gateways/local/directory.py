@@ -56,13 +56,18 @@ class MachineDirectory:
 
     @property
     def left(self) -> Path:
-        """A marker that the machine has left or was removed, and must not start again."""
+        """A marker that the machine must not start again. It contains a `Departure`."""
         return self.root / "left"
 
     @property
     def removal_notices(self) -> Path:
         """The notices that this machine has signed for former members."""
         return self.managed / "removal-notices.json"
+
+    @property
+    def epochs(self) -> Path:
+        """The changes of machines and keys that this disk has seen. See the module `receipts`."""
+        return self.managed / "epochs.json"
 
     @property
     def supervisor_lock(self) -> Path:
@@ -115,7 +120,7 @@ class MachineDirectory:
 
     @property
     def nats_operator_key(self) -> Path:
-        """The key that signs the accounts in `nats_config`. No other server trusts it."""
+        """The key that signs the accounts in `nats_config`. It is never shared or rotated."""
         return self.keys / "nats-operator.seed"
 
     @property

@@ -6,6 +6,7 @@ import os
 import struct
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
+from enum import StrEnum
 from typing import Final
 
 from smartgw.features.gateways.local.directory import MachineDirectory
@@ -13,6 +14,14 @@ from smartgw_hosts.files import write_atomic
 
 _FLOCK: Final = struct.Struct("hhqqi")
 _WHOLE_FILE: Final = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+
+
+class Departure(StrEnum):
+    """Why a machine has stopped for good."""
+
+    REMOVED = ""
+    OUTDATED = "outdated"
+    COPY = "copy"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,12 +101,47 @@ def read_status(directory: MachineDirectory) -> SupervisorStatus | None:
     return SupervisorStatus(**{name: document[name] for name in known & document.keys()})
 
 
+def mark_departure(directory: MachineDirectory, reason: Departure) -> None:
+    """Have the supervisor stop for good. Raises OSError."""
+    try:
+        directory.deliver(directory.left, reason)
+    except OSError:
+        directory.deliver(directory.left)  # an empty file fits on a full disk
+
+
+def read_departure(directory: MachineDirectory) -> Departure | None:
+    """Return why the machine has stopped for good, if it has. Raises OSError."""
+    try:
+        return Departure(directory.left.read_text())
+    except FileNotFoundError:
+        return None
+    except ValueError:
+        return Departure.REMOVED
+
+
 def explain_departure(directory: MachineDirectory) -> str:
-    """Say what to do with a machine that has left or was removed."""
+    """Say why a machine has stopped for good, and how it can join again."""
+    reason = read_departure(directory)
+    leave = f"smartgw gateways leave --dir {directory.root}"
+    machine_id, membership = directory.load() or ("", None)
+    machine = None if membership is None else membership.machine(machine_id)
+    if machine is None or reason not in (Departure.OUTDATED, Departure.COPY):
+        return (
+            "this machine has left its installation or was removed from it. Take it out of DNS. "
+            f"Its data is kept until you run `{leave}`, after which it can join again"
+        )
+    join = f"smartgw join TOKEN --cluster {machine.cluster} --dir {directory.root}"
+    if reason is Departure.COPY:
+        return (
+            f"this machine has stopped because its disk is a copy of {machine.id}, which is "
+            f"running at {machine.address}. To add it as a machine of its own, run `smartgw invite "
+            f"gateway` on {machine.id}, and here: `{leave}` and `{join} --id NAME`"
+        )
     return (
-        "this machine has left its installation or was removed from it. Take it out of DNS. Its "
-        f"data is kept until you run `smartgw gateways leave --dir {directory.root}`, after which "
-        "it can join again"
+        "this machine has stopped because its disk is outdated: it predates a change of the "
+        "installation's machines or keys, as after restoring a snapshot. To join again, run on "
+        f"another gateway `smartgw gateways remove {machine.id}` (unless it lists a replacement "
+        f"under that name) and `smartgw invite gateway`, and then here: `{leave}` and `{join}`"
     )
 
 

@@ -3,22 +3,19 @@
 import asyncio
 import socket
 import ssl
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from smartgw.features.gateways.local import removals
-from smartgw.features.gateways.records import Ports
+from smartgw.features.gateways.local import peer_check
+from smartgw.features.gateways.local.peer_check import PeerAnswer, PeerQuery
 from tests.support.tls import write_certificate
-from tests.unit.machine.test_sync import LOCAL, OTHER, members
 
 
 async def test_a_silent_machine_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(removals, "QUERY_SECONDS", 0.1)
+    monkeypatch.setattr(peer_check, "QUERY_SECONDS", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        silent = replace(OTHER, address="127.0.0.1", ports=Ports(peers=listener.getsockname()[1]))
-        assert await removals.fetch_notices(members(LOCAL, silent, revision=1), LOCAL) == {}
+        assert await peer_check.send(listener.getsockname(), "api", PeerQuery()) == PeerAnswer()
 
 
 def _response(body: bytes) -> bytes:
@@ -42,16 +39,14 @@ async def test_only_a_valid_response_counts(
     case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"]}")
+        await reader.readuntil(b"}")
         writer.write(RESPONSES[case])
         writer.transport.abort()
 
-    monkeypatch.setattr(removals, "QUERY_SECONDS", 60.0)
+    monkeypatch.setattr(peer_check, "QUERY_SECONDS", 60.0)
     files = write_certificate(tmp_path)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(files["certificate"], files["key"])
     async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=tls) as server:
-        ports = Ports(peers=server.sockets[0].getsockname()[1])
-        peer = replace(OTHER, address="127.0.0.1", ports=ports)
-        notices = await removals.fetch_notices(members(LOCAL, peer, revision=1), LOCAL)
-    assert notices == ({peer.id: {"id": "signature"}} if case == "valid" else {})
+        answer = await peer_check.send(server.sockets[0].getsockname(), "api", PeerQuery())
+    assert answer.notices == ({"id": "signature"} if case == "valid" else {})
