@@ -12,7 +12,7 @@ from typing import get_args
 
 from tests.chaos import topology
 from tests.chaos.history import Event, History, Problem, Request, RequestKind
-from tests.chaos.schedule import FAULTS, Step
+from tests.chaos.schedule import DISK_REPLACEMENTS, FAULTS, Step
 from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS
 
 Verdicts = Iterator[str | None]
@@ -41,7 +41,7 @@ _OUTAGES = frozenset(
         "freeze-host",
         "power-loss",
         "packet-loss",
-        "wipe-machine",
+        *DISK_REPLACEMENTS,
         "impostor",
         "join",
         "leave",
@@ -397,7 +397,7 @@ def _must_know(history: History, gateways: Iterable[str], changed_at: float, now
         else:
             # The failed machine may have been the NATS server from which the gateway was reading.
             disturbed.append((event.start, event.start + DETECTION_SECONDS))
-            if step.kind in ("packet-loss", "partition", "one-way-partition", "wipe-machine"):
+            if step.kind in ("packet-loss", "partition", "one-way-partition", *DISK_REPLACEMENTS):
                 disturbed.append((event.start, event.end + RECOVERY_SECONDS))
     calm_since = changed_at
     for start, end in sorted(disturbed):

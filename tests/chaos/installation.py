@@ -74,6 +74,13 @@ def find_processes(machine: LinuxMachine) -> Iterator[tuple[str, int]]:
                     break
 
 
+def _signal_all(pids: list[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            # nsenter stops itself along with its child, and must be continued with it.
+            os.killpg(os.getpgid(pid), number)
+
+
 class Installation:
     """The machines under test. Its methods may be called from several threads.
 
@@ -149,8 +156,10 @@ class Installation:
             f" --acme-directory {pebble.directory} --acme-ca {pebble.ca_file}"
             f" --workers 1 --set rate_limits.window={topology.RATE_WINDOW}"
         ).wait_for("smartgw invite gateway")
+        self.take_snapshot("gw-1", "old-disk")
         for name in self.members[1:]:
             self.join(name, inviters=("gw-1",))
+            self.take_snapshot(name, "old-disk")
             self.internet.add_record(f"*.{BASE_DOMAIN}", "A", self[name].address)
         apps = {
             "shop": {"owner": "east"},
@@ -257,6 +266,26 @@ class Installation:
         self[name].power_off()
         with self._preserving_logs(name):
             self.disks[name].cut_power()
+
+    def take_snapshot(self, name: str, label: str) -> None:
+        """Copy a running gateway's directory, pausing its processes so that the copy is atomic."""
+        target = self[name].disk / label
+        shutil.rmtree(target, ignore_errors=True)
+        pids = [pid for _, pid in find_processes(self[name])]
+        _signal_all(pids, signal.SIGSTOP)
+        try:
+            subprocess.run(["cp", "--archive", self.directory(name).root, target], check=True)
+        finally:
+            _signal_all(pids, signal.SIGCONT)
+
+    def restore_snapshot(self, name: str, label: str) -> None:
+        """Replace a stopped gateway's directory with the result of `take_snapshot`."""
+        root = self.directory(name).root
+        with self._preserving_logs(name):
+            shutil.rmtree(root)
+            subprocess.run(["cp", "--archive", self[name].disk / label, root], check=True)
+        if name in self.disks:
+            self.disks[name].sync()
 
     def erase(self, name: str) -> None:
         with self._preserving_logs(name):

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from itertools import count, cycle
 from pathlib import Path
 
+from smartgw.features.gateways.local.status import read_status
 from smartgw_hosts.joining.token import JoinToken
 from tests.chaos.history import Event
 from tests.chaos.installation import Installation, retry
@@ -23,6 +24,8 @@ from tests.support.gateway import wait_until
 
 _STOP_SECONDS = 90
 """How long systemd waits for a service to exit by default."""
+_FORGOTTEN_SECONDS = 2
+"""How long a machine runs on after the snapshot that it will return to."""
 
 
 class Nemesis:
@@ -53,6 +56,8 @@ class Nemesis:
                 self._fill_disk(step)
             case ["wipe", "machine"]:
                 self._wipe_machine(step)
+            case ["old" | "recent", "disk"]:
+                self._restore_disk(step)
             case ["wipe", role]:
                 self._wipe_server(step, role)
             case ["clock", "step"]:
@@ -187,11 +192,37 @@ class Nemesis:
             installation.invite_host(step.machine)
             installation.start_services(step.machine)
         else:
-            others = tuple(name for name in MEMBERS if name != step.machine)
-            installation.administer(
-                f"smartgw gateways remove {step.machine}", others, done="not found"
-            )
-            installation.join(step.machine, others)
+            self._replace_gateway(step.machine)
+
+    def _restore_disk(self, step: Step) -> None:
+        """Boot a gateway from an earlier disk, and follow its advice unless it catches up."""
+        installation = self._installation
+        name = step.machine
+        if step.kind == "recent-disk":
+            installation.take_snapshot(name, step.kind)
+            time.sleep(_FORGOTTEN_SECONDS)
+        installation[name].power_off()
+        time.sleep(step.duration)
+        installation.restore_snapshot(name, step.kind)
+        installation[name].power_on()
+        supervisor = installation[name].start("exec smartgw run")
+
+        def has_decided() -> bool:
+            status = read_status(installation.directory(name))
+            caught_up = step.kind == "recent-disk" and status is not None and status.ready
+            return caught_up or supervisor.process.poll() is not None
+
+        wait_until(has_decided, timeout=_STOP_SECONDS, description="the machine's decision")
+        if supervisor.process.poll() is not None:
+            assert "smartgw gateways leave" in supervisor.output, supervisor.output
+            installation.save_logs()
+            installation[name].run("smartgw gateways leave")
+            self._replace_gateway(name)
+
+    def _replace_gateway(self, name: str) -> None:
+        others = tuple(member for member in MEMBERS if member != name)
+        self._installation.administer(f"smartgw gateways remove {name}", others, done="not found")
+        self._installation.join(name, others)
 
     def _wipe_server(self, step: Step, role: str) -> None:
         pid = self._installation.send_signal(step.machine, role, signal.SIGSTOP)

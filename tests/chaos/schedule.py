@@ -1,8 +1,8 @@
 """Derives a schedule of faults and operations from a seed.
 
 A schedule is a list of episodes. The steps of an episode overlap, and the next episode begins after
-all of them have ended. An episode wipes at most one disk, so a majority of the NATS servers always
-keeps its data.
+all of them have ended. An episode wipes or replaces at most one disk, so a majority of the NATS
+servers always keeps its data.
 """
 
 from collections.abc import Iterable, Iterator
@@ -31,12 +31,16 @@ FAULTS = {
     "packet-loss": _MACHINES,
     "full-disk": _MACHINES,
     "wipe-machine": ("gw-1", "gw-2", *HOSTS),  # gw-3 is the only holder of its cluster's key
+    "old-disk": ("gw-1", "gw-2"),
+    "recent-disk": ("gw-1", "gw-2"),
     "wipe-nats": MEMBERS,
     "wipe-valkey": MEMBERS,
     "clock-step": _MACHINES,
     "impostor": ("sidecar-1", "sdk-1"),
 }
 """The machines to which each kind of fault can be applied."""
+DISK_REPLACEMENTS = frozenset(("wipe-machine", "old-disk", "recent-disk"))
+"""Faults after which a machine boots with no disk, its first snapshot, or one taken just now."""
 INSTANT_FAULTS = frozenset(
     ("kill-gateway", "kill-worker", "kill-nats", "kill-valkey", "wipe-nats", "wipe-valkey")
 )
@@ -190,9 +194,13 @@ def _step(random: Random, kind: str, delay: int, duration: int, machine: str = "
     return Step(kind, machine, delay, duration, tuple(peers), amount)
 
 
+def _loses_data(step: Step) -> bool:
+    return step.kind in DISK_REPLACEMENTS or step.kind.startswith("wipe-")
+
+
 def _conflict(fault: Step, other: Step) -> bool:
     """Return whether two steps must not share an episode."""
-    if fault.kind.startswith("wipe-") and other.kind.startswith("wipe-"):
+    if _loses_data(fault) and _loses_data(other):
         return True
     if fault.kind == "wipe-machine" and fault.machine in HOSTS and other.kind == "restore":
         return True  # The restore would replace the host's new enrollment with the deleted one.
@@ -201,4 +209,5 @@ def _conflict(fault: Step, other: Step) -> bool:
     if fault.machine in HOSTS or fault.kind == other.kind:
         return True
     # A machine without power has no process to which the other fault could apply.
-    return other.kind in FAULTS and bool({fault.kind, other.kind} & {"power-loss", "wipe-machine"})
+    without_power = {"power-loss", *DISK_REPLACEMENTS}
+    return other.kind in FAULTS and bool({fault.kind, other.kind} & without_power)
