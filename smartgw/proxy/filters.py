@@ -263,7 +263,7 @@ class Filters:
             if vhost is None:
                 return Reason.NO_UPSTREAM
         elif (exchange.hostname in snapshot.own and _may_use_api(exchange)) or (
-            vhost is None and is_download(exchange.request.target)
+            vhost is None and _ignores_hostname(exchange)
         ):
             exchange.vhost = gateway_vhost
             if exchange.request.target.startswith(PROBE_PATH):
@@ -542,6 +542,13 @@ def _bypasses_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:
 def _connection_share(limit: int, busy: int) -> int:
     """Return how many of `limit` connections one tenant may use while `busy` are in use."""
     return max(limit - busy, limit // _MIN_CONNECTION_SHARE, 1)
+
+
+def _ignores_hostname(exchange: Exchange) -> bool:
+    """Return whether the gateway answers a request itself under any hostname that no app has."""
+    target = exchange.request.target
+    # A machine with an outdated disk may not know the hostname that the other machines use.
+    return is_download(target) or (target == b"/api/v3/join/verify" and _may_use_api(exchange))
 
 
 def _may_use_api(exchange: Exchange) -> bool:

@@ -15,7 +15,7 @@ from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE
 from tests.e2e.machine.test_membership import apps, machines, remove_by_force, states
 from tests.e2e.machine.test_redundancy import wait_for_status
 from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.installation import InstalledMachine
 from tests.support.programs import run
 
 __all__ = ["machines"]
@@ -70,7 +70,7 @@ def assert_stops_as_outdated(machine: InstalledMachine) -> None:
 
 def send(machine: InstalledMachine, query: PeerQuery) -> PeerAnswer:
     return asyncio.run(
-        peer_check.send((machine.address, machine.ports.peers), f"api.{DOMAIN}", query)
+        peer_check.send((machine.address, machine.ports.peers), "api.later.test", query)
     )
 
 
