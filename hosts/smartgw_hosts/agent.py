@@ -21,6 +21,7 @@ from smartgw_hosts.joining.client import CheckInClient
 from smartgw_hosts.joining.identity import beside, ensure_identity
 from smartgw_hosts.joining.renewal import Renewal
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.machine import COPY_FIX, LocalMachine
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.protocol import messages
@@ -186,6 +187,7 @@ class HostAgent:
         self._identity = identity
         self._heartbeat = heartbeat
         self._boot_file = boot_file
+        self._machine = LocalMachine(boot_file)
         self._boot = 0
         self._sequence = 0
         self._old_addresses: dict[str, float] = {}
@@ -349,9 +351,13 @@ class HostAgent:
         if self._heartbeat_task is not None:
             self._send(MessageKind.ANNOUNCE)
 
-    async def __aenter__(self) -> Self:
+    def _begin_boot(self) -> None:
         self._boot = next_boot(self._boot_file)
         self._sequence = 0
+        self._description = self._machine.describe(self._description, self._boot)
+
+    async def __aenter__(self) -> Self:
+        self._begin_boot()
         self._left_at = None
         self._heartbeat_task = asyncio.create_task(
             self._send_heartbeats(), name="smartgw-host-heartbeats"
@@ -416,6 +422,8 @@ class HostAgent:
             await asyncio.sleep(self._heartbeat * random.uniform(0.9, 1.0))
             if python_changed() != self._description.python_changed:
                 self._description = replace(self._description, python_changed=python_changed())
+            if self._machine.detect_move():
+                self._begin_boot()
             self._send(MessageKind.HEARTBEAT)
 
     async def _watch_challenges(self) -> None:
@@ -424,6 +432,8 @@ class HostAgent:
         while True:
             await asyncio.sleep(WATCH_INTERVAL)
             signed_at = self.responder.signed_at
+            if signed_at is not None:
+                self._machine.confirm()
             if signed_at is not None and watch.record_challenge(signed_at):
                 _log.info("a gateway has challenged this host")
             connected = self.nats.connected
@@ -431,6 +441,11 @@ class HostAgent:
             if elapsed is not None:
                 causes, command = self.diagnose()
                 text = f"no gateway has challenged this host for {elapsed:.0f} s; {causes}"
+                if connected and not self.responder.declined:
+                    text += (
+                        "\nif `smartgw status` reports that this host is running twice, this "
+                        f"process waits until the other one stops; {COPY_FIX}"
+                    )
                 # The `copy` extra lets the log formatter print the command verbatim for copying.
                 _log.warning(
                     "%s", f"{text}\n\n{command}" if command else text, extra={"copy": command}

@@ -40,6 +40,7 @@ _TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}.get(sys.platform, 0)
 """Python builds that target older systems do not define this option, and Windows lacks it."""
 _SELECT_SOCKETS: Final = 512
 _SIGNAL_POLL_SECONDS: Final = 0.2
+_SIOCGIFADDR: Final = 0x8915
 _ENABLE_VIRTUAL_TERMINAL_PROCESSING: Final = 4
 
 
@@ -82,6 +83,28 @@ def _user_directory(variable: str, default: str) -> Path:
         default = os.environ.get("LOCALAPPDATA") or "~/AppData/Local"
     chosen = os.environ.get(variable, "")
     return Path(chosen if Path(chosen).is_absolute() else os.path.expanduser(default), "smartgw")
+
+
+def network_cards() -> dict[str, str]:
+    """Return the MAC address of each network card, with its IPv4 address or "" if that is unknown.
+
+    Bridges and the interfaces of containers are omitted, because they come and go.
+    """
+    cards = {}
+    if sys.platform == "linux":
+        for device in Path("/sys/class/net").glob("*/device"):
+            with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
+                mac = device.with_name("address").read_text().strip()
+                cards[mac] = ""
+                request = struct.pack("40s", os.fsencode(device.parent.name))
+                cards[mac] = socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, request)[20:24])
+    else:
+        import uuid
+
+        # The multicast bit marks the random value that stands in for a missing address.
+        if not (node := uuid.getnode()) & (1 << 40):
+            cards[f"{node:012x}"] = ""
+    return cards
 
 
 def user_id() -> int:

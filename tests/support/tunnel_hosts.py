@@ -65,7 +65,10 @@ def count_tunnels(gateway: Gateway, host_id: str, moment: float) -> tuple[int, i
 
 
 class TunnelHostProcess(Server):
-    """Runs `smartgw host --tunnel`. `options` follow the command, and `before` precedes it."""
+    """Runs `smartgw host --tunnel`. `options` follow the command, and `before` precedes it.
+
+    With the `key` of another process, this is a restart on the same machine instead of a copy.
+    """
 
     def __init__(
         self,
@@ -76,15 +79,16 @@ class TunnelHostProcess(Server):
         url: str,
         *options: str,
         before: Sequence[str] = (),
+        key: Path | None = None,
     ) -> None:
         super().__init__()
         self.cluster = cluster
         self.host_id = host_id
         self.hostname = f"{app}.{BASE_DOMAIN}"
-        key = seed_file(self.folder / "host.seed", host_id)
+        self.key = key or seed_file(self.folder / "host.seed", host_id)
         self._command = [
             *(*before, sys.executable, "-m", "smartgw", "host", f"http://127.0.0.1:{to_port}"),
-            *("--tunnel", url, "--app", app, "--id", host_id, "--key", str(key), *options),
+            *("--tunnel", url, "--app", app, "--id", host_id, "--key", str(self.key), *options),
         ]
 
     def command(self) -> list[str]:

@@ -12,6 +12,7 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.joining.identity import beside, pin_file_for
 from smartgw_hosts.joining.messages import CheckInResponse
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.machine import LocalMachine
 from smartgw_hosts.nats_client.credentials import NKey
 from smartgw_hosts.protocol.addresses import Address, parse_address
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
@@ -61,6 +62,7 @@ class CheckInClient:
         fallback = state_directory() / f"{self._identity.public_key.key_id}.pins"
         self._pins = PinnedKeys(token.pins, pin_file_for(key_file) or fallback)
         self._known = KnownGateways(beside(key_file, "gateways"), token.urls)
+        self._machine = LocalMachine(beside(key_file, "boot")).id
         self._dialer = GatewayDialer(self._pins, tls)
         self._session: _Session | None = None
         self._failed_at: dict[str, float] = {}
@@ -194,7 +196,9 @@ class CheckInClient:
             boot=1,
             sequence=1,
             time_ms=max(0, time.time_ns() // 1_000_000),
-            description=Description(session.url, apps, key, 100, "", "", agent=not apps),
+            description=Description(
+                session.url, apps, key, 100, "", "", agent=not apps, machine=self._machine
+            ),
         )
         return encode_handshake(
             message,

@@ -91,6 +91,7 @@ class RejectionReason(StrEnum):
     BAD_SIGNATURE = "bad_signature"
     STALE = "stale"
     SUPERSEDED_BOOT = "superseded_boot"
+    DUPLICATE_HOST = "duplicate_host"
     REPLAYED = "replayed"
     NOT_ENROLLED = "not_enrolled"
     EXPIRED_ENROLLMENT = "expired_enrollment"
@@ -121,6 +122,8 @@ class Description:
         agent: the tunnel host serves no app itself, but lists containers.
         release: the version of Smart Gateway that the host claims to run, or empty.
         python_changed: the host's interpreter was removed or replaced after the host started.
+        machine: identifies the host's machine until it reboots, or is empty.
+        machine_since: the boot number of the host's first start on that machine.
     """
 
     address: str
@@ -135,6 +138,8 @@ class Description:
     agent: bool = False
     release: str = ""
     python_changed: bool = False
+    machine: str = ""
+    machine_since: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,6 +351,9 @@ def description_to_json(description: Description) -> dict[str, object]:
         document["release"] = description.release
     if description.python_changed:
         document["python_changed"] = True
+    if description.machine:
+        document["machine"] = description.machine
+        document["machine_since"] = description.machine_since
     return document
 
 
@@ -379,6 +387,8 @@ def read_description(document: dict[str, object]) -> Description:
     except AddressRefused as error:
         raise HostMessageRefused(RejectionReason.BAD_ADDRESS, f"address: {error}") from None
     release = read_release(document.get("release"))
+    machine = _text(document, "machine") if "machine" in document else ""
+    since = _count(document, "machine_since") if machine else 0
     return Description(
         address,
         apps,
@@ -392,6 +402,8 @@ def read_description(document: dict[str, object]) -> Description:
         agent,
         release,
         python_changed=document.get("python_changed") is True,
+        machine=machine,
+        machine_since=since,
     )
 
 

@@ -15,10 +15,17 @@ from typing import Final, Required, Self, TypedDict, Unpack
 
 from smartgw_hosts.boot import last_boot, next_boot
 from smartgw_hosts.http.writer import FlushQueue
+from smartgw_hosts.machine import LocalMachine
 from smartgw_hosts.protocol.addresses import Address, parse_address
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_id
-from smartgw_hosts.protocol.messages import APP_UNREACHABLE, Description, Message, MessageKind
+from smartgw_hosts.protocol.messages import (
+    APP_UNREACHABLE,
+    COUNTER_RANGE,
+    Description,
+    Message,
+    MessageKind,
+)
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import is_address
 from smartgw_hosts.sidecar.deployments import pool_for
@@ -52,12 +59,16 @@ FIRST_CHECK_TIMEOUT: Final = 0.5
 """How long startup waits for the first check of the app."""
 SUPERSEDED_TIMEOUT: Final = 300.0
 """Seconds that requests and streams have to finish while a newer process serves new requests."""
+STANDBY_INTERVAL: Final = 1.0
+"""Seconds between the check-ins of a process that waits for another one to disconnect."""
+STANDBY_TIMEOUT: Final = 3.0
 LOG_INTERVAL_SECONDS: Final = 30.0
 PYTHON_CHECK_SECONDS: Final = 5.0
+_HOST_IN_USE: Final = (HandshakeReason.DUPLICATE_HOST, HandshakeReason.SUPERSEDED_BOOT)
 
 
 class Superseded(Exception):
-    """A newer process of this host has taken over."""
+    """A newer process of this host has taken over on the same machine."""
 
 
 @dataclass(slots=True)
@@ -103,6 +114,8 @@ class TunnelOptions(TypedDict, total=False):
         guard: rejects writes for apps owned by other clusters. Without it, only the writes of
             pinned and moved apps are checked.
         shutdown_timeout: seconds that requests in progress have to finish when the host stops.
+        outlast: when a newer process on this machine takes over, wait until that process has
+            stopped, instead of raising `Superseded`.
     """
 
     gateways: Required[Sequence[str]]
@@ -120,6 +133,7 @@ class TunnelOptions(TypedDict, total=False):
     gateways_file: Path | None
     guard: WriteGuard | None
     shutdown_timeout: float
+    outlast: bool
 
 
 class TunnelClient(ABC):
@@ -150,6 +164,9 @@ class TunnelClient(ABC):
         self._on_serving = options.get("on_serving")
         self._app_refusal = ""
         self._boot_file = options.get("boot_file")
+        self._machine = LocalMachine(self._boot_file)
+        self._outlast = options.get("outlast", False)
+        self._standby = False
         self._boot = self._sequence = self._version = self._dial_count = 0
         self._description = replace(description, release=own_release())
         pin = options.get("pin")
@@ -215,12 +232,17 @@ class TunnelClient(ABC):
         """Open and close a tunnel to test whether a gateway accepts this host.
 
         The test receives no requests. If the host is already running, that process keeps its
-        tunnels and the test is rejected as superseded. `gateway` is an index into the configured
+        tunnels and the test is rejected. `gateway` is an index into the configured
         URLs, or None for the first that answers. Raises OSError or TunnelRefused.
         """
         self._flush_queue = FlushQueue(asyncio.get_running_loop())
         self._boot = max(1, last_boot(self._boot_file) - 1)
-        self._description = replace(self._description, ready=False)
+        self._description = replace(
+            self._description,
+            ready=False,
+            machine=self._machine.id,
+            machine_since=COUNTER_RANGE[-1],
+        )
         self._stopping = True
         urls = self._gateways if gateway is None else [self._gateways[gateway]]
         async with asyncio.timeout(DIAL_TIMEOUT):
@@ -229,8 +251,14 @@ class TunnelClient(ABC):
             await self._open_tunnel(connection, _DialResult())
         await self._leave()
 
-    async def __aenter__(self) -> Self:
+    def _begin_boot(self) -> None:
         self._boot = next_boot(self._boot_file)
+        self._description = self._machine.describe(self._description, self._boot)
+        if self._machine.is_new:
+            self._stand_by()
+
+    async def __aenter__(self) -> Self:
+        self._begin_boot()
         self._flush_queue = FlushQueue(asyncio.get_running_loop())
         if self.guard is not None:
             self.guard.start()
@@ -270,7 +298,7 @@ class TunnelClient(ABC):
         for tunnel in self._open:
             tunnel.leave()
         timeout = self._shutdown_timeout
-        if self._superseded.is_set():
+        if self._superseded.is_set() or self._standby:
             timeout = max(timeout, SUPERSEDED_TIMEOUT)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout):
@@ -282,11 +310,68 @@ class TunnelClient(ABC):
         for tunnel in self._open:
             tunnel.abort()
 
+    # ---- standby ----
+
+    def _stand_by(self) -> None:
+        """Take no new requests from any gateway, because another process may be this host.
+
+        A gateway that the other process cannot reach would accept this one, so it is up to the
+        host to make the gateways agree.
+        """
+        self._standby = True
+        self._replace_tunnels()
+        for tunnel in self._open:
+            tunnel.leave()
+
+    async def _wait_until_vacant(self) -> None:
+        """Return once a gateway would accept this process, and none has another one."""
+        urls = {parse_address(url) for url in self._known.urls} or set(self._gateways)
+        while True:
+            answers = await asyncio.gather(*map(self._is_vacant, urls))
+            if True in answers and False not in answers:
+                return
+            if False not in answers:
+                urls.update(self._gateways)
+            await asyncio.sleep(STANDBY_INTERVAL)
+
+    async def _is_vacant(self, url: Address) -> bool | None:
+        """Return whether a gateway has no other process of this host, or None if it cannot say."""
+        try:
+            self._check_scheme([url])
+            async with asyncio.timeout(STANDBY_TIMEOUT):
+                connection = await self._dialer.connect([url], random.getrandbits(16), {})
+                try:
+                    greeting = await connection.greet(url)
+                    message = self._handshake_message(url, greeting, standby=True)
+                    await connection.check_in(url, message)
+                finally:
+                    connection.abort()
+        except (OSError, TunnelRefused, ValueError) as error:
+            if isinstance(error, TunnelRefused) and error.reason in _HOST_IN_USE:
+                text = f"{error}; this process waits until that one stops"
+                self._warn(
+                    logging.WARNING, "standby", f"{text}; {error.fix}" if error.fix else text
+                )
+                return False
+            if isinstance(error, TunnelRefused) and error.fix:
+                return True  # dialing reports this error, and acts on it
+            text = f"cannot check in at {url}: {str(error) or 'timed out'}"
+            self._warn(logging.WARNING, text, text)
+            return None
+        return True
+
     # ---- dialing ----
 
     async def _maintain_tunnels(self) -> None:
         """Dial whenever a replica needs another tunnel."""
         while not self._superseded.is_set():
+            if self._machine.detect_move():
+                for tunnel in self._open:
+                    tunnel.abort()
+                self._begin_boot()
+            if self._standby:
+                await self._wait_until_vacant()
+                self._standby = False
             self._wake.clear()
             for target in self._plan.start(time.monotonic()):
                 dial = asyncio.create_task(self._dial(target), name="smartgw-host-dial")
@@ -343,13 +428,7 @@ class TunnelClient(ABC):
         url = urls[0]
         errors: dict[Address, OSError] = {}
         try:
-            # Any local user could listen on a learned loopback URL, and without TLS the server
-            # cannot be authenticated.
-            if any(each.scheme == "http" for each in urls) and not self._allows_plaintext:
-                raise OSError(
-                    "this host was configured with TLS, so it does not dial a gateway without "
-                    "TLS; set tunnels.url of that gateway to an https:// URL"
-                )
+            self._check_scheme(urls)
             async with asyncio.timeout(DIAL_TIMEOUT):
                 connection = await self._dialer.connect(urls, attempt, errors)
                 errors.clear()
@@ -361,12 +440,24 @@ class TunnelClient(ABC):
             if isinstance(error, TunnelRefused):
                 result.wait = max(result.wait, error.wait)
                 result.token_over |= error.reason == HandshakeReason.TOKEN_OVER
-                if error.reason == HandshakeReason.SUPERSEDED_BOOT:
+                if error.reason == HandshakeReason.SUPERSEDED_BOOT and not self._outlast:
                     self._superseded.set()
+                elif error.reason in _HOST_IN_USE:
+                    self._stand_by()
+                    return
                 if error.fix:
                     text += f"; {error.fix}"
             text += "".join(f"; {other}: {errors[other]}" for other in urls if other in errors)
             self._warn(logging.WARNING, f"{url} {text}", f"no tunnel to {url}: {text}")
+
+    def _check_scheme(self, urls: list[Address]) -> None:
+        # Any local user could listen on a learned loopback URL, and without TLS the server
+        # cannot be authenticated.
+        if any(each.scheme == "http" for each in urls) and not self._allows_plaintext:
+            raise OSError(
+                "this host was configured with TLS, so it does not dial a gateway without "
+                "TLS; set tunnels.url of that gateway to an https:// URL"
+            )
 
     async def _open_tunnel(self, connection: GatewayConnection, result: _DialResult) -> None:
         """Open a tunnel, unless the replica already has enough. Raises OSError or TunnelRefused."""
@@ -378,7 +469,9 @@ class TunnelClient(ABC):
                 detail = f"this gateway is in cluster {greeting.cluster}, not {self._cluster}"
                 raise TunnelRefused(403, HandshakeReason.WRONG_CLUSTER, detail, 0.0)
             result.reached.add(greeting.replica)
-            if self._plan.has_enough(greeting.replica, self._opening[greeting.replica]):
+            if self._standby or self._plan.has_enough(
+                greeting.replica, self._opening[greeting.replica]
+            ):
                 return
             version = self._version
             message = self._handshake_message(url, greeting)
@@ -395,6 +488,11 @@ class TunnelClient(ABC):
                 self._proven_keys[tunnel] = connection.key
             self._add(tunnel)
             tunnel.begin(transport, data)
+            if self._standby:  # another gateway has rejected this process in the meantime
+                tunnel.leave()
+                return
+            if not self._stopping:
+                self._machine.confirm()
             ready = self._description.ready and version == self._version
             if connection.app_refusal not in ("", self._app_refusal):
                 _log.warning("%s", connection.app_refusal)
@@ -409,7 +507,9 @@ class TunnelClient(ABC):
             if tunnel is None:
                 connection.transport.abort()
 
-    def _handshake_message(self, url: Address, greeting: Greeting) -> bytes:
+    def _handshake_message(
+        self, url: Address, greeting: Greeting, *, standby: bool = False
+    ) -> bytes:
         """Return the signed handshake message for this URL."""
         self._sequence += 1
         message = Message(
@@ -423,7 +523,9 @@ class TunnelClient(ABC):
         token = self._token
         if isinstance(token, Path):
             token = token.read_text().strip()
-        return encode_handshake(message, greeting, self._identity, token, self._pins.stored)
+        return encode_handshake(
+            message, greeting, self._identity, token, self._pins.stored, standby=standby
+        )
 
     def _warn_if_search_failing(self) -> None:
         if self._plan.search_failing:
@@ -525,7 +627,7 @@ class TunnelClient(ABC):
             self._plan.ended(tunnel.replica, now, spread, served=served)
         elif all(other.replica != tunnel.replica for other in self._open):
             self._plan.forget(tunnel.replica)
-        if not self._open and not self._stopping and not self._superseded.is_set():
+        if not (self._open or self._stopping or self._standby or self._superseded.is_set()):
             self._warn(logging.WARNING, "lost", "lost all tunnels to the gateways; reconnecting")
         self._wake.set()
 

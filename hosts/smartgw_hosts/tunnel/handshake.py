@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import Final
 
 from smartgw_hosts.http.heads import RequestHead
+from smartgw_hosts.machine import COPY_FIX
 from smartgw_hosts.nats_client.credentials import is_user_key
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64
@@ -66,6 +67,7 @@ class HandshakeReason(StrEnum):
     APP_REFUSED = "app_refused"
     OTHER_POLICY = "other_policy"
     SUPERSEDED_BOOT = "superseded_boot"
+    DUPLICATE_HOST = "duplicate_host"
     NO_CREDENTIALS = "no_credentials"
     TOO_MANY = "too_many"
     OVERLOADED = "overloaded"
@@ -91,6 +93,7 @@ HANDSHAKE_STATUS: Final = {
     HandshakeReason.APP_REFUSED: 403,
     HandshakeReason.OTHER_POLICY: 403,
     HandshakeReason.SUPERSEDED_BOOT: 409,
+    HandshakeReason.DUPLICATE_HOST: 409,
     HandshakeReason.NO_CREDENTIALS: 501,
     HandshakeReason.TOO_MANY: 429,
     HandshakeReason.OVERLOADED: 503,
@@ -110,6 +113,7 @@ HANDSHAKE_FIXES: Final = {
         "enroll the host again: smartgw hosts enroll HOST --key KEY --app APP"
     ),
     HandshakeReason.APP_REFUSED: "allow the app in the host's enrollment",
+    HandshakeReason.DUPLICATE_HOST: COPY_FIX,
     HandshakeReason.NO_CREDENTIALS: (
         "use a tunnel by omitting --listen, or enroll the host and give it NATS credentials by "
         "hand (see docs/features/hosts.md)"
@@ -184,6 +188,7 @@ class TunnelHandshake:
             that verifies certificates reports an empty list.
         nats_user: the public NKey for which a check-in requests NATS credentials, or None.
         leave: whether a check-in asks to revoke the host.
+        standby: whether a check-in only asks if this process may open tunnels.
     """
 
     claims: Message
@@ -197,6 +202,7 @@ class TunnelHandshake:
     pins: tuple[PublicKey, ...] | None = None
     nats_user: str | None = None
     leave: bool = False
+    standby: bool = False
 
     def is_signed_by(self, key: PublicKey) -> bool:
         """Return whether `key` signed the message."""
@@ -212,6 +218,7 @@ def encode_handshake(
     nats_user: str | None = None,
     *,
     leave: bool = False,
+    standby: bool = False,
 ) -> bytes:
     """Build the signed handshake message, which declares no limit on stream resets."""
     document = messages.message_to_json(message)
@@ -224,6 +231,8 @@ def encode_handshake(
         document["nats_user"] = nats_user
     if leave:
         document["leave"] = True
+    if standby:
+        document["standby"] = True
     return messages.sign(_subject(greeting.cluster, message.host_id), document, _CONTEXT, identity)
 
 
@@ -286,6 +295,7 @@ def read_handshake(data: bytes, length: int) -> TunnelHandshake:
         pins,
         nats_user,
         leave=document.get("leave") is True,
+        standby=document.get("standby") is True,
     )
 
 

@@ -75,7 +75,7 @@ _SOURCES: Final = {"docker": _docker_source, "kubernetes": _kubernetes_source}
 
 
 def run(args: argparse.Namespace) -> int:
-    """Serve until a signal arrives or a newer process of this agent takes over."""
+    """Serve until a signal arrives."""
     with tunnel.command_errors():
         source, agent = _create_agent(args)
         if args.check:

@@ -90,8 +90,8 @@ With --gateway, the host rejects writes with 421 for apps that another cluster o
 --http2, this protection works only through a --tunnel.
 
 On SIGTERM or Ctrl-C, the host deregisters, finishes in-flight requests (--shutdown-timeout) and
-exits. A second signal stops it immediately. The file KEY.boot, next to the key file, records the
-last start.
+exits. A second signal stops it immediately. The files KEY.boot and KEY.machine, next to the key
+file, record when and where the host last started.
 """
 _AGENT_HELP = """\
 Run one agent per machine. The label smartgw.app names the app to serve. Labels such as smartgw.port

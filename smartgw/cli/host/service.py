@@ -38,6 +38,7 @@ STATE = Path("/var/lib/smartgw-host")
 
 _REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id")
 _FILE_OPTIONS: Final = ("upstream-ca", "gateway-ca", "token-file", "header-file")
+_RUNS_ELSEWHERE: Final = "it is connected from another machine"
 _SETTINGS: Final = """\
 RestartSec=2
 TimeoutStartSec=300
@@ -313,6 +314,8 @@ def uninstall(host_id: str) -> int:
     failure = _remove(service)
     if failure is None:
         print(f"Removed {service.name} and revoked the host. To add it again, use a new token.")
+    elif failure == _RUNS_ELSEWHERE:
+        print(f"Removed {service.name}. The host stays enrolled, because {failure}.")
     else:
         print(f"Removed {service.name}.")
         fix = f"Run on a gateway: smartgw hosts revoke {host_id}"
@@ -355,6 +358,8 @@ def _revoke(service: Service) -> str | None:
         )
         asyncio.run(client.leave())
     except TunnelRefused as error:
+        if error.reason == HandshakeReason.DUPLICATE_HOST:
+            return _RUNS_ELSEWHERE
         return None if error.reason == HandshakeReason.NOT_ENROLLED else str(error)
     except (OSError, ValueError, keyfile.KeyFileError) as error:
         return str(error)

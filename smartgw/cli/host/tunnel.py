@@ -92,6 +92,8 @@ def tunnel_options(args: argparse.Namespace) -> "TunnelOptions":
         if args.gateway
         else None,
         "shutdown_timeout": args.shutdown_timeout,
+        # Nobody would start a service or an agent again when the newer process stops.
+        "outlast": bool(args.source or args.join_file),
     }
 
 

@@ -312,6 +312,8 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
             record.version,
             http2=record.http2,
             release=record.release,
+            machine=record.machine,
+            machine_since=record.machine_since,
         )
         resolved = self._resolver.cached_addresses(
             parse_address(record.address).host, record.host_id

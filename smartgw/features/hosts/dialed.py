@@ -6,17 +6,20 @@ listed as tunneled hosts too. Times are monotonic seconds.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import count
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.hosts.container_table import ContainerTable
 from smartgw.features.hosts.containers import AgentContainers
+from smartgw.features.hosts.registry.anomalies import Duplicates
 from smartgw.features.hosts.registry.grants import Grant, partition_apps
+from smartgw.features.hosts.registry.precedence import RESTART_SECONDS, outranked
 from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
 from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, MessageKind, RejectionReason
-from smartgw_hosts.tunnel.handshake import TunnelHandshake
+from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused, TunnelHandshake
 from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem, split_host_id
 
 TunnelId = tuple[str, int]
@@ -34,6 +37,7 @@ class Tunnel:
     since: float
     round_trip: float = 0.0
     boot: int = 0
+    draining: bool = False
 
 
 @dataclass(slots=True)
@@ -45,6 +49,8 @@ class _Host:
     expected_until: float = 0.0
     last_end: str = ""
     grant: Grant | None = None
+    client: str = "an unknown address"
+    takeover: int = 0
 
 
 class TunneledHosts:
@@ -71,7 +77,9 @@ class TunneledHosts:
         self._tunnels: dict[TunnelId, str] = {}
         self._changed: dict[str, None] = {}
         self.boots: dict[str, int] = {}
-        """The latest boot number of each host that has tunnels."""
+        """For each host that has tunnels, the boot number of the process that gets its requests."""
+        self.duplicates = Duplicates()
+        self._takeovers = count(1)
 
     def configure(self, retention: float, max_containers: int) -> None:
         """Change the limits that the constructor set."""
@@ -187,22 +195,59 @@ class TunneledHosts:
             host = self._hosts[claims.host_id] = _Host(handshake, record)
         return host
 
+    def check_process(self, handshake: TunnelHandshake, client: str, now: float) -> None:
+        """Raise HandshakeRefused if another process keeps the host. The handshake must be verified.
+
+        Args:
+            client: the IP address that the handshake came from.
+        """
+        host = self._hosts.get(handshake.claims.host_id)
+        if host is None or host.record.key != handshake.description.key:
+            return
+        reason = outranked(handshake.claims, host.record)
+        if reason is None:
+            return
+        is_copy = reason is RejectionReason.DUPLICATE_HOST
+        reserved_until = 0.0
+        if handshake.standby or (is_copy and host.last_end != "drained"):
+            reserved_until = max(host.expected_until, host.lost_at + RESTART_SECONDS)
+        if now < reserved_until or any(not tunnel.draining for tunnel in host.tunnels.values()):
+            self.duplicates.record(host.record.host_id, now, serving=host.client, waiting=client)
+            other = "another machine" if is_copy else "a newer process"
+            detail = f"{other} is connected as this host, from {host.client}"
+            raise HandshakeRefused(HandshakeReason(reason), detail)
+
     def add_tunnel(
-        self, tunnel: TunnelId, handshake: TunnelHandshake, grant: Grant, now: float
-    ) -> None:
-        """Add a tunnel. The host description with the highest boot and sequence number wins."""
+        self,
+        tunnel: TunnelId,
+        handshake: TunnelHandshake,
+        grant: Grant,
+        now: float,
+        client: str = "",
+    ) -> int:
+        """Add a tunnel that has passed `check_process`. Its process gets the host's requests.
+
+        Returns:
+            A number that increases whenever another process takes over the host.
+        """
         claims, host = handshake.claims, self._get_or_create_host(handshake, now)
         before = host.handshake.claims
-        # If the host has no tunnels, its previous process has exited, so accept the new process
-        # even if its boot number is lower.
-        restarted = not host.tunnels and claims.boot != before.boot
-        if restarted or (claims.boot, claims.sequence) >= (before.boot, before.sequence):
+        if claims.boot != before.boot or not host.takeover:
+            host.takeover = next(self._takeovers)
+        if claims.boot != before.boot or claims.sequence >= before.sequence:
             host.handshake = handshake
+        host.client = client
         host.expected_until = 0.0
         host.tunnels[tunnel] = Tunnel(claims.host_id, now, boot=claims.boot)
         self._tunnels[tunnel] = claims.host_id
-        self.boots[claims.host_id] = host.handshake.claims.boot
+        self.boots[claims.host_id] = claims.boot
         self._evaluate(host, grant, now)
+        return host.takeover
+
+    def mark_draining(self, tunnel: TunnelId) -> None:
+        """Record that a tunnel takes no new requests."""
+        if (host_id := self._tunnels.get(tunnel)) is not None:
+            self._hosts[host_id].tunnels[tunnel].draining = True
 
     def remove_tunnel(self, tunnel: TunnelId, reason: str, now: float) -> Tunnel | None:
         """Remove and return a tunnel, or return None if it is unknown."""
@@ -357,6 +402,8 @@ class TunneledHosts:
             version=description.version,
             release=description.release,
             python_changed=description.python_changed,
+            machine=description.machine,
+            machine_since=description.machine_since,
             http2=description.http2,
             agent=description.agent,
             apps=apps,

@@ -272,7 +272,10 @@ class HostsFeature(Feature):
             owns=lambda app_id: context.apps.owner(app_id) in local_owners,
             expected=context.apps.expects_hosts,
             peers=view.failover and bool(view.peers),
-            duplicates=discovery.duplicates.confirmed(now),
+            duplicates=[
+                *discovery.duplicates.confirmed(now),
+                *self.dialed.duplicates.confirmed(now),
+            ],
             catalog_only=context.apps.is_catalog_only,
             at_sibling=lambda app_id: bool(self.siblings.table.serving(app_id)),
         )

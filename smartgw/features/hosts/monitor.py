@@ -18,6 +18,7 @@ from smartgw.features.hosts.problems import (
     HOST_UNVERIFIED,
     HOSTS_UNREACHABLE,
 )
+from smartgw.features.hosts.registry.anomalies import Duplicate
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
 from smartgw.telemetry.sharded_dict import ShardedDict
@@ -152,7 +153,7 @@ class HostMonitor:
         owns: OwnershipCheck,
         expected: Callable[[str], bool],
         peers: bool,
-        duplicates: Iterable[tuple[str, str]] = (),
+        duplicates: Iterable[Duplicate] = (),
         catalog_only: Callable[[str], bool] = lambda _: False,
         at_sibling: Callable[[str], bool] = lambda _: False,
     ) -> Iterator[Finding | None]:
@@ -165,14 +166,18 @@ class HostMonitor:
             owns: returns whether this cluster owns an app.
             expected: returns whether an app is down, rather than gone, once its hosts leave.
             peers: whether other clusters can serve reads.
-            duplicates: hosts that run twice, each with the address of the older process.
+            duplicates: hosts that run twice.
             catalog_only: returns whether an app is used only as a model deployment.
             at_sibling: returns whether a sibling gateway has a tunnel to a host of an app.
         """
         without_host = partial(_describe_impact, peers=peers, catalog_only=catalog_only)
-        for host_id, address in duplicates:
-            facts: dict[str, object] = {"host": host_id, "address": address.partition("://")[2]}
-            yield Finding(HOST_DUPLICATE, facts, Subject(SubjectKind.HOST, host_id))
+        for entry in duplicates:
+            facts: dict[str, object] = {
+                "host": entry.host_id,
+                "serving": entry.serving,
+                "waiting": entry.waiting,
+            }
+            yield Finding(HOST_DUPLICATE, facts, Subject(SubjectKind.HOST, entry.host_id))
         by_reason: defaultdict[str, list[HostRecord]] = defaultdict(list)
         skewed_ids = {record.host_id for record in skewed}
         for record in self._unhealthy.values():

@@ -35,10 +35,10 @@ FORGED_MESSAGES = ProblemType(
 HOST_DUPLICATE = ProblemType(
     id="host_duplicate",
     severity=Severity.WARNING,
-    message="Two processes are running as {host}; the older process is at {address}.",
-    effect="Only the newer process receives requests.",
-    next="Stop the older process, or give it its own id and key: smartgw debug keypairs create "
-    "FILE",
+    message="{host} is running twice: at {serving}, which gets the requests, and at {waiting}.",
+    effect="The process at {waiting} gets the requests whenever the other one is disconnected.",
+    next="Stop one of them. To keep a copy as a second host, let it join with a new --id: "
+    "smartgw invite host --app APP",
 )
 HOST_NOT_ENROLLED = ProblemType(
     id="host_not_enrolled",

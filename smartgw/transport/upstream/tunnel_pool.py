@@ -59,10 +59,11 @@ class TunnelClient(Http2Client):
 
     Attributes:
         agent: the tunnel carries the requests of the host's containers.
-        boot: the boot number of the host's process.
+        takeover: see `AdmittedTunnel`.
         end: why the tunnel has ended or is ending.
         max_requests: maximum number of requests of the host, or of each of its containers.
             Long-lived streams do not count.
+        on_draining: called once if the tunnel stays open only to finish its requests.
         on_polled: receives the result of each poll, and None when the tunnel becomes ready.
         failed_check: when the last unanswered liveness check began, or 0.
         round_trip: seconds between the last PING and its reply, 0 before the first.
@@ -82,12 +83,13 @@ class TunnelClient(Http2Client):
         "_sending_replicas",
         "_tunnel_owner",
         "agent",
-        "boot",
         "end",
         "failed_check",
         "max_requests",
+        "on_draining",
         "on_polled",
         "round_trip",
+        "takeover",
     )
 
     def __init__(
@@ -107,7 +109,8 @@ class TunnelClient(Http2Client):
         self.agent = admitted.agent
         self.max_requests = max_requests
         self.on_polled: Callable[[bytes | None], None] | None = None
-        self.boot = admitted.boot
+        self.on_draining: Callable[[], None] | None = None
+        self.takeover = admitted.takeover
         self.end = TunnelEnd.LOST
         self.round_trip = 0.0
         self._any_resets = admitted.resets == 0
@@ -203,8 +206,14 @@ class TunnelClient(Http2Client):
             # Waiting requests may have no tunnel left. The caller may be serving one of them.
             self.loop.call_soon(self._tunnel_owner.stream_available)
         super().leave()
+        self._report_draining()
         if self._inventory is not None:
             self.poll_ended(self._inventory, None)  # an open poll would keep the tunnel open
+
+    def _report_draining(self) -> None:
+        on_draining, self.on_draining = self.on_draining, None
+        if on_draining is not None and not self._closing:
+            on_draining()
 
     # ---- replicas ----
 
@@ -244,6 +253,7 @@ class TunnelClient(Http2Client):
         if self._draining and self._inventory is not None:
             self.leave()
         if self._draining or self._closing:
+            self._report_draining()
             self._tunnel_owner.stream_available()  # waiting requests may have no tunnel left
 
     def expire(self, now: float) -> None:
@@ -550,7 +560,7 @@ class TunnelPool(StreamPool):
         """Start using a new tunnel, and drain the tunnels from the host's earlier processes."""
         self._set_state(suspect=False, error="")
         for other in list(self._tunnels):
-            if other.boot < tunnel.boot:
+            if other.takeover < tunnel.takeover:
                 other.finish(TunnelEnd.REPLACED)
         self.stream_available()
 

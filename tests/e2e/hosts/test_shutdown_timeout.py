@@ -128,7 +128,7 @@ def test_a_replaced_host_finishes_its_streams(gateway: Gateway) -> None:
         arguments = (cluster, app_id, host_id, upstream.port, url, "--shutdown-timeout=0s")
         with TunnelHostProcess(*arguments) as old:
             start_stream(client, f"{app_id}.{BASE_DOMAIN}")
-            with TunnelHostProcess(*arguments):
+            with TunnelHostProcess(*arguments, key=old.key):
                 wait_until(lambda: "shutting down" in old.log())
                 assert not client.readable(0.3)
                 app.finish.set()

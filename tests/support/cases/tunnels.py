@@ -101,7 +101,6 @@ def tunnel_trust(gateway: Mapping[str, Any]) -> TunnelTrust:
         cluster=gateway["cluster"],
         names=frozenset(gateway["names"]),
         enrollments=None if gateway["state"] == "unknown" else enrollments,
-        boots=gateway["boots"],
         tokens=tokens,
         can_store=gateway["state"] == "there",
     )

@@ -53,6 +53,8 @@ class SimulatedHost:
     signer: str = ""
     """The host whose key signs the messages. Defaults to this host."""
     ready: bool = True
+    machine: str = ""
+    machine_since: int = 0
 
     @property
     def identity(self) -> Identity:
@@ -69,6 +71,8 @@ class SimulatedHost:
             region="eu",
             version="1",
             ready=self.ready,
+            machine=self.machine,
+            machine_since=self.machine_since,
         )
 
     def message(self, kind: MessageKind = MessageKind.HEARTBEAT, now: float = 0.0) -> Message:

@@ -26,7 +26,7 @@ from tests.support.servers import WAIT_TIMEOUT
 CLUSTER, HOST, APP = "eu-1", "gpu-7", "shop"
 IDENTITY = Identity.from_seed(b"7" * 32)
 ENROLLMENT = Enrollment(HOST, IDENTITY.public_key, CLUSTER, (APP,))
-TRUST = TunnelTrust(CLUSTER, frozenset({"127.0.0.1"}), {HOST: ENROLLMENT}, {}, {}, True)
+TRUST = TunnelTrust(CLUSTER, frozenset({"127.0.0.1"}), {HOST: ENROLLMENT}, {}, True)
 _NAMES = HeaderClassifier(lambda _: PASS)
 
 

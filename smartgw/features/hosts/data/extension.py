@@ -68,6 +68,8 @@ NOTICE: Final = Event[tuple[str, str]]("placement notice")
 POLL: Final = Event[PollCommand]("poll agent")
 POLLED: Final = Rpc[PollResult, None]("agent polled")
 """A call instead of an event, so that large inventories reach the control plane one at a time."""
+DRAINING: Final = Event[tuple[str, int]]("tunnel draining")
+"""The replica ID and the number of a tunnel that is only finishing its requests."""
 ENDED: Final = Event[EndedTunnel]("tunnel ended")
 ROUND_TRIPS: Final = Event[tuple[str, Mapping[int, float]]]("tunnel round trips")
 """Reports a replica ID and the round-trip time in seconds of each of its tunnels, keyed by tunnel
@@ -363,6 +365,7 @@ class Tunnels(Extension):
             max_requests=self._max_streams,
         )
         accepted.tunnel = self._tunnels[number] = tunnel
+        tunnel.on_draining = partial(self._control.notify, DRAINING, (self._replica_id, number))
         if admitted.agent:
             tunnel.on_polled = partial(self._on_polled, admitted.host_id, number)
         pool.add(tunnel)

@@ -11,12 +11,16 @@ MAX_DUPLICATES: Final = 1000
 MIN_OVERLAP_SECONDS: Final = 9.0
 """How long two processes must overlap before it no longer counts as a restart."""
 DUPLICATE_TTL: Final = 12.0
-"""Seconds without a message after which the older process is assumed to have exited."""
+"""Seconds without a message after which the waiting process is assumed to have exited."""
 
 
-@dataclass(slots=True)
-class _OlderProcess:
-    address: str
+@dataclass(frozen=True, slots=True)
+class Duplicate:
+    """Two processes of one host. `serving` and `waiting` are their addresses."""
+
+    host_id: str
+    serving: str
+    waiting: str
     since: float
     last_seen: float
 
@@ -27,26 +31,24 @@ class Duplicates:
     __slots__ = ("_hosts",)
 
     def __init__(self) -> None:
-        self._hosts: dict[str, _OlderProcess] = {}
+        self._hosts: dict[str, Duplicate] = {}
 
-    def record(self, claims: Message, now: float) -> None:
-        """Record a message from a process that started before the current one."""
-        if claims.description is None:
-            return
-        entry = self._hosts.pop(claims.host_id, None)
+    def record(self, host_id: str, now: float, *, serving: str, waiting: str) -> None:
+        """Record that the process at `waiting` was rejected in favor of the one at `serving`."""
+        entry = self._hosts.pop(host_id, None)
         since = now if entry is None or entry.last_seen + DUPLICATE_TTL < now else entry.since
         if len(self._hosts) >= MAX_DUPLICATES:
             del self._hosts[next(iter(self._hosts))]
-        self._hosts[claims.host_id] = _OlderProcess(claims.description.address, since, now)
+        self._hosts[host_id] = Duplicate(host_id, serving, waiting, since, now)
 
-    def confirmed(self, now: float) -> Iterator[tuple[str, str]]:
-        """Yield each host with two processes, and the address of the older one."""
-        for host_id, older in self._hosts.items():
+    def confirmed(self, now: float) -> Iterator[Duplicate]:
+        """Yield the hosts whose processes have overlapped for too long to be a restart."""
+        for entry in self._hosts.values():
             if (
-                now < older.last_seen + DUPLICATE_TTL
-                and older.last_seen >= older.since + MIN_OVERLAP_SECONDS
+                now < entry.last_seen + DUPLICATE_TTL
+                and entry.last_seen >= entry.since + MIN_OVERLAP_SECONDS
             ):
-                yield host_id, older.address
+                yield entry
 
 
 MAX_SKEWED_HOSTS = 1000

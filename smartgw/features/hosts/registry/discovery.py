@@ -65,6 +65,7 @@ MAX_CONCURRENT_PROBES: Final = 4
 """Maximum number of concurrent NATS pings and clock skew challenges."""
 RETRY_SECONDS: Final = 1.0
 """Delay before retrying after a local failure."""
+_HOST_IN_USE: Final = (RejectionReason.DUPLICATE_HOST, RejectionReason.SUPERSEDED_BOOT)
 
 _log = logging.getLogger(__name__)
 
@@ -220,9 +221,19 @@ class Discovery:
             for action in refusals:
                 if action.reason is RejectionReason.STALE:
                     self._report_clock_skew(signed.claims, action.detail, now, wall_ms)
-                elif action.reason is RejectionReason.SUPERSEDED_BOOT:
-                    self.duplicates.record(signed.claims, now)
+                elif action.reason in _HOST_IN_USE:
+                    self._report_duplicate(signed.claims, now)
             self._execute(actions)
+
+    def _report_duplicate(self, claims: Message, now: float) -> None:
+        holder, description = self._pool.record(claims.host_id), claims.description
+        if holder is not None and description is not None:
+            self.duplicates.record(
+                claims.host_id,
+                now,
+                serving=holder.address.partition("://")[2],
+                waiting=description.address.partition("://")[2],
+            )
 
     def _report_clock_skew(self, claims: Message, detail: str, now: float, wall_ms: int) -> None:
         """Report a host's clock skew in the status, and challenge the host so that it logs

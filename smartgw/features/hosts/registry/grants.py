@@ -7,6 +7,7 @@ host trusted.
 from collections.abc import Iterable, Mapping
 
 from smartgw.features.hosts.registry.clock import WallClock
+from smartgw.features.hosts.registry.precedence import RESTART_SECONDS, is_elsewhere, outranked
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.features.hosts.registry.timers import Timers
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -15,6 +16,7 @@ from smartgw_hosts.protocol.messages import (
     Description,
     HostMessageRefused,
     Message,
+    MessageKind,
     RejectionReason,
     SignedMessage,
 )
@@ -24,17 +26,29 @@ class Host:
     """A host's public record and internal state.
 
     Attributes:
-        description, sequence: the content and number of the last message.
+        description, sequence, time_ms: the content, number and timestamp of the last message.
+        former: the last boot and sequence number of the process that this one has replaced.
         last_seen: the monotonic time of that message.
         cost: bytes counted toward the limits for unenrolled hosts, or 0.
     """
 
-    __slots__ = ("cost", "description", "last_seen", "record", "sequence", "trusted")
+    __slots__ = (
+        "cost",
+        "description",
+        "former",
+        "last_seen",
+        "record",
+        "sequence",
+        "time_ms",
+        "trusted",
+    )
 
     def __init__(self, record: HostRecord, description: Description, sequence: int) -> None:
         self.record = record
         self.description = description
         self.sequence = sequence
+        self.time_ms = 0
+        self.former = (0, 0)
         self.last_seen = record.since
         self.trusted = False
         self.cost = 0
@@ -143,7 +157,7 @@ def authenticate(
     now: float,
     wall: float,
 ) -> Message:
-    """Return a message if it is new and signed with the host's key. Raises HostMessageRefused."""
+    """Return a message if it is recent and has the host's signature. Raises HostMessageRefused."""
     key = signer(signed.claims, host, grant)
     message = signed.check(key)
     timestamp = message.time_ms / 1000
@@ -152,10 +166,39 @@ def authenticate(
             RejectionReason.STALE,
             f"the host's clock differs from the gateway's by {timestamp - wall:+.1f} s",
         )
-    # Boot and sequence numbers are tracked per key, so a newly enrolled key starts over.
-    if host is not None and host.record.key == key:
-        if message.boot < host.record.boot:
-            raise HostMessageRefused(RejectionReason.SUPERSEDED_BOOT, f"boot {message.boot}")
-        if message.boot == host.record.boot and message.sequence <= host.sequence:
-            raise HostMessageRefused(RejectionReason.REPLAYED, f"sequence {message.sequence}")
     return message
+
+
+def check_process(message: Message, host: Host, heartbeat: float, now: float) -> None:
+    """Raise HostMessageRefused if a message is replayed, or if another process keeps the host.
+
+    Args:
+        heartbeat: the heartbeat interval in seconds.
+    """
+    record, description = host.record, message.description
+    if description is not None and description.key != record.key:
+        return  # a newly enrolled key starts over
+    reason = outranked(message, record)
+    if is_elsewhere(message, record):
+        boot, sequence = host.former
+        may_succeed = True
+    else:
+        boot, sequence = record.boot, host.sequence
+        # The processes share a clock, which shows whether the older one has outlived the newer.
+        may_succeed = description is not None and message.time_ms > host.time_ms > 0
+    if message.boot == boot and message.sequence <= sequence:
+        raise HostMessageRefused(RejectionReason.REPLAYED, f"sequence {message.sequence}")
+    if reason is not None and not (may_succeed and _is_gone(host, message, heartbeat, now)):
+        raise HostMessageRefused(reason, f"boot {message.boot}")
+
+
+def _is_gone(host: Host, successor: Message, heartbeat: float, now: float) -> bool:
+    """Return whether a host's process has stopped, so that the sender may replace it."""
+    record, silence = host.record, now - host.last_seen
+    if record.reason == "left":
+        return successor.kind is MessageKind.ANNOUNCE or silence >= RESTART_SECONDS
+    # A healthy host may be silent because of NATS. At the same address, however, it may be the
+    # successor that answers the challenges.
+    address = successor.description and successor.description.address
+    is_serving = record.state is HostState.HEALTHY and address != record.address
+    return not is_serving and silence >= 2 * heartbeat

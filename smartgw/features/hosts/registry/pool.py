@@ -13,6 +13,7 @@ from smartgw.features.hosts.registry.grants import (
     Grants,
     Host,
     authenticate,
+    check_process,
     partition_apps,
     signer,
 )
@@ -288,13 +289,16 @@ class Pool:
         if host is None:
             if message.description is not None:
                 self._add_host(message, message.description, grant, signed.size, now)
-        elif message.description is not None:
+            return
+        check_process(message, host, self.settings.heartbeat, now)
+        if message.description is not None:
             self._update_host(host, message, message.description, grant, signed.size, now)
         else:
             host.sequence = message.sequence
             host.last_seen = now
             self._change(host, boot=message.boot)
             self._transition(host, Event.LEFT if host.trusted else Event.FORGOTTEN, "left", now)
+        host.time_ms = message.time_ms
 
     def _add_host(
         self, message: Message, description: Description, grant: Grant, size: int, now: float
@@ -326,8 +330,11 @@ class Pool:
             reason=str(grant) if isinstance(grant, RejectionReason) else "unverified",
             since=now,
             http2=description.http2,
+            machine=description.machine,
+            machine_since=description.machine_since,
         )
         host = self._hosts[message.host_id] = Host(record, description, message.sequence)
+        host.time_ms = message.time_ms
         host.trusted = trusted
         self._charge(host, cost)
         self._changed[message.host_id] = None
@@ -352,6 +359,8 @@ class Pool:
         if host.cost and not unchanged:
             self._check_capacity(0, size + RECORD_BYTES - host.cost)
             self._charge(host, size + RECORD_BYTES)
+        if restarted:
+            host.former = record.boot, host.sequence
         host.sequence = message.sequence
         host.last_seen = now
         if record.state is _HEALTHY:
@@ -369,6 +378,8 @@ class Pool:
                 release=description.release,
                 python_changed=description.python_changed,
                 http2=description.http2,
+                machine=description.machine,
+                machine_since=description.machine_since,
             )
             self._set_apps(host, grant)
         if isinstance(grant, Enrollment) and not host.trusted:

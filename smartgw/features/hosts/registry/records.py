@@ -57,6 +57,7 @@ class HostRecord:
         release: the version of Smart Gateway that it claims to run, or empty.
         python_changed: it reports that its interpreter was removed or replaced.
         policy: the named policy that its join token or its label requires, or empty.
+        machine, machine_since: see `Description`.
     """
 
     host_id: str
@@ -82,6 +83,8 @@ class HostRecord:
     release: str = ""
     python_changed: bool = False
     policy: str = ""
+    machine: str = ""
+    machine_since: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,6 @@ class TunnelTrust:
     Attributes:
         names: the lowercase hostnames and IP addresses at which this gateway may be dialed.
         enrollments: enrollments by host ID, or None if they have not been loaded yet.
-        boots: the latest boot number of each host that has tunnels to this gateway.
         tokens: enrollment tokens by ID.
         can_store: whether new enrollments can be written to the shared state.
         verifier: whether the platform's verifier can approve hosts that are not enrolled.
@@ -27,7 +26,6 @@ class TunnelTrust:
     cluster: str
     names: frozenset[str]
     enrollments: Mapping[str, Enrollment] | None
-    boots: Mapping[str, int]
     tokens: Mapping[str, EnrollmentToken]
     can_store: bool
     verifier: bool = False
@@ -118,21 +116,7 @@ def authorize_handshake(
             HandshakeReason.EXPIRED_ENROLLMENT, "the host's enrollment has expired"
         )
     _check_policy(handshake, trust, enrollment)
-    apps = allowed_apps(enrollment, description)
-    if not unconfirmed:
-        check_boot(handshake, trust.boots)
-    return Admission(handshake, apps, token, unconfirmed)
-
-
-def check_boot(handshake: TunnelHandshake, boots: Mapping[str, int]) -> None:
-    """Raise HandshakeRefused if a newer process on the same host already has tunnels.
-
-    Call this again after any await, because `boots` may have changed. Do not reveal the result to a
-    host until the verifier has approved it.
-    """
-    if handshake.claims.boot < boots.get(handshake.claims.host_id, 0):
-        detail = "a newer process of this host is already connected"
-        raise HandshakeRefused(HandshakeReason.SUPERSEDED_BOOT, detail)
+    return Admission(handshake, allowed_apps(enrollment, description), token, unconfirmed)
 
 
 def allowed_apps(enrollment: Enrollment, description: Description) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from smartgw.control.health.heartbeat import REPORT_SECONDS
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.registry.pool import Pool
+from smartgw.features.hosts.registry.precedence import is_elsewhere
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tunnels.addresses import ClusterAddresses
 from smartgw.features.hosts.tunnels.admission import (
@@ -22,7 +23,6 @@ from smartgw.features.hosts.tunnels.admission import (
     TunnelTrust,
     allowed_apps,
     authorize_handshake,
-    check_boot,
     not_enrolled,
 )
 from smartgw.features.hosts.tunnels.anonymous_limit import HandshakeLimiter
@@ -51,6 +51,7 @@ _MAX_OPENS_PER_MINUTE: Final = 120
 """Maximum tunnels that a host may open to one process per minute. The rate is limited because each
 new tunnel updates every routing table.
 """
+_DISCONNECTED: Final = ("left", "lease_expired", "tunnels_lost")
 _LOCAL_NAMES: Final = frozenset(("localhost", "127.0.0.1", "::1"))
 
 _log = logging.getLogger(__name__)
@@ -99,6 +100,7 @@ class TunnelAdmission:
 
     Args:
         on_admitted: called when a tunnel has been added, before the host gets its response.
+        has_all_hosts: returns whether the gateway is serving, and waits for no host to reconnect.
     """
 
     def __init__(
@@ -112,6 +114,7 @@ class TunnelAdmission:
         keys: KeyTracker,
         addresses: ClusterAddresses,
         on_admitted: Callable[[], None],
+        has_all_hosts: Callable[[], bool],
     ) -> None:
         self._gateway = gateway
         self._pool = pool
@@ -121,6 +124,7 @@ class TunnelAdmission:
         self._keys = keys
         self._addresses = addresses
         self._on_admitted = on_admitted
+        self._has_all_hosts = has_all_hosts
         self._anonymous_limit = HandshakeLimiter()
         self.configure()
         self._open_rate_limit = HandshakeLimiter(handshakes=_MAX_OPENS_PER_MINUTE, failures=0)
@@ -137,6 +141,8 @@ class TunnelAdmission:
         """Accept or reject a tunnel handshake."""
         try:
             return await self._authorize(pending)
+        except HandshakeRefused as rejection:
+            return RefusedTunnel(rejection.reason, rejection.detail)
         except Exception:  # the host must get a response even after an internal error
             _log.exception("failed to process a tunnel handshake")
             self._hosts.remove_tunnel(
@@ -151,6 +157,8 @@ class TunnelAdmission:
             return admission
         handshake = pending.opening
         claims, description = handshake.claims, handshake.description
+        # Nothing is awaited from here on, so no other process can take over before `add_tunnel`.
+        self._hosts.check_process(handshake, pending.client, time.monotonic())
         replicas = [replica for replica, _ in self._hosts.tunnels(claims.host_id)]
         if replicas.count(pending.replica_id) >= _MAX_TUNNELS_PER_HOST:
             return RefusedTunnel(
@@ -180,8 +188,8 @@ class TunnelAdmission:
             text = f"rejected a tunnel from {claims.host_id}: {detail}; raise the open file limit"
             self._rate_limited_log(logging.WARNING, "share", text)
             return RefusedTunnel(HandshakeReason.OVERLOADED, detail)
-        self._hosts.add_tunnel(
-            (pending.replica_id, pending.number), handshake, grant, time.monotonic()
+        takeover = self._hosts.add_tunnel(
+            (pending.replica_id, pending.number), handshake, grant, time.monotonic(), pending.client
         )
         reported = ReportedPins(
             host_key=description.key,
@@ -194,7 +202,7 @@ class TunnelAdmission:
         return AdmittedTunnel(
             claims.host_id,
             description.key,
-            claims.boot,
+            takeover,
             description.weight,
             handshake.resets,
             description.http2,
@@ -207,12 +215,22 @@ class TunnelAdmission:
     async def check_in(self, pending: HandshakeRequest) -> bytes | RefusedTunnel:
         """Return the response to a host's check-in."""
         try:
-            return await self._check_in(pending)
+            return await (self._standby if pending.opening.standby else self._check_in)(pending)
         except HandshakeRefused as rejection:
             return RefusedTunnel(rejection.reason, rejection.detail)
         except Exception:  # the host must get a response even after an internal error
             _log.exception("failed to process a host's check-in")
             return RefusedTunnel(HandshakeReason.NOT_READY, "internal gateway error; try again")
+
+    async def _standby(self, pending: HandshakeRequest) -> bytes | RefusedTunnel:
+        """Tell a waiting process whether it may open tunnels."""
+        admission = await self._authenticate(pending, self._trust(pending))
+        if isinstance(admission, RefusedTunnel):
+            return admission
+        self._hosts.check_process(pending.opening, pending.client, time.monotonic())
+        if not self._has_all_hosts():
+            return RefusedTunnel(HandshakeReason.NOT_READY, "the gateway is starting or stopping")
+        return b"{}"
 
     async def _check_in(self, pending: HandshakeRequest) -> bytes | RefusedTunnel:
         handshake, access = pending.opening, self._gateway.host_access
@@ -228,7 +246,7 @@ class TunnelAdmission:
         trust = self._trust(pending)
         # Neither first use nor the verifier's approval may give a host access to NATS.
         enrollments = None if trust.enrollments is None else self._pool.enrollments
-        trust = replace(trust, enrollments=enrollments, verifier=False, boots={})
+        trust = replace(trust, enrollments=enrollments, verifier=False)
         admission = await self._authenticate(pending, trust)
         if isinstance(admission, RefusedTunnel):
             return admission
@@ -237,6 +255,15 @@ class TunnelAdmission:
             return RefusedTunnel(HandshakeReason.TOO_MANY, "this host checks in too often", wait)
         nats = None
         if handshake.leave:
+            holder = self._hosts.record(host_id) or self._pool.record(host_id)
+            if (
+                holder
+                and is_elsewhere(handshake.claims, holder)
+                and holder.reason not in _DISCONNECTED
+            ):
+                # Uninstalling a copy must not revoke the original.
+                detail = "another machine is connected as this host"
+                return RefusedTunnel(HandshakeReason.DUPLICATE_HOST, detail)
             await self._tokens.revoke(host_id, handshake.description.key)
         elif access and nats_user:
             nats = await access.issue_credentials(host_id, handshake.description.key, nats_user)
@@ -291,7 +318,6 @@ class TunnelAdmission:
             elif admission.unconfirmed:
                 claim = HostClaim(claims.host_id, description.key, handshake.token)
                 allowed_apps(await self._grants.verifier.verify(claim), description)
-            check_boot(handshake, trust.boots)
         except HandshakeRefused as rejection:
             if not (has_valid_token and rejection.reason is HandshakeReason.STATE_UNAVAILABLE):
                 self._anonymous_limit.record_result(caller, now, succeeded=False)
@@ -310,7 +336,6 @@ class TunnelAdmission:
             cluster=settings.cluster,
             names=names | _LOCAL_NAMES if pending.local else names,
             enrollments=self._pool.enrollments if gateway.shared.known else None,
-            boots=self._hosts.boots,
             tokens=self._tokens.by_id,
             can_store=gateway.store is not None,
             verifier=self._grants.verifier.is_configured,

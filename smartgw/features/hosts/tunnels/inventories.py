@@ -140,7 +140,7 @@ class InventoryPoller:
         return len(body)
 
     def _is_current(self, agent_id: str, tunnel_id: TunnelId) -> bool:
-        """Return whether a tunnel is open and belongs to the agent's newest process."""
+        """Return whether a tunnel is open and belongs to the agent's current process."""
         tunnel = self._hosts.tunnels(agent_id).get(tunnel_id)
         return tunnel is not None and tunnel.boot == self._hosts.boots[agent_id]
 

@@ -16,6 +16,7 @@ from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.data.extension import (
     ADMIT,
     CHECK_IN,
+    DRAINING,
     ENDED,
     NOTICE,
     POLL,
@@ -96,6 +97,7 @@ class HostTunnels:
             keys=self.keys,
             addresses=self.addresses,
             on_admitted=self._publish_and_poll,
+            has_all_hosts=lambda: bool(own_replicas(gateway)) and not self.readiness.wait_reasons(),
         )
         self.readiness = TunnelReadiness(gateway, state, hosts, self.siblings)
         self.handover = TunnelHandover(hosts, self._grants.inherit)
@@ -113,6 +115,7 @@ class HostTunnels:
         handlers.handle(ADMIT, self._admit_with_notice)
         handlers.handle(CHECK_IN, self.admission.check_in)
         handlers.handle(POLLED, self._on_polled)
+        handlers.subscribe(DRAINING, self.hosts.mark_draining)
         handlers.subscribe(ENDED, self.on_tunnel_closed)
         handlers.subscribe(ROUND_TRIPS, lambda measured: self.hosts.record_round_trips(*measured))
         handlers.subscribe(WORKER_EXITED, self.on_worker_exited)

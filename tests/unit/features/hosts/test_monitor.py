@@ -8,24 +8,26 @@ import pytest
 from smartgw.control.health.events import EventLog
 from smartgw.control.health.history import root_causes
 from smartgw.features.hosts.monitor import APP_BATCH_SIZE, HostMonitor
+from smartgw.features.hosts.registry.anomalies import Duplicate
 from smartgw.telemetry.problem import Finding
 from tests.support.problems.hosts import host, problems
 from tests.support.reported_errors import GATEWAY
 
 
 def test_a_host_with_two_processes() -> None:
-    """The problem identifies the older process."""
+    """The problem has the addresses of both processes."""
     findings = HostMonitor("east", EventLog()).faults(
         0.0,
         skewed=(),
         owns=lambda app: True,
         expected=lambda app: True,
         peers=False,
-        duplicates=[("h1", "http://10.0.0.6:9000")],
+        duplicates=[Duplicate("h1", "10.0.0.5:9000", "10.0.0.6:9000", 0.0, 0.0)],
     )
     (problem,) = root_causes(filter(None, findings), GATEWAY)
     assert (
-        problem.message == "Two processes are running as h1; the older process is at 10.0.0.6:9000."
+        problem.message
+        == "h1 is running twice: at 10.0.0.5:9000, which gets the requests, and at 10.0.0.6:9000."
     )
 
 

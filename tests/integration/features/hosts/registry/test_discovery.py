@@ -236,21 +236,24 @@ async def test_two_processes_with_one_id() -> None:
     """The older process is reported while it sends messages, and forgotten when it stops."""
     async with Nats() as server, running_discovery(server) as harness:
         older = SimulatedHost(address="http://10.0.0.2:8001")
+        newer = SimulatedHost(boot=101)
 
         def duplicates() -> list[tuple[str, str]]:
-            return list(harness.listener.duplicates.confirmed(harness.clock()))
+            found = harness.listener.duplicates.confirmed(harness.clock())
+            return [(entry.serving, entry.waiting) for entry in found]
 
         async def ignored(times: int) -> None:
+            harness.publish(newer)
             harness.publish(older)
             await harness.until(lambda: harness.pool.counters["superseded_boot"] == times)
 
-        harness.publish(SimulatedHost(boot=101))
+        harness.publish(newer)
         await harness.until(lambda: harness.state() == HostState.HEALTHY)
         await ignored(1)
         assert duplicates() == []
         await harness.advance(MIN_OVERLAP_SECONDS)
         await ignored(2)
-        assert duplicates() == [("h1", older.address)]
+        assert duplicates() == [("10.0.0.1:8001", "10.0.0.2:8001")]
         await harness.advance(DUPLICATE_TTL)
         assert duplicates() == []
 

@@ -109,6 +109,7 @@ class Gateway:
         *,
         host_id: str = HOST,
         app_id: str = "shop",
+        boot: int = 1,
         capacity: int = 1_000,
         check_in: bool = False,
         nats_user: str | None = None,
@@ -117,7 +118,7 @@ class Gateway:
         """Evaluate a handshake from the host with the given key."""
         identity = identity_of(key)
         description = Description(address, (app_id,), identity.public_key, 100, "", "")
-        announcement = Message(MessageKind.ANNOUNCE, host_id, 1, 1, 0, description)
+        announcement = Message(MessageKind.ANNOUNCE, host_id, boot, 1, 0, description)
         data = encode_handshake(announcement, GREETING, identity, token)
         handshake = replace(read_handshake(data, len(data)), nats_user=nats_user)
         nonce = HandshakeNonce(GREETING.nonce, time.monotonic())
@@ -255,16 +256,13 @@ async def test_unconfirmed_client_learns_nothing_about_a_host(
         update={"verifier_url": "https://platform.test/"}
     )
     gateway.settings = gateway.settings.model_copy(update={"tunnels": tunnels})
-    assert isinstance(await gateway.open(), AdmittedTunnel)
-    gateway.tunnels.hosts.boots[HOST] = 2
+    assert isinstance(await gateway.open(boot=2), AdmittedTunnel)
     assert await gateway.open() is HandshakeReason.SUPERSEDED_BOOT
     # A token cannot claim the ID either.
-    gateway.tunnels.hosts.boots[HOST] = 1
     token = EnrollmentToken("join-1", digest_of("a"), ("*",), 1, time.time() + 600, "", CLUSTER)
     await gateway.store.write(token, 0)
     gateway.tunnels.apply_state(gateway.store.state)
     assert await gateway.open("another", "join-1.a") is HandshakeReason.NOT_ENROLLED
-    gateway.tunnels.hosts.boots[HOST] = 2
     assert await gateway.open("another") is HandshakeReason.NOT_ENROLLED
     await gateway.tunnels.stop()
 
