@@ -6,6 +6,7 @@ who can reach the listener could fill the disk.
 
 import asyncio
 import contextlib
+import os
 import re
 import secrets
 import socket
@@ -517,5 +518,7 @@ class ApiListeners:
 
     def _scratch_dir(self) -> Path:
         if self._folder is None:
-            self._folder = ScratchFolder()
+            # Prefer the systemd unit's directory, because /tmp may be on a full disk.
+            runtime = os.environ.get("RUNTIME_DIRECTORY", "").partition(":")[0]
+            self._folder = ScratchFolder(Path(runtime) if runtime else None)
         return self._folder.path

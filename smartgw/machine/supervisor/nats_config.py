@@ -60,8 +60,13 @@ def render_nats_config(
     if metadata:
         config["server_metadata"] = metadata
     if store_dir is not None:
-        # By default, JetStream acknowledges a write up to two minutes before it is on disk.
-        config["jetstream"] = {"store_dir": str(store_dir), "sync_interval": "always"}
+        config["jetstream"] = {
+            "store_dir": str(store_dir),
+            # By default, JetStream acknowledges a write up to two minutes before it is on disk.
+            "sync_interval": "always",
+            # The default is fixed at startup from the free space, which is zero on a full disk.
+            "max_file_store": 1 << 40,
+        }
     if routes:
         # Removing a CA leaves its established routes open, but removing a pin closes them.
         pins = [keys.tls_pin for peer in machine.membership.trusted for keys in peer.trusted_keys]

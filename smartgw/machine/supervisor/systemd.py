@@ -54,6 +54,8 @@ OOMPolicy=continue
 
 Group={user}
 LimitNOFILE=200000
+# This is in memory, so the gateway can create its sockets when the disk is full.
+RuntimeDirectory=smartgw-machine
 {mounts}
 
 # For ports below 1024.

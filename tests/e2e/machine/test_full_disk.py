@@ -1,6 +1,8 @@
 """A machine whose disk is full says so, and recovers once there is space."""
 
-from contextlib import suppress
+import http.client
+import socket
+from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 
@@ -8,7 +10,18 @@ import pytest
 
 from tests.support.disks import Disk, can_create_disks
 from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
+from tests.support.installation import DOMAIN, InstalledMachine, static_site
+
+
+def fill(disk: Disk) -> Path:
+    """Use up the free space, and return the file that holds it."""
+    filler = disk.path / "filler"
+    for size in (1 << 20, 1 << 10):
+        with suppress(OSError), filler.open("ab", buffering=0) as file:
+            while True:
+                file.write(bytes(size))
+        disk.sync()
+    return filler
 
 
 @pytest.mark.slow
@@ -28,12 +41,7 @@ def test_a_full_disk_is_named_as_the_cause(tmp_path: Path) -> None:
             response = machine.api.request("PUT", f"/api/v3/apps/app-{next(numbers)}", {})
             return str(response.body) if response.status >= 300 else ""
 
-        filler = disk.path / "filler"
-        for size in (1 << 20, 1 << 10):
-            with suppress(OSError), filler.open("ab", buffering=0) as file:
-                while True:
-                    file.write(bytes(size))
-            disk.sync()
+        filler = fill(disk)
         wait_until(lambda: "disk is full" in write_error())
         wait_until(lambda: f"{machine.directory.data} is full" in problems().get("disk_full", ""))
         assert "state_down" not in problems()
@@ -41,3 +49,42 @@ def test_a_full_disk_is_named_as_the_cause(tmp_path: Path) -> None:
         filler.unlink()
         wait_until(lambda: not {"disk_full", "state_down"} & problems().keys())
         wait_until(lambda: not write_error())
+
+
+@pytest.mark.slow
+@pytest.mark.expected_traceback("No space left on device")
+def test_a_machine_starts_on_a_full_disk_and_recovers_without_a_restart(tmp_path: Path) -> None:
+    if not can_create_disks():
+        pytest.skip("needs root and loop devices")
+    with (
+        Disk(tmp_path / "disk", size=400 << 20) as disk,
+        static_site(tmp_path) as url,
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd,
+    ):
+        runtime = {
+            "TMPDIR": str(disk.path),
+            "RUNTIME_DIRECTORY": str(tmp_path),
+            "NOTIFY_SOCKET": str(tmp_path / "notify"),
+        }
+        machine = InstalledMachine(disk.path, env=runtime)
+
+        def is_served() -> bool:
+            connection = http.client.HTTPConnection("127.0.0.1", machine.ports.http)
+            with closing(connection):
+                connection.request("GET", "/", headers={"Host": f"shop.{DOMAIN}"})
+                return connection.getresponse().status == 200
+
+        with machine:
+            machine.init(f"--app=shop={url}", "--set=acme.directories=[]")
+            machine.stop()
+            systemd.bind(runtime["NOTIFY_SOCKET"])
+            systemd.settimeout(120)
+            filler = fill(disk)
+            machine.start()
+            while b"READY=1" not in systemd.recv(4096):
+                fill(disk)  # a start deletes a few files
+            wait_until(is_served)
+            wait_until(lambda: "is full" in machine.run("status")[1])
+
+            filler.unlink()
+            wait_until(lambda: machine.api.request("PUT", "/api/v3/apps/new", {}).status < 300)
