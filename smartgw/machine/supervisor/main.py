@@ -324,8 +324,7 @@ class Supervisor:
         NATS is not required, because the gateway serves from its own copy without a quorum.
         """
         gateway = self._services.gateway
-        # On a full disk, a gateway can serve without being able to report it.
-        while gateway.endpoint() is None and not gateway.stable:
+        while not gateway.started:
             if gateway.error is not None:
                 self._start_error = f"the gateway {gateway.error}; see {gateway.log}"
                 self.stop()

@@ -42,6 +42,7 @@ class Process:
     Attributes:
         exited: Set once the process has exited.
         code: The exit code, negative for a signal, or None while the process runs.
+        ready: Whether the process has reported that it serves. Only a gateway does.
     """
 
     _running: ClassVar[set["Process"]] = set()
@@ -51,6 +52,7 @@ class Process:
         self.started_at = time.monotonic()
         self.exited = asyncio.Event()
         self.code: int | None = None
+        self.ready = False
         self.on_exit: Callable[[Process], None] = lambda process: None
         self._popen = popen
         self._log_offset = 0

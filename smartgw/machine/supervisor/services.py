@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from smartgw.base.os.notify import ReadyListener
 from smartgw.client.client import ApiEndpoint
 from smartgw.client.local_gateway import DIRECTORY_VARIABLE
 from smartgw.client.operator_proof import FILE_NAME
@@ -57,6 +58,7 @@ class GatewayService(Service):
         self._token_file: Path | None = None
         self._serving: Process | None = None
         self._successor: Process | None = None
+        self._listener: ReadyListener | None = None
         self._draining: list[Process] = []
         self._handover = asyncio.Lock()
 
@@ -75,6 +77,16 @@ class GatewayService(Service):
         While the gateway is down, any local user could listen on its port and impersonate it.
         """
         return None if self.process is None else self._endpoint_of(self.process)
+
+    @property
+    def started(self) -> bool:
+        """Whether the current process has begun to serve, even if it cannot write its token."""
+        return self.process is not None and self.process.ready
+
+    @property
+    def stable(self) -> bool:
+        # However long a start takes to fail, it must count as a failure.
+        return self.started and super().stable
 
     @property
     def displaced(self) -> bool:
@@ -97,16 +109,13 @@ class GatewayService(Service):
         async with self._handover:
             command = self.command(python)
             self._cancel_restart()
-            had_predecessor = await self._wait_until_serving(self.process)
+            await self._wait_until_serving(self.process)
             try:
                 successor = self._successor = self._spawn(command)
             except OSError as error:
                 raise HandoverError(f"cannot be started: {error}") from None
             try:
-                serving = await self._wait_until_serving(successor)
-                # On a full disk, a successor can take over without being able to report it.
-                took_over = had_predecessor and self.process is None and successor.code is None
-                if not serving and not took_over:
+                if not await self._wait_until_serving(successor):
                     raise HandoverError(
                         f"did not become ready within {HANDOVER_SECONDS:g} s"
                         if successor.code is None
@@ -130,6 +139,9 @@ class GatewayService(Service):
             process.signal(number)
         predecessors = (process.wait_or_kill(self.STOP_SECONDS) for process in self._draining)
         await asyncio.gather(super().stop(number), *predecessors)
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
 
     def reload(self) -> None:
         super().reload()
@@ -143,6 +155,8 @@ class GatewayService(Service):
     def adopt(self, exported: Mapping[str, Any]) -> None:
         super().adopt(exported)
         self._adopted = False  # the gateway was upgraded before the supervisor
+        if self.process is not None:
+            self.process.ready = True
         self._command = self.command()
         self._draining = [Process(pid) for pid in exported["draining"]]
         self._locate_token_file()
@@ -152,7 +166,9 @@ class GatewayService(Service):
         if self.process is None and self._token_file is not None:
             # After a reboot, a stale file could name the pid that the new process gets.
             self._token_file.unlink(missing_ok=True)
+        self._listener = self._listener or ReadyListener(self._on_ready)
         env = {
+            "NOTIFY_SOCKET": self._listener.address,
             DIRECTORY_VARIABLE: str(self._directory.root),
             **native_environment(self._directory),
             **workers_environment(self._directory.config),
@@ -161,6 +177,11 @@ class GatewayService(Service):
         return Process.start(
             command, self.log, env=env, prepare=lambda: signal.signal(signal.SIGHUP, signal.SIG_IGN)
         )
+
+    def _on_ready(self, pid: int) -> None:
+        for process in (self.process, self._successor):
+            if process is not None and process.pid == pid:
+                process.ready = True
 
     def _on_exit(self, process: Process) -> None:
         if self._handover.locked():
@@ -191,7 +212,8 @@ class GatewayService(Service):
         """Wait until a process has started to serve. Return False if it exits or is too slow."""
         deadline = time.monotonic() + HANDOVER_SECONDS
         while process is not None and process.code is None and time.monotonic() < deadline:
-            if self._serving is process or self._endpoint_of(process) is not None:
+            if process.ready:
+                self._endpoint_of(process)  # so that `displaced` notices when the token changes
                 return True
             await wait_at_most(process.exited, 0.05)
         return False

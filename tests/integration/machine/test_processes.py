@@ -1,6 +1,7 @@
 """The supervisor's child processes, logs and unit file."""
 
 import asyncio
+import shlex
 import signal
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.supervisor import native, processes, systemd
 from smartgw.machine.supervisor.processes import Process, Service
-from smartgw.machine.supervisor.services import MachineServices
+from smartgw.machine.supervisor.services import GatewayService, MachineServices
 from smartgw.machine.supervisor.start import check_config
 from tests.support.paths import REPO
 from tests.support.state_stores import until
@@ -53,6 +54,24 @@ async def test_a_failing_process_is_reported_until_it_recovers(
     monkeypatch.setattr(processes, "STABLE_SECONDS", 0.0)
     await until(lambda: service.error is None)
     await service.stop()
+
+
+@pytest.mark.usefixtures("reaping")
+async def test_a_gateway_has_started_only_once_it_serves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither a long run nor the report of another process counts."""
+    monkeypatch.setattr(processes, "STABLE_SECONDS", 0.0)
+    report = [sys.executable, "-c", "from smartgw.base.os import notify; notify.send('READY=1')"]
+    gateway = GatewayService(MachineDirectory(tmp_path))
+    await gateway.ensure(["sh", "-c", f"{shlex.join(report)}; sleep 0.1; echo port in use; exit 1"])
+    await until(lambda: gateway.started or gateway.error)
+    assert "port in use" in (gateway.error or "")
+
+    await gateway.ensure([*report[:2], f"{report[2]}; import signal; signal.pause()"])
+    await until(lambda: gateway.started)
+    assert gateway.error is None
+    await gateway.stop()
 
 
 @pytest.mark.usefixtures("reaping")
