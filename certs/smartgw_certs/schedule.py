@@ -25,6 +25,8 @@ MAX_FAILURES_PER_HOUR: Final = 4
 """The failures allowed per name and hour. CAs block a name after five."""
 HOUR: Final = 3_600
 SHORT_LIVED: Final = 10 * DAY
+CLOCK_TOLERANCE: Final = 5 * MINUTE
+"""A time that is further in the future than this comes from a wrong clock."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,7 @@ from smartgw_certs.admission import ChallengeType, Obstacle, OrderCandidate, Rat
 from smartgw_certs.caa import Caa, CaaIssuer, CaaLookup, CaaVerdict, is_persistent_proof
 from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.identifier import identifier
-from smartgw_certs.schedule import DAY, NextAction, RetryDecision
+from smartgw_certs.schedule import CLOCK_TOLERANCE, DAY, NextAction, RetryDecision
 from smartgw_dns.authority import NameServerClient
 
 ACME_CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
@@ -361,7 +361,7 @@ class Orderer:
         """Return the record for a newly issued certificate. Raises CertificateRefused."""
         now = self._clock()
         certificate = load_certificate(chain, key, now, record.names)
-        issues = [at for at in record.issued_at if at > now - 7 * DAY]
+        issues = [at for at in record.issued_at if now - 7 * DAY < at <= now + CLOCK_TOLERANCE]
         return CertificateRecord(
             record.names,
             chain=certificate.chain.decode(),

@@ -127,6 +127,8 @@ MAX_PAUSE_SECONDS: Final = 3_600.0
 """The longest pause in ordering while every CA is unavailable."""
 SKIP_SECONDS: Final = 600.0
 """Seconds for which orders go to the next CA after one was unavailable."""
+PREMATURE_SECONDS: Final = 600.0
+"""The time between a gateway's attempts to replace a name's certificate that is not valid yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +174,8 @@ class OrderRunner:
         self._uploaded = uploaded
         self._pauses: dict[str, Pause] = {}
         self._unavailable: dict[tuple[str, str], float] = {}
+        self._premature: dict[str, float] = {}
+        """When each recent replacement of a premature certificate began (monotonic), in order."""
 
     def last_pause(self, tenant: str) -> Pause:
         """Return the last pause of a tenant's orders. A pause of `PLATFORM` stops all orders."""
@@ -228,6 +232,10 @@ class OrderRunner:
             # Any number of apps may be waiting, so they are turned down without a write.
             inventory.obstacles[name] = Obstacle.LIMITS
             return RECHECK_SECONDS if self.recent.in_progress(now) else COVERED_SECONDS
+        is_automatic = not stored.record.renewal_requested
+        if is_automatic and stored.record.is_premature(now) and not self._admit_premature(name):
+            inventory.obstacles[name] = Obstacle.NOT_YET
+            return RECHECK_SECONDS
         started = replace(
             stored.record,
             names=site.names,
@@ -255,6 +263,21 @@ class OrderRunner:
             if self._available(candidates, tenant) is None:
                 self._pause(tenant, candidates, order.record.reason, decision.wait)
         return 0.0
+
+    def _admit_premature(self, name: str) -> bool:
+        """Return whether to replace a certificate that is not valid yet, and count the attempt.
+
+        Gateways whose clocks disagree would otherwise replace each other's certificates in a loop,
+        because neither can rely on the times that the other has stored.
+        """
+        now = time.monotonic()
+        attempts = self._premature
+        while attempts and attempts[oldest := next(iter(attempts))] <= now - PREMATURE_SECONDS:
+            del attempts[oldest]
+        if name in attempts:
+            return False
+        attempts[name] = now
+        return True
 
     async def _usage(self, site: Site, tenant: str, now: float) -> RateLimitUsage:
         """Return the rate limit usage. Tenants share the registered domain of a base domain."""

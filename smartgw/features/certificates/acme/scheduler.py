@@ -52,7 +52,7 @@ from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import OrderFailed
 from smartgw_certs.admission import Obstacle
 from smartgw_certs.pending import PendingOrder
-from smartgw_certs.schedule import HOUR
+from smartgw_certs.schedule import CLOCK_TOLERANCE, HOUR
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 RENEWAL_POLL_SECONDS: Final = 6 * HOUR
@@ -402,9 +402,14 @@ class OrderScheduler:
     async def _run(self) -> None:
         bucket = self._inventory.bucket
         caught_up = False
+        previous = time.time()
         while True:
             self._wake.clear()
             now = time.time()
+            if now < previous - CLOCK_TOLERANCE:
+                # The clock was set back, so certificates that it dated may not be valid yet.
+                self._backlog.add(self._schedule, tuple(self._inventory.planned))
+            previous = now
             wait = RECHECK_SECONDS
             # Wait only for the initial backlog. Otherwise, a tenant could block all orders by
             # writing continuously.

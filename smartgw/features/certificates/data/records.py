@@ -13,6 +13,7 @@ from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Codec
 from smartgw_certs.schedule import (
+    CLOCK_TOLERANCE,
     HOUR,
     MAX_FAILURES_PER_HOUR,
     RETRY_DELAYS,
@@ -142,8 +143,15 @@ class CertificateRecord:
         is_failing = self.failures > 0 or self.preflight_failures > 0
         return is_failing and 6 * (self.not_after - now) < self.not_after - self.not_before
 
+    def is_premature(self, now: float) -> bool:
+        """Return whether the ordered certificate is not valid yet, and will not be soon."""
+        return not self.uploaded and self.not_before > now + CLOCK_TOLERANCE
+
     def next_at(self, now: int) -> int:
         """Return the time of the next attempt, which is never earlier than `now`."""
+        if self.is_premature(now):
+            # The issuance times come from the same wrong clock. Only failures delay the order.
+            return replace(self, chain="", not_before=0, issued_at=()).next_at(now)
         failures = Failures(self.failures, self.failed_at, self.retry_after)
         last = self.not_after - (self.not_after - self.not_before) // 6
         return max(

@@ -334,6 +334,30 @@ async def test_a_short_lived_certificate_is_renewed_repeatedly(fleet: Fleet) -> 
     assert third.issued_at[:-1] == second.issued_at
 
 
+async def test_a_certificate_from_the_future_is_replaced_without_a_loop(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = PRIVATE_CA_NAME
+    monkeypatch.setattr(scheduler, "RECHECK_SECONDS", 0.05)
+    gateway = await fleet.start(hostnames=[name])
+    first = await gateway.certificate(name)
+    ahead = int(time.time()) + 365 * DAY
+    future = replace(first, id="future", not_before=ahead, not_after=ahead + 90 * DAY)
+    future = replace(future, issued_at=(ahead,))
+    with monkeypatch.context() as wrong_clock:
+        wrong_clock.setattr(scheduler, "time", SimpleNamespace(time=lambda: ahead))
+        await gateway.store(future)
+        await until(lambda: gateway.scheduler._inventory.planned[name] > ahead)
+        await asyncio.sleep(0.1)  # the scheduler's loop runs once more
+    replaced = await gateway.certificate(name, after=future)
+    assert replaced.not_before <= max(replaced.issued_at) <= time.time()
+
+    # Another gateway's clock is still ahead, so that gateway takes the certificate for expired.
+    await gateway.store(future)
+    await until(lambda: gateway.scheduler._inventory.obstacles.get(name) is admission.Obstacle.NOT_YET)
+    assert gateway.record(name) == future
+
+
 async def test_an_uploaded_certificate_is_replaced_only_in_its_last_sixth(fleet: Fleet) -> None:
     name = PRIVATE_CA_NAME
     gateway = await fleet.start(hostnames=[name])

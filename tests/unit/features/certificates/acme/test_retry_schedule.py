@@ -47,3 +47,13 @@ def test_only_a_renewal_inside_the_window_is_exempt_from_rate_limits(
 ) -> None:
     record = replace(VALID, window=(NOW + 60 * DAY, NOW + 62 * DAY))
     assert record.renews(NOW + day * DAY) is exempt
+
+
+def test_a_certificate_from_the_future_is_due_unless_it_is_about_to_become_valid() -> None:
+    record = replace(VALID, issued_at=(NOW,))
+    earlier = NOW - 365 * DAY
+    assert record.next_at(earlier) == earlier
+    assert record.next_at(NOW - MINUTE) == record.next_at(NOW) > NOW
+    assert replace(record, uploaded=True).next_at(earlier) > NOW
+    failed = record.failed("unauthorized", RetryDecision(NextAction.RETRY_LATER), earlier)
+    assert failed.next_at(earlier) == earlier + MINUTE
