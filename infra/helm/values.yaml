@@ -6,7 +6,7 @@
 # docs/guides/kubernetes.md. For details, see docs/features/kubernetes.md.
 
 # Each labeled Service is served at APP.DOMAIN. Ingresses and Gateways need no domain.
-# You can add the domain later, but you cannot change it.
+# You can add or replace the domain later. Use the same domain in every cluster.
 domain: ""
 
 # The image for all pods. Build it from infra/docker/Dockerfile, and push it to your registry.

@@ -14,6 +14,8 @@ from typing import Final
 from smartgw_hosts.protocol.ids import safe_repr
 
 HOSTNAME_BYTES: Final = 253
+MACHINE_API_HOSTNAME: Final = "api.smartgw.invalid"
+"""The Host of API requests between machines, which stays the same when the domain is replaced."""
 MAX_LABEL, MAX_HOSTNAME, MAX_ORIGIN = 256, 300, 400
 """Maximum lengths in characters before conversion, because Unicode normalization can take seconds
 on long input.

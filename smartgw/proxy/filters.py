@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import FairShare, can_acquire_share, connection_limits
-from smartgw.base.hostnames import hostname_of
+from smartgw.base.hostnames import MACHINE_API_HOSTNAME, hostname_of
 from smartgw.base.os import descriptors
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.proxy import edge
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from smartgw.settings.core import Settings
 
 _MAX_HOSTNAMES = 4_096
+_MACHINE_API: Final = MACHINE_API_HOSTNAME.encode()
 _MIN_CONNECTION_SHARE: Final = 16
 """Each tenant is guaranteed at least 1/16 of the connections."""
 _REFUSED_METHODS: Final = frozenset((b"CONNECT", b"TRACE"))
@@ -262,8 +263,8 @@ class Filters:
                 vhost = charged_app(exchange.routed, vhost, snapshot)
             if vhost is None:
                 return Reason.NO_UPSTREAM
-        elif (exchange.hostname in snapshot.own and _may_use_api(exchange)) or (
-            vhost is None and _ignores_hostname(exchange)
+        elif _is_for_api(exchange, snapshot) or (
+            vhost is None and is_download(exchange.request.target)
         ):
             exchange.vhost = gateway_vhost
             if exchange.request.target.startswith(PROBE_PATH):
@@ -544,18 +545,14 @@ def _connection_share(limit: int, busy: int) -> int:
     return max(limit - busy, limit // _MIN_CONNECTION_SHARE, 1)
 
 
-def _ignores_hostname(exchange: Exchange) -> bool:
-    """Return whether the gateway answers a request itself under any hostname that no app has."""
-    target = exchange.request.target
-    # A machine with an outdated disk may not know the hostname that the other machines use.
-    return is_download(target) or (target == b"/api/v3/join/verify" and _may_use_api(exchange))
-
-
-def _may_use_api(exchange: Exchange) -> bool:
-    """Return whether a request's connection may reach the gateway's own hostnames."""
-    restricted = exchange.downstream.client_address.tunnels_only
+def _is_for_api(exchange: Exchange, snapshot: Snapshot) -> bool:
+    """Return whether a request names the gateway itself, on a connection that may reach it."""
+    client = exchange.downstream.client_address
+    hostname = exchange.hostname
+    if hostname not in snapshot.own and not (client.peer_port and hostname == _MACHINE_API):
+        return False
     # A machine uses this endpoint to recognize itself at its public address.
-    return not restricted or exchange.request.target == b"/api/v3/join/status"
+    return not client.tunnels_only or exchange.request.target == b"/api/v3/join/status"
 
 
 def _tunnel_or_default(exchange: Exchange, default: Reason | None) -> Reason | FilterAction | None:

@@ -33,19 +33,21 @@
 {{- $processes := $settings.processes }}
 {{- $unready := $processes.shutdown_delay | ceil }}
 {{- $drain := get $processes "drain_timeout" | default 5 | ceil }}
-{{- /* The gateways would not start with another domain or cluster, so stop before replacing them. */}}
+{{- /* The gateways would not start with another cluster or a domain that is in use, so stop before replacing them. */}}
 {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
 {{- if and $embedded $installed (dig "status" "readyReplicas" 0 $installed) }}
   {{- if and .Values.multicluster.tokenSecret (not (has "--join-file=/join/token" (first $installed.spec.template.spec.containers).args)) }}
     {{- fail "This release already belongs to an installation. Set multicluster.tokenSecret only in a new release." }}
   {{- end }}
-  {{- $fixed := dict "--domain" .Values.domain "--cluster" $settings.cluster }}
   {{- range (first $installed.spec.template.spec.containers).args }}
     {{- $option := splitn "=" 2 . }}
-    {{- if eq . "--domain=smartgw.localhost" }}
+    {{- if and (eq $option._0 "--domain") (ne $option._1 (include "smartgw.domain" $)) }}
+      {{- if not $.Values.domain }}
+        {{- fail (printf "The domain of an installation cannot be removed. Keep the value %s, or set another." $option._1) }}
+      {{- end }}
       {{- include "smartgw.checkAddedDomain" $.Values.domain }}
-    {{- else if and (hasKey $fixed $option._0) (ne (get $fixed $option._0 | toString) $option._1) }}
-      {{- fail (printf "The %s of an installation cannot be changed. Keep the value %s." (trimPrefix "--" $option._0) $option._1) }}
+    {{- else if and (eq $option._0 "--cluster") (ne (toString $settings.cluster) $option._1) }}
+      {{- fail (printf "The cluster of an installation cannot be changed. Keep the value %s." $option._1) }}
     {{- end }}
   {{- end }}
 {{- end }}

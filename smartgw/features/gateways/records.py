@@ -47,7 +47,8 @@ class Installation:
 
     Attributes:
         id: A random ID that tells installations apart.
-        domain: The domain that `smartgw init` was given, which names the installation.
+        domain: The domain that `smartgw init` was given, which names the installation. In a
+            `Membership`, it is that domain's successor if the settings have replaced it.
         host_networks: Networks for `host_networks` in addition to the private ones.
         backup_key: The public half of the backup key, in base64.
         backup_signer: The seed of the key that signs backups, under the encryption key.

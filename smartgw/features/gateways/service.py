@@ -32,7 +32,7 @@ def membership_of(state: ConfigState) -> Membership | None:
     rotations = state.listed_records(ROTATIONS.prefix, Rotation)
     keys = (*_keys(state), *state.listed(ROTATIONS.prefix))
     return Membership(
-        installation=installation,
+        installation=with_current_domain(installation, stored_settings(state)),
         clusters=tuple(sorted(clusters, key=lambda cluster: cluster.id)),
         machines=tuple(sorted(machines, key=lambda machine: (machine.joined_at, machine.id))),
         rotations=tuple(sorted(rotations, key=lambda rotation: rotation.id)),
@@ -66,27 +66,45 @@ def first_records(
     return change
 
 
+def with_current_domain(installation: Installation, settings: SharedSettings) -> Installation:
+    """Return the installation with its domain's successor, if the settings have replaced it."""
+    domains = _domains_with_api(settings)
+    if installation.domain in domains or not domains:
+        return installation
+    return replace(installation, domain=domains[0])
+
+
 def check_installation_names(state: ConfigState, change: StateChange) -> None:
-    """Raise ChangeRefused if a change removes the installation's domain or API hostname."""
+    """Raise ChangeRefused if a change leaves the installation without a domain and API hostname."""
     installation = state.get(INSTALLATION_KEY, Installation)
     if installation is None or SETTINGS_KEY not in change:
         return
-    before = stored_settings(state).values
-    after = stored_settings(state.with_change(change)[0]).values
-    for key, name, reason in (
-        ("hostnames", installation.api_hostname, "machines join through that name"),
-        ("base_domains", installation.domain, "apps are served under that domain"),
-    ):
-        if _is_listed(name, before.get(key)) and not _is_listed(name, after.get(key)):
-            message = (
-                f"{key}: keep {name} in the list, because {reason}; to add another, run: "
-                f"smartgw config set {key}={','.join(map(str, before[key]))},NAME"
-            )
-            raise ChangeRefused("in_use", message)
+    before = stored_settings(state)
+    after = stored_settings(state.with_change(change)[0])
+    if _domains_with_api(before) and not _domains_with_api(after):
+        domain = with_current_domain(installation, before).domain
+        raise ChangeRefused(
+            "in_use",
+            f"keep {domain} in base_domains and api.{domain} in hostnames, because hosts and "
+            f"commands connect to that name; {replacement_hint(domain, 'NEW')}",
+        )
 
 
-def _is_listed(name: str, names: object) -> bool:
-    return isinstance(names, list) and name in names
+def replacement_hint(old: str, new: str) -> str:
+    """Return the advice on how to replace the installation's domain."""
+    return (
+        f"to replace the domain, run: smartgw config set base_domains+={new} base_domains-={old} "
+        f"hostnames+=api.{new} hostnames-=api.{old}"
+    )
+
+
+def _domains_with_api(settings: SharedSettings) -> list[str]:
+    """Return the base domains whose `api` name is one of the gateways' hostnames."""
+    values = settings.values
+    domains, hostnames = values.get("base_domains"), values.get("hostnames")
+    if not isinstance(domains, list) or not isinstance(hostnames, list):
+        return []
+    return [domain for domain in domains if f"api.{domain}" in hostnames]
 
 
 def with_report(

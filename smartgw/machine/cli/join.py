@@ -89,10 +89,7 @@ def join_installation(
 ) -> Machine:
     """Get this machine admitted and save its files, without starting it. Raises CommandError."""
     gateway = PinnedGateway(
-        address=invitation.url.host,
-        port=invitation.url.port,
-        pins=invitation.pins,
-        hostname=invitation.hostname,
+        address=invitation.url.host, port=invitation.url.port, pins=invitation.pins
     )
     try:
         return _resume(args, directory, gateway) or _after_rotation(
@@ -132,7 +129,7 @@ def _resume(
         raise CommandError(explain_departure(directory))
     if machine is None or machine.state in ("leaving", "removed"):
         raise CommandError(f"this machine still has the files of an installation; {start_over}")
-    is_same_installation = gateway.hostname == membership.installation.api_hostname and any(
+    is_same_installation = any(
         pin.text in cluster.keys for pin in gateway.pins for cluster in membership.clusters
     )
     if machine.state == "active" and not is_same_installation:

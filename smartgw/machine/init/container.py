@@ -91,7 +91,7 @@ def _stored_invitations(store: TokenStore) -> Callable[[], Invitation | None]:
 
 def _read_invitation(args: argparse.Namespace) -> Invitation:
     invitation = Invitation.find(args.join_file.read_text())
-    # The machine would be admitted and then refuse to start.
+    # The cluster's controller would connect to a hostname that the gateways do not serve.
     if invitation.hostname not in (f"api.{args.domain}", f"api.{NO_DOMAIN}"):
         raise CommandError(
             f"the token is for the installation at {invitation.hostname}; "

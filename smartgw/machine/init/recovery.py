@@ -17,6 +17,7 @@ from smartgw.features.changes.backup.revived import Revived, describe_revived, r
 from smartgw.features.gateways.local.backup_key import BackupKey, SharedSecrets, published_key_ids
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.records import INSTALLATIONS, MACHINES, Installation, Machine
+from smartgw.features.gateways.service import with_current_domain
 from smartgw.features.hosts.kinds import TOKEN_KIND
 from smartgw.state.settings import SETTINGS_KIND, SharedSettings
 from smartgw_hosts.files import remove_file, write_atomic
@@ -81,7 +82,7 @@ def read(path: Path, key_file: Path) -> Source:
         key_file=key_file.read_bytes(),
         key=key,
         credentials=revived_credentials(backup.state, {}, time.time()),
-        installation=installation,
+        installation=with_current_domain(installation, settings),
         settings=settings,
         secrets=secrets,
     )

@@ -24,6 +24,7 @@ from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import NO_DOMAIN, Installation, Machine
 from smartgw.features.gateways.rotation.backup_signer import with_backup_key
+from smartgw.features.gateways.service import replacement_hint, with_current_domain
 from smartgw.machine.cli.create import (
     chosen_settings,
     create_first_machine,
@@ -49,9 +50,10 @@ from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import preflight, systemd
 from smartgw.machine.supervisor.config import Tables, initial_values, read_initial_settings
 from smartgw.machine.supervisor.start import START_SECONDS, start, wait_for_discovery
+from smartgw.state.settings import SharedSettings
 from smartgw_certs.dns_provider import DnsProvider, ProviderFailed
 from smartgw_hosts import keyfile
-from smartgw_hosts.files import remove_file
+from smartgw_hosts.files import remove_file, write_atomic
 
 _DEFAULT_CLUSTER: Final = "main"
 
@@ -76,11 +78,17 @@ def initialize(args: argparse.Namespace) -> int:
         raise CommandError(
             f"this machine has left its installation; delete {directory.root} to start over"
         )
-    added_domain = None
-    if installation.domain == NO_DOMAIN and args.domain not in (None, NO_DOMAIN):
-        # Machines keep using the placeholder among themselves, so the real domain is added to it.
-        added_domain = args.domain
-        args.domain = NO_DOMAIN
+    domain = args.domain or installation.domain
+    old_domain = NO_DOMAIN if installation.domain == NO_DOMAIN else domain
+    if sharing is not None and args.domain is not None:
+        with reporting_write_errors(directory):
+            old_domain = shared_settings.previous_domain(directory, first=old_domain)
+    elif installation.domain not in (domain, NO_DOMAIN):
+        # People repeat `init` to add an app, and a typo must not rename all the others.
+        raise CommandError(
+            f"this machine is already set up with --domain {installation.domain}, so nothing was "
+            f"changed; {replacement_hint(installation.domain, domain)}"
+        )
     recovery.check_repeat(directory, installation, source)
     # A container repeats its first command forever, so later changes must not count as conflicts.
     initial = read_initial_settings(directory)
@@ -92,7 +100,7 @@ def initialize(args: argparse.Namespace) -> int:
     reject_changes(
         directory,
         {
-            **_installation_arguments(args, installation),
+            **_network_arguments(args, installation),
             **(settings_arguments(args, initial) if initial else {}),
             "--cluster": (args.cluster, machine.cluster),
             **machine_arguments(args, directory, machine),
@@ -108,8 +116,6 @@ def initialize(args: argparse.Namespace) -> int:
         revived = []
         if source is not None:
             revived = recovery.finish(directory, source, {app.name for app in args.app or ()})
-        if provider is not None:
-            _store_dns_provider(api, installation.domain, provider)
         client = ApiClient(api)
         sites: list[apps.Site] = []
         # A container's command is its whole configuration. People type only what they add.
@@ -120,14 +126,21 @@ def initialize(args: argparse.Namespace) -> int:
         )
         with reporting_write_errors(directory):
             shared_settings.apply_changes(client, directory, set_options, defaults=defaults)
-            if added_domain is not None:
-                shared_settings.add_domain(client, added_domain, _current_settings(api))
+            if domain != old_domain:
+                shared_settings.replace_domain(
+                    client, old_domain, domain, _current_settings(api), chosen=set_options
+                )
+                if sharing is not None:
+                    write_atomic(directory.domain_option, domain)
+            if provider is not None:
+                _store_dns_provider(api, domain, provider)
             for app in args.app or ():
                 sites += apps.connect_app(client, directory, machine, app)
         if systemd.is_installed(directory):
             wait_for_discovery(api)  # the command returns, and `smartgw status` is likely next
         settings = _current_settings(api) if source is None else source.settings.values
-        _print_summary(args, directory, installation, settings, machine, sites, revived=revived)
+        current = with_current_domain(installation, SharedSettings.of(settings))
+        _print_summary(args, directory, current, settings, machine, sites, revived=revived)
         apps.watch(client, directory, sites, print_urls=not args.json)
 
     # A container that exits is only started again, and may have to wait for the others anyway.
@@ -192,7 +205,8 @@ def set_up(
         installation = source.installation
         cluster = source.choose_cluster(args.cluster)
         arguments = {
-            **_installation_arguments(args, installation),
+            "--domain": (args.domain, installation.domain),
+            **_network_arguments(args, installation),
             **settings_arguments(args, source.settings.values),
         }
         for flag, (given, saved) in arguments.items():
@@ -222,12 +236,9 @@ def set_up(
     )
 
 
-def _installation_arguments(args: argparse.Namespace, installation: Installation) -> Arguments:
+def _network_arguments(args: argparse.Namespace, installation: Installation) -> Arguments:
     networks = args.host_network and " ".join(args.host_network)
-    return {
-        "--domain": (args.domain, installation.domain),
-        "--host-network": (networks, " ".join(installation.host_networks) or None),
-    }
+    return {"--host-network": (networks, " ".join(installation.host_networks) or None)}
 
 
 def _print_summary(

@@ -1,4 +1,4 @@
-"""Applies `--set` when `smartgw init` runs again, as it does at every start of a container.
+"""Applies `--set` and `--domain` when `smartgw init` runs again, as at every start of a container.
 
 Only options that differ from the previous run are applied. Editing a Compose file or Helm values
 therefore takes effect, while a restart never undoes `smartgw config set`.
@@ -6,7 +6,7 @@ therefore takes effect, while a restart never undoes `smartgw config set`.
 
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 from smartgw.client.client import ApiClient
@@ -24,17 +24,39 @@ def remember(directory: MachineDirectory, values: Mapping[str, Any]) -> None:
     write_atomic(directory.set_options, json.dumps(values))
 
 
-def add_domain(api: ApiClient, domain: str, current: Mapping[str, Any]) -> None:
-    """Add a base domain and its API hostname, unless they are listed. Raises CommandError.
+def previous_domain(directory: MachineDirectory, first: str) -> str:
+    """Return the `--domain` that a container last applied, or `first`. Raises OSError."""
+    if not directory.domain_option.exists():
+        write_atomic(directory.domain_option, first)
+    return directory.domain_option.read_text()
 
-    They go just before the placeholder, so that a domain that another cluster has added remains
-    the first, which URLs and tokens use.
+
+def with_domain(names: Sequence[str], old: str, new: str, *, keep_old: bool) -> list[str]:
+    """Return the names with `new` in the position of `old`, unless `new` is already listed.
+
+    A name that another cluster has added therefore remains the first, which URLs and tokens use.
+    """
+    result = list(names)
+    if new not in result:
+        result.insert(result.index(old) if old in result else len(result), new)
+    return [name for name in result if keep_old or name != old]
+
+
+def replace_domain(
+    api: ApiClient, old: str, new: str, current: Mapping[str, Any], *, chosen: Collection[str]
+) -> None:
+    """Replace a base domain and its API hostname. Raises CommandError.
+
+    Args:
+        current: The settings in effect, by dotted key.
+        chosen: The keys of `--set`, whose lists lose nothing.
     """
     changes = {}
     for key, prefix in (("base_domains", ""), ("hostnames", "api.")):
-        names = list(current[key])
-        if prefix + domain not in names:
-            names.insert(names.index(prefix + NO_DOMAIN), prefix + domain)
+        # Clusters without a domain still use the placeholder.
+        keep_old = old == NO_DOMAIN or key in chosen
+        names = with_domain(current[key], prefix + old, prefix + new, keep_old=keep_old)
+        if names != current[key]:
             changes[key] = names
     if changes:
         _store(api, {"settings": changes, "note": "smartgw init --domain"})

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from smartgw.base.hostnames import MACHINE_API_HOSTNAME
 from smartgw.client.client import ApiResponse, Unreachable, response_body
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.membership import Membership
@@ -34,22 +35,19 @@ class PinnedGateway:
 
     Attributes:
         pins: The gateway must prove that it holds one of these keys before anything is sent.
-        hostname: The hostname under which the gateway serves its API.
     """
 
     address: str
     port: int
     pins: tuple[PublicKey, ...]
-    hostname: str
 
     @classmethod
     def of(cls, membership: Membership, machine: Machine, own_cluster: str) -> "PinnedGateway":
         """Return the gateway of a machine, as the machines of `own_cluster` reach it."""
         cluster = membership.cluster(machine.cluster)
         pins = tuple(map(PublicKey.parse, () if cluster is None else cluster.keys))
-        hostname = membership.installation.api_hostname
         address = machine.address_from(own_cluster)
-        return cls(address=address, port=machine.ports.peers, pins=pins, hostname=hostname)
+        return cls(address=address, port=machine.ports.peers, pins=pins)
 
     def is_up(self) -> bool:
         """Return whether the gateway responds, even if only with an error."""
@@ -82,7 +80,7 @@ class PinnedGateway:
             CommandError: The gateway returned an error.
         """
         name = format_authority(self.address, self.port)
-        connection = http.client.HTTPConnection(self.hostname)
+        connection = http.client.HTTPConnection(MACHINE_API_HOSTNAME)
         try:
             sock = socket.create_connection((self.address, self.port), CONNECT_TIMEOUT)
             connection.sock = tls = host_client_context().wrap_socket(sock)

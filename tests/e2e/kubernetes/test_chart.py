@@ -46,10 +46,9 @@ def test_service_accounts_cannot_read_other_secrets(release: Release) -> None:
             )
 
 
-@pytest.mark.parametrize("value", ["domain=other.test", "settings.cluster=other"])
-def test_an_upgrade_that_would_stop_the_gateways_is_rejected(release: Release, value: str) -> None:
+def test_an_upgrade_that_would_stop_the_gateways_is_rejected(release: Release) -> None:
     with pytest.raises(AssertionError, match="of an installation cannot be changed"):
-        release.helm("upgrade", "gw", CHART, "--reuse-values", f"--set={value}")
+        release.helm("upgrade", "gw", CHART, "--reuse-values", "--set=settings.cluster=other")
 
 
 def test_an_upgrade_adds_gateways_and_grants(release: Release) -> None:

@@ -134,6 +134,27 @@ def test_a_domain_is_added_to_the_placeholder_without_removing_others(tmp_path: 
             assert values["hostnames"] == ["api.added.test", f"api.{NO_DOMAIN}"]
 
 
+def test_a_changed_domain_option_replaces_the_domain(tmp_path: Path) -> None:
+    """An unchanged option does not undo `config set`."""
+    store = tmp_path / "tokens"
+    store.mkdir()
+    with InstalledMachine(tmp_path) as machine:
+
+        def restart(domain: str) -> str:
+            machine.stop(signal.SIGINT)
+            return str(machine.init(f"--domain={domain}", f"--token-store={store}")["domain"])
+
+        restart("apps.localhost")
+        assert machine.run("config", "set", "base_domains+=other.test")[0] == 0
+        assert restart("real.test") == "real.test"
+        values = read_settings(machine)
+        assert values["base_domains"] == ["real.test", "other.test"]
+        assert values["hostnames"] == ["api.real.test"]
+
+        assert machine.run("config", "set", "base_domains=x.test", "hostnames=api.x.test")[0] == 0
+        assert restart("real.test") == "x.test"
+
+
 def test_clusters_join_without_a_domain_and_keep_the_first_one_added(tmp_path: Path) -> None:
     """A second cluster's different domain is served too, but does not become the default."""
     store = tmp_path / "tokens"

@@ -45,9 +45,9 @@ def test_init_can_be_repeated_but_not_changed(tmp_path: Path) -> None:
         assert f"smartgw certs root --dir {machine.directory.root} > root.pem\n" in output
         assert backup_key.strip() not in output
 
-        code, _, errors = machine.run("init", "--domain", "other.test", "--workers", "2")
+        code, _, errors = machine.run("init", "--domain", DOMAIN, "--workers", "2")
         assert code == 1
-        assert f"already set up with --domain {DOMAIN} and --workers 1" in errors
+        assert "already set up with --workers 1" in errors
         assert machine.directory.config.read_text() == config
         assert machine.directory.backup_key.read_text() == backup_key
 

@@ -173,6 +173,11 @@ class MachineDirectory:
         return self.managed / "set-options.json"
 
     @property
+    def domain_option(self) -> Path:
+        """The value of a container's `smartgw init --domain` that was last applied."""
+        return self.managed / "domain-option"
+
+    @property
     def backup_key(self) -> Path:
         """Where `smartgw init` leaves the backup key for the operator to take away."""
         return self.root / "backup.key"

@@ -354,7 +354,9 @@ async def test_a_certificate_from_the_future_is_replaced_without_a_loop(
 
     # Another gateway's clock is still ahead, so that gateway takes the certificate for expired.
     await gateway.store(future)
-    await until(lambda: gateway.scheduler._inventory.obstacles.get(name) is admission.Obstacle.NOT_YET)
+    await until(
+        lambda: gateway.scheduler._inventory.obstacles.get(name) is admission.Obstacle.NOT_YET
+    )
     assert gateway.record(name) == future
 
 
