@@ -56,6 +56,12 @@ class ScratchFolder(contextlib.AbstractContextManager["ScratchFolder"]):
         self.remove()
 
 
+def runtime_directory() -> Path | None:
+    """Return the systemd unit's own directory, which is in memory, or None if it has none."""
+    first = os.environ.get("RUNTIME_DIRECTORY", "").partition(":")[0]
+    return Path(first) if first else None
+
+
 def remove_abandoned(parent: Path) -> None:
     """Remove the directories in `parent` whose processes have exited."""
     for path in parent.glob(f"{PREFIX}*"):

@@ -6,7 +6,6 @@ who can reach the listener could fill the disk.
 
 import asyncio
 import contextlib
-import os
 import re
 import secrets
 import socket
@@ -27,7 +26,7 @@ from aiohttp.web_urldispatcher import MatchInfoError, UrlMappingMatchInfo
 
 from smartgw.base.fair_share import connection_key
 from smartgw.base.os import descriptors
-from smartgw.base.os.scratch import ENDPOINT_FILE, ScratchFolder
+from smartgw.base.os.scratch import ENDPOINT_FILE, ScratchFolder, runtime_directory
 from smartgw.control.api.application import Api
 from smartgw.control.api.authentication import Operator
 from smartgw.control.api.operations import Access
@@ -518,7 +517,5 @@ class ApiListeners:
 
     def _scratch_dir(self) -> Path:
         if self._folder is None:
-            # Prefer the systemd unit's directory, because /tmp may be on a full disk.
-            runtime = os.environ.get("RUNTIME_DIRECTORY", "").partition(":")[0]
-            self._folder = ScratchFolder(Path(runtime) if runtime else None)
+            self._folder = ScratchFolder(runtime_directory())  # /tmp may be on a full disk
         return self._folder.path

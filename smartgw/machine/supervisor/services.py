@@ -9,9 +9,11 @@ import time
 import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
+from smartgw.base.os import scratch
 from smartgw.base.os.notify import ReadyListener
 from smartgw.client.client import ApiEndpoint
 from smartgw.client.local_gateway import DIRECTORY_VARIABLE
@@ -199,14 +201,16 @@ class GatewayService(Service):
     def _endpoint_of(self, process: Process) -> ApiEndpoint | None:
         if self._token_file is None or process.code is not None:
             return None
-        try:
-            document = json.loads(self._token_file.read_bytes())
-        except (OSError, ValueError):
-            return None
-        if document.get("pid") != process.pid:
-            return None
-        self._serving = process
-        return ApiEndpoint(document["endpoint"], document["token"])
+        # On a full disk, the gateway writes the file to its scratch directory instead.
+        runtime = scratch.runtime_directory()
+        fallbacks = () if runtime is None else runtime.glob(f"{scratch.PREFIX}*/{FILE_NAME}")
+        for path in chain([self._token_file], fallbacks):
+            with suppress(OSError, ValueError):
+                document = json.loads(path.read_bytes())
+                if document.get("pid") == process.pid:
+                    self._serving = process
+                    return ApiEndpoint(document["endpoint"], document["token"])
+        return None
 
     async def _wait_until_serving(self, process: Process | None) -> bool:
         """Wait until a process has started to serve. Return False if it exits or is too slow."""
