@@ -221,8 +221,7 @@ class MembershipSync:
         return receipts.is_other_instance(self._directory, challenge, answer.instance)
 
     async def _send(self, address: str, port: int, query: PeerQuery) -> PeerAnswer:
-        hostname = self.membership.installation.api_hostname
-        return await peer_check.send((address, port), hostname, query)
+        return await peer_check.send((address, port), query)
 
     async def report(
         self, api: ApiEndpoint | None, progress: Mapping[str, str], version: str, in_use: Machine

@@ -69,9 +69,7 @@ def assert_stops_as_outdated(machine: InstalledMachine) -> None:
 
 
 def send(machine: InstalledMachine, query: PeerQuery) -> PeerAnswer:
-    return asyncio.run(
-        peer_check.send((machine.address, machine.ports.peers), "api.later.test", query)
-    )
+    return asyncio.run(peer_check.send((machine.address, machine.ports.peers), query))
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from tests.support.tls import write_certificate
 async def test_a_silent_machine_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_check, "QUERY_SECONDS", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        assert await peer_check.send(listener.getsockname(), "api", PeerQuery()) == PeerAnswer()
+        assert await peer_check.send(listener.getsockname(), PeerQuery()) == PeerAnswer()
 
 
 def _response(body: bytes) -> bytes:
@@ -48,5 +48,5 @@ async def test_only_a_valid_response_counts(
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(files["certificate"], files["key"])
     async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=tls) as server:
-        answer = await peer_check.send(server.sockets[0].getsockname(), "api", PeerQuery())
+        answer = await peer_check.send(server.sockets[0].getsockname(), PeerQuery())
     assert answer.notices == ({"id": "signature"} if case == "valid" else {})

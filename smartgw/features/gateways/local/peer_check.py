@@ -13,6 +13,7 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
+from smartgw.base.hostnames import MACHINE_API_HOSTNAME
 from smartgw.control.api.models import Model
 from smartgw.features.gateways.local import receipts, removals
 from smartgw.features.gateways.local.directory import MachineDirectory
@@ -67,18 +68,18 @@ def answer(directory: MachineDirectory, membership: Membership, query: PeerQuery
     )
 
 
-async def send(address: tuple[str, int], hostname: str, query: PeerQuery) -> PeerAnswer:
+async def send(address: tuple[str, int], query: PeerQuery) -> PeerAnswer:
     """Query a peer listener. Return its unverified answer, which is empty after any failure."""
     # Anyone may have taken over the address, so every kind of response must be survivable.
     try:
         async with asyncio.timeout(QUERY_SECONDS):
-            body = await _post(address, hostname, query.model_dump_json().encode())
+            body = await _post(address, query.model_dump_json().encode())
         return PeerAnswer.model_validate_json(body)
     except (OSError, ValueError):
         return PeerAnswer()
 
 
-async def _post(address: tuple[str, int], hostname: str, query: bytes) -> bytes:
+async def _post(address: tuple[str, int], query: bytes) -> bytes:
     """Send a query and return the response body. Raises OSError or ValueError.
 
     aiohttp would add 8 MiB to the supervisor for this one request, and `http.client` has no
@@ -91,7 +92,7 @@ async def _post(address: tuple[str, int], hostname: str, query: bytes) -> bytes:
     tls.set_alpn_protocols(["http/1.1"])
     head = (
         f"POST {PATH} HTTP/1.1\r\n"
-        f"Host: {hostname}\r\n"
+        f"Host: {MACHINE_API_HOSTNAME}\r\n"
         "Accept-Encoding: identity\r\n"
         "Content-Type: application/json\r\n"
         f"Content-Length: {len(query)}\r\n\r\n"
