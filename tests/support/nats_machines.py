@@ -221,7 +221,7 @@ class NatsInstallation:
         self._root = root
         self._machines: list[NatsMachine] = []
 
-    def add(self, machine_id: str) -> NatsMachine:
+    def add(self, machine_id: str, cluster: str = "east") -> NatsMachine:
         """Store the record of a new machine, without starting it."""
         directory = MachineDirectory(self._root / machine_id)
         plan = MachinePlan(
@@ -232,7 +232,7 @@ class NatsInstallation:
         )
         machines = self.membership.machines
         record = prepare_machine(
-            directory, plan, cluster="east", state="joining" if machines else "active"
+            directory, plan, cluster=cluster, state="joining" if machines else "active"
         )
         self._store((*machines, record))
         self._machines.append(NatsMachine(self, directory, record))
@@ -253,8 +253,8 @@ class NatsInstallation:
         running = [m for m in self._machines if m.is_running and self.membership.machine(m.id)]
         await self.wait_until(lambda: all(m.membership.revision >= revision for m in running))
 
-    async def join(self, machine_id: str) -> NatsMachine:
-        machine = self.add(machine_id)
+    async def join(self, machine_id: str, cluster: str = "east") -> NatsMachine:
+        machine = self.add(machine_id, cluster)
         await machine.start()
         await self.settle()
         return machine

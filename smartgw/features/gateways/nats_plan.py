@@ -7,6 +7,7 @@ which starts a new generation. Every other change adds or removes a server in pl
 
 import hashlib
 import string
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
@@ -62,11 +63,17 @@ class Group:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stream:
-    """A bucket's stream. `replicas` is the configured number, which `group` converges on."""
+    """A bucket's stream.
+
+    Attributes:
+        replicas: The configured number, which `group` converges on.
+        changing: Whether NATS has accepted a change of `group` that it has not finished.
+    """
 
     name: str
     replicas: int
     group: Group
+    changing: bool = False
 
     def is_replicated(self, replicas: int) -> bool:
         """Return whether it has this many replicas, and all that are online are up to date."""
@@ -136,7 +143,16 @@ class Scale:
     replicas: int
 
 
-Action = Adopt | Grow | Shrink | StepDown | Evict | Scale
+@dataclass(frozen=True, slots=True)
+class Relocate:
+    """Move one replica between the servers with these names. NATS adds the new replica first."""
+
+    stream: str
+    source: str
+    target: str
+
+
+Action = Adopt | Grow | Shrink | StepDown | Evict | Scale | Relocate
 
 
 def server_name(machine: Machine) -> str:
@@ -224,13 +240,41 @@ def _lead(membership: Membership, cluster: Group, streams: tuple[Stream, ...]) -
         return Evict(min(dead))
     if unscaled := tuple(stream.name for stream in streams if stream.replicas != replicas):
         return Scale(unscaled, replicas)
-    leaving = cluster.members - staying
-    if not (removable and leaving and all(stream.is_replicated(replicas) for stream in streams)):
+    if not removable or any(each.changing or not each.is_replicated(replicas) for each in streams):
         return None
+    if not (leaving := cluster.members - staying):
+        return _spread(membership, cluster, streams)
     peer = min(leaving)
     if 2 * len(cluster.online - {peer}) <= len(cluster.members) - 1:
         return None  # the remaining servers would have no quorum
     return StepDown() if peer == cluster.leader else Evict(peer)
+
+
+def _spread(membership: Membership, servers: Group, streams: tuple[Stream, ...]) -> Relocate | None:
+    """Return the next move that spreads a bucket's replicas more evenly over the clusters.
+
+    Larger clusters get the replicas that are left over. A bucket then survives the loss of any
+    cluster that has fewer than half of the machines, as the group of all servers does. NATS's own
+    `unique_tag` cannot do this: it allows one replica per tag, and never moves existing ones.
+    """
+    machines = membership.active
+    healthy = servers.current & servers.online & set(map(peer_of, machines))
+    if machines != membership.machines or any(
+        not stream.group.members <= stream.group.current & healthy for stream in streams
+    ):
+        return None
+    sizes = Counter(machine.cluster for machine in machines)
+    for stream in streams:
+        holders = [each for each in machines if peer_of(each) in stream.group.members]
+        spares = [each for each in machines if peer_of(each) in healthy - stream.group.members]
+        held = Counter(machine.cluster for machine in holders)
+        load = {cluster: (held[cluster], -size) for cluster, size in sizes.items()}
+        # Ties favor the machines that joined first, so that buckets tend to share their machines.
+        source = max(reversed(holders), key=lambda machine: load[machine.cluster])
+        for target in sorted(spares, key=lambda machine: load[machine.cluster]):
+            if (held[target.cluster] + 1, -sizes[target.cluster]) < load[source.cluster]:
+                return Relocate(stream.name, server_name(source), server_name(target))
+    return None
 
 
 def is_settled(membership: Membership, layout: Layout, seen: Observation) -> bool:

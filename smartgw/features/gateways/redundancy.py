@@ -7,7 +7,7 @@ from smartgw.control.health.heartbeat import gateway_subject
 from smartgw.features.gateways.addresses import local_address
 from smartgw.features.gateways.local.nats_health import NatsHealth
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.nats_plan import replica_count, server_name
+from smartgw.features.gateways.nats_plan import server_name
 from smartgw.features.gateways.problems import (
     MACHINE_DOWN,
     MACHINE_EXCLUDED,
@@ -21,16 +21,32 @@ _MACHINES = {1: "one machine", 2: "two machines"}
 
 
 def summary(membership: Membership, health: NatsHealth) -> str:
-    """Return a sentence that says how many more machines the installation can lose."""
+    """Say how many more machines, and which clusters, the installation can lose."""
     if health.excluded:
         return "This machine is no longer part of the installation."
     if not health.quorum:
-        return "Changes are rejected until a majority of the machines can reach each other."
+        return "Changes are rejected until more machines can reach each other."
+    changes = min(max(0, health.tolerance()), max(_MACHINES))
+    text = _machine_losses(membership, health, changes)
+    clusters = sorted({machine.cluster for machine in membership.active})
+    if len(clusters) < 2 or not changes:
+        return text
+    essential = [
+        cluster
+        for cluster in clusters
+        if health.tolerance([machine.id for machine in membership.machines_in(cluster)]) < 0
+    ]
+    if essential:
+        return f"{text} Losing cluster {' or '.join(essential)} blocks changes."
+    return f"{text} Changes also survive the loss of any one cluster."
+
+
+def _machine_losses(membership: Membership, health: NatsHealth, changes: int) -> str:
+    """Describe the loss of single machines, of which changes survive `changes`."""
     serving = Counter({machine.cluster: 0 for machine in membership.active})
     serving.update(
         machine.cluster for machine in membership.active if machine.id not in health.down
     )
-    changes = max(0, (replica_count(health.servers) - 1) // 2 - len(health.down))
     if exposed := sorted(cluster for cluster, count in serving.items() if count < 2):
         if len(serving) == 1 and not changes:
             return "Neither traffic nor changes survive the loss of a machine."

@@ -44,6 +44,7 @@ def render_nats_config(
     tls = {"cert_file": str(directory.tls_certificate), "key_file": str(directory.tls_key)}
     config: dict[str, Any] = {
         "server_name": server_name or record.id,
+        "server_tags": [server_name or record.id],  # the target of a replica's move is a tag
         "listen": format_authority(machine.bind_address, record.ports.nats),
         "tls": tls,
         "max_control_line": 8192,  # a gateway's JWT lists all of its permissions

@@ -3,7 +3,8 @@
 import json
 import signal
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -51,6 +52,14 @@ def wait_for_change(load: Load) -> None:
     wait_until(lambda: len(load.stored) > count)
 
 
+def force_move(machine: InstalledMachine, cluster: str, running: list[InstalledMachine]) -> None:
+    """Move `shop` as soon as NATS has elected its leaders, and wait until it accepts writes."""
+    command = ("apps", "move", "shop", "--to", cluster, "--force")
+    wait_until(lambda: machine.run(*command)[0] == 0, 90, lambda: machine.run(*command)[2])
+    wait_until(lambda: all(apps(each) == {"shop": cluster} for each in running), 90)
+    wait_until(lambda: post(machine) == 200, 90)
+
+
 @pytest.mark.timeout(600)
 def test_machines_lose_power_one_after_another(machines: list[InstalledMachine]) -> None:
     first, second, third = machines
@@ -88,3 +97,37 @@ def test_machines_lose_power_one_after_another(machines: list[InstalledMachine])
     assert load.stored <= apps(third).keys()
     for machine in machines:
         assert "smartgw backup restore" not in machine.directory.log("gateway").read_text()
+
+
+@pytest.mark.timeout(1200)
+def test_an_app_can_be_moved_out_of_any_lost_cluster(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        everyone = [
+            stack.enter_context(InstalledMachine(tmp_path, f"gw-{n}", address=f"127.0.0.{n}"))
+            for n in range(1, 10)
+        ]
+        clusters = {"east": everyone[:3], "west": everyone[3:6], "north": everyone[6:]}
+        first = everyone[0]
+        first.init("--cluster", "east")
+        for cluster, group in clusters.items():
+            for machine in group:
+                if machine is not first:
+                    machine.set_up("join", first.invite(), "--cluster", cluster)
+        first.api.put("/api/v3/apps/shop", {"owner": "east", "plain_http": True})
+        upstream = stack.enter_context(closing(Upstream(serve)))
+        for cluster, group in clusters.items():
+            invite = ("invite", "host", "--app", "shop", "--cluster", cluster, "--json")
+            token = json.loads(group[0].run(*invite)[1])["join"]
+            state = str(tmp_path / f"host-{cluster}")
+            stack.enter_context(host(upstream.address, "--join", token, XDG_STATE_HOME=state))
+
+        for lost, target in (("east", "west"), ("west", "north"), ("north", "east")):
+            survivor = clusters[target][-1]
+            wait_for_status(survivor, "9 of 9 up", "survive the loss of any one cluster")
+            assert apps(survivor) == {"shop": lost}
+            for machine in clusters[lost]:
+                machine.stop(signal.SIGKILL)
+            wait_for_status(survivor, "6 of 9 up")
+            force_move(survivor, target, [each for each in everyone if each.process is not None])
+            for machine in clusters[lost]:
+                machine.start()

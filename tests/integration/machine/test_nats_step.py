@@ -249,6 +249,16 @@ async def test_five_machines_survive_the_loss_of_two(
     await site.check(machines[-1], replicas=3)
 
 
+@pytest.mark.slow
+async def test_a_replica_moves_to_a_new_cluster(site: NatsInstallation, first: NatsMachine) -> None:
+    await site.join("b")
+    await site.join("c")
+    west = await site.join("d", "west")
+    await site.wait_until(lambda: west.health.replicas == (("a", "b", "d"),))
+    await first.kill()
+    await site.check(west, replicas=3)
+
+
 async def test_silent_routes_are_closed(site: NatsInstallation, first: NatsMachine) -> None:
     """A dead route does not linger for 90 seconds and block its replacement."""
     second = await site.join("b")

@@ -152,6 +152,7 @@ class NatsAdmin:
                 name=info["config"]["name"],
                 replicas=info["config"]["num_replicas"],
                 group=_group(info.get("cluster", {})),
+                changing="desired" in info.get("cluster", {}),
             )
             for info in response["streams"] or ()
         )

@@ -19,6 +19,7 @@ from smartgw.features.gateways.nats_plan import (
     Grow,
     Layout,
     Observation,
+    Relocate,
     Scale,
     Shrink,
     StepDown,
@@ -107,7 +108,8 @@ class _MembershipFollower:
         if layout.committed and any(peer.id == machine.record.id for peer in membership.staying):
             await self._restart_if_failed()
         seen = await self._observe(machine, layout)
-        health = NatsHealth.observed(membership, machine.record, layout, seen)
+        known = NatsHealth.load(machine.directory).replicas
+        health = NatsHealth.observed(membership, machine.record, layout, seen, known)
         self._publish(
             replace(health, moving=time.monotonic() < self._moved_at + _RECONNECT_SECONDS)
         )
@@ -204,6 +206,12 @@ class _MembershipFollower:
                 for stream in streams:
                     _log.info("nats: changing %s to %d replicas", stream, replicas)
                     await (await self.server.admin()).scale(stream, replicas)
+            case Relocate(stream, source, target):
+                _log.info("nats: moving a replica of %s from %s to %s", stream, source, target)
+                account = self.server.machine.membership.installation.nats_account
+                await (await self.server.admin(system=True)).call(
+                    f"ACCOUNT.STREAM.MOVE.{account}.{stream}", server=source, tags=[target]
+                )
 
     async def _grow(self, partner: Machine) -> None:
         name = nats_plan.server_name(partner)

@@ -1,6 +1,7 @@
 """The decisions that change the NATS cluster, and what `status` says about redundancy."""
 
 from dataclasses import replace
+from itertools import combinations, product
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from smartgw.features.gateways.nats_plan import (
     Grow,
     Layout,
     Observation,
+    Relocate,
     Scale,
     Shrink,
     StepDown,
@@ -26,6 +28,7 @@ from smartgw.features.gateways.nats_plan import (
     decide,
     membership_settled,
     peer_id,
+    replica_count,
 )
 from smartgw.features.gateways.records import Installation, Machine, MachineKeys, Ports
 from smartgw.machine.supervisor.nats.journal import Journal
@@ -40,12 +43,12 @@ STATES: dict[str, Any] = {"": "active", "+": "joining", "-": "leaving", "!": "re
 
 
 def members(text: str, **progress: str) -> Membership:
-    """Parse machines such as `a b+ c- d!`. An uppercase ID is in the cluster `west`."""
+    """Parse machines such as `a b+ c- d!`. Uppercase IDs are in `west`, and digits in `north`."""
     keys = MachineKeys(**dict.fromkeys(MachineKeys.__slots__, ""))
     machines = tuple(
         Machine(
             id=word[0],
-            cluster="west" if word[0].isupper() else "east",
+            cluster="west" if word[0].isupper() else "north" if word[0].isdigit() else "east",
             address="10.0.0.1",
             public_address="10.0.0.1",
             ports=Ports(),
@@ -150,6 +153,60 @@ def test_changes_to_a_cluster(machines: str, seen: Observation, expected: Action
     assert next_action(machines, "a", CLUSTERED, seen) == expected
 
 
+@pytest.mark.parametrize(
+    ("machines", "seen", "expected"),
+    [
+        ("a b c D", running("abcD", replicas="abc"), "cD"),
+        ("a b c D", running("abcD", replicas="abD"), None),
+        ("a b c D E F", running("abcDEF", replicas="abcDE"), None),
+        ("a b c D E F G", running("abcDEFG", replicas="abcDE"), "cF"),
+        ("a b c D E F 1 2", running("abcDEF12", replicas="abcDE"), "c1"),
+        ("a b c D E F 1 2", running("abcDEF12", replicas="abDE1"), None),
+        # The target must be healthy, and so must every replica.
+        ("a b c D E F 1 2", running("abcDEF12", replicas="abcDE", down="1"), "c2"),
+        ("a b c D", running("abcD", replicas="abc", down="D"), None),
+        ("a b c D", running("abcD", replicas="abc", behind="D"), None),
+        ("a b c D", running("abcD", replicas="abc", down="b"), None),
+        ("a b c D", running("abcD", replicas="abc", behind="b"), None),
+        ("a b c D+", running("abcD", replicas="abc"), None),
+    ],
+)
+def test_replicas_are_spread_over_the_clusters(
+    machines: str, seen: Observation, expected: str | None
+) -> None:
+    move = expected and Relocate("KV", f"{expected[0]}-1", f"{expected[1]}-1")
+    assert next_action(machines, "a", CLUSTERED, seen) == move
+
+
+@pytest.mark.parametrize("machines", ["a b c D", "a b c- D"])
+def test_nothing_else_changes_while_a_replica_moves(machines: str) -> None:
+    seen = running("abcD", replicas="abc")
+    assert seen.streams is not None
+    assert next_action(machines, "a", CLUSTERED, seen) is not None
+    moving = replace(seen.streams[0], name="OTHER", changing=True)
+    seen = replace(seen, streams=(*seen.streams, moving))
+    assert next_action(machines, "a", CLUSTERED, seen) is None
+
+
+def test_any_placement_ends_up_surviving_the_loss_of_a_minority_cluster() -> None:
+    for east, west, north in product((1, 2, 3), (2, 3, 4), (0, 1, 3)):
+        clusters = ("abc"[:east], "DEFG"[:west], "123"[:north])
+        servers = "".join(clusters)
+        membership = members(" ".join(servers))
+        local = membership.machines[0]
+        for start in combinations(servers, replica_count(len(servers))):
+            replicas = "".join(start)
+            for _ in range(len(start)):
+                seen = running(servers, replicas=replicas)
+                if not isinstance(move := decide(membership, local, CLUSTERED, seen), Relocate):
+                    break
+                replicas = replicas.replace(move.source[0], move.target[0])
+            assert move is None
+            health = NatsHealth.observed(membership, local, CLUSTERED, seen)
+            for lost in clusters:
+                assert (health.tolerance(lost) >= 0) == (2 * len(lost) < len(servers)), replicas
+
+
 def test_only_reports_about_the_current_change_settle_it() -> None:
     assert membership_settled(members("a b+", a="a b", b="a b"))
     assert not membership_settled(members("a b+", a="a b"))
@@ -186,11 +243,17 @@ def test_the_journal_keeps_the_complete_store_until_a_move_is_committed(tmp_path
         ("a b c", "c", "If another machine fails, traffic continues but changes are rejected."),
         ("a b c d", "d", "If another machine fails, traffic continues but changes are rejected."),
         ("a b c d e", "", "Traffic and changes survive the loss of two machines."),
-        ("a b c D E", "", "Traffic and changes survive the loss of one machine."),
+        (
+            "a b c D E",
+            "",
+            "Traffic and changes survive the loss of one machine. "
+            "Losing cluster east blocks changes.",
+        ),
         (
             "a b C",
             "",
-            "Changes survive the loss of one machine. Clusters without a spare gateway: west.",
+            "Changes survive the loss of one machine. Clusters without a spare gateway: west. "
+            "Losing cluster east blocks changes.",
         ),
         (
             "a b C",
@@ -205,6 +268,32 @@ def test_redundancy(machines: str, down: str, expected: str) -> None:
     assert redundancy.summary(membership, health) == expected
     problems = [finding.facts for finding in redundancy.findings(membership, health)]
     assert problems == [{"machine": machine, "redundancy": expected} for machine in down]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "down", "expected"),
+    [
+        ("abcDE", "", "two machines. Losing cluster east blocks changes."),
+        ("abDE1", "", "two machines. Changes also survive the loss of any one cluster."),
+        ("abDE1", "cF", "one machine. Losing cluster north blocks changes."),
+        ("abDE1", "1", "one machine. Losing cluster east or west blocks changes."),
+        ("abDE1", "DEF", "Changes need every running machine."),
+    ],
+)
+def test_redundancy_depends_on_the_replicas(replicas: str, down: str, expected: str) -> None:
+    membership = members("a b c D E F 1 2 3")
+    seen = running("abcDEF123", replicas=replicas, down=down)
+    health = NatsHealth.observed(membership, membership.machines[0], CLUSTERED, seen)
+    assert expected in redundancy.summary(membership, health)
+
+
+@pytest.mark.parametrize(("down", "expected"), [("bcd", "quorum_lost"), ("bcg", "machine_down")])
+def test_a_majority_of_the_machines_is_no_quorum_without_replicas(down: str, expected: str) -> None:
+    membership = members("a b c d e f g")
+    seen = replace(running("abcdefg", down=down), streams=None)
+    known = (tuple("abcde"),)
+    health = NatsHealth.observed(membership, membership.machines[0], CLUSTERED, seen, known)
+    assert {finding.type.id for finding in redundancy.findings(membership, health)} == {expected}
 
 
 @pytest.mark.parametrize(
