@@ -65,6 +65,7 @@ _SPECIFIC_PROBLEMS = {
     "freeze-valkey": ("redis_down", "machine_failing"),
     "freeze-worker": ("worker_crashing",),
     "clock-step": ("host_clock_skew",),
+    "clone-host": ("host_duplicate",),
 }
 _ABOUT_THE_REPORTER = (
     "disk_full",
@@ -119,11 +120,14 @@ def responses(history: History) -> Verdicts:
 
 
 def hosts(history: History) -> Verdicts:
-    """Requests reach only verified, enrolled hosts of their own app."""
+    """Requests reach only verified, enrolled hosts of their own app, and no clone of a host."""
     requests = {request.id: request for request in history.requests}
     for delivery in history.deliveries:
         request = requests[delivery.id]
-        host = HOSTS.get(delivery.host)
+        name = delivery.host
+        if name == topology.CLONE:
+            name = _disconnected_original(history, delivery.time) or name
+        host = HOSTS.get(name)
         if host is None or request.app not in host.apps:
             yield _verdict(False, delivery.time, f"{request} reached {delivery.host}")
             continue
@@ -349,7 +353,18 @@ def check(history: History) -> dict[str, Result]:
 def _disturbances(history: History, start: float, end: float) -> list[Event]:
     """Return the events that may cause errors in a period."""
     events = history.during(start - RECOVERY_SECONDS, end)
-    return [event for event in events if event.step.kind != "burst"]
+    return [event for event in events if event.step.kind not in ("burst", "clone-host")]
+
+
+def _disconnected_original(history: History, time: float) -> str | None:
+    """Return the host that is being cloned, if one of its gateways may not have heard from it."""
+    steps = [event.step for event in history.during(time - RECOVERY_SECONDS, time)]
+    for clone in (step for step in steps if step.kind == "clone-host"):
+        gateways = _gateways_of(HOSTS[clone.machine].cluster)
+        kinds = {step.kind for step in steps if step.machine in gateways}
+        if kinds & {"join", "wipe-machine", "packet-loss"}:
+            return clone.machine
+    return None
 
 
 def _interruption(history: History, restart: Event) -> float:

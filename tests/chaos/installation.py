@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from smartgw.features.gateways.local.directory import MachineDirectory
 from tests.chaos import topology
-from tests.chaos.topology import BASE_DOMAIN, CUSTOM_DOMAIN, GATEWAYS, HOSTS, MEMBERS
+from tests.chaos.topology import BASE_DOMAIN, CLONE, CUSTOM_DOMAIN, GATEWAYS, HOSTS, MEMBERS
 from tests.support.disks import Disk, can_create_disks
 from tests.support.gateway import wait_until
 from tests.support.guides import TOKEN
@@ -112,7 +112,7 @@ class Installation:
             REPO / "dns",
             REPO / "certs",
         )
-        for name in (*GATEWAYS, *HOSTS, "laptop"):
+        for name in (*GATEWAYS, *HOSTS, "laptop", CLONE):
             machine = internet.add_machine(name, behind_nat=name == "tunnel-1")
             if name in HOSTS:  # the rule belongs to the network, so it survives reboots
                 chain = "chain out { type filter hook output priority 0; tcp dport 8443 drop; }"
@@ -228,24 +228,27 @@ class Installation:
     def _cluster_of(self, host: str) -> str:
         return "east" if self._one_gateway else HOSTS[host].cluster
 
-    def start_services(self, name: str) -> None:
-        """Start what a machine runs at boot."""
+    def start_services(self, name: str, *, on: str = "") -> None:
+        """Start what a machine runs at boot. `on` is another machine that has a host's disk."""
         if name in GATEWAYS:
             self[name].start("exec smartgw run")
             return
         if name != "sdk-1":
-            app = self[name].start(f"exec python -m tests.chaos.app {name} 127.0.0.1 3000")
+            app = self[on or name].start(
+                f"exec python -m tests.chaos.app {on or name} 127.0.0.1 3000"
+            )
             app.wait_for("Running on")
-        self.start_host(name)
+        self.start_host(name, on=on)
 
-    def start_host(self, name: str) -> None:
+    def start_host(self, name: str, *, on: str = "") -> None:
         """Start the process that connects a host's app to the gateways."""
+        machine = self[on or name]
         command = {
-            "sdk-1": f"python -m tests.chaos.app {name} {self[name].address} 9000",
+            "sdk-1": f"python -m tests.chaos.app {machine.name} {machine.address} 9000",
             "sidecar-1": "smartgw host http://127.0.0.1:3000 --listen 0.0.0.0:9000",
             "tunnel-1": "smartgw host http://127.0.0.1:3000",
         }[name]
-        self[name].start(f"exec {command} --join {self.join_tokens[name]}")
+        machine.start(f"exec {command} --join {self.join_tokens[name]}")
 
     def send_signal(self, name: str, role: str, number: signal.Signals) -> int:
         """Signal the newest process with a role, waiting for it if it is restarting."""

@@ -19,7 +19,7 @@ from smartgw_hosts.joining.token import JoinToken
 from tests.chaos.history import Event
 from tests.chaos.installation import Installation, retry
 from tests.chaos.schedule import Step
-from tests.chaos.topology import BASE_DOMAIN, BURST_CLIENTS, HOSTS, MEMBERS
+from tests.chaos.topology import BASE_DOMAIN, BURST_CLIENTS, CLONE, HOSTS, MEMBERS
 from tests.support.gateway import wait_until
 
 _STOP_SECONDS = 90
@@ -60,6 +60,8 @@ class Nemesis:
                 self._restore_disk(step)
             case ["wipe", role]:
                 self._wipe_server(step, role)
+            case ["clone", "host"]:
+                self._clone_host(step)
             case ["clock", "step"]:
                 self._set_clock(step.machine, step.amount)
                 time.sleep(step.duration)
@@ -123,6 +125,17 @@ class Nemesis:
         if step.kind == "impostor":
             installation.send_signal(step.machine, "impostor", signal.SIGKILL)
         installation.start_host(step.machine)
+
+    def _clone_host(self, step: Step) -> None:
+        """Boot a copy of a running host's disk on another machine, and later switch that off."""
+        installation = self._installation
+        source, target = (installation[name].disk / "home/.local" for name in (step.machine, CLONE))
+        shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.new"))
+        installation.start_services(step.machine, on=CLONE)
+        time.sleep(step.duration)
+        installation[CLONE].power_off()
+        installation.erase(CLONE)
+        installation[CLONE].power_on()
 
     def _freeze(self, step: Step, role: str) -> None:
         """Stop a process. The fault ends early if the machine replaces that process."""

@@ -13,7 +13,7 @@ from tests.chaos.history import Delivery, Event, History, Usage
 from tests.chaos.installation import Installation, find_processes
 from tests.chaos.nemesis import Nemesis
 from tests.chaos.schedule import Episode, Step
-from tests.chaos.topology import CERTIFICATE_SECONDS, CUSTOM_DOMAIN, GATEWAYS, HOSTS
+from tests.chaos.topology import CERTIFICATE_SECONDS, CLONE, CUSTOM_DOMAIN, GATEWAYS, HOSTS
 from tests.support.internet import run_internet
 from tests.support.process_logs import find_tracebacks
 
@@ -131,8 +131,11 @@ class _Run:
                     self._history.usage.setdefault(f"{role} {pid} on {name}", []).append(usage)
 
     def _read_ledgers(self) -> None:
-        for name in HOSTS:
-            for line in (self._installation[name].disk / LEDGER).read_text().splitlines():
+        for name in (*HOSTS, CLONE):
+            ledger = self._installation[name].disk / LEDGER
+            if name == CLONE and not ledger.exists():
+                continue
+            for line in ledger.read_text().splitlines():
                 request_id, host, received = line.split()
                 delivery = Delivery(int(request_id), host, float(received) - self._origin)
                 self._history.deliveries.append(delivery)

@@ -37,6 +37,7 @@ FAULTS = {
     "wipe-valkey": MEMBERS,
     "clock-step": _MACHINES,
     "impostor": ("sidecar-1", "sdk-1"),
+    "clone-host": _HOSTS,
 }
 """The machines to which each kind of fault can be applied."""
 DISK_REPLACEMENTS = frozenset(("wipe-machine", "old-disk", "recent-disk"))
@@ -204,6 +205,8 @@ def _conflict(fault: Step, other: Step) -> bool:
         return True
     if fault.kind == "wipe-machine" and fault.machine in HOSTS and other.kind == "restore":
         return True  # The restore would replace the host's new enrollment with the deleted one.
+    if fault.kind == other.kind == "clone-host":
+        return True  # There is only one machine for clones.
     if fault.machine != other.machine:
         return False
     if fault.machine in HOSTS or fault.kind == other.kind:

@@ -24,6 +24,8 @@ HOSTS = {
     "tunnel-1": Host("east", ("shop", "docs", "limited", "busy", "private", "chat")),
     "sdk-1": Host("west", ("shop", "wiki")),
 }
+CLONE = "clone"
+"""The machine that boots a copy of a host's disk."""
 OPEN_APPS = ("shop", "blog", "docs", "wiki")
 """The apps that get reads, writes and streams. Only `shop` has more than one host."""
 FEED_APPS = ("blog", "docs", "wiki")

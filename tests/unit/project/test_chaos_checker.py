@@ -65,6 +65,14 @@ def test_writes(status: int, sent: str, allowed: set[int], applied: int) -> None
     assert ("writes" in found) == (applied not in allowed)
 
 
+def test_a_clone_gets_no_requests_and_excuses_no_errors() -> None:
+    events = [fault("clone-host", "sdk-1")]
+    cloned = {"requests": [request("read")], "deliveries": [Delivery(1, "clone", 100)]}
+    assert violated(events=events, **cloned) == ["hosts"]
+    assert violated(events=[*events, fault("packet-loss", "gw-3")], **cloned) == []
+    assert violated(events=events, requests=[request("write", status=502)]) == ["availability"]
+
+
 def test_wrong_and_truncated_responses() -> None:
     """A stream may break, but only with an error."""
     assert violated(requests=[request("read", body="2")]) == ["responses"]
