@@ -21,7 +21,7 @@ from smartgw_hosts.joining.client import CheckInClient
 from smartgw_hosts.joining.identity import beside, ensure_identity
 from smartgw_hosts.joining.renewal import Renewal
 from smartgw_hosts.joining.token import JoinToken
-from smartgw_hosts.machine import COPY_FIX, LocalMachine
+from smartgw_hosts.machine import LocalMachine
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.protocol import messages
@@ -33,6 +33,7 @@ from smartgw_hosts.protocol.ids import check_app_ids, check_cluster_id, check_id
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait, run_cleanup
+from smartgw_hosts.tunnel.handshake import COPY_FIX
 from smartgw_hosts.version import own_release, python_changed
 from smartgw_hosts.write_guard import WriteGuard
 

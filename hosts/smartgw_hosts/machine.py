@@ -13,10 +13,6 @@ from smartgw_hosts import system
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.messages import Description
 
-COPY_FIX: Final = (
-    "if this is a copy that should be a host of its own, stop it (for a service: smartgw host "
-    "--uninstall ID), and run the command from `smartgw invite host` with a new --id and no --key"
-)
 _KERNEL_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 

@@ -10,7 +10,6 @@ from enum import StrEnum
 from typing import Final
 
 from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.machine import COPY_FIX
 from smartgw_hosts.nats_client.credentials import is_user_key
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64
@@ -99,6 +98,10 @@ HANDSHAKE_STATUS: Final = {
     HandshakeReason.OVERLOADED: 503,
 }
 """The HTTP status code for each rejection reason."""
+COPY_FIX: Final = (
+    "if this is a copy that should be a host of its own, stop it (for a service: smartgw host "
+    "--uninstall ID), and run the command from `smartgw invite host` with a new --id and no --key"
+)
 HANDSHAKE_FIXES: Final = {
     HandshakeReason.WRONG_CLUSTER: "dial a gateway of the host's own cluster",
     HandshakeReason.WRONG_ADDRESS: "add the dialed name to tunnels.server_names at the gateways",
