@@ -74,6 +74,7 @@ class LocalMachine:
         a new boot number and description.
         """
         addresses = set(system.network_cards().values()) - {""}
+        self._addresses = self._addresses or addresses  # the host may have started before DHCP
         if not addresses or addresses & self._addresses:
             return False
         self._identify()

@@ -204,7 +204,7 @@ class TunneledHosts:
         host = self._hosts.get(handshake.claims.host_id)
         if host is None or host.record.key != handshake.description.key:
             return
-        reason = outranked(handshake.claims, host.record)
+        reason = outranked(handshake.claims, host.record, standby=handshake.standby)
         if reason is None:
             return
         is_copy = reason is RejectionReason.DUPLICATE_HOST

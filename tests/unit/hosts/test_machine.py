@@ -54,3 +54,13 @@ def test_a_memory_snapshot_is_told_by_its_addresses(tmp_path: Path, cards: dict[
     assert since(running, 2) == 2
     cards["02:00:00:00:00:02"] = "10.0.1.2"
     assert not running.detect_move()
+
+
+def test_a_late_first_address_is_not_a_move(tmp_path: Path, cards: dict[str, str]) -> None:
+    cards["02:00:00:00:00:01"] = ""
+    running = LocalMachine(tmp_path / "key.boot")
+    since(running, 1)
+    cards["02:00:00:00:00:01"] = "10.0.0.1"
+    assert not running.detect_move()
+    cards["02:00:00:00:00:01"] = "10.0.0.2"
+    assert running.detect_move()

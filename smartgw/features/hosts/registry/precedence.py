@@ -18,15 +18,21 @@ def is_elsewhere(claims: Message, holder: HostRecord) -> bool:
     return bool(machine and holder.machine) and machine != holder.machine
 
 
-def outranked(claims: Message, holder: HostRecord) -> RejectionReason | None:
+def outranked(
+    claims: Message, holder: HostRecord, *, standby: bool = False
+) -> RejectionReason | None:
     """Return why the connected process `holder` keeps the host, or None if the sender gets it.
 
     On one machine, the newer process wins. Otherwise, the machine that has had the host for longer
     wins, so that a copy never replaces the original.
+
+    Args:
+        standby: the sender has been waiting, so it loses a tie even if `holder` has restarted.
     """
     description = claims.description
     if description is not None and is_elsewhere(claims, holder):
-        is_senior = (description.machine_since, claims.boot) < (holder.machine_since, holder.boot)
+        boot = holder.boot if standby else claims.boot
+        is_senior = (description.machine_since, boot) < (holder.machine_since, holder.boot)
         return None if is_senior else RejectionReason.DUPLICATE_HOST
     if claims.boot < holder.boot:
         return RejectionReason.SUPERSEDED_BOOT

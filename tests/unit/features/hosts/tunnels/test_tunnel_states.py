@@ -2,13 +2,15 @@
 
 from dataclasses import replace
 
+import pytest
+
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.registry.grants import Grant
 from smartgw.features.hosts.registry.records import HostState
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, RejectionReason
-from smartgw_hosts.tunnel.handshake import TunnelHandshake
+from smartgw_hosts.tunnel.handshake import HandshakeRefused, TunnelHandshake
 
 KEY = Identity.from_seed(b"7" * 32).public_key
 GRANT = Enrollment("gpu-7", KEY, "eu-1", ("shop",))
@@ -49,6 +51,23 @@ def test_newest_handshake_wins() -> None:
     hosts.add_tunnel(("a", 3), handshake(6, 1), GRANT, 1.0)
     assert [entry.reason for entry in hosts.records()] == ["verified"]
     assert hosts.boots == {"gpu-7": 6}
+
+
+def test_a_waiting_copy_does_not_replace_a_restarted_original() -> None:
+    """A container on a cloned machine cannot tell that it is a copy, so it is just as senior."""
+
+    def started(machine: str, boot: int, *, standby: bool = False) -> TunnelHandshake:
+        plain = handshake(boot)
+        description = replace(plain.description, machine=machine, machine_since=1)
+        claims = replace(plain.claims, description=description)
+        return replace(plain, claims=claims, description=description, standby=standby)
+
+    hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
+    hosts.add_tunnel(("a", 1), started("original", 3), GRANT, 1.0)
+    with pytest.raises(HandshakeRefused, match="another machine"):
+        hosts.check_process(started("copy", 2, standby=True), "", 60.0)
+    hosts.remove_tunnel(("a", 1), "drained", 60.0)
+    hosts.check_process(started("copy", 2, standby=True), "", 70.0)
 
 
 def test_enrollment_changes_apply_to_tunnel_hosts() -> None:
