@@ -278,7 +278,12 @@ class Supervisor:
         for tick in count():
             await next_tick(_PEER_CHECK_SECONDS)
             if self._pace.is_awake() or self._round.locked() or tick % _IDLE_PEER_CHECK_TICKS == 0:
-                await self._check_peers()
+                await asyncio.gather(self._check_peers(), self._query_former_machines())
+
+    async def _query_former_machines(self) -> None:
+        # Their addresses rarely answer, which must delay neither a start nor `_check_peers`.
+        async with self._attempt("former machines"):
+            await self._sync.query_former_machines()
 
     async def _check_peers(self) -> None:
         async with self._attempt("peers"):

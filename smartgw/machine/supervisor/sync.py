@@ -156,11 +156,10 @@ class MembershipSync:
         health = NatsHealth.load(directory)
         if self.live and health.quorum and not (health.down or health.excluded or address_lost):
             receipts.forget_confirmations(directory)
-            await self._query_former_machines()
             return None  # NATS would deliver a removal or a receipt
         known = receipts.load_confirmations(directory, membership)
-        answers, is_copy, _ = await asyncio.gather(
-            self._query_members(*known.values()), self._is_copy(), self._query_former_machines()
+        answers, is_copy = await asyncio.gather(
+            self._query_members(*known.values()), self._is_copy()
         )
         # A machine that has responded may have been removed in the meantime.
         membership = overrides.with_removals(self.membership)
@@ -203,7 +202,7 @@ class MembershipSync:
         peers = (peer for peer in membership.trusted if peer.id != self.machine_id)
         return dict(await asyncio.gather(*map(query, peers)))
 
-    async def _query_former_machines(self) -> None:
+    async def query_former_machines(self) -> None:
         """Stop any former member that runs from a disk too old to know whom to ask."""
         queries = (
             self._send(former.address, former.port, PeerQuery(receipt=former.receipt))

@@ -42,7 +42,8 @@ _CONFIRMATION_SECONDS: Final = 60.0
 
 def receipt_of(machine: Machine) -> str:
     """Return the latest receipt that a machine has published, or ""."""
-    return dict(machine.progress).get(STEP, "")
+    receipt = dict(machine.progress).get(STEP, "")
+    return receipt if _RECEIPT.fullmatch(receipt) else ""
 
 
 def fingerprint_of(membership: Membership, local: Machine) -> str:

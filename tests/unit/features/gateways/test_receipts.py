@@ -91,3 +91,11 @@ def test_only_a_fresh_answer_of_another_instance_counts(
     foreign = receipts.answer_challenge(new_disk(tmp_path / "stranger"), "fresh")
     for answer in (relayed, f"0{relayed}", foreign, "", "é é"):
         assert not receipts.is_other_instance(disk, "fresh", answer)
+
+
+def test_a_malformed_receipt_is_not_passed_on(disk: MachineDirectory) -> None:
+    """It would not fit in a query, and it stays in the shared state after its machine's removal."""
+    genuine = issue(disk)
+    for published, expected in ((genuine, genuine), (genuine * 4, "")):
+        machine = replace(OTHER, progress=((receipts.STEP, published),))
+        assert receipts.receipt_of(machine) == expected
