@@ -9,7 +9,7 @@ from smartgw.control.live_status import Statuses
 from smartgw.control.providers import AppDeletions, Tenancy
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+    from collections.abc import Awaitable, Callable, Collection, Mapping
 
     from smartgw.control.api.application import Api
     from smartgw.control.credential_use import CredentialUse
@@ -91,8 +91,6 @@ class Context(ApiServices):
 
         # The traffic feature
         self.recent_traffic: RecentTraffic = lambda apps, seconds: (0, 0)
-        self.apps_without_hosts: Callable[[], Iterable[str]] = tuple
-        """Returns the apps for which a recent request found no host."""
 
         # The tunnels feature
         self.token_of: Callable[[str], EnrollingToken | None] = lambda host_id: None

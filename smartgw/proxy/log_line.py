@@ -11,9 +11,10 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.routing.credentials import masked
+from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR
 from smartgw.telemetry.failed_requests import MAX_PATH, SLOW_REQUEST_SECONDS, FailedRequest
 from smartgw.telemetry.model_counts import CallReport, labels_of
-from smartgw.telemetry.outcomes import outcome_of
+from smartgw.telemetry.outcomes import FAILURE_REASONS, outcome_of
 from smartgw.telemetry.traffic_counts import ANONYMOUS, UNKNOWN, TrafficCounts
 from smartgw.transport.exchange import CallCost, Exchange
 from smartgw_hosts.http.heads import HTTP_2, HTTP_10, HTTP_11
@@ -55,6 +56,7 @@ _DURATION: Final = 1
 _CLIENT: Final = 2
 _METHOD: Final = 3
 _STATUS: Final = 7
+_REQUEST_ID: Final = 10
 _APP: Final = 11
 _HOST: Final = 12
 _REASON: Final = 13
@@ -69,6 +71,7 @@ _CAUSE: Final = 23
 _REPORT: Final = 24
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
 _AUTH_UNAVAILABLE: Final = Reason.AUTH_UNAVAILABLE.value
+_TIMEOUTS: Final = frozenset((Reason.UPSTREAM_TIMEOUT.value, Reason.PEER_TIMEOUT.value))
 _NO_RESPONSE: Final = frozenset(
     (
         Reason.UPSTREAM_TIMEOUT.value,
@@ -198,7 +201,7 @@ def count(
             or status >= 500
             or (duration >= SLOW_REQUEST_SECONDS and status != 101)
         ):
-            kind = reason or ("app_error" if status >= 500 else "slow")
+            kind = reason or (APP_ERROR if status >= 500 else "slow")
             group = entry[_TENANT], kind
             if group not in failures:
                 failures[group] = deque(maxlen=MAX_FAILURES_PER_KIND)
@@ -220,6 +223,18 @@ def count(
         )
         if reason is not None:
             counts.count_error(app_id, reason)
+        if entry[_SENDER] is None:
+            # A redirect or a CORS preflight that the gateway answers says nothing about the app.
+            if answered and 0 < status < 500 and (status == 200 or entry[_CLUSTER] is not None):
+                served = counts.outcomes_of(app_id).served
+                served.count += 1
+                if served.count == 1:  # one example in each report is enough
+                    served.describe(entry[TARGET], duration)
+            elif failure := _failure(entry, reason):
+                failed = counts.outcomes_of(app_id).failures(failure)
+                failed.count += 1
+                failed.describe(entry[TARGET], duration)
+                failed.request_id = entry[_REQUEST_ID].decode("ascii")
         if not 0 < status < 500 and (host_id := entry[_HOST]) is not None:
             gave_up = status == 0 and duration >= _GAVE_UP_SECONDS
             if gave_up or reason in _NO_RESPONSE:
@@ -234,6 +249,17 @@ def count(
         # Skip budget rejections, because a higher rate limit would not help those callers.
         if reason == _RATE_LIMITED and not _has_reserved(entry[_COST]):
             counts.count_rate_limited(app_id, entry[_CLIENT])
+
+
+def _failure(entry: Entry, reason: str | None) -> str:
+    """Return why a request that was not served counts against its app, or "" if it does not."""
+    status = entry[_STATUS]
+    if reason is not None:
+        is_idle_stream = 0 < status < 500 and reason in _TIMEOUTS
+        return reason if reason in FAILURE_REASONS and not is_idle_stream else ""
+    if status == 0:
+        return ABANDONED if entry[_DURATION] >= SLOW_REQUEST_SECONDS else ""
+    return APP_ERROR if status >= 500 and entry[_CLUSTER] is not None else ""
 
 
 def count_usage(entry: Entry, counts: TrafficCounts) -> None:
@@ -281,7 +307,7 @@ def summarize_failure(kind: str, entry: Entry) -> FailedRequest:
     """Return the summary of a failed or slow request that operators see."""
     return FailedRequest(
         kind,
-        request_id=entry[10].decode("ascii"),
+        request_id=entry[_REQUEST_ID].decode("ascii"),
         started=entry[0],
         seconds=entry[_DURATION],
         client=entry[_CLIENT],

@@ -112,6 +112,18 @@ OUTCOME_BY_REASON: Final = {
     reason: outcome for outcome, reasons in _REASONS.items() for reason in reasons
 }
 """Maps the reason of a gateway error to the request's outcome."""
+FAILURE_REASONS: Final = frozenset(
+    reason.value
+    for outcome in (
+        RequestOutcome.SHED,
+        RequestOutcome.NO_CAPACITY,
+        RequestOutcome.FAILED,
+        RequestOutcome.TIMED_OUT,
+        RequestOutcome.NOT_READY,
+    )
+    for reason in _REASONS[outcome]
+)
+"""The gateway errors that neither the client nor an operator intended."""
 
 
 def outcome_of(status: int, reason: str | None) -> RequestOutcome:

@@ -2,7 +2,6 @@
 
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, TypeVar
@@ -100,12 +99,8 @@ class TenantText:
 
     The texts are format strings that can use `app` and its shell-quoted form `quoted`. None keeps
     the operator's text, which must then reveal nothing about other tenants or the platform.
-
-    Attributes:
-        id: Replaces the problem's ID, unless empty.
     """
 
-    id: str = ""
     message: str | None = None
     effect: str | None = None
     next: str | None = None
@@ -153,7 +148,6 @@ class Finding:
         severity: Overrides the severity of the problem type.
         requests: The number of affected requests, used for sorting.
         affects: Other subjects whose problems this finding explains.
-        apps: Like `affects`, but a potentially very large set of app ids.
         independent: The finding cannot be caused by a gateway-wide problem.
         tenant_apps: The apps whose tenants see the problem, unless the subject is itself an app.
     """
@@ -164,7 +158,6 @@ class Finding:
     severity: Severity | None = None
     requests: int = 0
     affects: frozenset[Subject] = frozenset()
-    apps: AbstractSet[str] = frozenset()
     independent: bool = False
     tenant_apps: Sequence[str] = ()
 

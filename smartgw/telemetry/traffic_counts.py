@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from smartgw.base.table_quota import TableQuota
+from smartgw.telemetry.app_outcomes import Outcomes
 from smartgw.telemetry.failed_requests import FailedRequestLog
 from smartgw.telemetry.model_counts import CallReport, ModelHistograms, ModelLabels
 
@@ -94,6 +95,7 @@ class TrafficCounts:
         tenants: The tenant of each counted app. It stays empty if there is only one tenant.
         quotas: The rows that each tenant holds, by table name.
         received: The part of each row of `hosts` that other clusters forwarded to this gateway.
+        outcomes: What this gateway's own clients got, by app id.
     """
 
     hosts: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
@@ -111,6 +113,7 @@ class TrafficCounts:
     received: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
     deployments: dict[tuple[str, str, str], HostCounts] = field(default_factory=dict)
     denied: dict[tuple[str, str], int] = field(default_factory=dict)
+    outcomes: dict[str, Outcomes] = field(default_factory=dict)
 
     def count(
         self,
@@ -136,6 +139,15 @@ class TrafficCounts:
         host.count(status, duration, answered)
         if from_peer:
             self._received(key).count(status, duration, answered)
+
+    def outcomes_of(self, app_id: str) -> Outcomes:
+        """Return a row of `outcomes`, which is discarded if the table is full."""
+        outcomes = self.outcomes.get(app_id)
+        if outcomes is None:
+            outcomes = Outcomes()
+            if self._take_row("outcomes", app_id):
+                self.outcomes[app_id] = outcomes
+        return outcomes
 
     def count_rate_limited(self, app_id: str, client: str, count: int = 1) -> None:
         """Count requests over the rate limit."""
@@ -225,6 +237,8 @@ class TrafficCounts:
                 host.add(counts)
                 if (received := other.received.get(key)) is not None:
                     self._received(key).add(received)
+        for app_id, outcomes in other.outcomes.items():
+            self.outcomes_of(app_id).add(outcomes)
         for key, count in other.refused.items():
             self._count("refused", self.refused, key, count)
         for key, count in other.errors.items():
@@ -281,11 +295,6 @@ def adjust_count(counts: dict[str, int], name: str, step: int) -> None:
         counts[name] = total
     else:
         counts.pop(name, None)
-
-
-def median_ms(times: Mapping[int, float]) -> float:
-    """Return the median duration in milliseconds."""
-    return quantile_ms(times, 0.5)
 
 
 def quantile_ms(times: Mapping[int, float], quantile: float) -> float:

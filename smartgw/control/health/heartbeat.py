@@ -14,6 +14,7 @@ from smartgw.control.health.history import TrackedProblem
 from smartgw.control.health.problems import GATEWAY_NOT_REPORTING, GATEWAY_OUTDATED
 from smartgw.routing.clusters.siblings import TunneledApps
 from smartgw.state.disk.bundle import BundleScope
+from smartgw.telemetry.app_outcomes import Outcomes
 from smartgw.telemetry.problem import (
     Finding,
     Severity,
@@ -53,6 +54,7 @@ MAX_PUBLIC_ADDRESSES: Final = 8
 MAX_IDLE: Final = 100
 """The maximum number of idle hosts with ephemeral enrollments that a report lists."""
 MAX_PROBED: Final = 40
+MAX_FAILING_APPS: Final = 32
 MAX_UNUSED_HOSTNAMES: Final = 50
 
 Line = Annotated[str, Field(max_length=1000)]
@@ -226,6 +228,7 @@ class GatewayReport(ReportModel):
         peer_url: The gateway's URL in the cluster directory, or empty.
         tunneled_apps: The apps whose requests its siblings can forward to `peer_url`.
         upstreams: The first page of the condition of its hosts and upstream URLs.
+        outcomes: What its clients got from the apps that fail at any gateway.
         idle: Hosts with ephemeral tokens that have had no tunnel for a long time.
         unused_hostnames: Labeled hostnames that no container requests any more.
         bucket, reads: The name of the shared state, and the highest schema version that the
@@ -255,6 +258,7 @@ class GatewayReport(ReportModel):
     peer_url: Line = ""
     tunneled_apps: tuple[TunneledApps, ...] = ()
     upstreams: UpstreamsPage = UpstreamsPage()
+    outcomes: Annotated[dict[Name, Outcomes], Field(max_length=MAX_FAILING_APPS)] = {}
     idle: Annotated[tuple[Name, ...], Field(max_length=MAX_IDLE)] = ()
     unused_hostnames: Annotated[tuple[Name, ...], Field(max_length=MAX_UNUSED_HOSTNAMES)] = ()
     bucket: Name | None = None
@@ -303,6 +307,7 @@ class GatewayReport(ReportModel):
             draining=self.draining,
             problems=(),
             upstreams=self.upstreams,
+            outcomes=self.outcomes,
             reads=self.reads,
             state=self.state and self.state.model_copy(update={"generation_offset": 0}),
             rollouts=self.rollouts,
@@ -317,7 +322,8 @@ class GatewayReport(ReportModel):
         if len(data) > MAX_BYTES:
             # The other gateways can fetch this page like any other.
             upstreams = report.upstreams.model_copy(update={"groups": ()})
-            data = report.model_copy(update={"upstreams": upstreams}).model_dump_json().encode()
+            report = report.model_copy(update={"upstreams": upstreams, "outcomes": {}})
+            data = report.model_dump_json().encode()
         return data
 
 

@@ -11,7 +11,6 @@ from smartgw.telemetry.problem import (
     Problem,
     ProblemType,
     Subject,
-    SubjectKind,
     render_finding,
     urgency,
 )
@@ -94,9 +93,6 @@ def root_causes(
         unique.setdefault((finding.type, finding.subject or gateway), finding)
     present = {kind for kind, _ in unique}
     affected = {item for finding in unique.values() for item in finding.affects}
-    apps = {subject.name for _, subject in unique if subject.kind == SubjectKind.APP}
-    for finding in unique.values():
-        affected.update(Subject(SubjectKind.APP, app_id) for app_id in apps & finding.apps)
     causes = (
         (subject, finding)
         for (kind, subject), finding in unique.items()

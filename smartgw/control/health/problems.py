@@ -18,42 +18,6 @@ GATEWAY_OVERLOADED = ProblemType(
     effect="Requests to all apps through this gateway are slower.",
     next="Add workers (processes.workers) or gateways.",
 )
-APP_FAILING = ProblemType(
-    id="app_failing",
-    severity=Severity.CRITICAL,
-    message=(
-        "{app} is failing: it returned 5xx for {failed:,} of {requests:,} requests in the last "
-        "minute{where}."
-    ),
-    effect="Clients receive these errors.",
-    next="Check the app's logs. For a breakdown of its responses: smartgw apps show {quoted}",
-    symptom=True,
-    tenant_text=TenantText(message="{app} is failing: it returns 5xx for many requests."),
-)
-APP_SLOW = ProblemType(
-    id="app_slow",
-    severity=Severity.WARNING,
-    message="{app} is slow: its median response time is {now}, up from the usual {usual}{where}.",
-    effect="Clients wait longer for responses.",
-    next="{next}",
-    caused_by=(GATEWAY_OVERLOADED,),
-    symptom=True,
-    tenant_text=TenantText(
-        message="{app} responds much more slowly than usual.",
-        next="Check the app's hosts and dependencies, such as its database.",
-    ),
-)
-APP_SUSPENDED = ProblemType(
-    id="app_suspended",
-    severity=Severity.INFO,
-    message="{app} is suspended; {refused:,} requests were rejected in the last minute.",
-    effect="Its clients get 503.",
-    next=(
-        "Run smartgw status events to see who suspended the app. To resume it: "
-        "smartgw apps resume {quoted}"
-    ),
-    tenant_text=TenantText(next="Ask the operator to resume the app."),
-)
 CHANGE_REJECTED = ProblemType(
     id="change_rejected",
     severity=Severity.WARNING,
@@ -112,8 +76,8 @@ HOST_FAILING = ProblemType(
     id="host_failing",
     severity=Severity.WARNING,
     message="{host} is failing every request for {app}: the last {failed:,} got {what}.",
-    effect="{effect}",
-    next="{next}",
+    effect="The host is throttled until it recovers. The requests that it still receives fail.",
+    next="Check the app on {host}. To take the host out now: smartgw hosts drain {host}",
 )
 ISSUER_DOWN = ProblemType(
     id="issuer_down",
@@ -163,17 +127,6 @@ NOT_COMPILED = ProblemType(
     message="{gateway} is running without compiled code.",
     effect="Each request takes much more CPU time, so the gateway can handle less traffic.",
     next="{fix}, then restart {gateway}: {restart_command}",
-)
-PLUGIN_FAILING = ProblemType(
-    id="plugin_failing",
-    severity=Severity.CRITICAL,
-    message="{what} for {app} failed on {failed:,} of {requests:,} requests in the last minute.",
-    effect="The affected clients get a 5xx error.",
-    next="{next}",
-    tenant_text=TenantText(
-        message="A plugin is failing for {app}.",
-        next="Check the plugins in the app's rules. If they work, ask the operator.",
-    ),
 )
 PORTS_EXHAUSTED = ProblemType(
     id="ports_exhausted",
@@ -238,9 +191,6 @@ WORKER_CRASHING = ProblemType(
 )
 
 CORE_PROBLEMS = (
-    APP_FAILING,
-    APP_SLOW,
-    APP_SUSPENDED,
     BUCKET_LOST,
     NATS_DOWN,
     CHANGE_REJECTED,
@@ -258,7 +208,6 @@ CORE_PROBLEMS = (
     HOSTNAME_CONFLICT,
     NATS_DEGRADED,
     NOT_COMPILED,
-    PLUGIN_FAILING,
     PORTS_EXHAUSTED,
     PYTHON_CHANGED,
     REPORTS_DENIED,

@@ -59,7 +59,6 @@ def _reword(problem: ReportedProblem, text: TenantText, app_id: str) -> Reported
 
     return problem.model_copy(
         update={
-            "id": text.id or problem.id,
             "kind": problem.kind if is_own_subject else SubjectKind.APP.value,
             "name": problem.name if is_own_subject else app_id,
             "message": choose(text.message, problem.message),

@@ -4,10 +4,8 @@ import asyncio
 import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
-from smartgw.base import slices
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
@@ -27,7 +25,6 @@ from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_set
 from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.notices import hosts_of, notice_for
 from smartgw.features.hosts.problems import (
-    APP_DOWN,
     FORGED_MESSAGES,
     HEARTBEATS_MISSING,
     HOST_CLOCK_SKEW,
@@ -95,7 +92,6 @@ class HostsFeature(Feature):
     kinds = KINDS
 
     problems = (
-        APP_DOWN,
         HOST_CLOCK_SKEW,
         FORGED_MESSAGES,
         HOSTS_UNREACHABLE,
@@ -284,9 +280,7 @@ class HostsFeature(Feature):
         since = time.monotonic()
         for fault in steps:
             if fault is not None:
-                # Another cluster or upstream may serve an app that has lost its hosts here.
-                down = await slices.select(fault.tenant_apps, self._is_down)
-                faults.append(replace(fault, tenant_apps=down))
+                faults.append(fault)
             if time.monotonic() - since >= _SLICE_SECONDS:
                 await asyncio.sleep(0)
                 since = time.monotonic()
@@ -320,9 +314,6 @@ class HostsFeature(Feature):
         )
         if self.known.discovery is not None:
             yield from discovery_families(self.known.discovery, time.monotonic())
-
-    def _is_down(self, app_id: str) -> bool:
-        return not self.context.statuses.app(app_id).live
 
     def _is_app_closed(self, app_id: str) -> bool:
         store = self.context.store

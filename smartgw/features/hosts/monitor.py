@@ -77,7 +77,6 @@ class HostMonitor:
 
     Attributes:
         changes: The number of host changes so far.
-        explained: The apps of the hosts in the latest findings.
     """
 
     def __init__(self, cluster: str, events: EventLog) -> None:
@@ -89,7 +88,6 @@ class HostMonitor:
         self._healthy: ShardedDict[int] = ShardedDict()
         self._known: ShardedDict[int] = ShardedDict()
         self._unserved: dict[str, HostRecord] = {}
-        self.explained: set[str] = set()
 
     @property
     def healthy(self) -> int:
@@ -186,20 +184,13 @@ class HostMonitor:
         if skewed:
             facts = {"hosts": _names(skewed), "why": skewed[0].detail}
             yield Finding(HOST_CLOCK_SKEW, facts, self._subject)
-        explained: set[str] = set()
-        for batch in _in_batches(chain.from_iterable(map(self._apps_of, skewed_ids))):
-            explained.update(batch)
-            yield None
         for reason, records in sorted(by_reason.items()):
             if reason in _BENIGN_REASONS:
                 continue
             if reason in _UNTRUSTED:
                 yield _untrusted_finding(reason, records, self._cluster)
             elif lost := [record for record in records if record.verified_at is not None]:
-                yield from self._unreachable_findings(
-                    reason, lost, explained, owns, without_host, at_sibling
-                )
-        self.explained = explained
+                yield from self._unreachable_findings(reason, lost, owns, without_host, at_sibling)
         for batch in _in_batches(list(self._unserved)):
             for app_id in batch:
                 if app_id not in self._known and not expected(app_id):
@@ -220,10 +211,6 @@ class HostMonitor:
             f"With systemd: systemctl start smartgw-host@{last.host_id}"
         )
 
-    def _apps_of(self, host_id: str) -> Sequence[str]:
-        known = self._hosts.get(host_id)
-        return () if known is None else known.apps
-
     @property
     def _subject(self) -> Subject:
         return Subject(SubjectKind.CLUSTER, self._cluster)
@@ -232,12 +219,11 @@ class HostMonitor:
         self,
         reason: str,
         records: Sequence[HostRecord],
-        explained: set[str],
         owns: OwnershipCheck,
         without_host: _Effect,
         at_sibling: Callable[[str], bool],
     ) -> Iterator[Finding | None]:
-        """Yield one finding for a group of hosts, and add their apps to `explained`.
+        """Yield one finding for a group of hosts.
 
         Hosts whose address is used by another program are reported individually.
         """
@@ -250,7 +236,6 @@ class HostMonitor:
             for batch in _in_batches(chain.from_iterable(record.apps for record in group)):
                 new = set(batch) - apps
                 apps |= new
-                explained |= new
                 found = self._unserved.keys() & new
                 forwarded.update(filter(at_sibling, found))
                 found -= forwarded
@@ -277,9 +262,7 @@ class HostMonitor:
                     "why": f"it responded with {host.detail}" if host.detail else description,
                 }
                 subject = Subject(SubjectKind.HOST, host.host_id)
-                yield Finding(
-                    HOST_UNVERIFIED, facts, subject, severity, apps=apps, tenant_apps=down
-                )
+                yield Finding(HOST_UNVERIFIED, facts, subject, severity)
                 continue
             reasons = sorted({entry.reason.removeprefix(_VERIFICATION) for entry in group})
             fixes = {_APP_FIXES.get(entry.reason, _HOST_FIX) for entry in group}
@@ -299,9 +282,7 @@ class HostMonitor:
                 "why": ", ".join(reasons),
                 "next": fixes.pop() if len(fixes) == 1 else _MIXED_FIX,
             }
-            yield Finding(
-                HOSTS_UNREACHABLE, facts, self._subject, severity, apps=apps, tenant_apps=down
-            )
+            yield Finding(HOSTS_UNREACHABLE, facts, self._subject, severity)
 
     def _describe_no_impact(self, apps: set[str]) -> str:
         if not apps:

@@ -1,23 +1,8 @@
 """Problem types for hosts and host discovery."""
 
 from smartgw.state.problems import NATS_DOWN
-from smartgw.telemetry.problem import ProblemType, Severity, TenantText
+from smartgw.telemetry.problem import ProblemType, Severity
 
-APP_DOWN_FOR_TENANTS = TenantText(
-    id="app_down",
-    message="{app} is down.",
-    effect="Its writes fail. Reads also fail unless another cluster can serve them.",
-    next="For the cause and the fix: smartgw apps show {quoted}",
-)
-APP_DOWN = ProblemType(
-    id="app_down",
-    severity=Severity.CRITICAL,
-    message="{why}",
-    effect="{effect}",
-    next="{next}",
-    symptom=True,
-    tenant_text=APP_DOWN_FOR_TENANTS,
-)
 HOST_CLOCK_SKEW = ProblemType(
     id="host_clock_skew",
     severity=Severity.WARNING,
@@ -53,7 +38,6 @@ HOST_UNVERIFIED = ProblemType(
     message="{host} failed verification: another program is listening at {address} ({why}).",
     effect="{effect}",
     next="On the host's machine, find the program that uses this port: ss -ltnp 'sport = :{port}'",
-    tenant_text=APP_DOWN_FOR_TENANTS,
 )
 HOSTS_UNREACHABLE = ProblemType(
     id="hosts_unreachable",
@@ -61,7 +45,6 @@ HOSTS_UNREACHABLE = ProblemType(
     message="{lost} of {all} hosts in {cluster} are unavailable: {hosts} ({why}).",
     effect="{effect}",
     next="On their machines{at}: {next}",
-    tenant_text=APP_DOWN_FOR_TENANTS,
 )
 HOSTS_OUTDATED = ProblemType(
     id="hosts_outdated",

@@ -10,6 +10,7 @@ from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.status.apps.findings import APP_DOWN, APP_FAILING
 from smartgw.features.status.apps.tracker import AppStatuses
 from smartgw.features.status.hostname_problems import HOSTNAME_PROBLEMS
 from smartgw.features.status.hostnames import HostnameStatuses
@@ -22,7 +23,7 @@ from smartgw.telemetry.problem import Finding
 class StatusFeature(Feature, Statuses):
     """The status of apps and hostnames."""
 
-    problems = HOSTNAME_PROBLEMS
+    problems = (APP_DOWN, APP_FAILING, *HOSTNAME_PROBLEMS)
 
     def __init__(
         self,

@@ -4,7 +4,6 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from itertools import filterfalse
 
-from smartgw.base.errors import Reason
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
@@ -23,7 +22,6 @@ from smartgw.features.traffic.peers import Peers, SharedResults
 from smartgw.features.traffic.recorder import Table
 from smartgw.features.traffic.service import TrafficRecording
 from smartgw.features.traffic.tally import Tally
-from smartgw.routing.policy import AppState
 from smartgw.telemetry.problem import Finding
 from smartgw.telemetry.traffic_counts import TrafficCounts
 
@@ -43,11 +41,9 @@ class TrafficFeature(Feature):
         self._detector = Detector(
             self.recorder,
             limit_of=self._limit_of,
-            suspended=self._is_suspended,
             cause_of=context.monitor.requests.last_cause,
         )
         context.monitor.on_traffic.append(self._on_traffic)
-        context.apps_without_hosts = self._apps_without_hosts
         context.recent_traffic = self._recent_traffic
 
     def routes(self) -> Iterable[BoundOperation]:
@@ -84,19 +80,10 @@ class TrafficFeature(Feature):
     def _on_recorded(self, traffic: TrafficCounts) -> None:
         self._detector.add(traffic, time.monotonic())
 
-    def _is_suspended(self, app_id: str) -> bool:
-        app = get_app(self.context.state, app_id)
-        return app is not None and app.state is AppState.SUSPENDED
-
     def _limit_of(self, app_id: str) -> int:
         app = get_app(self.context.state, app_id)
         default = self.context.settings.rate_limits.requests
         return default if app is None or app.limit is None else app.limit
-
-    def _apps_without_hosts(self) -> set[str]:
-        minute = self.recorder.minute
-        apps = minute.series(Table.ERRORS)
-        return {app[1] for app in apps if Reason.NO_UPSTREAM in minute.rows(Table.ERRORS, app)}
 
     def _recent_traffic(self, apps: Collection[str] | None, seconds: float) -> tuple[int, int]:
         total = Tally()

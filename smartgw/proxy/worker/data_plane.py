@@ -282,6 +282,7 @@ class LocalDataPlane:
         self.handlers.handle(topics.EXPLAIN, self._explain)
         self.handlers.handle(topics.DRAINED_APPS, self._drained_apps)
         self.handlers.handle(topics.FAILING_URLS, self.routes.urls.failing)
+        self.handlers.handle(topics.DISCONNECTED_HOSTS, self.pools.disconnected_hosts)
         self.handlers.handle(topics.HOST_COUNT, self._host_count)
         for module in process.modules:
             importlib.import_module(module).install(self)

@@ -770,6 +770,15 @@ class Pools:
             host_pools.append(pool)
         return pool
 
+    async def disconnected_hosts(self, _: None) -> list[str]:
+        """Answer `topics.DISCONNECTED_HOSTS`."""
+        return [
+            host_id
+            for host_id, pools in self._by_host.items()
+            if pools[-1].last_error
+            and all(pool.is_ejected() and not pool.is_reconnecting() for pool in pools)
+        ]
+
     def make_room(self) -> bool:
         """Return whether another connection may be opened, closing an idle one if necessary."""
         if self.handler.counters.upstream_connections + self.dialing < self.max_connections:

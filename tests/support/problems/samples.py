@@ -1,7 +1,7 @@
 """Sample problems for tests of reports and their rendering."""
 
 from smartgw.control.health.problems import CLIENTS_RATE_LIMITED, GATEWAY_OVERLOADED
-from smartgw.features.hosts.problems import APP_DOWN
+from smartgw.features.status.apps.findings import APP_DOWN
 from smartgw.state.problems import NATS_DOWN, STATE_DOWN
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 

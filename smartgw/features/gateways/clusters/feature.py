@@ -15,7 +15,6 @@ from smartgw.features.gateways.clusters.problems import (
     CLUSTER_UNREACHABLE,
     DIRECTORY_DOWN,
     DIRECTORY_MISMATCH,
-    OWNER_UNLISTED,
 )
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.view import ClusterView
@@ -30,7 +29,7 @@ class ClustersFeature(Feature):
     """The cluster directory, and the owner cluster of each app."""
 
     api_tags = (Tag("discovery", "Public information about clusters."),)
-    problems = (CLUSTER_UNREACHABLE, DIRECTORY_DOWN, DIRECTORY_MISMATCH, OWNER_UNLISTED)
+    problems = (CLUSTER_UNREACHABLE, DIRECTORY_DOWN, DIRECTORY_MISMATCH)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -85,7 +84,7 @@ class ClustersFeature(Feature):
         return self.directory.faults()
 
     async def check(self, now: float) -> Sequence[Finding]:
-        return [*await self._monitor.check(), *await self._monitor.unlisted_owners()]
+        return await self._monitor.check()
 
     async def status(self) -> Mapping[str, Any]:
         return {"peers": self.directory.status()}

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 
-from smartgw.features.hosts.problems import APP_DOWN_FOR_TENANTS
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.telemetry.problem import Finding, ProblemType, Severity
 from smartgw_hosts.ownership.clusters import ClusterState
@@ -14,7 +13,6 @@ CLUSTER_UNREACHABLE = ProblemType(
     message="Cluster {cluster} is unreachable: {gateways} ({why}).",
     effect="Writes to {apps} get 502 or 504. Reads go to other clusters' hosts.{counts}",
     next="On its machines ({addresses}): smartgw status",
-    tenant_text=APP_DOWN_FOR_TENANTS,
 )
 DIRECTORY_DOWN = ProblemType(
     id="directory_down",
@@ -29,15 +27,6 @@ DIRECTORY_MISMATCH = ProblemType(
     message="The cluster directory does not match this cluster: {why}.",
     effect="Peers reject requests from this cluster, or do not forward any to it.",
     next="Correct the directory entry for {cluster}.",
-)
-OWNER_UNLISTED = ProblemType(
-    id="owner_unlisted",
-    severity=Severity.CRITICAL,
-    message="Apps are pinned to cluster {cluster}, which the directory does not list: {apps}.",
-    effect="Their writes get 503. Reads go to the hosts of other clusters.",
-    next=(
-        "List {cluster} in the directory, or run: smartgw apps move {quoted} --to CLUSTER --force"
-    ),
 )
 
 

@@ -1,4 +1,7 @@
-"""Decides whether an app can serve requests, by the rules that `proxy/targets.py` routes by.
+"""Decides an app's status from the outcomes of its requests, and from where they could go now.
+
+`serving_status` follows the rules that `proxy/targets.py` routes by. `with_outcomes` has the last
+word, and needs to know no cause.
 
 Tenants read these texts, so they name no hosts, addresses or apps of other tenants.
 """
@@ -8,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from smartgw.base.errors import Reason
 from smartgw.control.health.heartbeat import UpstreamGroup
 from smartgw.control.live_status import HOST_FAULTS, HOST_REASONS, LiveState, Status
 from smartgw.features.apps.expansion import MissingPolicy
@@ -25,9 +29,40 @@ from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.document import StatusUpstream, glob_matches
 from smartgw.state.config_state import ConfigState
+from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR, Outcomes, Requests, path_digest
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 HEALTHY: Final = "healthy"
+REQUESTS_FAILING: Final = "requests_failing"
+WINDOW_SECONDS: Final = 60.0
+"""How long the outcome of a request counts."""
+DEGRADED_RATE: Final = 0.05
+_DOWN_RATE: Final = 0.9
+_MIN_FAILURES: Final = 5
+_SUSTAINED_SECONDS: Final = 15.0
+"""How long failures must go on, and how long they must have stopped. It is longer than a restart,
+and than two reports, in which the other gateways learn of the failures and add their successes."""
+_SILENT_SECONDS: Final = 30.0
+"""An app is down when its requests have done nothing but fail for this long."""
+_ABANDONED_SECONDS: Final = 45.0
+_COUNTING_SECONDS: Final = 3.0
+"""How long a request can take to be counted."""
+_HOME_PAGE: Final = path_digest(b"/")
+_CAUSED_BY_URL: Final = frozenset(
+    (
+        ABANDONED,
+        APP_ERROR,
+        Reason.PEER_TIMEOUT,
+        Reason.UPSTREAM_MALFORMED,
+        Reason.UPSTREAM_RESET,
+        Reason.UPSTREAM_TIMEOUT,
+    )
+)
+"""The failures that a working app can have for one of its URLs."""
+_FAILURES: Final = {
+    ABANDONED: "the client gave up before any response",
+    APP_ERROR: "the app returned a 5xx status",
+}
 _TEXTS: Final = {
     "tenant_suspended": ('Tenant "{tenant}" is suspended.', "Ask the operator to resume it."),
     "app_suspended": ('App "{app}" is suspended.', "Run: smartgw apps resume {quoted}"),
@@ -111,9 +146,9 @@ _TEXTS: Final = {
         "The app's rules answer with status {code}.",
         "To review them: smartgw apps rules show {quoted}",
     ),
-    "requests_failing": (
-        "The app is reachable, but many of its requests fail.",
-        "For details: smartgw explain {quoted}",
+    REQUESTS_FAILING: (
+        'Requests to "{app}" are failing{detail}.',
+        "For details: smartgw explain {example}",
     ),
 }
 """The message and the next step for each reason."""
@@ -175,6 +210,63 @@ def serving_status(app: App, destinations: Sequence[Destination] | None, facts: 
     if len(failed) == len(proxied or results):
         return failed[0]
     return replace(failed[0], state=LiveState.DEGRADED)
+
+
+def with_outcomes(
+    app_id: str, serving: Status, outcomes: Outcomes, routable_seconds: float
+) -> Status | None:
+    """Return the status of an app whose requests are failing, or None if `serving` stands.
+
+    Args:
+        serving: The result of `serving_status`, which explains the failures if it is not live.
+        routable_seconds: How long `serving` has been live. Earlier failures had another cause.
+    """
+    served = outcomes.served
+    by_reason = dict(outcomes.failed)
+    # Anyone can abandon requests, so they count only if no client gets a response.
+    abandoned = by_reason.get(ABANDONED, Requests())
+    if served.newest < WINDOW_SECONDS or abandoned.oldest < _ABANDONED_SECONDS:
+        by_reason.pop(ABANDONED, None)
+    failed = Requests()
+    for requests in by_reason.values():
+        failed.add(requests)
+    if serving.live and failed.newest > routable_seconds - _COUNTING_SECONDS:
+        return None
+    if (state := _state_of(served, failed, by_reason.keys())) is LiveState.LIVE:
+        return None
+    if not serving.live:
+        return replace(serving, state=LiveState.DOWN)
+    reason = max(by_reason, key=lambda reason: (by_reason[reason].count, reason))
+    # A remote gateway's texts are not trusted.
+    why = _FAILURES.get(reason) or f"of the error {_printable(reason)}"
+    total = failed.count + served.count
+    detail = f": {failed.count:,} of {total:,} in the last minute, mostly because {why}"
+    example = _printable(by_reason[reason].request_id)
+    return fault(REQUESTS_FAILING, app_id, state, detail=detail, example=example)
+
+
+def _state_of(served: Requests, failed: Requests, reasons: Collection[str]) -> LiveState:
+    rate = failed.count / max(1, failed.count + served.count)
+    is_sustained = failed.oldest - failed.newest >= _SUSTAINED_SECONDS
+    has_recovered = served.newest < failed.newest and failed.newest >= _SUSTAINED_SECONDS
+    if failed.count < _MIN_FAILURES or rate < DEGRADED_RATE or has_recovered or not is_sustained:
+        return LiveState.LIVE
+    is_silent = served.newest - failed.newest >= _SILENT_SECONDS
+    other_urls_work = not served.paths <= failed.paths
+    if len(failed.paths) == 1 and _CAUSED_BY_URL.issuperset(reasons):
+        if set(reasons) == {ABANDONED} and failed.seconds < served.seconds:
+            return LiveState.LIVE  # the clients did not wait as long as a response takes
+        # While its home page fails, nobody gets to an app's other URLs.
+        if other_urls_work and not (is_silent and _HOME_PAGE in failed.paths):
+            is_dominant = rate >= _DOWN_RATE and ABANDONED not in reasons
+            return LiveState.DEGRADED if is_dominant else LiveState.LIVE
+    if is_silent or (rate >= _DOWN_RATE and not other_urls_work):
+        return LiveState.DOWN
+    return LiveState.DEGRADED
+
+
+def _printable(text: str) -> str:
+    return shlex.quote("".join(filter(str.isprintable, text[:200])))
 
 
 def with_hostnames(serving: Status, hostnames: Mapping[str, Status]) -> Status:

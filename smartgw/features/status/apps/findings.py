@@ -1,4 +1,4 @@
-"""Reports the apps whose status is not live, with one problem for each cause."""
+"""Reports the apps whose requests fail as problems. Apps that share a known cause are grouped."""
 
 import shlex
 from collections.abc import Mapping
@@ -7,48 +7,79 @@ from typing import Final
 from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
-from smartgw.control.live_status import HOST_REASONS, Status
+from smartgw.control.live_status import Status
 from smartgw.features.hosts.monitor import HostMonitor
-from smartgw.features.hosts.problems import APP_DOWN
-from smartgw.telemetry.problem import Finding, Subject, SubjectKind
+from smartgw.features.status.apps.decide import REQUESTS_FAILING
+from smartgw.telemetry.problem import (
+    Finding,
+    ProblemType,
+    Severity,
+    Subject,
+    SubjectKind,
+    TenantText,
+)
 
+APP_DOWN: Final = ProblemType(
+    id="app_down",
+    severity=Severity.CRITICAL,
+    message="{why}",
+    effect="{effect}",
+    next="{next}",
+    tenant_text=TenantText(
+        message="{app} is down.",
+        effect="Its requests fail.",
+        next="For the cause and the fix: smartgw apps show {quoted}",
+    ),
+)
+APP_FAILING: Final = ProblemType(
+    id="app_failing",
+    severity=Severity.CRITICAL,
+    message="{why}",
+    effect="{effect}",
+    next="{next}",
+    tenant_text=TenantText(),
+)
 RESTART_SECONDS: Final = 10.0
 """How long an app may be down before it is reported, so that a restart pages nobody."""
-_REPORTED: Final = (
-    *HOST_REASONS,
-    "upstream_missing",
-    "upstream_unreachable",
-    "policy_missing",
-    "policy_unusable",
-    "policy_bypassed",
+_NOT_REPORTED: Final = (
+    "tenant_suspended",
+    "app_suspended",
+    "app_retired",
+    "app_moving",
+    "fixed_error",
 )
-"""The other reasons are intentional, or have their own problem."""
+"""The reasons that are intentional."""
 
 
-async def down_findings(
+async def app_findings(
     context: Context,
     monitor: HostMonitor,
     down: Mapping[str, Status],
-    serving: Mapping[str, Status],
+    failing: Mapping[str, Status],
     now: float,
 ) -> list[Finding]:
-    """Return the findings for the apps that no other cluster owns. `now` is in Unix seconds.
+    """Return the findings about apps. `now` is in Unix seconds.
 
-    An app that is still being set up is reported only while its requests fail.
+    Args:
+        down: The apps to which the router cannot send requests.
+        failing: The apps whose requests have been failing for a while.
     """
-    requested = {app: serving[app] for app in context.apps_without_hosts() if app in serving}
-    statuses = {**down, **requested}
+    statuses = {**down, **failing}
+    findings = []
     by_reason: dict[str, list[str]] = {}
     async for app_id, status in slices.sliced(statuses.items()):
-        if (
-            status.reason in _REPORTED
-            and now - status.since >= RESTART_SECONDS
-            and app_id not in monitor.explained
-            and context.apps.expects_hosts(app_id)
-            and context.apps.owner(app_id) not in context.view.peers
+        if status.reason == REQUESTS_FAILING:
+            effect = f"{'Some requests' if status.live else 'Requests'} to {app_id} fail."
+            facts = {"why": status.message, "effect": effect, "next": status.next_step}
+            kind = APP_FAILING if status.live else APP_DOWN
+            findings.append(Finding(kind, facts, Subject(SubjectKind.APP, app_id)))
+        elif status.reason not in _NOT_REPORTED and (
+            app_id in failing or _is_outage(context, app_id, status, now)
         ):
-            by_reason.setdefault(str(status.reason), []).append(app_id)
-    findings = []
+            # The owner's gateways report the app, because they know more about its hosts.
+            owner = context.apps.owner(app_id)
+            if owner not in context.view.peers or status.reason == "owner_unreachable":
+                by_reason.setdefault(str(status.reason), []).append(app_id)
     for reason, unsorted in by_reason.items():
         apps = await slices.sort(unsorted, key=str)
         first = apps[0]
@@ -66,3 +97,9 @@ async def down_findings(
             subject = Subject(SubjectKind.APP, first)
         findings.append(Finding(APP_DOWN, facts | {"effect": effect}, subject, tenant_apps=apps))
     return findings
+
+
+def _is_outage(context: Context, app_id: str, status: Status, now: float) -> bool:
+    """Return whether an app that is down needs attention even though nobody requests it."""
+    has_left = status.reason == "no_hosts" and not context.apps.expects_hosts(app_id)
+    return now - status.since >= RESTART_SECONDS and not has_left

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import shlex
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -18,9 +19,9 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import POLICIES, App, rules_key
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.hosts.problems import APP_DOWN
 from smartgw.features.status.apps import decide
-from smartgw.features.status.apps.findings import down_findings
+from smartgw.features.status.apps.findings import app_findings
+from smartgw.features.status.apps.outcomes import RecentOutcomes
 from smartgw.features.status.apps.routes import (
     Destination,
     Hosts,
@@ -32,7 +33,7 @@ from smartgw.features.status.apps.upstreams import Upstreams
 from smartgw.routing.model_catalog import Deployment
 from smartgw.state.config_state import StateDiff
 from smartgw.telemetry.metrics import Family, by_label
-from smartgw.telemetry.problem import Finding, Severity, SubjectKind
+from smartgw.telemetry.problem import Finding
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import next_tick
 
@@ -86,12 +87,15 @@ class AppStatuses:
         self._context = context
         self._publish = publish
         self._upstreams = Upstreams(context, hosts, self.invalidate)
+        self._outcomes = RecentOutcomes(context)
+        self._routable: dict[str, Status] = {}
+        """Like `_serving`, but regardless of the outcomes of requests."""
         self._serving: dict[str, Status] = {}
         self._statuses: dict[str, Status] = {}
         self._routing: dict[str, _Routing] = {}
         self._dependents: dict[str, set[str]] = {}
         self._stale: set[str] = set()
-        self._failing: set[str] = set()
+        self._failing: dict[str, Status] = {}
         self._clusters: object = None
         self._counts: Counter[LiveState] = Counter()
         self._task: asyncio.Task[None] | None = None
@@ -99,6 +103,7 @@ class AppStatuses:
     def start(self) -> None:
         """Start following hosts and clusters."""
         self._upstreams.serve()
+        self._context.monitor.on_traffic.append(self._outcomes.record)
         self._task = asyncio.create_task(self._run(), name="app statuses")
 
     async def stop(self) -> None:
@@ -124,7 +129,9 @@ class AppStatuses:
             return self._serving[app_id]
         if (app := get_app(self._context.state, app_id)) is None:
             return None
-        return _dated(_for_hostnames(self._evaluate(app)), self._serving.get(app_id))
+        status = self._evaluate(app)
+        status = self._with_outcomes(app_id, status) or status
+        return _dated(_for_hostnames(app_id, status), self._serving.get(app_id))
 
     def status(self, app_id: str) -> Status:
         """Return the status of an app that is registered or that hosts announce."""
@@ -162,15 +169,8 @@ class AppStatuses:
         if clusters != self._clusters:
             self._clusters = clusters
             self._stale.update(self._statuses)
-        failing = {
-            problem.name
-            for problem in (shared.problem for shared in context.heartbeat.problems())
-            if (problem.kind, problem.severity) == (SubjectKind.APP, Severity.CRITICAL)
-            and problem.ended is None
-            and problem.id != APP_DOWN.id
-        }
-        self._stale |= failing ^ self._failing
-        self._failing = failing
+        await self._outcomes.refresh(time.monotonic())
+        self._stale.update(self._failing, self._outcomes.failing)
         async for app_id in slices.sliced(list(self._stale)):
             state = context.state
             if (app := get_app(state, app_id)) is not None and not self._load_routing(app):
@@ -185,8 +185,8 @@ class AppStatuses:
             self._stale.discard(app_id)
             self._update(app_id)
         if context.readiness.complete:
-            self.findings = await down_findings(
-                context, self._hosts.monitor, self._down, self._serving, time.time()
+            self.findings = await app_findings(
+                context, self._hosts.monitor, self._down, self._failing, time.time()
             )
 
     def _update(self, app_id: str) -> None:
@@ -194,18 +194,25 @@ class AppStatuses:
         before = self._statuses.get(app_id)
         after = None
         self._down.pop(app_id, None)
+        self._failing.pop(app_id, None)
         if (app := get_app(self._context.state, app_id)) is None:
             self._set_routing(app_id, None)
+            self._outcomes.forget(app_id)
+            self._routable.pop(app_id, None)
             self._serving.pop(app_id, None)
             self._statuses.pop(app_id, None)
         else:
             status = self._evaluate(app)
-            after = self._combine(app_id, status)
-            self._statuses[app_id] = after
-            self._serving[app_id] = _dated(_for_hostnames(status), served_before)
-            self._counts[after.state] += 1
+            routable = _dated(_for_hostnames(app_id, status), self._routable.get(app_id))
+            self._routable[app_id] = routable
             if status.state is LiveState.DOWN:
-                self._down[app_id] = self._serving[app_id]
+                self._down[app_id] = routable
+            if (failing := self._with_outcomes(app_id, status)) is not None:
+                self._failing[app_id] = status = failing
+            after = _dated(decide.with_hostnames(status, self.reachability(app_id)), before)
+            self._statuses[app_id] = after
+            self._serving[app_id] = _dated(_for_hostnames(app_id, status), served_before)
+            self._counts[after.state] += 1
         if before is not None:
             self._counts[before.state] -= 1
         if self._serving.get(app_id) != served_before:
@@ -219,14 +226,14 @@ class AppStatuses:
         context = self._context
         if not self._load_routing(app):
             loading = decide.fault("rules_loading", app.app_id, LiveState.PENDING)
-            return self._serving.get(app.app_id, loading)
+            return self._routable.get(app.app_id, loading)
         key = app.policy_key
         if key and key in context.state.records and key not in context.applier.active_state.records:
             return decide.fault("policy_rejected", app.app_id, policy=app.policy)
         routing = self._routing.get(app.app_id)
         found = destinations(app, None) if routing is None else routing.destinations
         status = decide.serving_status(app, found, self._facts())
-        before = self._serving.get(app.app_id)
+        before = self._routable.get(app.app_id)
         # The records of lost hosts expire, which must not make an outage look like a new app.
         if status.state is LiveState.PENDING and before and _has_had_hosts(before):
             return replace(status, state=LiveState.DOWN)
@@ -241,11 +248,12 @@ class AppStatuses:
             groups=self._upstreams.groups,
         )
 
-    def _combine(self, app_id: str, serving: Status) -> Status:
-        status = decide.with_hostnames(serving, self.reachability(app_id))
-        if status.state is LiveState.LIVE and app_id in self._failing:
-            status = decide.fault("requests_failing", app_id, LiveState.DEGRADED)
-        return _dated(status, self._statuses.get(app_id))
+    def _with_outcomes(self, app_id: str, serving: Status) -> Status | None:
+        if (outcomes := self._outcomes.failing.get(app_id)) is None:
+            return None
+        routable = self._routable.get(app_id)
+        seconds = time.time() - routable.since if routable and routable.live else 0.0
+        return decide.with_outcomes(app_id, serving, outcomes, seconds)
 
     def _load_routing(self, app: App) -> bool:
         """Bring an app's destinations up to date. Return False if that needs a thread."""
@@ -277,9 +285,13 @@ def _has_had_hosts(status: Status) -> bool:
     return status.state is not LiveState.PENDING and status.reason in (None, *HOST_REASONS)
 
 
-def _for_hostnames(status: Status) -> Status:
-    """Hide a partial failure, which would otherwise change each of thousands of custom domains."""
-    return decide.SERVED if status.live and status.reason != "hosts_unknown" else status
+def _for_hostnames(app_id: str, status: Status) -> Status:
+    """Hide partial failures and counts, which would change each of thousands of custom domains."""
+    if status.live and status.reason != "hosts_unknown":
+        return decide.SERVED
+    if status.reason == decide.REQUESTS_FAILING:
+        return decide.fault(status.reason, app_id, detail="", example=shlex.quote(app_id))
+    return status
 
 
 def _dated(status: Status, before: Status | None) -> Status:

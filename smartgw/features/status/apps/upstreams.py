@@ -28,6 +28,7 @@ from smartgw.features.status.apps.decide import HEALTHY
 from smartgw.features.status.apps.routes import url_key
 from smartgw.proxy.worker import topics
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, APP_UNRESPONSIVE
+from smartgw_hosts.tunnel.inventory import split_host_id
 
 _NAMES_PER_GROUP: Final = 16
 _REPORTED_BYTES: Final = 8_000
@@ -135,16 +136,26 @@ class Upstreams:
         context = self._context
         answers = await context.data_plane.call_all(topics.FAILING_URLS, None) if has_urls else ()
         urls = {url_key(tenant, url) for answer in answers for tenant, url in answer or ()}
-        inputs = self._hosts.monitor.changes, self._hosts.registrar.all_refusals(), urls
+        disconnected = await self._disconnected_hosts()
+        refusals = self._hosts.registrar.all_refusals()
+        inputs = self._hosts.monitor.changes, refusals, urls, disconnected
         if inputs == self._inputs:
             return
         self._inputs = inputs
-        hosts = self._hosts.known.announced()
-        groups, digest = await _summarize(map(self._hosts.known.as_served, hosts), urls)
+        hosts = map(self._hosts.known.as_served, self._hosts.known.announced())
+        groups, digest = await _summarize(hosts, disconnected, urls)
         if digest != self._first_page.digest:
             self._own = groups
             self._first_page = _page(groups, digest, 0, _REPORTED_BYTES)
             context.heartbeat.report_soon()
+
+    async def _disconnected_hosts(self) -> set[str]:
+        """Return the hosts to which no worker can send a request, whatever their state."""
+        if not self._hosts.dialed:
+            return set()
+        answers = await self._context.data_plane.call_all(topics.DISCONNECTED_HOSTS, None)
+        found = [set(answer) for answer in answers if answer is not None]
+        return set.intersection(*found) if found else set()
 
     async def _fetch(self, report: GatewayReport) -> UpstreamsPage | None:
         """Return a gateway's latest complete list as one page, or None if there is none."""
@@ -186,23 +197,23 @@ class Upstreams:
         self._indexed = entries
 
 
-def _condition(host: HostRecord) -> str | None:
+def _condition(host: HostRecord, disconnected: set[str]) -> str | None:
     """Return a host's condition, or None if it has not proved that it belongs to its apps."""
     if host.state is HostState.HEALTHY:
-        return HEALTHY
+        return "no_hosts" if split_host_id(host.host_id)[0] in disconnected else HEALTHY
     if host.state is HostState.DRAINED:
         return "hosts_drained"
     return _CONDITIONS.get(host.reason, None if host.verified_at is None else "hosts_unreachable")
 
 
 async def _summarize(
-    hosts: Iterable[HostRecord], urls: set[str]
+    hosts: Iterable[HostRecord], disconnected: set[str], urls: set[str]
 ) -> tuple[tuple[UpstreamGroup, ...], str]:
     """Return the groups of these hosts and failing URLs in a stable order, and their digest."""
     names: defaultdict[UpstreamGroup, set[str]] = defaultdict(set)
     names[UpstreamGroup("upstream_unreachable")] = urls
     async for host in slices.sliced(hosts):
-        if condition := _condition(host):
+        if condition := _condition(host, disconnected):
             kind = UpstreamGroup(condition, host.version, host.region, host.deployment)
             names[kind].update(host.apps)
     groups = []

@@ -2,9 +2,8 @@
 
 import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
-from typing import Any
 
 import pytest
 from cryptography import x509
@@ -62,41 +61,22 @@ def write(gateway: Gateway, path: str, body: object) -> int:
     return int(answer["generation"])
 
 
-def problem_of(gateway: Gateway, problem_id: str, host: Host) -> dict[str, Any] | None:
-    problems = call(gateway, "GET", "problems")["problems"]
-    matches = (
-        entry for entry in problems if entry["id"] == problem_id and not entry["resolved_at"]
-    )
-    return next((entry for entry in matches if f" {host.app} " in entry["message"]), None)
-
-
-def wait_for_problem(
-    gateway: Gateway, problem_id: str, host: Host, send: Callable[[], object]
-) -> dict[str, Any]:
-    """Keep sending requests until an app has a problem, and return the problem."""
-    matches = []
-
-    def reported() -> bool:
-        for _ in range(5):
-            send()
-        if problem := problem_of(gateway, problem_id, host):
-            matches.append(problem)
-        return bool(matches)
-
-    wait_until(reported, description=gateway.problems)
-    return matches[0]
-
-
 def test_failing_login_service_is_reported(gateway: Gateway) -> None:
-    """A login service that returns 5xx is reported after only a few requests."""
+    """A login service's 5xx takes the app down, and the example request has the cause."""
     host = new_app(gateway)
     failing = per_request(lambda connection, _: connection.reply(b"", "500 Internal Server Error"))
+
+    def is_down() -> bool:
+        assert gateway.request(host.hostname).status == 500
+        return "auth_unavailable" in gateway.problems().get("app_down", {}).get("message", "")
+
     with closing(Upstream(failing)) as service:
         rules = {"plugins": [{"forward_auth": {"url": f"{service.address}/verify"}}]}
         write(gateway, f"apps/{host.app}/rules", rules)
-        assert [gateway.request(host.hostname).status for _ in range(3)] == [500] * 3
-    problem = wait_for_problem(gateway, "plugin_failing", host, lambda: None)
-    assert "the login service responded with 500" in problem["next_step"]
+        wait_until(is_down, timeout=60, description=gateway.problems)
+    request_id = gateway.problems()["app_down"]["next_step"].split()[-1]
+    found = call(gateway, "GET", f"requests?id={request_id}")
+    assert "the login service responded with 500" in json.dumps(found)
 
 
 def test_an_issuer_without_any_key_is_critical(gateway: Gateway) -> None:

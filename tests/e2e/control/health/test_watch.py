@@ -134,14 +134,7 @@ def test_any_gateway_shows_the_problems_of_all() -> None:
         first.config.write_text(text)
         os.kill(first.pid, signal.SIGHUP)
         wait_until(lambda: "config_rejected" not in second.problems())
-        # The problem is reported while clients still send requests for it.
         assert first.internal(f"/api/v3/apps/{host.app}", "PUT", {"state": "suspended"})[0] == 200
-
-        def in_use() -> bool:
-            second.request(host.hostname)
-            return "app_suspended" in first.problems()
-
-        wait_until(in_use)
         # Any gateway can show who changed what at another gateway, and the previous value.
         wait_until(lambda: changes(second, host.app))
         (change,) = changes(second, host.app)

@@ -167,8 +167,7 @@ def test_changing_the_directory_moves_no_pinned_app(two: TwoClusters) -> None:
         assert [write(gateway, app).status for gateway in two.gateways] == [200, 200]
         assert (len(host.upstream.requests), len(fallback.upstream.requests)) == (2, 0)
         two.list_clusters("c1")
-        wait_until(lambda: "owner_unlisted" in two.first.problems())
-        assert f"apps move {app}" in json.dumps(two.first.problems()["owner_unlisted"])
+        wait_until(lambda: f"apps move {app}" in json.dumps(two.first.problems().get("app_down")))
         assert {reason_of(write(gateway, app)) for gateway in two.gateways} == {"owner_unlisted"}
         assert not fallback.upstream.requests
         assert two.first.request(host.hostname).status == 200

@@ -311,24 +311,17 @@ async def test_a_host_in_another_cluster_is_drained_and_undrained(
 async def test_a_problem_has_a_runbook_and_a_fix(
     federation: Federation, gateway: Gateway, app: str, chromium: Chromium
 ) -> None:
-    federation.host("c2", app)
-    call(gateway, "PUT", f"apps/{app}?wait=20", {"tenant": "acme", "state": "suspended"})
-    async with traffic(gateway, app), open_as("operator", chromium, gateway) as dashboard:
-        # Notices are collapsed, and their number depends on the other tests.
-        await dashboard.wait_text(" notice", "main")
-        await dashboard.page.evaluate(
-            "document.querySelectorAll('.more-problems > summary').forEach((item) => item.click())"
-        )
-        await dashboard.wait_text(f"smartgw apps resume {app}")
-        await assert_accessible(dashboard)
-        await dashboard.click("Runbook for app_suspended")
-        await dashboard.wait_text("suspended", ".prose")
-        await assert_accessible(dashboard)
-        await dashboard.click("Resume app")
-        await dashboard.wait_text("CLI equivalent", DIALOG)
-        await dashboard.click("Resume app")
-        await dashboard.wait_dialog_closed()
-        wait_until(lambda: gateway.request(Federation.hostname(app)).status == 200)
+    federation.host("c2", app, respond_raw(b"HTTP/1.1 500 Broken\r\nContent-Length: 0\r\n\r\n"))
+    async with traffic(gateway, app):
+        await asyncio.to_thread(wait_until, lambda: app in str(gateway.problems()), 60)
+        async with open_as("operator", chromium, gateway) as dashboard:
+            await dashboard.wait_text(f'Requests to "{app}" are failing')
+            await assert_accessible(dashboard)
+            await dashboard.click("Runbook for app_down")
+            await dashboard.wait_text("most frequent error", ".prose")
+            await assert_accessible(dashboard)
+            await dashboard.click("View failed requests")
+            await dashboard.wait_text("/cart", "main")
 
 
 async def test_a_runbook_refers_to_other_pages_by_their_path(

@@ -5,19 +5,13 @@ import pytest
 from smartgw.control.health.capacity import CounterWindow
 from smartgw.control.health.events import EventKind, EventLog
 from smartgw.control.health.history import RESOLVED_SECONDS, ProblemHistory, root_causes
-from smartgw.control.health.problems import APP_SLOW
 from smartgw.features.hosts.problems import HOSTS_UNREACHABLE
 from smartgw.state.problems import DISK_FULL
 from smartgw.telemetry.problem import MAX_PROBLEMS, Finding, Subject, SubjectKind
 from smartgw.telemetry.runtime import Runtime
-from tests.support.problems.samples import DOWN, LIMITED, NATS_FINDING, SHOP, SLOW, STATE
+from tests.support.problems.samples import DOWN, LIMITED, NATS_FINDING, SLOW, STATE
 from tests.support.reported_errors import GATEWAY
 
-SLOW_APP = Finding(
-    APP_SLOW,
-    {"app": "shop", "now": "1 s", "usual": "1 ms", "where": "", "next": ""},
-    SHOP,
-)
 LOST = Finding(
     HOSTS_UNREACHABLE,
     {
@@ -31,7 +25,6 @@ LOST = Finding(
         "next": "",
     },
     Subject(SubjectKind.CLUSTER, "east"),
-    apps={SHOP.name},
 )
 
 
@@ -42,8 +35,6 @@ LOST = Finding(
         ([STATE], ["state_down"]),
         # A single cause produces a single problem.
         ([STATE, NATS_FINDING], ["nats_down"]),
-        ([SLOW_APP, SLOW], ["gateway_overloaded"]),
-        ([SLOW_APP, LOST], ["hosts_unreachable"]),
         # Unrelated problems are all reported.
         ([LIMITED, LOST], ["hosts_unreachable", "clients_rate_limited"]),
         # The most urgent comes first.

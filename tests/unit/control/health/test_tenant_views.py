@@ -1,21 +1,19 @@
 """What tenants see of changes and problems."""
 
 import shlex
-from dataclasses import replace
 
 import pytest
 
 from smartgw.base.permissions import Permissions
 from smartgw.control.health.changes import ReportedChange
 from smartgw.control.health.heartbeat import ReportedProblem, SharedProblem
-from smartgw.control.health.problems import APP_FAILING, APP_SUSPENDED
 from smartgw.control.health.tenant_problems import tenant_problems
 from smartgw.features.certificates.tenants import for_tenant
 from smartgw.features.changes.history import ChangeLog
-from smartgw.features.gateways.clusters.problems import OWNER_UNLISTED
-from smartgw.features.hosts.problems import APP_DOWN, HOST_DUPLICATE, HOSTS_UNREACHABLE
+from smartgw.features.hosts.problems import HOST_DUPLICATE, HOSTS_UNREACHABLE
+from smartgw.features.status.apps.findings import APP_DOWN
 from smartgw.state.interface import ChangeOwners
-from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject, render_finding
+from smartgw.telemetry.problem import Severity
 
 PLATFORM = Permissions()
 ACME = Permissions(frozenset({"acme"}))
@@ -90,9 +88,8 @@ def test_only_the_code_of_a_failed_order_is_shown(reason: str | None, code: str 
     assert "secret" not in repr(seen)
 
 
-@pytest.mark.parametrize("kind", [APP_FAILING, APP_SUSPENDED, OWNER_UNLISTED])
-def test_an_app_id_cannot_add_to_a_suggested_command(kind: ProblemType) -> None:
+def test_an_app_id_cannot_add_to_a_suggested_command() -> None:
     app_id = "shop'; reboot #"
-    finding = Finding(replace(kind, message="", effect=""), {"app": app_id, "cluster": "east"})
-    advice = render_finding(finding, Subject("gateway", "gw-1")).next
+    (seen,) = tenant_problems([shared(APP_DOWN.id, app_id)], {APP_DOWN.id: APP_DOWN}, bool)
+    advice = seen.problem.next
     assert app_id in shlex.split(advice.partition(": smartgw ")[2])

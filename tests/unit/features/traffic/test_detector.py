@@ -1,4 +1,4 @@
-"""Tests detecting slow apps, failing apps and rate-limited clients from traffic counts."""
+"""Tests detecting failing hosts and rate-limited clients from traffic counts."""
 
 import pickle
 
@@ -8,7 +8,7 @@ from smartgw.control.health.history import root_causes
 from smartgw.features.traffic.detector import Detector
 from smartgw.features.traffic.recorder import MINUTE_STEPS, STEP_SECONDS, Recorder, Table
 from smartgw.telemetry.problem import Problem
-from smartgw.telemetry.traffic_counts import MAX_KEYS, TrafficCounts, median_ms
+from smartgw.telemetry.traffic_counts import MAX_KEYS, TrafficCounts, quantile_ms
 from tests.support.reported_errors import GATEWAY
 
 
@@ -17,12 +17,10 @@ class Traffic:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.suspended: set[str] = set()
         self.recorder = Recorder("east/g1", lambda _: "acme")
         self.detector = Detector(
             self.recorder,
             limit_of=lambda _: 600,
-            suspended=self.suspended.__contains__,
             cause_of=lambda reason, app_id: "",
         )
 
@@ -44,62 +42,6 @@ class Traffic:
         found = self.add(pickle.loads(pickle.dumps(counts)))
         self.now += STEP_SECONDS
         return found
-
-
-def test_a_host_that_becomes_slow() -> None:
-    """Slow means a one-minute median of three times the baseline and 250 ms above it."""
-    traffic = Traffic()
-    fast = ("shop-1", 200, 0.08)
-    for _ in range(MINUTE_STEPS + 1):
-        assert traffic.send(fast, ("shop-2", 200, 0.08)) == []
-    problems = [traffic.send(fast, ("shop-2", 200, 2.4)) for _ in range(MINUTE_STEPS)][-1]
-    (problem,) = problems
-    assert problem.id == "app_slow"
-    assert problem.message.endswith(" Only shop-2 is slow.")
-    assert problem.next == "Drain the host, then check its machine: smartgw hosts drain shop-2"
-    assert [traffic.send(fast, ("shop-2", 200, 0.08)) for _ in range(MINUTE_STEPS)][-1] == []
-
-
-def test_consistently_slow_app_is_not_reported() -> None:
-    """Consistently slow app is not reported."""
-    traffic = Traffic()
-    assert [traffic.send(("shop-1", 200, 2.0)) for _ in range(3 * MINUTE_STEPS)][-1] == []
-
-
-def test_a_suspended_app() -> None:
-    """The problem is reported only while the app is suspended and receiving requests."""
-    traffic, counts = Traffic(), TrafficCounts()
-    counts.count_error("shop", "app_suspended")
-    traffic.suspended.add("shop")
-    assert [problem.id for problem in traffic.add(counts)] == ["app_suspended"]
-    traffic.suspended.clear()
-    assert traffic.send() == []
-
-
-def test_an_app_that_fails() -> None:
-    """The threshold is 5% of responses being app 5xx; gateway errors do not count."""
-    traffic = Traffic()
-    assert traffic.send(("shop-1", 200, 0.01), ("", 502, 0.01)) == []
-    problem, host = traffic.send(("shop-1", 200, 0.01), ("shop-2", 500, 0.01))
-    assert host.id == "host_failing"
-    assert "5xx for 20 of 80 requests in the last minute, all from shop-2." in (problem.message)
-    assert [traffic.send(("shop-1", 200, 0.01)) for _ in range(MINUTE_STEPS + 1)][-1] == []
-
-
-@pytest.mark.parametrize(
-    ("reason", "expected"),
-    [("plugin_failed", "A Python plugin"), ("auth_unavailable", "The authentication service")],
-)
-def test_a_plugin_that_fails(reason: str, expected: str) -> None:
-    """A plugin is reported once it fails 5% of requests."""
-    traffic, counts = Traffic(), TrafficCounts()
-    counts.count("shop", "", 503, 0.0, answered=False)
-    counts.count_error("shop", reason)
-    traffic.add(counts)
-    assert traffic.send(("shop-1", 200, 0.01)) == []
-    traffic.add(counts)
-    (problem,) = traffic.send()
-    assert problem.message == f"{expected} for shop failed on 2 of 22 requests in the last minute."
 
 
 def test_a_client_over_its_limit() -> None:
@@ -129,11 +71,11 @@ def test_counts_are_bounded() -> None:
 
 def test_the_median() -> None:
     """The error of the estimated median is well below a factor of 3."""
-    assert median_ms({}) == 0
+    assert quantile_ms({}, 0.5) == 0
     for ms in (1, 7, 80, 2400):
         counts = TrafficCounts()
         counts.count("a", "h", 200, ms / 1000)
-        assert 0.7 < median_ms(counts.hosts["a", "h"].times) / ms < 1.5
+        assert 0.7 < quantile_ms(counts.hosts["a", "h"].times, 0.5) / ms < 1.5
 
 
 def test_a_throttled_host_is_reported_below_the_error_rate_of_the_app() -> None:
@@ -157,14 +99,6 @@ def test_a_throttled_host_is_reported_below_the_error_rate_of_the_app() -> None:
     )
     assert "throttled" in problem.effect
     assert step(3 * STEP_SECONDS, 404) == []
-
-
-def test_errors_of_the_gateways_api_are_not_a_failing_app() -> None:
-    """The API's 503s during a NATS outage do not show up as an app without a name."""
-    counts = TrafficCounts()
-    for _ in range(20):
-        counts.count("", "", 503, 0.01)
-    assert not Traffic().add(counts)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Tests what the traffic feature tells rollouts and the host monitor."""
+"""Tests what the traffic feature tells rollouts."""
 
 import time
 from typing import cast
@@ -29,10 +29,3 @@ async def test_a_rollouts_baseline_counts_routing_errors_but_no_other_client_err
     context = gateway_with(counts, 900, 300, 20, 0)
     assert context.recent_traffic({"shop"}, 600) == (12, 6)
     assert context.recent_traffic(None, 600) == (18, 9)
-
-
-async def test_only_no_upstream_means_that_an_app_has_no_host() -> None:
-    counts = TrafficCounts()
-    counts.count_error("shop", Reason.NO_UPSTREAM)
-    counts.count_error("blog", Reason.RATE_LIMITED)
-    assert list(gateway_with(counts, 0).apps_without_hosts()) == ["shop"]

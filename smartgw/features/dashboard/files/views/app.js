@@ -76,10 +76,10 @@ function relatedProblems({ app, hosts, problems, domains }) {
     domain: domainNames,
     certificate: domainNames,
   };
-  // The app's status already explains `app_down`.
+  // The app's status already explains `app_down` and `app_failing`.
   return problems.active.filter(
     (/** @type {Problem} */ { id, subject }) =>
-      id !== "app_down" && names[subject.kind]?.includes(subject.name),
+      !["app_down", "app_failing"].includes(id) && names[subject.kind]?.includes(subject.name),
   );
 }
 

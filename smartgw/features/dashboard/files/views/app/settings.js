@@ -127,7 +127,7 @@ function actionRow(text, action) {
  * @param {any} app
  * @param {keyof typeof STATE_AFTER} action
  */
-export function changeState(app, action) {
+function changeState(app, action) {
   const isStopping = action !== "resume";
   const verb = humanize(action);
   const effect = isStopping

@@ -1,9 +1,7 @@
 // The button that fixes a problem, or that leads to the place where it is fixed.
 
-import { get, path } from "../../core/api.js";
 import { href } from "../../core/router.js";
 import { button, nothing } from "../../ui/index.js";
-import { changeState } from "../app/settings.js";
 import { openDrain } from "../hosts/drain.js";
 import { confirmRollback } from "./rollback.js";
 
@@ -17,12 +15,6 @@ function rollBack({ next_step }) {
   const generation = /smartgw rollback (\d+)$/.exec(next_step)?.[1];
   if (!generation) return null;
   return { label: "Roll back", right: "write", onClick: () => confirmRollback(Number(generation)) };
-}
-
-/** @type {Fix} */
-function resume({ subject }) {
-  const onClick = async () => changeState(await get(path`apps/${subject.name}`), "resume");
-  return { label: "Resume app", right: "write", onClick };
 }
 
 /** @type {Fix} */
@@ -63,14 +55,14 @@ function reviewCertificate({ subject }) {
 
 /** @type {Fix} */
 function viewFailures({ subject }) {
+  if (subject.kind !== "app") return null;
   return { label: "View failed requests", href: href("apps", subject.name, "requests") };
 }
 
 /** @type {Record<string, Fix>} By problem ID. */
 const FIXES = {
-  app_down: addHost,
+  app_down: (problem) => addHost(problem) ?? viewFailures(problem),
   app_failing: viewFailures,
-  app_suspended: resume,
   certificate_expiring: reviewCertificate,
   certificate_missing: reviewCertificate,
   change_rejected: rollBack,
@@ -78,7 +70,6 @@ const FIXES = {
   domain_unverified: reviewDomain,
   host_failing: drain,
   move_unfinished: reviewMove,
-  owner_unlisted: reviewMove,
   rollout_stuck: reviewRollout,
 };
 
