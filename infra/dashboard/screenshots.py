@@ -65,12 +65,12 @@ VIEWS = (
     "apps/shop/connect",
     "explain?url=shop.smart-app.localhost/cart",
     "search?q=shop",
-    "runbooks/host_unverified",
+    "runbooks/hosts_unreachable",
     "no-such-page",
     "apps/shop/domains/www.example.test",  # exists only during the fault
     *FIRST_ROW_VIEWS,
 )
-EXPECTED_PROBLEMS = {"cluster_unreachable", "host_unverified", "domain_unverified"}
+EXPECTED_PROBLEMS = {"cluster_unreachable", "hosts_unreachable", "domain_unverified"}
 ERROR_SHARE = 0.002
 DOCS_WIDTH = 1440
 DIALOG_HEIGHT = 800

@@ -11,7 +11,7 @@ tests:
         values: 0 1x20 0x200
       - series: 'smartgw_problems{cluster="eu-1",instance="a",id="host_failing",severity="warning"}'
         values: 1x200
-      - series: 'smartgw_problems{cluster="eu-1",instance="a",id="host_not_enrolled",severity="info"}'
+      - series: 'smartgw_problems{cluster="eu-1",instance="a",id="host_untrusted",severity="info"}'
         values: 1x200
       - series: 'up{job="smartgw",cluster="eu-1",instance="b"}'
         values: 1x9 0x200

@@ -1,4 +1,4 @@
-"""`smartgw status`: shows current problems, then every cluster and gateway."""
+"""`smartgw status`: shows current problems, then every cluster."""
 
 import argparse
 import json
@@ -26,9 +26,7 @@ from smartgw.client.output import (
 )
 from smartgw.client.parser import Command, argument
 from smartgw.client.tables import (
-    MAX_PROBLEMS,
     MAX_ROWS,
-    active_problems,
     hosts_table,
     problem_lines,
     status_cell,
@@ -65,7 +63,7 @@ def _show_for_tenant(endpoint: ApiEndpoint, args: argparse.Namespace) -> int:
     """Show the problems of a tenant's apps, which is all that its token may know."""
     listed = ApiClient(endpoint).get("/api/v3/problems")
     apps = _apps_table(endpoint) if args.apps else ()
-    return print_result(args, listed, (*problem_lines([listed["problems"]]), *apps))
+    return print_result(args, listed, (*problem_lines(listed["problems"]), *apps))
 
 
 def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
@@ -115,20 +113,29 @@ def _lines(
 ) -> Iterator[str]:
     """Yield the status report. `failed_count` is the number of unresponsive gateways."""
     if reports:
-        problems = [gateway["problems"] for gateway in reports]
-        active = active_problems(problems)
-        warnings = list(islice(installation.warnings(overview), MAX_PROBLEMS))
-        if failed_count and not active:
-            yield "Some gateways are not responding. The others report no problems yet."
-        elif active or not warnings:
-            yield from problem_lines(problems)
-        yield from warnings
+        # Each gateway knows the problems of all, so this is the list that the API and the
+        # dashboard show.
+        active = [problem for problem in reports[0]["problems"] if problem["resolved_at"] is None]
+        subjects = {
+            problem["subject"]["kind"] for problem in active if problem["severity"] != "info"
+        }
+        lacks_gateways = installation.lacks_gateways(overview)
+        if (failed_count or lacks_gateways) and not active:
+            yield "Some gateways are not ready. The others report no problems."
+        else:
+            yield from problem_lines(active)
         clusters = installation.cluster_rows(overview, active)
         yield from ("", *table([installation.CLUSTER_COLUMNS, *clusters]))
-        yield from ("", *installation.gateways_table(overview))
+        if args.gateways or lacks_gateways or subjects & {"gateway", "redis"}:
+            yield from ("", *installation.gateways_table(overview))
         if machines := reports[0]["status"].get("machines"):
             yield from ("", *machines_lines(machines))
-        if nats := list(nats_lines(reports[0]["status"])):
+        wants_nats = (
+            args.gateways
+            or "nats" in subjects
+            or any(problem["id"] == "changes_blocked" for problem in active)
+        )
+        if wants_nats and (nats := list(nats_lines(reports[0]["status"]))):
             yield from ("", *nats)
     for gateway in reports:
         status = gateway["status"]
@@ -346,7 +353,9 @@ def _labeled_line(name: str, values: Iterable[object]) -> Iterable[str]:
 COMMAND = Command(
     arguments=(
         argument(
-            "--gateways", action="store_true", help="also show each gateway and its components"
+            "--gateways",
+            action="store_true",
+            help="also show each gateway, its components, and NATS",
         ),
         argument("--hosts", action="store_true", help="also show each host and its health"),
         argument("--apps", action="store_true", help="also show the status of each app"),

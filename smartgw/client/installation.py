@@ -140,29 +140,16 @@ def _stats_cells(gateways: Sequence[Mapping[str, Any]]) -> tuple[str, str, str, 
     )
 
 
-def warnings(overview: Overview) -> Iterator[str]:
-    """Yield a warning for each cluster that has gateways down or has lost its redundancy."""
-    if not overview["connected"]:
-        return
-    for cluster, (gateways, total) in _by_cluster(overview).items():
-        ready = [entry["gateway"] for entry in gateways if entry["state"] == "ready"]
-        down = [
-            entry["gateway"] for entry in gateways if entry["state"] in ("not_responding", "silent")
-        ]
-        if down:
-            more = f" and {len(down) - 5} more" if down[5:] else ""
-            yield f"No response from {', '.join(down[:5])}{more} in cluster {cluster}."
-        if total > 1 and len(ready) == 1:
-            yield f"Cluster {cluster} has lost its gateway redundancy: only {ready[0]} is ready."
-        elif gateways and not ready:
-            yield f"Cluster {cluster} has no ready gateway."
-        for entry in gateways:
-            if entry["state"] == "not_ready" and entry["stats"] and entry["stats"]["missing"]:
-                yield f"{entry['gateway']} is not ready ({entry['stats']['missing'][0]})."
+def lacks_gateways(overview: Overview) -> bool:
+    """Return whether a cluster that has reported has fewer ready gateways than it should have."""
+    return any(
+        gateways and sum(entry["state"] == "ready" for entry in gateways) < total
+        for gateways, total in _by_cluster(overview).values()
+    )
 
 
 def gateways_table(overview: Overview) -> Iterable[str]:
-    """Return a table of gateways, starting with those that are not ready."""
+    """Yield a table of gateways, starting with those that are not ready."""
     gateways = sorted(overview["gateways"], key=lambda entry: entry["state"] == "ready")
     rows = [
         (
@@ -174,7 +161,10 @@ def gateways_table(overview: Overview) -> Iterable[str]:
         )
         for entry in gateways
     ]
-    return output.listing(GATEWAY_COLUMNS, rows, "No gateways have reported.", MAX_ROWS)
+    yield from output.listing(GATEWAY_COLUMNS, rows, "No gateways have reported.", MAX_ROWS)
+    for entry in gateways[:MAX_ROWS]:
+        if entry["state"] == "not_ready" and entry["stats"] and entry["stats"]["missing"]:
+            yield f"{entry['gateway']} is not ready ({entry['stats']['missing'][0]})."
 
 
 def _format_redis(redis: Mapping[str, Any] | None) -> str:

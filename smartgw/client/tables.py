@@ -5,36 +5,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from smartgw.client.output import PROGRAMS, abbreviate, duration, sanitize, table, width, with_label
-from smartgw.telemetry.problem import Severity, group_by_problem, urgency
 
 MAX_ROWS = 60
 MAX_PROBLEMS = 10
 _INDENT = " " * 10
 
 
-def active_problems(reports: Iterable[Sequence[Mapping[str, Any]]]) -> list[Mapping[str, Any]]:
-    """Merge several gateways' unresolved problems, without duplicates and most urgent first."""
-    unresolved = (
-        problem for problems in reports for problem in problems if problem["resolved_at"] is None
-    )
-    return sorted(
-        (duplicates[0] for duplicates in group_by_problem(unresolved, _identity)), key=_urgency
-    )
-
-
-def _identity(problem: Mapping[str, Any]) -> tuple[str, str, str, str]:
-    subject = problem["subject"]
-    return problem["id"], subject["kind"], subject["name"], problem["message"]
-
-
-def _urgency(problem: Mapping[str, Any]) -> tuple[tuple[int, int, bool], str]:
-    severity, kind = Severity(problem["severity"]), problem["subject"]["kind"]
-    return urgency(severity, problem.get("requests", 0), kind), problem["since"]
-
-
-def problem_lines(reports: Iterable[Sequence[Mapping[str, Any]]]) -> Iterable[str]:
-    """Yield the output lines for the problems that the gateways report."""
-    ordered = active_problems(reports)
+def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
+    """Yield the output lines for the unresolved problems, in the API's order."""
+    ordered = [problem for problem in problems if problem["resolved_at"] is None]
     if not ordered:
         yield "Nothing is wrong."
         return

@@ -12,12 +12,7 @@ from pydantic import BaseModel
 from smartgw.base.encryption import reveal
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import Secret, secret_key
-from smartgw.control.health.problems import (
-    CONFIG_REJECTED,
-    RESTART_REQUIRED,
-    SETTING_MISSING,
-    SETTING_REJECTED,
-)
+from smartgw.control.health.problems import CONFIG_REJECTED, RESTART_REQUIRED, SETTING_MISSING
 from smartgw.settings.core import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.settings.load import (
@@ -33,6 +28,7 @@ from smartgw.settings.scope import flatten, nest
 from smartgw.settings.values import RESTART
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeRefused
+from smartgw.state.problems import CHANGE_NOT_APPLIED
 from smartgw.state.service import reserved_names
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings, stored_settings
 from smartgw.telemetry.problem import Finding
@@ -174,7 +170,15 @@ class SettingsResolver:
         elif self._needs_restart:
             yield Finding(RESTART_REQUIRED, {"settings": ", ".join(self._needs_restart)})
         if self.rejected:
-            yield Finding(SETTING_REJECTED, {"why": _summarize(self.rejected)})
+            facts = {
+                "why": f"{self.machine.gateway} cannot apply one of the "
+                f"{_summarize(self.rejected)}",
+                "effect": "This gateway uses the previous value or the default instead. For apps "
+                "and rollouts, it uses the strictest value.",
+                "next": "Correct the value with smartgw config set, or remove it with smartgw "
+                "config unset.",
+            }
+            yield Finding(CHANGE_NOT_APPLIED, facts)
         elif self.shared is not None and not self._active.base_domains:
             facts = {
                 "setting": "base_domains",

@@ -11,6 +11,19 @@ NATS_DOWN = ProblemType(
     next_supervised="On {gateway}, read {logs}/nats.log and {output}.",
     symptom=True,
 )
+NATS_DEGRADED = ProblemType(
+    id="nats_degraded",
+    severity=Severity.WARNING,
+    message="{what} {why}.",
+    effect="NATS has lost redundancy. Hosts that pass verification keep serving.",
+    next="{next}",
+    next_supervised=(
+        "Check the firewall between the machines. On the server's machine, read logs/nats.log and "
+        "run: {status_command}"
+    ),
+    caused_by=(NATS_DOWN,),
+    symptom=True,
+)
 BUCKET_LOST = ProblemType(
     id="bucket_lost",
     severity=Severity.CRITICAL,
@@ -39,27 +52,19 @@ HOSTNAME_CONFLICT = ProblemType(
     ),
     next="Find the names with smartgw apps, and remove each from all but one app.",
 )
-STATE_DOWN = ProblemType(
-    id="state_down",
+CHANGES_BLOCKED = ProblemType(
+    id="changes_blocked",
     severity=Severity.WARNING,
-    message="Cannot receive updates to the shared state: {why}.",
+    message="Changes are blocked: {why}.",
     effect="{effect}",
     next="{next}",
     caused_by=(NATS_DOWN,),
     symptom=True,
 )
-STATE_UNREADABLE = ProblemType(
-    id="state_unreadable",
+CHANGE_NOT_APPLIED = ProblemType(
+    id="change_not_applied",
     severity=Severity.WARNING,
-    message="This version cannot read {count} of the records in the shared state: {records}.",
-    effect="This gateway ignores these records.",
-    next="Upgrade this gateway, or write the records again.",
-)
-STATE_UNREPLICATED = ProblemType(
-    id="state_unreplicated",
-    severity=Severity.WARNING,
-    message="The shared state is replicated on {there} NATS servers instead of {wanted}.",
-    effect="If one more server fails, changes will be rejected.",
-    next="On a gateway's machine: smartgw debug buckets set --replicas {wanted}",
-    caused_by=(NATS_DOWN,),
+    message="{why}",
+    effect="{effect}",
+    next="{next}",
 )

@@ -22,6 +22,8 @@ from smartgw_hosts.tasks import cancel_and_wait
 
 RESYNC_SECONDS = 300.0
 """The interval between full reads of the bucket, which pick up missed changes."""
+WRITE_CHECK_SECONDS = 5.0
+"""The interval between checks that a change could be stored."""
 
 NatsFactory = Callable[[Callable[[bool], None]], NatsClient]
 
@@ -190,7 +192,7 @@ class SharedState(SyncedState):
         )
         self._on_change = on_change
         self._unsaved = asyncio.Event()
-        self._saver: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
         super().__init__(self.store, None)
         if settings.state.dir is not None:
             self._disk_cache = StateFileWriter(
@@ -212,11 +214,14 @@ class SharedState(SyncedState):
     async def start(self) -> None:
         self.store.start()
         await super().start()
-        self._saver = asyncio.create_task(self._save_changes(), name="saving changes")
+        self._tasks = [
+            asyncio.create_task(self._save_changes(), name="saving changes"),
+            asyncio.create_task(self._check_writes(), name="checking writes"),
+        ]
         await self._nats.start()
 
     async def stop(self) -> None:
-        await cancel_and_wait(self._saver)
+        await cancel_and_wait(*self._tasks)
         await super().stop()
         await self.store.stop()
         await self._nats.stop()
@@ -226,6 +231,11 @@ class SharedState(SyncedState):
             self._disk_cache.mark_dirty()
             self._unsaved.set()
         self._on_change(state, diff)
+
+    async def _check_writes(self) -> None:
+        while True:
+            await asyncio.sleep(WRITE_CHECK_SECONDS)
+            await self.store.check_writes()
 
     async def _save_changes(self) -> None:
         """Save changes as they arrive, or a power loss would revive a revoked credential."""

@@ -44,10 +44,10 @@ from smartgw.state.jetstream import JetStreamError
 from smartgw.state.keyvalue import NatsRequester
 from smartgw.state.kinds import Record, claims_of, describe_key, encode, key_of, kind_at
 from smartgw.state.problems import (
+    CHANGE_NOT_APPLIED,
+    CHANGES_BLOCKED,
     HOSTNAME_CONFLICT,
-    STATE_DOWN,
-    STATE_UNREADABLE,
-    STATE_UNREPLICATED,
+    NATS_DEGRADED,
 )
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import OnChange, StateCache
@@ -114,6 +114,7 @@ class JetStreamStore:
         self._key_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._tenants = TenantQueue()
         self._write_error = ""
+        self._has_probe_failed = self._is_storage_suspect = False
         self.is_disk_full: Callable[[], bool] = lambda: False
         self._counters = dict.fromkeys(("conflicts", "write_failures"), 0)
 
@@ -193,27 +194,56 @@ class JetStreamStore:
             yield bucket_lost(self._name, self.fault, effect)
         elif reason := self.fault or self._write_error:
             age_note = f" from {age:.0f} s ago" if age else ""
-            effect = (
-                f"Apps are served from the last known state{age_note}, and changes are rejected."
-            )
-            step = (
-                "Check that most NATS servers are up and have free disk space. On a gateway's "
-                "machine: smartgw debug buckets"
-            )
-            details: dict[str, object] = {"why": reason, "effect": effect, "next": step}
-            yield Finding(STATE_DOWN, details)
+            details: dict[str, object] = {
+                "why": reason,
+                "effect": f"Apps are served from the last known state{age_note}, and changes are "
+                "rejected.",
+                "next": "Check that most NATS servers are up and have free disk space, and read "
+                "their logs. Restart a server that has space but still rejects writes.",
+            }
+            yield Finding(CHANGES_BLOCKED, details)
         if state.skipped:
             names = ", ".join(
                 map(describe_key, heapq.nsmallest(MAX_NAMED_RECORDS, state.unreadable))
             )
             ellipsis = ", ..." if state.skipped > MAX_NAMED_RECORDS else ""
-            details = {"count": state.skipped, "records": names + ellipsis}
-            yield Finding(STATE_UNREADABLE, details)
+            details = {
+                "why": f"This version cannot read {state.skipped} of the records in the shared "
+                f"state: {names}{ellipsis}.",
+                "effect": "This gateway ignores these records.",
+                "next": "Upgrade this gateway, or write the records again.",
+            }
+            yield Finding(CHANGE_NOT_APPLIED, details)
         if state.contested:
             yield Finding(HOSTNAME_CONFLICT, {"count": state.contested})
         if bucket is not None and bucket.replicas < self._replicas:
-            details = {"there": bucket.replicas, "wanted": self._replicas, "bucket": self._name}
-            yield Finding(STATE_UNREPLICATED, details)
+            details = {
+                "what": "The shared state",
+                "why": f"is replicated on {bucket.replicas} NATS servers instead of "
+                f"{self._replicas}",
+                "next": "On a gateway's machine: smartgw debug buckets set --replicas "
+                f"{self._replicas}",
+            }
+            yield Finding(NATS_DEGRADED, details)
+
+    async def check_writes(self) -> None:
+        """Find out whether a change could be stored now, and update `findings`. Call it regularly.
+
+        NATS checks its storage only when it stores a write, but each stored write uses up a
+        generation. The probe is therefore stored only after NATS has failed to store a change.
+        """
+        if self.fault:
+            return
+        try:
+            await self._writer.probe(store=self._is_storage_suspect)
+        except (NatsUnavailable, JetStreamError) as error:
+            # A single probe can be lost in a leader election.
+            if self._has_probe_failed:
+                self._write_error = f"NATS does not accept writes ({error})"
+            self._has_probe_failed = True
+        else:
+            self._write_error = ""
+            self._has_probe_failed = self._is_storage_suspect = False
 
     # ---- writing ----
 
@@ -288,12 +318,12 @@ class JetStreamStore:
             # A lost bucket is reported by the follower, which clears the error once the bucket is
             # restored.
             self._write_error = "" if self._follower.needs_restore else reason
-            if self.is_disk_full():
-                # NATS only times out. `disk_full` reports this, and clears without another write.
-                self._write_error = ""
+            self._is_storage_suspect |= progress.sent or isinstance(error, JetStreamError)
+            if self.is_disk_full():  # NATS only times out
                 reason = f"the gateway's disk is full ({reason})"
             raise StateUnavailable(reason, sent=progress.sent) from None
         self._write_error = ""
+        self._is_storage_suspect = False
         return stored
 
     async def _write(self, record: Record, expect: int | None, progress: WriteProgress) -> Stored:

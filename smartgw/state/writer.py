@@ -186,6 +186,22 @@ class BucketWriter:
             progress=WriteProgress(),
         )
 
+    async def probe(self, *, store: bool) -> None:
+        """Send a write that changes no record. Raises NatsUnavailable or JetStreamError.
+
+        Unless `store` is true, it has a condition that never holds. The bucket's leader then has
+        to receive it, but rejects it.
+        """
+        bucket = self._follower.bucket
+        assert bucket is not None, "the bucket must be read before it can be written to"
+        await self._kv.put(
+            PAUSE_KEY,
+            b"",
+            jetstream.put_headers(jetstream.DELETION, key_revision=None if store else 1 << 62),
+            prefix=bucket.write_prefix,
+            tolerate=jetstream.WRONG_SEQUENCE,
+        )
+
     async def wait_for_pause(self, own_pause: int = 0) -> None:
         """Wait for another writer's current pause request to end, but not for any later request."""
         pause = self._view.pause_revision

@@ -1,14 +1,12 @@
 """Problem types, the findings that components report, and the problems shown to operators."""
 
 import shlex
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw.telemetry.runtime import Runtime
-
-T = TypeVar("T")
 
 MAX_PROBLEMS: Final = 200
 """The maximum number of problems that a gateway tracks at once."""
@@ -57,29 +55,6 @@ def urgency(severity: Severity, requests: int, kind: str) -> tuple[int, int, boo
     On a tie, problems that affect all apps come first, because they may be the root cause.
     """
     return severity.rank, -requests, kind not in _GLOBAL_SUBJECTS
-
-
-def group_by_problem(
-    reports: Iterable[T], identify: Callable[[T], tuple[str, str, str, str]]
-) -> list[list[T]]:
-    """Group the reports of several gateways by the problem that they describe.
-
-    Reports with the same id and subject are one problem, even if the numbers in their messages
-    differ. Identical messages about different gateways are also grouped, because they share a
-    cause, such as a common file.
-
-    Args:
-        identify: Returns a report's id, subject kind, subject name and message.
-    """
-    by_subject: dict[tuple[str, str, str], list[T]] = {}
-    for report in reports:
-        by_subject.setdefault(identify(report)[:3], []).append(report)
-    groups: dict[tuple[str, str, str], list[T]] = {}
-    for group in by_subject.values():
-        problem_id, kind, name, message = identify(group[0])
-        key = problem_id, kind, message if kind == SubjectKind.GATEWAY else name
-        groups.setdefault(key, []).extend(group)
-    return list(groups.values())
 
 
 @dataclass(frozen=True, slots=True, order=True)

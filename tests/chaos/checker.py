@@ -51,29 +51,28 @@ _OUTAGES = frozenset(
 )
 """Steps during which a machine need not serve. Faults of NATS, Valkey and disks are no excuse."""
 _MAX_CLOCK_SKEW = 30
-_HOST_PROBLEMS = ("hosts_unreachable", "host_unverified", "app_down", "tunnels_missing")
+_HOST_PROBLEMS = ("hosts_unreachable", "app_down", "tunnels_missing")
 _MACHINE_PROBLEMS = (
     "gateway_not_reporting",
     "cluster_unreachable",
     "machine_down",
-    "quorum_lost",
+    "changes_blocked",
     "nats_down",
     "nats_degraded",
 )
 _SPECIFIC_PROBLEMS = {
-    "full-disk": ("disk_full", "machine_failing"),
-    "freeze-valkey": ("redis_down", "machine_failing"),
-    "freeze-worker": ("worker_crashing",),
+    "full-disk": ("disk_full", "process_failing"),
+    "freeze-valkey": ("redis_down", "process_failing"),
+    "freeze-worker": ("process_failing",),
     "clock-step": ("host_clock_skew",),
     "clone-host": ("host_duplicate",),
 }
 _ABOUT_THE_REPORTER = (
     "disk_full",
-    "machine_failing",
+    "process_failing",
     "nats_down",
-    "quorum_lost",
+    "changes_blocked",
     "redis_down",
-    "worker_crashing",
 )
 _LEAK_SECONDS = 180
 _LEAK_THRESHOLDS = {"memory_mib": 40, "descriptors": 40}
@@ -476,6 +475,13 @@ def _has_healthy_path(read: Request, events: list[Event]) -> bool:
 
 
 def _names(problem: Problem, step: Step) -> bool:
+    # These problems have several causes, and must give the right one.
+    causes = {
+        "changes_blocked": "too few machines",
+        "process_failing": "workers" if step.kind == "freeze-worker" else "supervisor",
+    }
+    if causes.get(problem.id, "") not in problem.text:
+        return False
     if step.machine in problem.text:
         return True
     if f"{GATEWAYS.get(step.machine)}/{step.machine}" not in problem.reporters:

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from smartgw.base.capacity import CapacityLimit
-from smartgw.control.health.problems import LIMIT_REACHED, PORTS_EXHAUSTED
+from smartgw.control.health.problems import LIMIT_REACHED
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.problem import Finding, Severity
 
@@ -36,7 +36,7 @@ class CapacityWatch:
                 severity = Severity.WARNING
         if reached:
             facts = {
-                "limits": ", ".join(reached.values()),
+                "limits": ", ".join(reached.values()) + " in the last minute",
                 "next": " ".join(limit.fix for limit in reached),
             }
             yield Finding(LIMIT_REACHED, facts, severity=severity)
@@ -45,7 +45,11 @@ class CapacityWatch:
 def exhaustion_findings(counters: Counters) -> Iterator[Finding]:
     """Yield a finding if a process recently ran out of ports or file descriptors."""
     if counters.sockets_exhausted:
-        yield Finding(PORTS_EXHAUSTED)
+        facts = {
+            "limits": "it has no free local port or file descriptor for new connections",
+            "next": CapacityLimit.LOCAL_SOCKETS.fix,
+        }
+        yield Finding(LIMIT_REACHED, facts, severity=Severity.CRITICAL)
 
 
 MINUTE: Final = 60.0

@@ -11,16 +11,16 @@ from typing import Annotated, Final, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from smartgw.control.health.history import TrackedProblem
-from smartgw.control.health.problems import GATEWAY_NOT_REPORTING, GATEWAY_OUTDATED
+from smartgw.control.health.problems import GATEWAY_NOT_REPORTING
 from smartgw.routing.clusters.siblings import TunneledApps
 from smartgw.state.disk.bundle import BundleScope
+from smartgw.state.problems import CHANGE_NOT_APPLIED
 from smartgw.telemetry.app_outcomes import Outcomes
 from smartgw.telemetry.problem import (
     Finding,
     Severity,
     Subject,
     SubjectKind,
-    group_by_problem,
     urgency,
 )
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
@@ -499,21 +499,14 @@ class ReportTable:
         own_problems = (
             entry for entry in report.problems if entry.name == report.name and entry.ended is None
         )
-        self_reported = any(entry.id == GATEWAY_OUTDATED.id for entry in own_problems)
+        self_reported = any(entry.id == CHANGE_NOT_APPLIED.id for entry in own_problems)
         return self_reported or (received is not None and received.outdated)
 
     def outdated(self, now: float) -> Iterator[Finding]:
         """Yield a finding for each gateway that lags behind the shared state."""
         for key, entry in self._reports.items():
             if entry.outdated and now - entry.at < SILENT_SECONDS:
-                cluster, gateway = key
-                facts = {
-                    "gateway": gateway,
-                    "cluster": cluster,
-                    "revision": entry.report.revision,
-                    "wanted": entry.expected,
-                }
-                yield Finding(GATEWAY_OUTDATED, facts, gateway_subject(*key))
+                yield outdated_finding(*key, entry.report.revision, entry.expected)
 
     def silent(self, now: float, listening: float, own_cluster: str = "") -> Iterator[Finding]:
         """Yield a finding for each gateway that has stopped reporting.
@@ -546,6 +539,17 @@ class ReportTable:
             yield Finding(GATEWAY_NOT_REPORTING, facts, subject)
 
 
+def outdated_finding(cluster: str, gateway: str, revision: int | None, wanted: int) -> Finding:
+    """Return the finding for a gateway that lags behind the shared state, whatever the cause."""
+    facts = {
+        "why": f"{gateway} in cluster {cluster} is out of date: it has revision {revision} "
+        f"instead of {wanted}.",
+        "effect": "The gateway is missing recent changes to apps, limits and zones.",
+        "next": f"Check the log of {gateway}. If it shows no cause, restart that gateway.",
+    }
+    return Finding(CHANGE_NOT_APPLIED, facts, gateway_subject(cluster, gateway))
+
+
 def _redundancy_note(cluster: str, gateways: int) -> str:
     """Describe the remaining redundancy of a cluster with this many working gateways."""
     if gateways == 1:
@@ -571,20 +575,28 @@ def merge_problems(reports: Iterable[GatewayReport]) -> list[SharedProblem]:
 
     Resolved problems come last. The most urgent report of each problem is used, because an app may
     be down in only one cluster.
+
+    Reports with the same id and subject are one problem, even if the numbers in their messages
+    differ. Identical messages about different gateways are also merged, because they share a
+    cause, such as a common file.
     """
-    reported = ((report.name, problem) for report in reports for problem in report.problems)
+    by_subject: dict[tuple[str, str, str], list[tuple[str, ReportedProblem]]] = {}
+    for report in reports:
+        for problem in report.problems:
+            key = problem.id, problem.kind, problem.name
+            by_subject.setdefault(key, []).append((report.name, problem))
+    groups: dict[tuple[str, str, str], list[tuple[str, ReportedProblem]]] = {}
+    for (problem_id, kind, name), group in by_subject.items():
+        label = group[0][1].message if kind == SubjectKind.GATEWAY else name
+        groups.setdefault((problem_id, kind, label), []).extend(group)
     shared = []
-    for group in group_by_problem(reported, lambda entry: _identity(entry[1])):
+    for group in groups.values():
         active = [entry for entry in group if entry[1].ended is None] or group
         first = min(
             (entry for _, entry in active), key=lambda entry: (entry.severity.rank, entry.since)
         )
         shared.append(SharedProblem(first, tuple(sorted(gateway for gateway, _ in active))))
     return sorted(shared, key=_order)
-
-
-def _identity(problem: ReportedProblem) -> tuple[str, str, str, str]:
-    return problem.id, problem.kind, problem.name, problem.message
 
 
 def _order(shared: SharedProblem) -> tuple[bool, tuple[int, int, bool], float]:

@@ -2,7 +2,7 @@
 
 import heapq
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.telemetry.problem import (
@@ -86,11 +86,16 @@ def root_causes(
     """Return the most urgent problems in order, rendered as by `render_finding`.
 
     Findings caused by another finding are omitted, because the root cause already reports the
-    impact.
+    impact. If the gateway itself has one problem for several reasons, the message lists them all,
+    and the most severe one decides the effect and the next step.
     """
     unique: dict[tuple[ProblemType, Subject], Finding] = {}
+    others: dict[tuple[ProblemType, Subject], list[Finding]] = {}
     for finding in findings:
-        unique.setdefault((finding.type, finding.subject or gateway), finding)
+        key = finding.type, finding.subject or gateway
+        if (first := unique.setdefault(key, finding)) != finding and key[1] == gateway:
+            unique[key], other = sorted((first, finding), key=_severity_rank)
+            others.setdefault(key, []).append(other)
     present = {kind for kind, _ in unique}
     affected = {item for finding in unique.values() for item in finding.affects}
     causes = (
@@ -101,7 +106,22 @@ def root_causes(
     )
     # Select before rendering, because rendering thousands of findings would stall requests.
     most_urgent = heapq.nsmallest(MAX_PROBLEMS, causes, key=_urgency)
-    return tuple(render_finding(finding, gateway, runtime) for _, finding in most_urgent)
+    return tuple(
+        _render(finding, others.get((finding.type, subject), ()), gateway, runtime)
+        for subject, finding in most_urgent
+    )
+
+
+def _render(
+    finding: Finding, others: Sequence[Finding], gateway: Subject, runtime: Runtime | None
+) -> Problem:
+    problem = render_finding(finding, gateway, runtime)
+    messages = (render_finding(other, gateway, runtime).message for other in others)
+    return replace(problem, message=" Also: ".join((problem.message, *messages)))
+
+
+def _severity_rank(finding: Finding) -> int:
+    return (finding.severity or finding.type.severity).rank
 
 
 def _urgency(cause: tuple[Subject, Finding]) -> tuple[int | bool | str, ...]:

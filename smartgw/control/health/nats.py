@@ -6,7 +6,7 @@ from enum import StrEnum
 from typing import Any, Final, Self
 
 from smartgw.control.health.events import summarize_names
-from smartgw.control.health.problems import NATS_DEGRADED
+from smartgw.state.problems import NATS_DEGRADED
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 
 REPLICA_SILENCE: Final = 4.0
@@ -146,7 +146,7 @@ def server_finding(server: ServerStatus) -> Finding:
     else:
         detail_text = f"is unreachable: {server.detail}"
         step = "Check that the server is running, and the network path to it."
-    facts = {"server": label, "why": detail_text, "next": step}
+    facts = {"what": f"NATS server {label}", "why": detail_text, "next": step}
     return Finding(NATS_DEGRADED, facts, Subject(SubjectKind.NATS, server.name))
 
 
@@ -159,7 +159,7 @@ def replica_findings(buckets: Iterable[BucketStatus]) -> Iterator[tuple[str, Fin
                 outdated.setdefault(replica.server, []).append(f"{bucket.name} ({replica.state})")
     for server, names in outdated.items():
         facts = {
-            "server": server,
+            "what": f"NATS server {server}",
             "why": f"has no current replica of {', '.join(names)}",
             "next": (
                 "Check that the server is running, has free disk space and can reach the other "

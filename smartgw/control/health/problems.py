@@ -2,12 +2,12 @@
 
 from smartgw.state.problems import (
     BUCKET_LOST,
+    CHANGE_NOT_APPLIED,
+    CHANGES_BLOCKED,
     DISK_FULL,
     HOSTNAME_CONFLICT,
+    NATS_DEGRADED,
     NATS_DOWN,
-    STATE_DOWN,
-    STATE_UNREADABLE,
-    STATE_UNREPLICATED,
 )
 from smartgw.telemetry.problem import ProblemType, Severity, TenantText
 
@@ -17,13 +17,6 @@ GATEWAY_OVERLOADED = ProblemType(
     message="{gateway} is overloaded: its event loop lags by {late} ms.",
     effect="Requests to all apps through this gateway are slower.",
     next="Add workers (processes.workers) or gateways.",
-)
-CHANGE_REJECTED = ProblemType(
-    id="change_rejected",
-    severity=Severity.WARNING,
-    message="{gateway} rejected generation {generation}: {reason}.",
-    effect="{effect}",
-    next="{next} To undo the change: smartgw rollback {generation}",
 )
 CLIENTS_RATE_LIMITED = ProblemType(
     id="clients_rate_limited",
@@ -47,20 +40,6 @@ CONFIG_REJECTED = ProblemType(
     next=(
         "Fix the file on {gateway}, test it with `smartgw config check --config FILE`, and run: "
         "{reload_command}"
-    ),
-)
-GATEWAY_OUTDATED = ProblemType(
-    id="gateway_outdated",
-    severity=Severity.WARNING,
-    message=(
-        "{gateway} in cluster {cluster} is out of date: it has revision {revision} instead of "
-        "{wanted}."
-    ),
-    effect="The gateway is missing recent changes to apps, limits and zones.",
-    next="Check the log of {gateway}. If it shows no cause, restart that gateway.",
-    next_supervised=(
-        "Read logs/gateway.log on its machine. If it shows no cause, restart the gateway: "
-        "smartgw upgrade"
     ),
 )
 GATEWAY_NOT_REPORTING = ProblemType(
@@ -97,7 +76,7 @@ REDIS_DOWN = ProblemType(
 LIMIT_REACHED = ProblemType(
     id="limit_reached",
     severity=Severity.WARNING,
-    message="{gateway} reached a limit in the last minute: {limits}.",
+    message="{gateway} has reached a limit: {limits}.",
     effect="Requests are delayed or get 503.",
     next="{next}",
 )
@@ -108,32 +87,12 @@ LOGS_DROPPED = ProblemType(
     effect="Clients are not affected.",
     next="Check whether the disk on {gateway} is full or slow: df -h; iostat -x 1",
 )
-NATS_DEGRADED = ProblemType(
-    id="nats_degraded",
-    severity=Severity.WARNING,
-    message="NATS server {server} {why}.",
-    effect="NATS has lost redundancy. Hosts that pass verification keep serving.",
-    next="{next}",
-    next_supervised=(
-        "Check the firewall between the machines. On the server's machine, read logs/nats.log and "
-        "run: {status_command}"
-    ),
-    caused_by=(NATS_DOWN,),
-    symptom=True,
-)
 NOT_COMPILED = ProblemType(
     id="not_compiled",
     severity=Severity.INFO,
     message="{gateway} is running without compiled code.",
     effect="Each request takes much more CPU time, so the gateway can handle less traffic.",
     next="{fix}, then restart {gateway}: {restart_command}",
-)
-PORTS_EXHAUSTED = ProblemType(
-    id="ports_exhausted",
-    severity=Severity.CRITICAL,
-    message="{gateway} has no free local port or file descriptor for new connections.",
-    effect="Requests wait for a connection, or get 503.",
-    next="Check socket usage on {gateway}: ss -s",
 )
 REPORTS_DENIED = ProblemType(
     id="reports_denied",
@@ -164,6 +123,13 @@ RESTART_REQUIRED = ProblemType(
     next="To restart {gateway}: {restart_command}",
     next_supervised="To restart {gateway} without dropping connections: {restart_command}",
 )
+ROTATION_UNFINISHED = ProblemType(
+    id="rotation_unfinished",
+    severity=Severity.WARNING,
+    message="The rotation of the {title} is unfinished: {why}.",
+    effect="The old key is still accepted. Requests are not affected.",
+    next="{next}",
+)
 SETTING_MISSING = ProblemType(
     id="setting_missing",
     severity=Severity.WARNING,
@@ -171,33 +137,23 @@ SETTING_MISSING = ProblemType(
     effect="{effect}",
     next="Run: smartgw config set {setting}={example}",
 )
-SETTING_REJECTED = ProblemType(
-    id="setting_rejected",
+PROCESS_FAILING = ProblemType(
+    id="process_failing",
     severity=Severity.WARNING,
-    message="{gateway} cannot apply one of the {why}",
-    effect=(
-        "This gateway uses the previous value or the default instead. For apps and rollouts, it "
-        "uses the strictest value."
-    ),
-    next="Correct the value with smartgw config set, or remove it with smartgw config unset.",
-)
-WORKER_CRASHING = ProblemType(
-    id="worker_crashing",
-    severity=Severity.WARNING,
-    message="Only {serving} of {all} workers on {gateway} are running.",
-    effect="The other workers are being restarted, and their connections were lost.",
-    next="To see why the workers exited, read {output}.",
-    next_supervised="To see why the workers exited, read {logs}/gateway.log.",
+    message="On {gateway}, {why}",
+    effect="{effect}",
+    next="For the cause, read {output}.",
+    next_supervised="On that machine, read {output} and the files in {logs}.",
 )
 
 CORE_PROBLEMS = (
     BUCKET_LOST,
     NATS_DOWN,
-    CHANGE_REJECTED,
     CLIENTS_RATE_LIMITED,
+    CHANGE_NOT_APPLIED,
+    CHANGES_BLOCKED,
     CONFIG_REJECTED,
     DISK_FULL,
-    GATEWAY_OUTDATED,
     GATEWAY_OVERLOADED,
     GATEWAY_NOT_REPORTING,
     HOST_FAILING,
@@ -208,14 +164,10 @@ CORE_PROBLEMS = (
     HOSTNAME_CONFLICT,
     NATS_DEGRADED,
     NOT_COMPILED,
-    PORTS_EXHAUSTED,
     PYTHON_CHANGED,
     REPORTS_DENIED,
     RESTART_REQUIRED,
+    ROTATION_UNFINISHED,
     SETTING_MISSING,
-    SETTING_REJECTED,
-    STATE_DOWN,
-    STATE_UNREADABLE,
-    STATE_UNREPLICATED,
-    WORKER_CRASHING,
+    PROCESS_FAILING,
 )

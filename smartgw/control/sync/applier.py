@@ -19,8 +19,12 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from smartgw.base.encryption import Encryptor, sealed_by
-from smartgw.control.health.heartbeat import MAX_REFUSALS, ReportedRefusal, StateReport
-from smartgw.control.health.problems import CHANGE_REJECTED, GATEWAY_OUTDATED
+from smartgw.control.health.heartbeat import (
+    MAX_REFUSALS,
+    ReportedRefusal,
+    StateReport,
+    outdated_finding,
+)
 from smartgw.control.sync.nacks import ChangeFilter, NackReason, TrackedChange
 from smartgw.settings.core import Settings
 from smartgw.settings.keys import load_encryptor, load_gateway_identity
@@ -29,6 +33,7 @@ from smartgw.state.disk.bundle import MAX_HEADER_BYTES, SignedFormat, signer_of
 from smartgw.state.disk.folder import retired_keys
 from smartgw.state.interface import without_authorship
 from smartgw.state.kinds import decode, describe_key, encode
+from smartgw.state.problems import CHANGE_NOT_APPLIED
 from smartgw.state.settings import SETTINGS_KEY
 from smartgw.state.view import OnChange
 from smartgw.telemetry.problem import Finding, Severity
@@ -314,35 +319,37 @@ class ChangeApplier:
         report, since, settings = self.report, self._applying_since, self._gateway.settings
         reported = () if report is None else report.refused
         if locked := [item for item in reported if item.reason == NackReason.LOCKED_SECRET]:
-            facts: dict[str, object] = {
-                "generation": locked[0].generation,
-                "reason": "it cannot decrypt a secret (locked_secret)",
-                "effect": "On this gateway, requests to apps that use the secret get 503.",
-                "next": "Give the gateways of all clusters the same encryption.key_file.",
-            }
-            yield Finding(CHANGE_REJECTED, facts, severity=Severity.CRITICAL)
-        elif refused := [item for item in self._refusals.refused if item.former]:
+            generation = locked[0].generation
             facts = {
-                "generation": refused[-1].generations[-1],
-                "reason": refused[-1].reason,
-                "effect": (
-                    "This gateway still serves the affected apps with their previous "
-                    "configuration, unlike the other gateways."
-                ),
-                "next": "Run smartgw gateways for details.",
+                "why": f"{settings.gateway} rejected generation {generation}: it cannot decrypt a "
+                "secret (locked_secret).",
+                "effect": "On this gateway, requests to apps that use the secret get 503.",
+                "next": "Give the gateways of all clusters the same encryption.key_file. "
+                f"To undo the change: smartgw rollback {generation}",
             }
-            yield Finding(CHANGE_REJECTED, facts)
+            yield Finding(CHANGE_NOT_APPLIED, facts, severity=Severity.CRITICAL)
+        elif refused := [item for item in self._refusals.refused if item.former]:
+            generation = refused[-1].generations[-1]
+            facts = {
+                "why": f"{settings.gateway} rejected generation {generation}: "
+                f"{refused[-1].reason}.",
+                "effect": "This gateway still serves the affected apps with their previous "
+                "configuration, unlike the other gateways.",
+                "next": "Run smartgw gateways for details. "
+                f"To undo the change: smartgw rollback {generation}",
+            }
+            yield Finding(CHANGE_NOT_APPLIED, facts)
         if (
             report is not None
             and since is not None
             and time.monotonic() > since + SLOW_APPLY_SECONDS
         ):
-            facts = {
-                "cluster": settings.cluster,
-                "revision": report.answered - report.generation_offset,
-                "wanted": self._refusals.target.revision,
-            }
-            yield Finding(GATEWAY_OUTDATED, facts)
+            yield outdated_finding(
+                settings.cluster,
+                settings.gateway,
+                revision=report.answered - report.generation_offset,
+                wanted=self._refusals.target.revision,
+            )
 
     def _apply(self, diff: StateDiff) -> None:
         # Persist first, in case the change crashes the process.

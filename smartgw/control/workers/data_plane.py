@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
-from smartgw.control.health.problems import WORKER_CRASHING
+from smartgw.control.health.problems import PROCESS_FAILING
 from smartgw.control.workers.slot import Feed, LazyTable, PoolState, Retained, WorkerSlot
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
@@ -361,9 +361,12 @@ class WorkerPool(DataPlane):
         yield from super().findings()
         serving = sum(slot.serving.is_set() for slot in self.slots)
         if serving < len(self.slots):
-            facts = {"serving": serving, "all": len(self.slots)}
+            facts = {
+                "why": f"only {serving} of {len(self.slots)} workers are running.",
+                "effect": "The other workers are being restarted, and their connections were lost.",
+            }
             severity = None if serving else Severity.CRITICAL
-            yield Finding(WORKER_CRASHING, facts, severity=severity)
+            yield Finding(PROCESS_FAILING, facts, severity=severity)
 
     async def explain(self, query: ExplainRequest) -> dict[str, Any] | None:
         for slot in self.slots:

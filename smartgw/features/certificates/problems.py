@@ -1,6 +1,6 @@
 """Problem types for managed certificates. The expiry problem is in `data/files.py`."""
 
-from smartgw.state.problems import NATS_DOWN, STATE_DOWN
+from smartgw.state.problems import CHANGES_BLOCKED, NATS_DOWN
 from smartgw.telemetry.problem import ProblemType, Severity
 
 CERTIFICATE_MISSING = ProblemType(
@@ -17,7 +17,7 @@ CERTIFICATE_SYNC_FAILING = ProblemType(
     message="This remote gateway cannot receive certificates: {why}.",
     effect="Stored certificates are still served, but new and renewed ones are not.",
     next="Check state.dir and the gateways in state.sources.",
-    caused_by=(STATE_DOWN,),
+    caused_by=(CHANGES_BLOCKED,),
 )
 _GET_WILDCARD = (
     "To get one wildcard certificate for all apps, run: "

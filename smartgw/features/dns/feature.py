@@ -10,12 +10,7 @@ from smartgw.control.health.heartbeat import DnsReport
 from smartgw.features.dns.api.resolve import Resolve
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.failover import DnsFailover
-from smartgw.features.dns.problems import (
-    DNS_FAILOVER_STALLED,
-    HOSTNAME_SHADOWED,
-    ZONE_REJECTED,
-    ZONES_LOADING,
-)
+from smartgw.features.dns.problems import DNS_FAILOVER_STALLED, HOSTNAME_SHADOWED
 from smartgw.features.dns.records import KINDS, changed_zones
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
@@ -56,12 +51,7 @@ class DnsFeature(Feature):
     )
     kinds = KINDS
 
-    problems = (
-        DNS_FAILOVER_STALLED,
-        HOSTNAME_SHADOWED,
-        ZONES_LOADING,
-        ZONE_REJECTED,
-    )
+    problems = (DNS_FAILOVER_STALLED, HOSTNAME_SHADOWED)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -16,17 +16,3 @@ HOSTNAME_SHADOWED = ProblemType(
     effect="Clients cannot find {app}.",
     next="{next}",
 )
-ZONE_REJECTED = ProblemType(
-    id="zone_rejected",
-    severity=Severity.WARNING,
-    message="The latest version of {count} DNS zones could not be applied: {zones} ({why}).",
-    effect="The previous versions are still served.",
-    next="Check the gateway log for the error, then write the zone again.",
-)
-ZONES_LOADING = ProblemType(
-    id="zones_loading",
-    severity=Severity.INFO,
-    message="The DNS zones are still loading; {waiting} are left.",
-    effect="DNS queries are not answered yet.",
-    next="Wait.",
-)

@@ -14,14 +14,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.os import descriptors
 from smartgw.base.os.executor import BackgroundExecutor
+from smartgw.control.health.events import summarize_names
 from smartgw.features.dns.catalog import Zones
-from smartgw.features.dns.problems import ZONE_REJECTED, ZONES_LOADING
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.store import ZoneStore
 from smartgw.settings.core import Settings
 from smartgw.settings.values import Networks, split_host_port
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import StateStore
+from smartgw.state.problems import CHANGE_NOT_APPLIED
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.telemetry.problem import Finding
 from smartgw.transport.listeners import DNS_TCP, DNS_UDP, ListeningSocket
@@ -36,8 +37,6 @@ from smartgw_hosts.protocol.identity import Identity
 if TYPE_CHECKING:
     from smartgw_dns.authority import NameServerClient
 
-MAX_ZONES_LISTED: Final = 3
-"""The maximum number of zones named in a problem message."""
 _COOKIE_CONTEXT: Final = b"smartgw/dns-cookies/v1"
 
 _log = logging.getLogger(__name__)
@@ -167,18 +166,15 @@ class Nameserver:
 
     def errors(self) -> Iterator[Finding]:
         """Yield the current findings for the zones."""
-        errors = self.zones.errors
-        if not self.known and self.zones.waiting:
-            yield Finding(ZONES_LOADING, {"waiting": self.zones.waiting})
-        if errors:
-            names = ", ".join(text_of(origin) for origin in sorted(errors)[:MAX_ZONES_LISTED])
-            suffix = (
-                f" and {len(errors) - MAX_ZONES_LISTED} more"
-                if len(errors) > MAX_ZONES_LISTED
-                else ""
-            )
-            facts = {"count": len(errors), "zones": names + suffix, "why": errors[min(errors)]}
-            yield Finding(ZONE_REJECTED, facts)
+        if errors := self.zones.errors:
+            zones = summarize_names([text_of(origin) for origin in sorted(errors)])
+            facts = {
+                "why": f"The latest version of {len(errors)} DNS zones could not be applied: "
+                f"{zones} ({errors[min(errors)]}).",
+                "effect": "The previous versions are still served.",
+                "next": "Check the gateway log for the error, then write the zone again.",
+            }
+            yield Finding(CHANGE_NOT_APPLIED, facts)
 
     def status(self) -> dict[str, Any]:
         """Return the DNS section of the gateway status."""

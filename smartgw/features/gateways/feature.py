@@ -13,6 +13,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, Tag
 from smartgw.control.health.heartbeat import gateway_subject
+from smartgw.control.health.problems import PROCESS_FAILING
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.gateways import redundancy
 from smartgw.features.gateways.api import MembershipApi
@@ -30,12 +31,7 @@ from smartgw.features.gateways.problems import (
     ADDRESS_CHANGED,
     MACHINE_DOWN,
     MACHINE_EXCLUDED,
-    MACHINE_FAILING,
     MACHINE_OUTDATED,
-    QUORUM_LOST,
-    ROTATION_STALLED,
-    SECONDARY_KEY,
-    STATE_MOVING,
 )
 from smartgw.features.gateways.records import KINDS
 from smartgw.features.gateways.rotation.api import RotationApi
@@ -58,12 +54,7 @@ class GatewaysFeature(Feature):
         ADDRESS_CHANGED,
         MACHINE_DOWN,
         MACHINE_EXCLUDED,
-        MACHINE_FAILING,
         MACHINE_OUTDATED,
-        QUORUM_LOST,
-        ROTATION_STALLED,
-        SECONDARY_KEY,
-        STATE_MOVING,
     )
     api_tags = (Tag("gateways", "The gateways of an installation, and their keys and bundles."),)
 
@@ -190,7 +181,13 @@ class GatewaysFeature(Feature):
         self._lifecycle.tick(self._membership())
         findings = list(self._outdated_machines(self._directory))
         if status is not None and status.address_change:
-            findings.append(Finding(ADDRESS_CHANGED, status.address_change))
+            explained = frozenset((redundancy.QUORUM,))
+            findings.append(Finding(ADDRESS_CHANGED, status.address_change, affects=explained))
         if status is not None and status.errors:
-            findings.append(Finding(MACHINE_FAILING, {"errors": status.describe_errors()}))
+            facts = {
+                "why": f"the supervisor keeps failing: {status.describe_errors()}",
+                "effect": "The machine may not follow changes to the installation. The supervisor "
+                "keeps retrying.",
+            }
+            findings.append(Finding(PROCESS_FAILING, facts))
         return findings

@@ -8,15 +8,12 @@ from smartgw.features.gateways.addresses import local_address
 from smartgw.features.gateways.local.nats_health import NatsHealth
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.nats_plan import server_name
-from smartgw.features.gateways.problems import (
-    MACHINE_DOWN,
-    MACHINE_EXCLUDED,
-    QUORUM_LOST,
-    STATE_MOVING,
-)
-from smartgw.telemetry.problem import Finding, Subject, SubjectKind
+from smartgw.features.gateways.problems import MACHINE_DOWN, MACHINE_EXCLUDED
+from smartgw.state.problems import CHANGES_BLOCKED
+from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
 from smartgw_hosts.protocol.addresses import format_authority
 
+QUORUM = Subject(SubjectKind.NATS, "quorum")
 _MACHINES = {1: "one machine", 2: "two machines"}
 
 
@@ -62,6 +59,12 @@ def _machine_losses(membership: Membership, health: NatsHealth, changes: int) ->
 
 
 def findings(membership: Membership, health: NatsHealth) -> Iterator[Finding]:
+    """Yield the machines that are down, or the reason that they cannot store changes."""
+    survivors = frozenset(
+        gateway_subject(machine.cluster, machine.id)
+        for machine in membership.trusted
+        if machine.id not in health.down
+    )
     if health.excluded:
         yield Finding(MACHINE_EXCLUDED, {})
     elif health.moving:
@@ -69,21 +72,33 @@ def findings(membership: Membership, health: NatsHealth) -> Iterator[Finding]:
             format_authority(local_address(each.address), each.ports.nats)
             for each in membership.machines
         )
-        unreachable = frozenset(Subject(SubjectKind.NATS, server) for server in servers)
-        yield Finding(STATE_MOVING, affects=unreachable)
+        facts = {
+            "why": "the shared state is being moved, because the number of machines has changed",
+            "effect": "Traffic is not affected. Changes and new hosts must wait for the move.",
+            "next": "Wait a few seconds.",
+        }
+        yield Finding(
+            CHANGES_BLOCKED,
+            facts,
+            Subject(SubjectKind.NATS, "move"),
+            Severity.INFO,
+            affects=survivors | {Subject(SubjectKind.NATS, server) for server in servers},
+            independent=True,
+        )
     elif not health.quorum:
         cause = (
             f"no response from {', '.join(health.down)}"
             if health.down
             else "their routes are blocked"
         )
-        survivors = frozenset(
-            gateway_subject(machine.cluster, machine.id)
-            for machine in membership.trusted
-            if machine.id not in health.down
-        )
-        subject = Subject(SubjectKind.NATS, "quorum")
-        yield Finding(QUORUM_LOST, {"why": cause}, subject, affects=survivors)
+        facts = {
+            "why": f"too few machines are connected ({cause})",
+            "effect": "Running gateways keep serving traffic, but all changes are rejected.",
+            "next": "Start the machines, or restore the connection to them. If one is running, "
+            "check `smartgw gateways` there, because it may have removed this machine. Use "
+            "`smartgw gateways remove` only for machines that no longer exist.",
+        }
+        yield Finding(CHANGES_BLOCKED, facts, QUORUM, affects=survivors, independent=True)
     else:
         for machine in membership.trusted:
             if machine.id in health.down:

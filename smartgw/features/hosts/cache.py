@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.control.health.problems import GATEWAY_OVERLOADED
-from smartgw.features.hosts.problems import HOSTS_FROM_CACHE
 from smartgw.features.hosts.registry.discovery import Discovery
 from smartgw.features.hosts.registry.pool import Pool
 from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
@@ -262,12 +261,6 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
             return "snapshot: none yet"
         return "snapshot: none of its hosts has been verified"
 
-    def outage_faults(self) -> Iterator[Finding]:
-        """Yield a finding if the gateway still relies on the hosts from the snapshot."""
-        if self.restored is not None and not self._is_complete():
-            age = max(0.0, self._wall() - self.restored.time)
-            yield Finding(HOSTS_FROM_CACHE, {"age": round(age)})
-
     def faults(self) -> Iterator[Finding]:
         """Yield a finding if the snapshot cannot be written."""
         if self.fault:
@@ -423,11 +416,6 @@ class DiscoveryState:
         The result is empty if snapshots are disabled.
         """
         return () if self._snapshot is None else (self._snapshot.missing(),)
-
-    def outage_faults(self) -> Iterator[Finding]:
-        """Yield the findings that apply only while NATS is unreachable."""
-        if self._snapshot is not None:
-            yield from self._snapshot.outage_faults()
 
     def faults(self) -> Iterator[Finding]:
         """Yield findings about files that cannot be written."""

@@ -10,7 +10,6 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.capacity import CounterWindow
-from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.queries import POLICY_CHANGED, REASSIGNED, changed_apps, is_closed_app
 from smartgw.features.apps.records import POLICIES
 from smartgw.features.hosts.api.drain import DrainApi
@@ -25,16 +24,12 @@ from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_set
 from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.notices import hosts_of, notice_for
 from smartgw.features.hosts.problems import (
-    FORGED_MESSAGES,
-    HEARTBEATS_MISSING,
     HOST_CLOCK_SKEW,
     HOST_DUPLICATE,
-    HOST_NOT_ENROLLED,
-    HOST_UNVERIFIED,
-    HOSTS_FROM_CACHE,
+    HOST_UNTRUSTED,
     HOSTS_OUTDATED,
     HOSTS_UNREACHABLE,
-    SIBLING_LIST_FULL,
+    TUNNELS_MISSING,
 )
 from smartgw.features.hosts.records import DRAINS, HostDrain
 from smartgw.features.hosts.registration import Registrar
@@ -93,15 +88,11 @@ class HostsFeature(Feature):
 
     problems = (
         HOST_CLOCK_SKEW,
-        FORGED_MESSAGES,
         HOSTS_UNREACHABLE,
-        HOSTS_FROM_CACHE,
         HOSTS_OUTDATED,
-        HEARTBEATS_MISSING,
         HOST_DUPLICATE,
-        HOST_NOT_ENROLLED,
-        HOST_UNVERIFIED,
-        SIBLING_LIST_FULL,
+        HOST_UNTRUSTED,
+        TUNNELS_MISSING,
     )
 
     def __init__(self, context: Context) -> None:
@@ -239,12 +230,8 @@ class HostsFeature(Feature):
     def findings(self) -> Iterable[Finding]:
         context = self.context
         yield from outage_findings(context.nats_client, self.monitor.healthy)
-        if missing_heartbeats := self.state.pool.silent_hosts():
-            yield Finding(HEARTBEATS_MISSING, {"hosts": summarize_names(missing_heartbeats)})
         yield from self.state.faults()
         yield from self.siblings.findings()
-        if not context.nats_client.connected:
-            yield from self.state.outage_faults()
         now = time.monotonic()
         starting = not context.readiness.complete and now < self._created_at + _MAX_START_SECONDS
         yield from lag_findings(self.known.discovery, now, starting=starting)
@@ -288,7 +275,12 @@ class HostsFeature(Feature):
         if forged := self._forged.increase(
             sum(refused.get(reason, 0) for reason in _FORGERY_REASONS), now
         ):
-            faults.append(Finding(FORGED_MESSAGES, {"count": forged}))
+            facts = {
+                "hosts": "some hosts",
+                "why": f"{forged:,} NATS messages had a wrong key or signature in the last minute",
+                "next": "Check the gateway log for the hosts, and restrict access to NATS.",
+            }
+            faults.append(Finding(HOST_UNTRUSTED, facts))
         return faults
 
     async def status(self) -> Mapping[str, Any]:
@@ -297,6 +289,7 @@ class HostsFeature(Feature):
             "state": self.state.status(),
             "discovery": {
                 "messages": self.context.nats_client.counters["messages"],
+                "silent_hosts": len(self.state.pool.silent_hosts()),
                 "refused": {
                     reason: count for reason, count in self._rejection_counts().items() if count
                 },

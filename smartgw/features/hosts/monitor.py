@@ -1,4 +1,4 @@
-"""Detects unreachable and unverified hosts.
+"""Detects unavailable and untrusted hosts.
 
 The monitor is updated incrementally, so healthy hosts add no cost to a check. The apps of unhealthy
 hosts are processed in batches.
@@ -14,8 +14,7 @@ from smartgw.control.health.events import MAX_LISTED_SUBJECTS, EventKind, EventL
 from smartgw.features.hosts.problems import (
     HOST_CLOCK_SKEW,
     HOST_DUPLICATE,
-    HOST_NOT_ENROLLED,
-    HOST_UNVERIFIED,
+    HOST_UNTRUSTED,
     HOSTS_UNREACHABLE,
 )
 from smartgw.features.hosts.registry.anomalies import Duplicate
@@ -23,7 +22,6 @@ from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
 from smartgw.telemetry.sharded_dict import ShardedDict
 from smartgw.telemetry.traffic_counts import adjust_count
-from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.protocol.messages import (
     APP_UNHEALTHY,
@@ -39,10 +37,6 @@ APP_BATCH_SIZE: Final = 500
 """Number of apps checked per batch."""
 
 _VERIFICATION: Final = "verification: "
-_IMPOSTOR_REASONS: Final = frozenset(
-    f"{_VERIFICATION}{proof}" for proof in (Proof.BAD_STATUS, Proof.BAD_ANSWER, Proof.BAD_SIGNATURE)
-)
-"""Reasons indicating that a different program is listening at the host's address."""
 _UNTRUSTED: Final = frozenset(
     {
         str(RejectionReason.NOT_ENROLLED),
@@ -52,10 +46,15 @@ _UNTRUSTED: Final = frozenset(
     }
 )
 _BENIGN_REASONS: Final = frozenset({"left", "verified", "unverified", "restored"})
-_APP_FIXES: Final = {
+_FIXES: Final = {
     APP_UNREACHABLE: "start the app. The host process is already running.",
     APP_UNHEALTHY: "read the app's log to see why it fails its health check.",
     APP_UNRESPONSIVE: "check whether the app is frozen or overloaded, and restart it if needed.",
+    **{
+        f"{_VERIFICATION}{proof}": "another program is listening on the host's port. To find it: "
+        "ss -ltnp"
+        for proof in (Proof.BAD_STATUS, Proof.BAD_ANSWER, Proof.BAD_SIGNATURE)
+    },
 }
 _HOST_FIX: Final = (
     "check that smartgw host is running. With systemd: systemctl status 'smartgw-host@*'"
@@ -190,7 +189,7 @@ class HostMonitor:
             if reason in _UNTRUSTED:
                 yield _untrusted_finding(reason, records, self._cluster)
             elif lost := [record for record in records if record.verified_at is not None]:
-                yield from self._unreachable_findings(reason, lost, owns, without_host, at_sibling)
+                yield from self._unreachable_findings(lost, owns, without_host, at_sibling)
         for batch in _in_batches(list(self._unserved)):
             for app_id in batch:
                 if app_id not in self._known and not expected(app_id):
@@ -217,72 +216,52 @@ class HostMonitor:
 
     def _unreachable_findings(
         self,
-        reason: str,
         records: Sequence[HostRecord],
         owns: OwnershipCheck,
         without_host: _Effect,
         at_sibling: Callable[[str], bool],
     ) -> Iterator[Finding | None]:
-        """Yield one finding for a group of hosts.
-
-        Hosts whose address is used by another program are reported individually.
-        """
-        groups = [[record] for record in records] if reason in _IMPOSTOR_REASONS else [records]
-        for group in groups:
-            apps: set[str] = set()
-            down: list[str] = []
-            forwarded: set[str] = set()
-            severe = False
-            for batch in _in_batches(chain.from_iterable(record.apps for record in group)):
-                new = set(batch) - apps
-                apps |= new
-                found = self._unserved.keys() & new
-                forwarded.update(filter(at_sibling, found))
-                found -= forwarded
-                # Only the first few apps are listed, so the rest need no sorting.
-                down += found if len(down) >= MAX_LISTED_SUBJECTS else sorted(found)
-                severe = severe or any(map(owns, found))
-                yield None
-            severity = Severity.CRITICAL if severe else Severity.WARNING
-            facts: dict[str, object] = {
-                "effect": without_host(down, severe) if down else self._describe_no_impact(apps)
-            }
-            if forwarded and not down:
-                facts["effect"] = (
-                    f"Requests for {summarize_names(sorted(forwarded))} are forwarded to another "
-                    "gateway that still has a tunnel."
-                )
-            if reason in _IMPOSTOR_REASONS:
-                (host,) = group
-                description = reason.removeprefix(_VERIFICATION)
-                facts |= {
-                    "host": host.host_id,
-                    "address": host.address.partition("://")[2],
-                    "port": parse_address(host.address).port,
-                    "why": f"it responded with {host.detail}" if host.detail else description,
-                }
-                subject = Subject(SubjectKind.HOST, host.host_id)
-                yield Finding(HOST_UNVERIFIED, facts, subject, severity)
-                continue
-            reasons = sorted({entry.reason.removeprefix(_VERIFICATION) for entry in group})
-            fixes = {_APP_FIXES.get(entry.reason, _HOST_FIX) for entry in group}
-            if forwarded == apps and forwarded:
-                fixes = {_NETWORK_FIX}
-            addresses = sorted(
-                entry.address.partition("://")[2] for entry in group if entry.address
+        """Yield one finding for these hosts."""
+        apps: set[str] = set()
+        down: list[str] = []
+        forwarded: set[str] = set()
+        severe = False
+        for batch in _in_batches(chain.from_iterable(record.apps for record in records)):
+            new = set(batch) - apps
+            apps |= new
+            found = self._unserved.keys() & new
+            forwarded.update(filter(at_sibling, found))
+            found -= forwarded
+            # Only the first few apps are listed, so the rest need no sorting.
+            down += found if len(down) >= MAX_LISTED_SUBJECTS else sorted(found)
+            severe = severe or any(map(owns, found))
+            yield None
+        severity = Severity.CRITICAL if severe else Severity.WARNING
+        facts: dict[str, object] = {
+            "effect": without_host(down, severe) if down else self._describe_no_impact(apps)
+        }
+        if forwarded and not down:
+            facts["effect"] = (
+                f"Requests for {summarize_names(sorted(forwarded))} are forwarded to another "
+                "gateway that still has a tunnel."
             )
-            # Hosts that have never been verified are excluded from the total.
-            unverified_count = sum(entry.verified_at is None for entry in self._unhealthy.values())
-            facts |= {
-                "lost": len(group),
-                "all": len(self._hosts) - unverified_count,
-                "cluster": self._cluster,
-                "hosts": _names(group),
-                "at": f" ({summarize_names(addresses)})" if addresses else "",
-                "why": ", ".join(reasons),
-                "next": fixes.pop() if len(fixes) == 1 else _MIXED_FIX,
-            }
-            yield Finding(HOSTS_UNREACHABLE, facts, self._subject, severity)
+        reasons = sorted({entry.reason.removeprefix(_VERIFICATION) for entry in records})
+        fixes = {_FIXES.get(entry.reason, _HOST_FIX) for entry in records}
+        if forwarded == apps and forwarded:
+            fixes = {_NETWORK_FIX}
+        addresses = sorted(entry.address.partition("://")[2] for entry in records if entry.address)
+        # Hosts that have never been verified are excluded from the total.
+        unverified_count = sum(entry.verified_at is None for entry in self._unhealthy.values())
+        facts |= {
+            "lost": len(records),
+            "all": len(self._hosts) - unverified_count,
+            "cluster": self._cluster,
+            "hosts": _names(records),
+            "at": f" ({summarize_names(addresses)})" if addresses else "",
+            "why": ", ".join(reasons),
+            "next": fixes.pop() if len(fixes) == 1 else _MIXED_FIX,
+        }
+        yield Finding(HOSTS_UNREACHABLE, facts, self._subject, severity)
 
     def _describe_no_impact(self, apps: set[str]) -> str:
         if not apps:
@@ -324,17 +303,21 @@ def _is_retired(record: HostRecord, now: float) -> bool:
 
 def _reason_group(reason: str) -> str:
     """Group all unreachable hosts, because a cluster has only one `hosts_unreachable` problem."""
-    is_separate = reason in _BENIGN_REASONS or reason in _UNTRUSTED or reason in _IMPOSTOR_REASONS
+    is_separate = reason in _BENIGN_REASONS or reason in _UNTRUSTED
     return reason if is_separate else "unreachable"
 
 
 def _untrusted_finding(reason: str, records: Sequence[HostRecord], cluster: str) -> Finding:
-    facts = {"hosts": _names(records), "why": reason}
+    facts = {
+        "hosts": _names(records),
+        "why": reason,
+        "next": "To enroll a host: smartgw hosts enroll HOST --key KEY --app APP",
+    }
     # A host that was verified before is legitimate, so losing its enrollment deserves a warning.
     was_verified = any(record.verified_at is not None for record in records)
-    severity = Severity.WARNING if was_verified else None
+    severity = Severity.WARNING if was_verified else Severity.INFO
     subject = Subject(SubjectKind.CLUSTER, cluster)
-    return Finding(HOST_NOT_ENROLLED, facts, subject, severity)
+    return Finding(HOST_UNTRUSTED, facts, subject, severity)
 
 
 def _names(records: Sequence[HostRecord]) -> str:

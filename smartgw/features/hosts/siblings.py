@@ -10,14 +10,14 @@ from smartgw.control.health.events import summarize_names
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts, with_drain_state
-from smartgw.features.hosts.problems import SIBLING_LIST_FULL
+from smartgw.features.hosts.problems import TUNNELS_MISSING
 from smartgw.features.hosts.registry.records import HostState
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.siblings import LabeledApps, SiblingTable, TunneledApps, summarize
 from smartgw.settings.core import Settings
 from smartgw.settings.values import split_host_port
-from smartgw.telemetry.problem import Finding
+from smartgw.telemetry.problem import Finding, Severity
 from smartgw_hosts.ownership.clusters import Cluster
 
 
@@ -64,7 +64,11 @@ class SiblingRoutes:
 
     def findings(self) -> Iterator[Finding]:
         if self._omitted:
-            yield Finding(SIBLING_LIST_FULL, {"apps": summarize_names(sorted(self._omitted))})
+            why = (
+                f"The list of apps that {self._context.settings.gateway} offers its siblings is "
+                f"full, and omits {summarize_names(sorted(self._omitted))}."
+            )
+            yield Finding(TUNNELS_MISSING, {"why": why}, severity=Severity.INFO)
 
     def _serving_hosts(self) -> Iterator[LabeledApps]:
         for record in self._tunneled.records():

@@ -31,7 +31,7 @@ from smartgw.settings.core import Settings
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.disk.bundle import DELTA_FORMAT, HighestSeen, SnapshotRefused, signer_of
 from smartgw.state.disk.folder import BundleWriter
-from smartgw.state.problems import STATE_DOWN
+from smartgw.state.problems import CHANGES_BLOCKED
 from smartgw.state.service import SyncedState
 from smartgw.state.view import OnChange
 from smartgw.telemetry.problem import Finding
@@ -181,7 +181,7 @@ class BundleFollower:
                 "Check the gateways listed in state.sources, and run this against them: smartgw "
                 "gateways"
             )
-            yield Finding(STATE_DOWN, {"why": self.fault, "effect": effect, "next": step})
+            yield Finding(CHANGES_BLOCKED, {"why": self.fault, "effect": effect, "next": step})
 
     async def restore(self) -> ConfigState | None:
         """Load the last good bundle from disk, if there is one. Never raises."""

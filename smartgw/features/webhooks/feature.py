@@ -8,7 +8,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.webhooks.api import WebhooksApi
-from smartgw.features.webhooks.problems import WEBHOOK_FAILING, WEBHOOKS_STALLED
+from smartgw.features.webhooks.problems import WEBHOOK_FAILING
 from smartgw.features.webhooks.records import WEBHOOKS
 from smartgw.features.webhooks.service import Dispatcher
 from smartgw.features.webhooks.sources import DomainEvents, problem_source
@@ -20,7 +20,7 @@ class WebhooksFeature(Feature):
     """Sends events to webhooks. Without any, there is no task, lease or bucket."""
 
     kinds = (WEBHOOKS,)
-    problems = (WEBHOOK_FAILING, WEBHOOKS_STALLED)
+    problems = (WEBHOOK_FAILING,)
     api_tags = (
         Tag("webhooks", "Endpoints that receive events about domains, budgets and problems."),
     )

@@ -12,7 +12,7 @@ from smartgw.control.api.models import parse_unix_time
 from smartgw.control.context import Context
 from smartgw.control.event_source import EventSource, Observation
 from smartgw.features.webhooks.outbox import Outbox
-from smartgw.features.webhooks.problems import WEBHOOK_FAILING, WEBHOOKS_STALLED
+from smartgw.features.webhooks.problems import WEBHOOK_FAILING
 from smartgw.features.webhooks.queue import SUMMARY, Queue, queue_bucket
 from smartgw.features.webhooks.records import WEBHOOKS, Webhook, webhook_key
 from smartgw.features.webhooks.sender import Sender
@@ -181,7 +181,13 @@ class Dispatcher:
         """Yield at most three findings, however many webhooks fail. `now` is in Unix seconds."""
         since, error = min(self._errors.values(), default=(now, ""))
         if now - since >= _PROBLEM_SECONDS and self._store.live:
-            yield Finding(WEBHOOKS_STALLED, {"error": error, "bucket": self._bucket.name})
+            facts = {
+                "webhooks": "the webhooks, because their queue is unavailable",
+                "error": error,
+                "next": f"Check that NATS has a quorum, and that gateways may use the bucket "
+                f"{self._bucket.name}.",
+            }
+            yield Finding(WEBHOOK_FAILING, facts)
         failing: dict[str, list[Webhook]] = defaultdict(list)
         for webhook, outbox in self._outboxes.items():
             began = outbox.summary.failing_since
@@ -189,9 +195,9 @@ class Dispatcher:
                 failing["platform" if webhook.tenant is None else "tenants"].append(webhook)
         for owner, (first, *others) in failing.items():
             facts = {
-                "webhook": first.id,
-                "others": f" and {len(others)} more" if others else "",
-                "error": self._outboxes[first].summary.error,
+                "webhooks": f"webhook {first.id}" + (f" and {len(others)} more" if others else ""),
+                "error": self._outboxes[first].summary.error or "",
+                "next": "Fix the endpoint, or delete the webhook. See: smartgw webhooks list",
             }
             # A tenant must not be able to page the operator.
             severity = None if first.tenant is None else Severity.INFO

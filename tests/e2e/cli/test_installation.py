@@ -96,7 +96,7 @@ def test_status_is_complete_at_every_gateway(installation: Installation, run: Ru
         wait_for_output(
             run,
             gateway,
-            "status --hosts",
+            "status --gateways --hosts",
             "east active 2 of 2 ready",
             "west active 1 of 1 ready 1 of 1 healthy",
             f"{name(installation.east1)} ready now",
@@ -196,8 +196,7 @@ def test_a_lost_gateway_is_reported_once(installation: Installation, run: Run) -
     wait_until_all_ready(run, installation)
     east2.freeze()
     try:
-        redundancy = f"east has lost its gateway redundancy: only {get_gateway_id(east1)} is ready"
-        output = wait_for_output(run, west, "status", "east active 1 of 2 ready", redundancy)
+        output = wait_for_output(run, west, "status", "east active 1 of 2 ready", name(east2))
         assert "Nothing is wrong" not in output
     finally:
         east2.kill()

@@ -148,7 +148,7 @@ def test_reads_fail_over_to_the_other_release(main: Cluster, west: Cluster) -> N
 def test_each_cluster_serves_without_the_other(main: Cluster, west: Cluster) -> None:
     """Even gateways and app pods that start without a quorum serve traffic."""
     with partitioned(main):
-        west.wait_for_output("kubectl exec gw-0 -- smartgw status", "majority")
+        west.wait_for_output("kubectl exec gw-0 -- smartgw status", "Changes are blocked")
         west.node.kubectl("-n prod delete pods --all")
         west.node.kubectl("delete pod gw-1")
         for cluster in (main, west):

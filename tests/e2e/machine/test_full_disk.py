@@ -44,10 +44,10 @@ def test_a_full_disk_is_named_as_the_cause(tmp_path: Path) -> None:
         filler = fill(disk)
         wait_until(lambda: "disk is full" in write_error())
         wait_until(lambda: f"{machine.directory.data} is full" in problems().get("disk_full", ""))
-        assert "state_down" not in problems()
+        assert "changes_blocked" not in problems()
 
         filler.unlink()
-        wait_until(lambda: not {"disk_full", "state_down"} & problems().keys())
+        wait_until(lambda: not {"disk_full", "changes_blocked"} & problems().keys())
         wait_until(lambda: not write_error())
 
 

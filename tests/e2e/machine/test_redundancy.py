@@ -43,8 +43,9 @@ def wait_for_status(machine: InstalledMachine, *texts: str) -> None:
     wait_until(lambda: all(map(status().__contains__, texts)), 90, status)
 
 
-def recent_problems(machine: InstalledMachine) -> set[str]:
-    return {problem["id"] for problem in machine.api.get("/api/v3/problems")["problems"]}
+def recent_problems(machine: InstalledMachine) -> str:
+    problems = machine.api.get("/api/v3/problems")["problems"]
+    return " ".join(problem["message"] for problem in problems)
 
 
 def wait_for_change(load: Load) -> None:
@@ -77,7 +78,7 @@ def test_machines_lose_power_one_after_another(machines: list[InstalledMachine])
         first.stop(signal.SIGKILL)
         wait_for_status(third, "Machine gw-1 is down", "2 of 3 up", "If another machine fails")
         wait_for_change(load)
-        assert "quorum_lost" not in recent_problems(third)
+        assert "too few machines" not in recent_problems(third)
         assert third.run("gateways", "remove", "gw-1", "--force")[0] == 0
         wait_for_status(third, "2 of 2 up")
 
@@ -87,7 +88,7 @@ def test_machines_lose_power_one_after_another(machines: list[InstalledMachine])
         assert third.run("gateways", "remove", "gw-2", "--force")[0] == 0
         wait_for_status(third, "1 of 1 up")
         wait_for_change(load)
-        assert "state_moving" in recent_problems(third)
+        assert "is being moved" in recent_problems(third)
 
         second.start()
         assert second.process is not None

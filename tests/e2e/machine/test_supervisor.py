@@ -59,7 +59,7 @@ def _gateway(machine: InstalledMachine) -> int:
 def _failures(machine: InstalledMachine) -> str:
     problems = machine.api.get("/api/v3/problems")["problems"]
     current = (item for item in problems if item["resolved_at"] is None)
-    return " ".join(item["message"] for item in current if item["id"] == "machine_failing")
+    return " ".join(item["message"] for item in current if item["id"] == "process_failing")
 
 
 def _environment(folder: Path, startup: str = "") -> str:

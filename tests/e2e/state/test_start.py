@@ -59,9 +59,7 @@ def test_start_without_nats_serves_from_the_snapshot(cluster: Cluster, tmp_path:
     gateway.start()
     readiness = gateway.readiness()
     assert readiness["missing"] == []
-    assert gateway.readiness_mentions(
-        "hosts_from_cache: The host list was restored from a cache saved "
-    )
+    assert gateway.readiness_mentions("nats_down: ")
     assert gateway.request(good.hostname).status == 200
     assert gateway.host_record(good.host_id)["apps"] == list(good.apps)
     wait_until(lambda: gateway.state(stopped.host_id) == "unhealthy", description="gone: unhealthy")

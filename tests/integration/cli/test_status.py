@@ -14,8 +14,11 @@ import pytest
 from smartgw.cli import main, status
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
-from smartgw.control.health.history import root_causes
+from smartgw.control.api.health import problem_json
+from smartgw.control.health.heartbeat import ReportedProblem, SharedProblem
+from smartgw.control.health.history import TrackedProblem, root_causes
 from smartgw.settings.core import AuthConfig
+from smartgw.telemetry.problem import Finding
 from tests.support.api.fakes import FakeGateway, FakeHost
 from tests.support.api.server import serving
 from tests.support.problems.samples import NATS_FINDING, STATE
@@ -138,6 +141,25 @@ def test_an_unresponsive_gateway_is_not_reported_as_healthy(silent: int, begins:
         [{"problems": []}], {"connected": False, "clusters": [], "gateways": []}, silent, parse()
     )
     assert next(lines).startswith(begins)
+
+
+@pytest.mark.parametrize(
+    ("flags", "findings", "shown"),
+    [((), [], False), (("--gateways",), [], True), ((), [STATE], True)],
+)
+def test_internals_are_shown_on_request_or_when_they_are_the_problem(
+    flags: tuple[str, ...], findings: list[Finding], shown: bool
+) -> None:
+    server = {"name": "n0", "address": "a:1", "state": "up", "detail": ""}
+    problems = [
+        problem_json(SharedProblem(ReportedProblem.of(TrackedProblem(problem, 1.0)), ()), 2.0)
+        for problem in root_causes(findings, GATEWAY)
+    ]
+    report = {"problems": problems, "status": {"nats": {"servers": [server]}}}
+    overview = {"connected": True, "clusters": [], "gateways": []}
+    lines = list(status._lines([report], overview, 0, parse(*flags)))
+    assert ("NATS      n0 (a:1) up" in lines) == shown
+    assert shown or len(lines) == 3
 
 
 @pytest.mark.parametrize("endpoint_text", ["127.0.0.1:1", "not:a:port", "[::1", "a b:1"])

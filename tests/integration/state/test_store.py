@@ -246,6 +246,44 @@ async def test_two_records_that_contradict_each_other(gateways: StoreGroup) -> N
     await until(lambda: second_gateway.store.state.contested == 0)
 
 
+async def configure_bucket(gateways: StoreGroup, **changes: object) -> None:
+    config = (await gateways.jetstream_request(jetstream.bucket_info_subject(BUCKET)))["config"]
+    subject = f"$JS.API.STREAM.UPDATE.{jetstream.stream(BUCKET)}"
+    assert "error" not in await gateways.jetstream_request(subject, config | changes)
+
+
+async def test_blocked_changes_are_reported_before_anyone_tries_one(gateways: StoreGroup) -> None:
+    """The bucket can be watched, but nothing receives writes, as when it has no leader."""
+    store = (await gateways.add()).store
+    stored = await store.write(SHOP)
+    await configure_bucket(gateways, subjects=[jetstream.subject(BUCKET, "other.>")])
+    await store.check_writes()
+    assert not list(store.findings())
+    await store.check_writes()
+    assert "does not accept writes (no responders" in problem_lines(store.findings())[0]
+
+    await configure_bucket(gateways, subjects=[jetstream.subject(BUCKET, ">")])
+    await store.check_writes()
+    assert not list(store.findings())
+    assert (await store.write(register(app_id="x"))).revision == stored.revision + 1
+
+
+async def test_failed_storage_is_reported_until_it_works_again(gateways: StoreGroup) -> None:
+    store = (await gateways.add()).store
+    await store.write(SHOP)
+    await configure_bucket(gateways, max_msgs=1)
+    with pytest.raises(StateUnavailable):
+        await store.write(register(app_id="x"))
+    for _ in range(3):
+        await store.check_writes()
+        assert "maximum messages exceeded" in problem_lines(store.findings())[0]
+
+    await configure_bucket(gateways, max_msgs=-1)
+    await store.check_writes()
+    assert not list(store.findings())
+    await gateways.wait_converged()
+
+
 async def test_nats_outage(gateways: StoreGroup) -> None:
     """Control plane: while NATS is down, reads report their staleness and writes get 503."""
     gateway = await gateways.add()

@@ -2,11 +2,11 @@
 
 from smartgw.control.health.problems import CLIENTS_RATE_LIMITED, GATEWAY_OVERLOADED
 from smartgw.features.status.apps.findings import APP_DOWN
-from smartgw.state.problems import NATS_DOWN, STATE_DOWN
+from smartgw.state.problems import CHANGES_BLOCKED, NATS_DOWN
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 
 NATS_FINDING = Finding(NATS_DOWN, {"why": "refused", "addresses": "a:1", "hosts": 43})
-STATE = Finding(STATE_DOWN, {"why": "no leader", "effect": "", "next": ""})
+STATE = Finding(CHANGES_BLOCKED, {"why": "no leader", "effect": "", "next": ""})
 SLOW = Finding(GATEWAY_OVERLOADED, {"late": 90})
 SHOP = Subject(SubjectKind.APP, "shop")
 LIMITED = Finding(

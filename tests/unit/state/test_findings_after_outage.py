@@ -7,7 +7,7 @@ import pytest
 
 from smartgw.control.status import GatewayHealth
 from smartgw.state import nats_connection as bus
-from smartgw.state.problems import BUCKET_LOST, STATE_DOWN
+from smartgw.state.problems import BUCKET_LOST, CHANGES_BLOCKED
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.problem import Finding, ProblemType
 
@@ -17,7 +17,7 @@ from smartgw.telemetry.problem import Finding, ProblemType
     [
         (False, 0.0, []),
         (True, 0.0, [BUCKET_LOST]),
-        (True, 2e6, [BUCKET_LOST, STATE_DOWN]),
+        (True, 2e6, [BUCKET_LOST, CHANGES_BLOCKED]),
     ],
 )
 def test_a_lost_bucket_is_reported_as_soon_as_nats_is_back(
@@ -30,7 +30,7 @@ def test_a_lost_bucket_is_reported_as_soon_as_nats_is_back(
     context.nats_client.reconnected_at = time.monotonic() - back_since
     context.shared.findings.return_value = [
         Finding(BUCKET_LOST),
-        Finding(STATE_DOWN),
+        Finding(CHANGES_BLOCKED),
     ]
     health = GatewayHealth(context, context.readiness, issuer_findings=tuple)
     assert [finding.type for finding in health.findings()] == expected

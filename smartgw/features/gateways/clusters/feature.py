@@ -11,11 +11,7 @@ from smartgw.control.handover import HandoverFailed, Takeover
 from smartgw.features.gateways.clusters.api import ClustersApi
 from smartgw.features.gateways.clusters.directory import DirectoryFollower
 from smartgw.features.gateways.clusters.monitor import ClusterMonitor
-from smartgw.features.gateways.clusters.problems import (
-    CLUSTER_UNREACHABLE,
-    DIRECTORY_DOWN,
-    DIRECTORY_MISMATCH,
-)
+from smartgw.features.gateways.clusters.problems import CLUSTER_UNREACHABLE, DIRECTORY_ERROR
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.settings.keys import load_cluster_identity
@@ -29,7 +25,7 @@ class ClustersFeature(Feature):
     """The cluster directory, and the owner cluster of each app."""
 
     api_tags = (Tag("discovery", "Public information about clusters."),)
-    problems = (CLUSTER_UNREACHABLE, DIRECTORY_DOWN, DIRECTORY_MISMATCH)
+    problems = (CLUSTER_UNREACHABLE, DIRECTORY_ERROR)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

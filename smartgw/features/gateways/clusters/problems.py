@@ -14,19 +14,12 @@ CLUSTER_UNREACHABLE = ProblemType(
     effect="Writes to {apps} get 502 or 504. Reads go to other clusters' hosts.{counts}",
     next="On its machines ({addresses}): smartgw status",
 )
-DIRECTORY_DOWN = ProblemType(
-    id="directory_down",
+DIRECTORY_ERROR = ProblemType(
+    id="directory_error",
     severity=Severity.WARNING,
-    message="The cluster directory cannot be read: {why}.",
+    message="The cluster directory {why}.",
     effect="{effect}",
-    next="Make {source} readable again; smartgw status --gateways shows the mode.",
-)
-DIRECTORY_MISMATCH = ProblemType(
-    id="directory_mismatch",
-    severity=Severity.WARNING,
-    message="The cluster directory does not match this cluster: {why}.",
-    effect="Peers reject requests from this cluster, or do not forward any to it.",
-    next="Correct the directory entry for {cluster}.",
+    next="Repair the directory at {source}. smartgw status --gateways shows whether it is in use.",
 )
 
 
@@ -45,8 +38,8 @@ def directory_findings(
     if view.clusters is None or view.mode is Mode.UNKNOWN:
         error = error or "its list of clusters is empty"
         effect = "Owners are unknown, so every cluster serves all apps itself."
-        facts = {"why": error, "effect": effect, "source": source}
-        yield Finding(DIRECTORY_DOWN, facts, severity=Severity.CRITICAL)
+        facts = {"why": f"cannot be read: {error}", "effect": effect, "source": source}
+        yield Finding(DIRECTORY_ERROR, facts, severity=Severity.CRITICAL)
         return
     if error:
         grace = view.mode is Mode.GRACE
@@ -55,8 +48,8 @@ def directory_findings(
             if grace
             else "No requests are affected, because another source provides the list."
         )
-        facts = {"why": error, "effect": effect, "source": source}
-        yield Finding(DIRECTORY_DOWN, facts)
+        facts = {"why": f"cannot be read: {error}", "effect": effect, "source": source}
+        yield Finding(DIRECTORY_ERROR, facts)
     own_entry = view.clusters.get(view.own_id)
     if own_entry is None:
         mismatch = f"it does not list {view.own_id}"
@@ -66,4 +59,9 @@ def directory_findings(
         mismatch = f"it does not list our key, {own_key.text}, for {view.own_id}"
     else:
         return
-    yield Finding(DIRECTORY_MISMATCH, {"why": mismatch, "cluster": view.own_id})
+    facts = {
+        "why": f"does not match this cluster: {mismatch}",
+        "effect": "Peers reject requests from this cluster, or do not forward any to it.",
+        "source": source,
+    }
+    yield Finding(DIRECTORY_ERROR, facts)

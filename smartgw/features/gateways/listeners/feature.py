@@ -12,18 +12,10 @@ from smartgw.features.gateways.listeners.api import ListenersApi, listener_route
 from smartgw.features.gateways.listeners.checks import check_owners
 from smartgw.features.gateways.listeners.records import BINDINGS, ListenerBinding, binding_key
 from smartgw.state.config_state import ConfigState, StateDiff
-from smartgw.telemetry.problem import Finding, ProblemType, Severity
+from smartgw.state.problems import CHANGE_NOT_APPLIED
+from smartgw.telemetry.problem import Finding
 
 _MAX_FINDINGS: Final = 20
-
-
-LISTENER_PORT_MISSING: Final = ProblemType(
-    id="listener_port_missing",
-    severity=Severity.WARNING,
-    message="Listener {listener} uses port {port}, which is not in this gateway's listen.pool.",
-    effect="This gateway does not serve the listener's apps on that port.",
-    next="Set the same listen.pool on all gateways of the cluster, or release the port.",
-)
 
 
 class ListenersFeature(Feature):
@@ -31,7 +23,6 @@ class ListenersFeature(Feature):
 
     kinds = (BINDINGS,)
     data = "smartgw.features.gateways.data.extension"
-    problems = (LISTENER_PORT_MISSING,)
     api_tags = (Tag("listeners", "Named listeners and their ports."),)
     path_parameters = (
         PathParameter("port", "A port in `listen.pool`.", example="10000", pattern="^[0-9]{1,5}$"),
@@ -70,5 +61,11 @@ class ListenersFeature(Feature):
         for binding in state.listed_records(BINDINGS.prefix, ListenerBinding):
             is_own = binding.cluster == self.context.settings.cluster
             if is_own and binding.port not in self.context.listeners.pool_ports:
-                details = {"listener": binding.listener, "port": binding.port}
-                yield Finding(LISTENER_PORT_MISSING, details)
+                facts = {
+                    "why": f"Listener {binding.listener} uses port {binding.port}, which is not in "
+                    "this gateway's listen.pool.",
+                    "effect": "This gateway does not serve the listener's apps on that port.",
+                    "next": "Set the same listen.pool on all gateways of the cluster, or release "
+                    "the port.",
+                }
+                yield Finding(CHANGE_NOT_APPLIED, facts)

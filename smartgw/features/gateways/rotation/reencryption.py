@@ -12,15 +12,15 @@ from typing import Final
 from smartgw.base.encryption import Encryptor
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS
+from smartgw.control.health.problems import ROTATION_UNFINISHED
 from smartgw.features.certificates.feature import CertificatesFeature
-from smartgw.features.gateways.problems import SECONDARY_KEY
 from smartgw.features.gateways.records import INSTALLATION_KEY, Rotation
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ENCRYPTED, ConfigState
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
 from smartgw.state.kinds import map_secrets
 from smartgw.state.store import JetStreamStore
-from smartgw.telemetry.problem import Finding
+from smartgw.telemetry.problem import Finding, Severity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -68,10 +68,16 @@ class Reencryption:
     def findings(self) -> Iterator[Finding]:
         """Yield the progress, for operators who replace the key by hand."""
         if self._task is not None:
-            progress = f"{self._remaining or 'no'} secrets need it"
+            progress = f"{self._remaining or 'no'} secrets need encryption.secondary_key_file"
             if self._remaining is None:
                 progress = "re-encryption waits until all gateways have the same primary key"
-            yield Finding(SECONDARY_KEY, {"progress": progress})
+            facts = {
+                "title": "encryption key",
+                "why": progress,
+                "next": "Swap the key files on all gateways, and remove the old one once no secret "
+                "needs it.",
+            }
+            yield Finding(ROTATION_UNFINISHED, facts, severity=Severity.INFO)
 
     def _has_switched(self) -> bool:
         """Return whether the primary key is the newer one, and all gateways have it."""

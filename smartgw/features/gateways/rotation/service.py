@@ -8,9 +8,9 @@ from itertools import islice
 from typing import Any, Final
 
 from smartgw.control.context import Context
+from smartgw.control.health.problems import ROTATION_UNFINISHED
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.problems import ROTATION_STALLED
 from smartgw.features.gateways.records import INSTALLATION_KEY, ROTATIONS, Rotation
 from smartgw.features.gateways.rotation import plan
 from smartgw.features.gateways.rotation.reencryption import Reencryption
@@ -37,8 +37,12 @@ def stalled_rotations(membership: Membership, now: float) -> Iterator[Finding]:
     for rotation in membership.rotating:
         obstacles = plan.obstacles(membership, rotation)
         if obstacles and rotation.since and now > rotation.since + _STALLED_SECONDS:
-            details = {"title": rotation.title, "obstacles": "; ".join(obstacles[:3])}
-            yield Finding(ROTATION_STALLED, details)
+            facts = {
+                "title": rotation.title,
+                "why": "; ".join(obstacles[:3]),
+                "next": "See what it needs with: smartgw gateways rotate --status",
+            }
+            yield Finding(ROTATION_UNFINISHED, facts)
 
 
 class RotationService:

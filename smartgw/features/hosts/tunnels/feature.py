@@ -14,7 +14,6 @@ from smartgw.features.hosts.data.extension import HANDOVER_BEGAN
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.features.hosts.tunnels.api import ClusterKeysApi
-from smartgw.features.hosts.tunnels.problems import CLUSTER_KEY_PENDING, TUNNELS_MISSING
 from smartgw.features.hosts.tunnels.replicas import own_replicas
 from smartgw.features.hosts.tunnels.service import HostTunnels
 from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelReplica
@@ -27,7 +26,6 @@ class TunnelsFeature(Feature):
     """Tunnels: hosts that dial in to the gateway."""
 
     data = "smartgw.features.hosts.data.extension"
-    problems = (CLUSTER_KEY_PENDING, TUNNELS_MISSING)
 
     stops_first = True
 

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
+from smartgw.control.health.problems import ROTATION_UNFINISHED
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.registry.pool import Pool
-from smartgw.features.hosts.tunnels.problems import CLUSTER_KEY_PENDING
 from smartgw.settings.keys import load_cluster_identity
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.identity import PublicKey
@@ -132,4 +132,10 @@ class KeyTracker:
             at_risk = (PinState.MISSING_KEY, PinState.UNKNOWN)
             hosts = [host.host_id for host in self.host_pins() if host.state in at_risk]
             if hosts:
-                yield Finding(CLUSTER_KEY_PENDING, {"hosts": summarize_names(hosts)})
+                facts = {
+                    "title": "cluster key",
+                    "why": f"these hosts have not confirmed both keys: {summarize_names(hosts)}",
+                    "next": "Start the offline hosts before you switch keys, or they will be "
+                    "locked out. To list them: smartgw gateways cluster-keys",
+                }
+                yield Finding(ROTATION_UNFINISHED, facts)

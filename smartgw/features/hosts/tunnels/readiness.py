@@ -9,8 +9,8 @@ from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
+from smartgw.features.hosts.problems import TUNNELS_MISSING
 from smartgw.features.hosts.registry.records import HostState
-from smartgw.features.hosts.tunnels.problems import TUNNELS_MISSING
 from smartgw.features.hosts.tunnels.replicas import Siblings, own_replicas
 from smartgw.telemetry.problem import Finding
 
@@ -74,8 +74,11 @@ class TunnelReadiness:
         if not replica or counts[replica] >= expected:
             self._complete_at = now
         elif now >= self._complete_at + START_SECONDS:
-            facts = {"there": counts[replica], "all": expected, "replica": replica}
-            yield Finding(TUNNELS_MISSING, facts)
+            why = (
+                f"Only {counts[replica]} of {expected} tunnel hosts are connected to replica "
+                f"{replica} of {self._gateway.settings.gateway}."
+            )
+            yield Finding(TUNNELS_MISSING, {"why": why})
 
     def save_count(self) -> None:
         """Store the number of hosts that the gateway should wait for after a restart."""

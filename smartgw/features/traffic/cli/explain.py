@@ -102,7 +102,7 @@ def run(args: argparse.Namespace) -> int:
     elif suggested_host is not None:
         sections.append([f"did you mean {suggested_host}?"])
     if problems:
-        sections.append(chain([""], problem_lines([problems])))
+        sections.append(chain([""], problem_lines(problems)))
     failures = []
     if responses and (app_id := responses[0]["app_id"]):
         # The route may be fine now, or the app itself may have returned the error.
@@ -378,8 +378,8 @@ def _is_about(problem: Mapping[str, Any], text: str) -> bool:
 def _describe_id(results: Sequence[Mapping[str, Any]], text: str) -> Iterator[str]:
     """Yield the output lines for a known ID, starting with any problems."""
     responses = [gateway for gateway in results if "error" not in gateway]
-    if any(gateway["problems"] for gateway in responses):
-        yield from problem_lines(gateway["problems"] for gateway in responses)
+    if responses and responses[0]["problems"]:  # each gateway lists the problems of all
+        yield from problem_lines(responses[0]["problems"])
     # List the entry gateway before the gateways that it forwarded the request to.
     requests = [(gateway, request) for gateway in responses for request in gateway["requests"]]
     requests.sort(key=lambda item: item[1]["from_cluster"] is not None)

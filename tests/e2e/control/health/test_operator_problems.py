@@ -36,13 +36,13 @@ def test_a_host_that_fails_its_challenge_is_reported(gateway: Gateway, make_host
 
     def is_reported() -> bool:
         gateway.request(host.hostname)  # each new connection is challenged
-        return "host_unverified" in gateway.problems()
+        return "hosts_unreachable" in gateway.problems()
 
     host = make_host(serve_once)
     host.upstream.responder = None
     wait_until(is_reported)
     host.upstream.responder = host.responder
-    wait_until(lambda: "host_unverified" not in gateway.problems())
+    wait_until(lambda: "hosts_unreachable" not in gateway.problems())
 
 
 def test_forged_messages_are_reported(gateway: Gateway, make_host: MakeHost) -> None:
@@ -51,7 +51,7 @@ def test_forged_messages_are_reported(gateway: Gateway, make_host: MakeHost) -> 
 
     def is_reported() -> bool:
         impostor.publish(MessageKind.LEAVE)
-        return "forged_messages" in gateway.problems()
+        return "host_untrusted" in gateway.problems()
 
     with closing(impostor.upstream):
         wait_until(is_reported)

@@ -282,7 +282,7 @@ def test_a_handover_raises_no_alarm_and_one_generation_reports(
     assert {(report.mode, report.leaving) for report in running} == {("live", False)}
     replicas = [report.replicas for report in running]
     assert replicas == sorted(replicas, key=lambda item: item == replicas[-1])
-    for alarm in ("disk_full", "hosts_from_cache", "another process"):
+    for alarm in ("disk_full", "another process"):
         assert alarm not in after.log()
 
 

@@ -189,7 +189,7 @@ def test_every_kind_of_secret_is_converted_once_all_gateways_have_switched() -> 
 
         new = Platform(old.cluster, **https(), encryption=both)
         time.sleep(3 * HEARTBEAT_SECONDS)  # nothing may happen, so there is nothing to poll for
-        assert "waits" in new.gateway.problems()["secondary_key"]["message"]
+        assert "waits" in new.gateway.problems()["rotation_unfinished"]["message"]
         assert new.call_ok("GET", "secrets")["secrets"] == [secret]
 
         old.gateway.stop()

@@ -242,7 +242,7 @@ def test_rejected_change_is_reported_everywhere(
     assert apply(gateway_pair[0], apps={"c": {}})["acked"] == GATEWAY_NAMES
     code, text = run("gateways")
     assert (code, "plugin file geo.py not found" in text) == (1, True)
-    assert "change_rejected" in str(call(gateway_pair[1], "GET", "/readyz")["degraded"])
+    assert "change_not_applied" in str(call(gateway_pair[1], "GET", "/readyz")["degraded"])
     assert (
         b'smartgw_gateway_degraded{reporter="c1/gw-1"} 1' in gateway_pair[0].internal("/metrics")[1]
     )

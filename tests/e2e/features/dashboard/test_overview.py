@@ -330,7 +330,7 @@ async def test_a_runbook_refers_to_other_pages_by_their_path(
     async with open_as("operator", chromium, gateway) as dashboard:
         await dashboard.go("runbooks/hosts_unreachable")
         await dashboard.wait_text("(docs/reference/host-states.md)", ".prose")
-        await dashboard.go("runbooks/ports_exhausted")
+        await dashboard.go("runbooks/limit_reached")
         await dashboard.wait_text("(docs/features/capacity.md)", ".prose")
 
 

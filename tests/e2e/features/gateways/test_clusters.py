@@ -86,7 +86,7 @@ def test_gateway_acts_as_validator_for_others(clusters: list[Cluster], tmp_path:
     assert voters(second) == ["c1", "c2", "c3"]
     for gateway in (follower, second):
         wait_until(lambda gateway=gateway: get_json(gateway)[0] == 503)  # type: ignore[misc]
-        assert "directory_down" in degraded(gateway)[0]
+        assert "directory_error" in degraded(gateway)[0]
 
 
 def test_gateway_serves_without_its_directory(clusters: list[Cluster], tmp_path: Path) -> None:

@@ -308,7 +308,7 @@ def test_a_handover_keeps_the_largest_pool(platform: Platform) -> None:
         for port, name in ((pool[0], "red"), (pool[-1], "blue")):
             body = {"listener": name, "tls": name == "blue"}
             assert before.internal(f"/api/v3/listeners/c1/{port}?wait=30", "PUT", body)[0] == 201
-        wait_until(lambda: "listener_port_missing" in platform.gateway.problems())
+        wait_until(lambda: "change_not_applied" in platform.gateway.problems())
         after = Successor(before)
         stack.callback(after.stop)
         after.spawn()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -10,7 +11,7 @@ from dataclasses import dataclass
 import pytest
 
 from smartgw_hosts.protocol.messages import MessageKind
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.nats_faults import (
     PartitionableNats,
     SidecarWithServers,
@@ -47,12 +48,9 @@ def installation() -> Iterator[Installation]:
         assert "Traceback" not in gateway.log()
 
 
-def wait_for_missing_heartbeats(gateway: Gateway, *hosts: Host) -> None:
-    def reported() -> bool:
-        message = gateway.problems().get("heartbeats_missing", {}).get("message", "")
-        return all(host.host_id in message for host in hosts)
-
-    wait_until(reported, description=gateway.problems)
+def silent_hosts(gateway: Gateway) -> int:
+    """Return the number of hosts that keep serving although their heartbeats are missing."""
+    return int(json.loads(gateway.internal("/api/v3/status")[1])["discovery"]["silent_hosts"])
 
 
 def test_a_frozen_server_fails_no_request(installation: Installation) -> None:
@@ -67,7 +65,7 @@ def test_a_frozen_server_fails_no_request(installation: Installation) -> None:
             first.freeze()
             wait_until(lambda: "unreachable" in degraded_servers(gateway).get("n0", ""))
             wait_until(lambda: "nats: reconnected" in sidecar.log(), description=sidecar.log)
-            wait_for_missing_heartbeats(gateway, stuck, dying, revoked)
+            wait_until(lambda: silent_hosts(gateway) >= 3)
             wait_until(lambda: "'offline'" in str(nats_status(gateway)["buckets"]))
             output = status_output(gateway)
         assert set(traffic.results) == {200}
@@ -95,7 +93,7 @@ def test_a_partitioned_server_fails_no_request(installation: Installation) -> No
             description=lambda: nats_status(gateway),
         )
         # The host still publishes to n0, so this also shows that the gateway has left n0.
-        wait_for_missing_heartbeats(gateway, host)
+        wait_until(lambda: silent_hosts(gateway) == 1)
     assert set(traffic.results) == {200}
 
     cluster.heartbeating.discard(host)
@@ -104,7 +102,7 @@ def test_a_partitioned_server_fails_no_request(installation: Installation) -> No
         lambda: not nats_status(gateway)["degraded"], description=lambda: nats_status(gateway)
     )
     wait_until(lambda: gateway.reason(host.host_id) == "lease_expired")
-    wait_until(lambda: "heartbeats_missing" not in gateway.problems())
+    wait_until(lambda: not silent_hosts(gateway))
     wait_until(lambda: not degraded_servers(gateway))
 
 
@@ -122,6 +120,6 @@ def test_heartbeats_queued_during_a_freeze_are_not_clock_skew() -> None:
         wait_until(lambda: "stale" in gateway.log(), description=gateway.log)
         # Once this later problem is reported, the gateway has also evaluated the clocks.
         cluster.host(host_id="unenrolled", wait=False)
-        wait_until(lambda: "host_not_enrolled" in gateway.problems())
+        wait_until(lambda: "host_untrusted" in gateway.problems())
         assert "host_clock_skew" not in gateway.log()
         assert gateway.request(host.hostname).status == 200

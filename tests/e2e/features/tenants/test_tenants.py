@@ -508,7 +508,7 @@ def test_a_secret_under_an_unknown_key_locks_its_app(platform: Platform) -> None
 
     def is_critical() -> bool:
         return any(
-            (one["id"], one["severity"]) == ("change_rejected", "critical")
+            (one["id"], one["severity"]) == ("change_not_applied", "critical")
             and f"generation {answer['generation']}:" in one["message"]
             for one in platform.call_ok("GET", "problems")["problems"]
         )

@@ -232,5 +232,5 @@ def test_apps_that_do_not_fit_in_the_report_are_a_problem(site: Site) -> None:
         for version in "123456":
             host = tunneled_host(site.cluster, site.sibling, apps=apps, version=version)
             hosts.enter_context(host)
-        wait_until(lambda: "sibling_list_full" in site.sibling.problems())
-        assert "omits many-" in site.sibling.problems()["sibling_list_full"]["message"]
+        wait_until(lambda: "tunnels_missing" in site.sibling.problems())
+        assert "omits many-" in site.sibling.problems()["tunnels_missing"]["message"]

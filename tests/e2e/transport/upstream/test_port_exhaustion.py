@@ -130,7 +130,7 @@ class PortExhaustionScenario:
             lambda: self.observer.metric("smartgw_redis_up"), description="Redis to be used again"
         )
         wait_until(
-            lambda: "ports_exhausted" not in self.observer.get("/readyz"),
+            lambda: "limit_reached" not in self.observer.get("/readyz"),
             description="the problem to clear",
         )
 
@@ -161,7 +161,7 @@ class PortExhaustionScenario:
         time.sleep(2.5)
         observer = self.observer
         assert observer.state(host.host_id) == "healthy"
-        assert "ports_exhausted" in observer.get("/readyz")
+        assert "limit_reached" in observer.get("/readyz")
         assert json.loads(observer.get("/readyz"))["ready"]
         assert observer.metric("smartgw_peer_circuit_opens_total") == 0
         failures = observer.metric('smartgw_peer_connection_failures_total{reason="unreachable"}')

@@ -431,11 +431,11 @@ async def test_the_token_file_is_written_once_the_disk_allows_it(tmp_path: Path)
 
 
 async def test_readyz_names_no_hosts_without_a_token(api: Api) -> None:
-    problem = "heartbeats_missing: Heartbeats from payroll-1 are not reaching gw-1"
+    problem = "rotation_unfinished: these hosts have not confirmed both keys: payroll-1"
     api.gateway.current_readiness = FakeReadiness(True, (), (problem,))
     for headers in ({}, {"Authorization": "Bearer wrong"}):
         async with api.session.get(f"{api.address}/readyz", headers=headers) as response:
-            assert (await response.json())["degraded"] == ["heartbeats_missing"]
+            assert (await response.json())["degraded"] == ["rotation_unfinished"]
 
 
 async def test_a_relayed_drain_cannot_be_forged_or_replayed(

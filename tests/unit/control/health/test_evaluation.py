@@ -6,8 +6,8 @@ from smartgw.control.health.capacity import CounterWindow
 from smartgw.control.health.events import EventKind, EventLog
 from smartgw.control.health.history import RESOLVED_SECONDS, ProblemHistory, root_causes
 from smartgw.features.hosts.problems import HOSTS_UNREACHABLE
-from smartgw.state.problems import DISK_FULL
-from smartgw.telemetry.problem import MAX_PROBLEMS, Finding, Subject, SubjectKind
+from smartgw.state.problems import CHANGE_NOT_APPLIED, DISK_FULL
+from smartgw.telemetry.problem import MAX_PROBLEMS, Finding, Severity, Subject, SubjectKind
 from smartgw.telemetry.runtime import Runtime
 from tests.support.problems.samples import DOWN, LIMITED, NATS_FINDING, SLOW, STATE
 from tests.support.reported_errors import GATEWAY
@@ -32,7 +32,7 @@ LOST = Finding(
     ("findings", "expected"),
     [
         ([], []),
-        ([STATE], ["state_down"]),
+        ([STATE], ["changes_blocked"]),
         # A single cause produces a single problem.
         ([STATE, NATS_FINDING], ["nats_down"]),
         # Unrelated problems are all reported.
@@ -52,6 +52,15 @@ def test_consequences_are_folded_into_their_cause(
 ) -> None:
     """Consequences are folded into their cause."""
     assert [problem.id for problem in root_causes(findings, GATEWAY)] == expected
+
+
+def test_a_problem_with_several_causes_names_them_all() -> None:
+    zone = Finding(CHANGE_NOT_APPLIED, {"why": "A zone.", "effect": "", "next": "Fix the zone."})
+    facts = {"why": "A secret.", "effect": "", "next": "Fix the key."}
+    secret = Finding(CHANGE_NOT_APPLIED, facts, severity=Severity.CRITICAL)
+    (problem,) = root_causes([zone, secret], GATEWAY)
+    assert problem.message == "A secret. Also: A zone."
+    assert (problem.severity, problem.next) == ("critical", "Fix the key.")
 
 
 def test_a_problem_says_cause_effect_and_next_step() -> None:

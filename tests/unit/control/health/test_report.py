@@ -4,8 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw.client.tables import active_problems
-from smartgw.control.api.health import problem_json
 from smartgw.control.health.heartbeat import (
     MAX_BYTES,
     MISSING_SECONDS,
@@ -129,8 +127,6 @@ def test_cause_is_listed_before_older_problems() -> None:
     down = ReportedProblem.of(TrackedProblem(root_causes([DOWN], GATEWAY)[0], 1.0))
     found = merge_problems([report(down), report(nats_problem(5.0), gateway="gw-2")])
     assert [entry.problem.id for entry in found] == ["nats_down", "app_down"]
-    listed = [problem_json(entry, 9.0) for entry in found]
-    assert active_problems([listed[1:], listed[:1]]) == listed
 
 
 def test_the_most_urgent_report_of_a_problem_counts() -> None:

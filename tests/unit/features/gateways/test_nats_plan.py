@@ -287,7 +287,9 @@ def test_redundancy_depends_on_the_replicas(replicas: str, down: str, expected: 
     assert expected in redundancy.summary(membership, health)
 
 
-@pytest.mark.parametrize(("down", "expected"), [("bcd", "quorum_lost"), ("bcg", "machine_down")])
+@pytest.mark.parametrize(
+    ("down", "expected"), [("bcd", "changes_blocked"), ("bcg", "machine_down")]
+)
 def test_a_majority_of_the_machines_is_no_quorum_without_replicas(down: str, expected: str) -> None:
     membership = members("a b c d e f g")
     seen = replace(running("abcdefg", down=down), streams=None)
@@ -300,9 +302,9 @@ def test_a_majority_of_the_machines_is_no_quorum_without_replicas(down: str, exp
     ("machines", "seen", "expected"),
     [
         ("a b", leaderless(2, 0.5), []),
-        ("a b", leaderless(2, 3.0), ["quorum_lost"]),
+        ("a b", leaderless(2, 3.0), ["changes_blocked"]),
         ("a b c", leaderless(3, 3.0, layouts={"b": CLUSTERED}), ["machine_down"]),
-        ("a b", leaderless(2, layouts={"b": CLUSTERED}), ["quorum_lost"]),
+        ("a b", leaderless(2, layouts={"b": CLUSTERED}), ["changes_blocked"]),
         ("a b", leaderless(2, refused_by=frozenset("b")), ["machine_excluded"]),
     ],
 )
@@ -318,7 +320,9 @@ def test_a_lost_quorum_explains_why_the_state_is_unavailable() -> None:
     health = NatsHealth.observed(membership, local, CLUSTERED, leaderless(2, 3.0))
     findings = [STATE, *redundancy.findings(membership, health)]
     problems = root_causes(findings, Subject(SubjectKind.GATEWAY, f"{local.cluster}/a"))
-    assert [problem.id for problem in problems] == ["quorum_lost"]
+    assert [problem.message for problem in problems] == [
+        "Changes are blocked: too few machines are connected (no response from b)."
+    ]
 
 
 def test_a_move_explains_why_nats_refuses_the_gateway() -> None:
@@ -328,7 +332,7 @@ def test_a_move_explains_why_nats_refuses_the_gateway() -> None:
         Subject(SubjectKind.NATS, "10.0.0.1:4222"),
     )
     for health, expected in (
-        (NatsHealth(moving=True), "state_moving"),
+        (NatsHealth(moving=True), "changes_blocked"),
         (NatsHealth(), "nats_down"),
     ):
         findings = [refused, *redundancy.findings(members("a b+"), health)]

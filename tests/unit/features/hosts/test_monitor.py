@@ -70,12 +70,7 @@ def test_a_host_with_two_processes() -> None:
         (
             ["verified", "verification: bad_status"],
             True,
-            [
-                (
-                    "warning h1 failed verification: another program is listening at "
-                    "10.0.0.6:9000 (it responded with s"
-                )
-            ],
+            ["warning 1 of 2 hosts in east are unavailable: h1 (bad_status)."],
         ),
         (
             ["verified", "key_changed"],
@@ -122,6 +117,11 @@ def test_the_last_host_of_an_app_is_remembered_after_it_expires() -> None:
             "On their machines: start the app. The host process is already running.",
         ),
         (
+            "verification: bad_status",
+            "On their machines: another program is listening on the host's port. To find it: "
+            "ss -ltnp",
+        ),
+        (
             "tunnels_lost",
             "On their machines: check that smartgw host is running. With systemd: "
             "systemctl status 'smartgw-host@*'",
@@ -152,7 +152,7 @@ def test_unenrolled_hosts_are_ignored() -> None:
     monitor = HostMonitor("east", EventLog())
     monitor.apply_changes([replace(host("x", "not_enrolled"), verified_at=None)], [])
     (problem,) = problems(monitor, 100.0)
-    assert (problem.id, problem.severity) == ("host_not_enrolled", "info")
+    assert (problem.id, problem.severity) == ("host_untrusted", "info")
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_unenrolled_hosts_are_ignored() -> None:
     [
         ("not_enrolled", True, []),
         ("not_enrolled", False, []),
-        ("expired_enrollment", True, ["host_not_enrolled"]),
+        ("expired_enrollment", True, ["host_untrusted"]),
     ],
 )
 def test_the_warning_about_a_revoked_host_clears(
@@ -173,7 +173,7 @@ def test_the_warning_about_a_revoked_host_clears(
     if replaced:
         monitor.apply_changes([host("new")], [])
     (problem,) = problems(monitor, 105.0)
-    assert (problem.id, problem.severity) == ("host_not_enrolled", "warning")
+    assert (problem.id, problem.severity) == ("host_untrusted", "warning")
     assert [problem.id for problem in problems(monitor, 160.0)] == lasting
 
 

@@ -65,7 +65,7 @@ const FIXES = {
   app_failing: viewFailures,
   certificate_expiring: reviewCertificate,
   certificate_missing: reviewCertificate,
-  change_rejected: rollBack,
+  change_not_applied: rollBack,
   domain_failing: reviewDomain,
   domain_unverified: reviewDomain,
   host_failing: drain,
