@@ -92,9 +92,12 @@ def join_installation(
         address=invitation.url.host, port=invitation.url.port, pins=invitation.pins
     )
     try:
-        return _resume(args, directory, gateway) or _after_rotation(
-            lambda: _join(args, directory, gateway, invitation, overrides, load_balancer)
-        )
+        if (machine := _resume(args, directory, gateway)) is not None:
+            return machine
+        plan = replace(setup.plan_machine(args), load_balancer=load_balancer)
+        for warning in check_machine(directory, plan, as_service=not args.foreground):
+            print_error("smartgw join", f"warning: {warning}")
+        return _after_rotation(lambda: _join(args, directory, plan, gateway, invitation, overrides))
     except OSError as error:
         raise CommandError(f"{error.filename or directory.root}: {error.strerror}") from None
     except keyfile.KeyFileError as error:
@@ -163,15 +166,12 @@ def _after_rotation(attempt: Callable[[], Machine]) -> Machine:
 def _join(
     args: argparse.Namespace,
     directory: MachineDirectory,
+    plan: MachinePlan,
     gateway: PinnedGateway,
     invitation: Invitation,
     overrides: Tables | None,
-    load_balancer: str,
 ) -> Machine:
     """Check both sides, get admitted, and save everything that the supervisor needs."""
-    plan = replace(setup.plan_machine(args), load_balancer=load_balancer)
-    for warning in check_machine(directory, plan, as_service=not args.foreground):
-        print_error("smartgw join", f"warning: {warning}")
     membership, issuing_cluster = _check(args, directory, plan, gateway, invitation)
     plan = setup.detect_nat(args, plan, membership.installation.domain)
     cluster = args.cluster or issuing_cluster

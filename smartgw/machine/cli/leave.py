@@ -65,9 +65,11 @@ def run(args: argparse.Namespace) -> int:
     lines = list(_summary(args, membership, machine_id))
     if departure in (Departure.OUTDATED, Departure.COPY):
         # The machine's record and DNS records may belong to another disk that is still in use.
-        lines = [
-            f'This disk\'s keys and data of "{machine_id}" were deleted. It can now join again.'
-        ]
+        lines = [f'This disk\'s keys and data of "{machine_id}" were deleted.']
+    if directory.backup_key.exists():
+        lines.append(
+            f"Move {directory.backup_key} to a safe place before you use this machine again."
+        )
     return print_result(args, {"left": machine_id}, lines)
 
 

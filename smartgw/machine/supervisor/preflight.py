@@ -99,8 +99,8 @@ def _check_service(directory: MachineDirectory) -> None:
     others = {path.name for path in directory.root.glob("*")} - {"lost+found"}
     if others == {directory.backup_key.name}:  # left behind by `smartgw gateways leave`
         raise CommandError(
-            f"{directory.backup_key} is the backup key of an earlier installation; move it to a "
-            "safe place, and run this command again"
+            f"{directory.backup_key} was kept when this machine left an installation; move it to "
+            "a safe place, and run this command again"
         )
     if others and not directory.managed.exists():
         raise CommandError(

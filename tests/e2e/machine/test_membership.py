@@ -161,8 +161,9 @@ class Load:
 
 def leave(machine: InstalledMachine, *args: str) -> None:
     command = Program([*SMARTGW, "gateways", "leave", *args, "--dir", str(machine.directory.root)])
-    _, errors = command.communicate(180)
+    output, errors = command.communicate(180)
     assert command.wait() == 0, errors
+    assert ("to a safe place" in " ".join(output.split())) == machine.directory.backup_key.exists()
     assert machine.process is not None
     machine.process.wait(10)
     assert {path.name for path in machine.directory.root.glob("*")} <= {"backup.key"}
