@@ -125,6 +125,11 @@ class CertificatesFeature(Feature):
             self._supplied.publish(self.context.state, keys)
 
     async def check(self, now: float) -> Sequence[Finding]:
+        drain = self.context.drain
+        if self.service is not None and await self.service.can_return_to_disk() and not drain.final:
+            await self._stop_ordering()
+            if not drain.final:
+                await self.reload()
         return self._supplied.check(now)
 
     async def reload(self) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import sqlite3
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -9,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.encryption import Encryptor
-from smartgw.base.os.scratch import ScratchFolder
+from smartgw.base.os.scratch import ScratchFolder, runtime_directory
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.certificates.acme.accounts import CaAccounts
 from smartgw.features.certificates.acme.attempt import Orderer, PreflightChecks
@@ -199,6 +200,17 @@ class CertificateService:
         """The local copy of the bucket, or None while it is incomplete."""
         return self._records.path if self._bucket.loaded else None
 
+    async def can_return_to_disk(self) -> bool:
+        """Return whether the records are in a temporary file although `state.dir` works again."""
+        folder = self._settings().state.dir
+        if self._scratch is None or folder is None:
+            return False
+        try:
+            await asyncio.to_thread(lambda: RecordCache(folder / FILE).close())
+        except (OSError, sqlite3.Error):
+            return False
+        return True
+
     async def reencrypt(self, key: str) -> None:
         """Convert a record to the primary key. Raises Conflict, StateUnavailable or ValueError."""
         entry = self._records.get(key)
@@ -240,7 +252,7 @@ class CertificateService:
                 return RecordCache(folder / FILE)
             except OSError as error:
                 self._persist_error = f"cannot be saved in {folder} ({error.strerror})"
-        self._scratch = ScratchFolder()
+        self._scratch = ScratchFolder(runtime_directory())  # /tmp may be on the same disk
         return RecordCache(self._scratch.path / FILE)
 
     def _serve_orders(self, changes: Mapping[str, PendingOrder | None]) -> None:

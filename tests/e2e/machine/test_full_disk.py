@@ -2,6 +2,7 @@
 
 import http.client
 import socket
+import ssl
 from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
@@ -69,13 +70,19 @@ def test_a_machine_starts_on_a_full_disk_and_recovers_without_a_restart(tmp_path
         machine = InstalledMachine(disk.path, env=runtime)
 
         def is_served() -> bool:
-            connection = http.client.HTTPConnection("127.0.0.1", machine.ports.http)
-            with closing(connection):
-                connection.request("GET", "/", headers={"Host": f"shop.{DOMAIN}"})
+            context = ssl.create_default_context()
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+            connection = http.client.HTTPConnection(f"shop.{DOMAIN}")
+            with closing(connection), suppress(ssl.SSLError):
+                sock = socket.create_connection(("127.0.0.1", machine.ports.https))
+                connection.sock = context.wrap_socket(sock, server_hostname=connection.host)
+                connection.request("GET", "/")
                 return connection.getresponse().status == 200
+            return False
 
         with machine:
-            machine.init(f"--app=shop={url}", "--set=acme.directories=[]")
+            machine.init(f"--app=shop={url}")
             wait_until(is_served)
             machine.stop()
             systemd.bind(runtime["NOTIFY_SOCKET"])
@@ -89,3 +96,5 @@ def test_a_machine_starts_on_a_full_disk_and_recovers_without_a_restart(tmp_path
 
             filler.unlink()
             wait_until(lambda: machine.api.request("PUT", "/api/v3/apps/new", {}).status < 300)
+            wait_until(lambda: "disk_full" not in machine.run("status")[1])
+            assert is_served()

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.base.encryption import DecryptionError, Encryptor
-from smartgw.base.os.scratch import ScratchFolder
+from smartgw.base.os.scratch import ScratchFolder, runtime_directory
 from smartgw.features.certificates.acme.order_lease import in_thread
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import ACCOUNT, decode, encode, root_key
@@ -100,7 +100,7 @@ class CaAccounts:
         """Write CA certificates to a file, which is the only form that the ACME library accepts."""
         if pem is None:
             return None
-        self._scratch = self._scratch or ScratchFolder()
+        self._scratch = self._scratch or ScratchFolder(runtime_directory())
         path = self._scratch.path / "acme-ca.pem"
         write_atomic(path, pem, sync=False)
         return path
