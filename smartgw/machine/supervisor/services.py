@@ -86,6 +86,12 @@ class GatewayService(Service):
         return self.process is not None and self.process.ready
 
     @property
+    def start_error(self) -> str | None:
+        """The latest error from the first failure on, as long as no process has served yet."""
+        has_served = self.started or self._serving is not None
+        return self._last_error if self._failures and not has_served else None
+
+    @property
     def stable(self) -> bool:
         # However long a start takes to fail, it must count as a failure.
         return self.started and super().stable
@@ -291,6 +297,8 @@ class MachineServices:
     def errors(self) -> dict[str, str]:
         """Return the latest error of each process that keeps failing."""
         errors = {f"{name} process": service.error for name, service in self._services.items()}
+        # The supervisor gives up as soon as a gateway that has never served has an `error`.
+        errors[f"{GATEWAY} process"] = self.gateway.error or self.gateway.start_error
         return {name: error for name, error in errors.items() if error is not None}
 
     def logs(self) -> list[Path]:

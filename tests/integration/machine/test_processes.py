@@ -65,12 +65,14 @@ async def test_a_gateway_has_started_only_once_it_serves(
     report = [sys.executable, "-c", "from smartgw.base.os import notify; notify.send('READY=1')"]
     gateway = GatewayService(MachineDirectory(tmp_path))
     await gateway.ensure(["sh", "-c", f"{shlex.join(report)}; sleep 0.1; echo port in use; exit 1"])
+    await until(lambda: gateway.start_error)
+    assert "port in use" in (gateway.start_error or "")
     await until(lambda: gateway.started or gateway.error)
     assert "port in use" in (gateway.error or "")
 
     await gateway.ensure([*report[:2], f"{report[2]}; import signal; signal.pause()"])
     await until(lambda: gateway.started)
-    assert gateway.error is None
+    assert (gateway.error, gateway.start_error) == (None, None)
     await gateway.stop()
 
 
