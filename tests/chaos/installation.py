@@ -280,6 +280,7 @@ class Installation:
             subprocess.run(["cp", "--archive", self.directory(name).root, target], check=True)
         finally:
             _signal_all(pids, signal.SIGCONT)
+            self[name].resume_jobs()
 
     def restore_snapshot(self, name: str, label: str) -> None:
         """Replace a stopped gateway's directory with the result of `take_snapshot`."""

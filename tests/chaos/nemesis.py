@@ -144,10 +144,9 @@ class Nemesis:
         while time.monotonic() < deadline and Path(f"/proc/{pid}").exists():
             time.sleep(0.2)
         with contextlib.suppress(ProcessLookupError):
-            if role == "host":
-                # nsenter stops itself along with its child, and would never reap the child.
-                os.killpg(os.getpgid(pid), signal.SIGCONT)
             os.kill(pid, signal.SIGCONT)
+        if role == "host":
+            self._installation[step.machine].resume_jobs()
 
     def _cut_power(self, step: Step) -> None:
         self._installation.cut_power(step.machine)

@@ -154,9 +154,19 @@ class LinuxMachine:
         if init is not None:
             with self.network.inside():
                 _run("tc qdisc replace dev eth0 root pfifo limit 0")
+            self.resume_jobs()
             init.communicate()
             for job in self._jobs:
                 job.process.wait()
+
+    def resume_jobs(self) -> None:
+        """Continue every stopped command.
+
+        nsenter stops itself along with its child. Until it continues, it cannot reap that child,
+        and the machine cannot power off.
+        """
+        for job in self._jobs:
+            job.process.send_signal(signal.SIGCONT)
 
     def _enter_command(self, init: subprocess.Popen[bytes]) -> list[str]:
         """Return the prefix that runs a command on the machine."""
