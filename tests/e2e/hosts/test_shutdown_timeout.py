@@ -23,6 +23,7 @@ from tests.support.generations import (
 )
 from tests.support.programs import run
 from tests.support.raw_http import Downstream
+from tests.support.rollout_gateways import call
 from tests.support.servers import WAIT_TIMEOUT, Server
 from tests.support.tunnel_hosts import TunnelHostProcess
 from tests.support.upstreams import (
@@ -119,6 +120,25 @@ def test_a_stopping_host_ends_its_streams(gateway: Gateway, kind: str) -> None:
             host.signal(signal.SIGTERM)
             assert exit_code(host) == 0
             assert "were aborted after 1 s" in host.log()
+
+
+def test_an_app_is_down_while_its_only_host_finishes_a_stream(gateway: Gateway) -> None:
+    """The tunnel stays open, and no request fails, but the router could not send one."""
+    cluster, url = gateway.cluster, f"http://127.0.0.1:{gateway.port}"
+    app_id, host_id = cluster.new_app(), cluster.new_host_id()
+
+    def state() -> object:
+        return call(gateway, "GET", f"apps/{app_id}").get("status", {}).get("state")
+
+    with streaming_app() as (app, upstream), gateway.downstream() as client:
+        arguments = (cluster, app_id, host_id, upstream.port, url, "--shutdown-timeout=300s")
+        with TunnelHostProcess(*arguments) as host:
+            start_stream(client, f"{app_id}.{BASE_DOMAIN}")
+            wait_until(lambda: state() == "live")
+            host.signal(signal.SIGTERM)
+            wait_until(lambda: state() == "down")
+            app.finish.set()
+            assert client.chunk() == b"z"
 
 
 def test_a_replaced_host_finishes_its_streams(gateway: Gateway) -> None:
