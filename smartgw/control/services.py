@@ -50,9 +50,6 @@ class AppLookup(Protocol):
     def expects_hosts(self, app_id: str) -> bool:
         """Return whether an app is active, and has more than the record that a host created."""
 
-    def is_catalog(self, app_id: str) -> bool:
-        """Return whether an app is a model catalog."""
-
     def is_catalog_only(self, app_id: str) -> bool:
         """Return whether an app is reached only as a deployment of a catalog."""
 

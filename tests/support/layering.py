@@ -53,7 +53,7 @@ DOES_IO = _patterns("""
     smartgw.features.domains: addresses prober shared_target_api waiters
     smartgw.features.gateways: gateways_api host_access join_api lifecycle local machines_api
         ownership redundancy rotation
-    smartgw.features.gateways.clusters: directory monitor
+    smartgw.features.gateways.clusters: directory
     smartgw.features.hosts: cache expiry known_hosts registration siblings status trust
     smartgw.features.hosts.registry: discovery
     smartgw.features.hosts.tunnels: addresses enrollments handover handshakes inventories joining

@@ -145,10 +145,6 @@ class RegisteredApps:
     def expects_hosts(self, app_id: str) -> bool:
         return self.is_active(app_id) and not is_unconfigured(self._context.state, app_id)
 
-    def is_catalog(self, app_id: str) -> bool:
-        app = self.get(app_id)
-        return app is not None and app.access is not None and app.access.catalog is not None
-
     def is_catalog_only(self, app_id: str) -> bool:
         return is_catalog_only(self._context.state, app_id)
 

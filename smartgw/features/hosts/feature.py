@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from smartgw.base import slices
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
@@ -52,7 +53,6 @@ from smartgw.state.nats_connection import outage_findings
 from smartgw.state.placements import PLACED
 from smartgw.telemetry.metrics import Family, by_label
 from smartgw.telemetry.problem import Finding
-from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.protocol.placement import MAX_NOTICE_HEADER_BYTES
 from smartgw_hosts.tasks import cancel_and_wait
@@ -60,7 +60,6 @@ from smartgw_hosts.tunnel.inventory import HOST_ID_PATTERN
 from smartgw_hosts.version import own_release
 
 _FORGERY_REASONS = (str(RejectionReason.BAD_SIGNATURE), str(RejectionReason.UNKNOWN_KEY))
-_SLICE_SECONDS = 0.002
 """How long a check may run before yielding to the event loop."""
 
 _MAX_START_SECONDS = 60.0
@@ -238,7 +237,6 @@ class HostsFeature(Feature):
 
     async def check(self, now: float) -> Sequence[Finding]:
         context = self.context
-        view = context.view
         discovery = self.known.discovery
         assert discovery is not None, "not loaded"
         self.registrar.tick(now)
@@ -247,30 +245,17 @@ class HostsFeature(Feature):
         self._send_notices()
         if self._refusing and (self._confirmation is None or self._confirmation.done()):
             self._confirmation = asyncio.create_task(self._correct_guards(), name="write guards")
-        # With peers, an app that any cluster may serve needs no host in this cluster.
-        local_owners = (None, context.settings.cluster, None if view.peers else ANY_CLUSTER)
-        steps = self.monitor.faults(
+        await slices.run(self.monitor.forget_apps(context.apps.expects_hosts))
+        faults = list(self.registrar.findings())
+        faults += self.monitor.faults(
             now,
             skewed=discovery.clock_skew.status_records((), now),
-            owns=lambda app_id: context.apps.owner(app_id) in local_owners,
-            expected=context.apps.expects_hosts,
-            peers=view.failover and bool(view.peers),
             duplicates=[
                 *discovery.duplicates.confirmed(now),
                 *self.dialed.duplicates.confirmed(now),
             ],
-            catalog_only=context.apps.is_catalog_only,
-            at_sibling=lambda app_id: bool(self.siblings.table.serving(app_id)),
         )
-        faults = list(self.registrar.findings())
         faults += outdated_findings(self.known.announced(), context.settings.cluster, own_release())
-        since = time.monotonic()
-        for fault in steps:
-            if fault is not None:
-                faults.append(fault)
-            if time.monotonic() - since >= _SLICE_SECONDS:
-                await asyncio.sleep(0)
-                since = time.monotonic()
         refused = self._rejection_counts()
         if forged := self._forged.increase(
             sum(refused.get(reason, 0) for reason in _FORGERY_REASONS), now

@@ -1,16 +1,13 @@
 """Detects unavailable and untrusted hosts.
 
-The monitor is updated incrementally, so healthy hosts add no cost to a check. The apps of unhealthy
-hosts are processed in batches.
+The monitor is updated incrementally, so healthy hosts add no cost to a check.
 """
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
-from itertools import chain, islice
 from typing import Final
 
-from smartgw.control.health.events import MAX_LISTED_SUBJECTS, EventKind, EventLog, summarize_names
+from smartgw.control.health.events import EventKind, EventLog, summarize_names
 from smartgw.features.hosts.problems import (
     HOST_CLOCK_SKEW,
     HOST_DUPLICATE,
@@ -20,8 +17,6 @@ from smartgw.features.hosts.problems import (
 from smartgw.features.hosts.registry.anomalies import Duplicate
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
-from smartgw.telemetry.sharded_dict import ShardedDict
-from smartgw.telemetry.traffic_counts import adjust_count
 from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.protocol.messages import (
     APP_UNHEALTHY,
@@ -33,8 +28,6 @@ from smartgw_hosts.tunnel.inventory import split_host_id
 
 _REVOKED_SECONDS: Final = 60.0
 """How long a host whose enrollment was removed is reported after it stopped serving."""
-APP_BATCH_SIZE: Final = 500
-"""Number of apps checked per batch."""
 
 _VERIFICATION: Final = "verification: "
 _UNTRUSTED: Final = frozenset(
@@ -57,20 +50,14 @@ _FIXES: Final = {
     },
 }
 _HOST_FIX: Final = (
-    "check that smartgw host is running. With systemd: systemctl status 'smartgw-host@*'"
+    "check that smartgw host is running and can reach every gateway. With systemd: "
+    "systemctl status 'smartgw-host@*'"
 )
-_NETWORK_FIX: Final = "check that smartgw host is running and can reach every gateway. See its log."
 _MIXED_FIX: Final = "check the host process and the app. For each host's reason: smartgw hosts"
-
-OwnershipCheck = Callable[[str], bool]
-_Effect = Callable[[Sequence[str], bool], str]
-"""A function that describes the impact of apps losing their hosts. The flag is true if this cluster
-owns the apps.
-"""
 
 
 class HostMonitor:
-    """Tracks unhealthy hosts and the number of hosts per app.
+    """Tracks unhealthy hosts and the last host that each app has lost.
 
     `cluster` is the local cluster. Tunneled hosts are recorded without an address.
 
@@ -84,24 +71,12 @@ class HostMonitor:
         self._events = events
         self._hosts: dict[str, HostRecord] = {}
         self._unhealthy: dict[str, HostRecord] = {}
-        self._healthy: ShardedDict[int] = ShardedDict()
-        self._known: ShardedDict[int] = ShardedDict()
-        self._unserved: dict[str, HostRecord] = {}
+        self._last_lost: dict[str, HostRecord] = {}
 
     @property
     def healthy(self) -> int:
         """The number of healthy hosts."""
         return len(self._hosts) - len(self._unhealthy)
-
-    @property
-    def apps(self) -> Sequence[str]:
-        """The apps that verified hosts announce."""
-        return tuple(self._known)
-
-    def host_counts(self, app_id: str) -> tuple[int, int]:
-        """Return an app's healthy and total host counts."""
-        healthy, known = self._healthy.shard(app_id), self._known.shard(app_id)
-        return healthy.get(app_id, 0), known.get(app_id, 0)
 
     def apply_changes(self, updates: Iterable[HostRecord], removed: Iterable[str]) -> None:
         """Apply changed and removed hosts."""
@@ -117,21 +92,11 @@ class HostMonitor:
 
     def _replace(self, host_id: str, before: HostRecord | None, after: HostRecord | None) -> None:
         self.changes += 1
-        touched: dict[str, HostRecord] = {}
-        for record, step in ((before, -1), (after, 1)):
-            # A host that has never been verified does not count toward the apps it announces.
-            if record is None or record.verified_at is None:
-                continue
-            for app_id in record.apps:
-                touched.setdefault(app_id, record)
-                adjust_count(self._known.shard(app_id), app_id, step)
-                if record.state is HostState.HEALTHY:
-                    adjust_count(self._healthy.shard(app_id), app_id, step)
-        for app_id, last in touched.items():
-            if app_id in self._healthy:
-                self._unserved.pop(app_id, None)
-            else:
-                self._unserved.setdefault(app_id, last)
+        if after is not None and after.state is HostState.HEALTHY:
+            for app_id in after.apps if self._last_lost else ():
+                self._last_lost.pop(app_id, None)
+        elif before is not None and before.state is HostState.HEALTHY:
+            self._last_lost.update(dict.fromkeys(before.apps, before))
         self._unhealthy.pop(host_id, None)
         if after is None:
             del self._hosts[host_id]
@@ -143,31 +108,14 @@ class HostMonitor:
     # ---- findings ----
 
     def faults(
-        self,
-        now: float,
-        *,
-        skewed: Sequence[HostRecord],
-        owns: OwnershipCheck,
-        expected: Callable[[str], bool],
-        peers: bool,
-        duplicates: Iterable[Duplicate] = (),
-        catalog_only: Callable[[str], bool] = lambda _: False,
-        at_sibling: Callable[[str], bool] = lambda _: False,
-    ) -> Iterator[Finding | None]:
-        """Yield findings about hosts, with None between batches.
-
-        Hosts may change while the generator is suspended.
+        self, now: float, *, skewed: Sequence[HostRecord], duplicates: Iterable[Duplicate] = ()
+    ) -> Iterator[Finding]:
+        """Yield findings about hosts. The status feature reports what they mean for apps.
 
         Args:
             skewed: hosts whose messages are ignored because of clock skew.
-            owns: returns whether this cluster owns an app.
-            expected: returns whether an app is down, rather than gone, once its hosts leave.
-            peers: whether other clusters can serve reads.
             duplicates: hosts that run twice.
-            catalog_only: returns whether an app is used only as a model deployment.
-            at_sibling: returns whether a sibling gateway has a tunnel to a host of an app.
         """
-        without_host = partial(_describe_impact, peers=peers, catalog_only=catalog_only)
         for entry in duplicates:
             facts: dict[str, object] = {
                 "host": entry.host_id,
@@ -189,16 +137,18 @@ class HostMonitor:
             if reason in _UNTRUSTED:
                 yield _untrusted_finding(reason, records, self._cluster)
             elif lost := [record for record in records if record.verified_at is not None]:
-                yield from self._unreachable_findings(lost, owns, without_host, at_sibling)
-        for batch in _in_batches(list(self._unserved)):
-            for app_id in batch:
-                if app_id not in self._known and not expected(app_id):
-                    self._unserved.pop(app_id, None)
-            yield None
+                yield self._unreachable_finding(lost)
+
+    def forget_apps(self, expected: Callable[[str], bool]) -> Iterator[None]:
+        """Forget the expired hosts of apps that are not `expected` to return, step by step."""
+        for app_id, last in self._last_lost.copy().items():
+            if last.host_id not in self._hosts and not expected(app_id):
+                self._last_lost.pop(app_id, None)
+            yield
 
     def restart_advice(self, app_id: str) -> tuple[str, str] | None:
         """Return a sentence about an app's last host and how to start it, or None if unknown."""
-        if (last := self._unserved.get(app_id)) is None:
+        if (last := self._last_lost.get(app_id)) is None:
             return None
         address = last.address.partition("://")[2]
         sentence = f"The last host was {last.host_id}{address and f' at {address}'}."
@@ -214,45 +164,13 @@ class HostMonitor:
     def _subject(self) -> Subject:
         return Subject(SubjectKind.CLUSTER, self._cluster)
 
-    def _unreachable_findings(
-        self,
-        records: Sequence[HostRecord],
-        owns: OwnershipCheck,
-        without_host: _Effect,
-        at_sibling: Callable[[str], bool],
-    ) -> Iterator[Finding | None]:
-        """Yield one finding for these hosts."""
-        apps: set[str] = set()
-        down: list[str] = []
-        forwarded: set[str] = set()
-        severe = False
-        for batch in _in_batches(chain.from_iterable(record.apps for record in records)):
-            new = set(batch) - apps
-            apps |= new
-            found = self._unserved.keys() & new
-            forwarded.update(filter(at_sibling, found))
-            found -= forwarded
-            # Only the first few apps are listed, so the rest need no sorting.
-            down += found if len(down) >= MAX_LISTED_SUBJECTS else sorted(found)
-            severe = severe or any(map(owns, found))
-            yield None
-        severity = Severity.CRITICAL if severe else Severity.WARNING
-        facts: dict[str, object] = {
-            "effect": without_host(down, severe) if down else self._describe_no_impact(apps)
-        }
-        if forwarded and not down:
-            facts["effect"] = (
-                f"Requests for {summarize_names(sorted(forwarded))} are forwarded to another "
-                "gateway that still has a tunnel."
-            )
+    def _unreachable_finding(self, records: Sequence[HostRecord]) -> Finding:
         reasons = sorted({entry.reason.removeprefix(_VERIFICATION) for entry in records})
         fixes = {_FIXES.get(entry.reason, _HOST_FIX) for entry in records}
-        if forwarded == apps and forwarded:
-            fixes = {_NETWORK_FIX}
         addresses = sorted(entry.address.partition("://")[2] for entry in records if entry.address)
         # Hosts that have never been verified are excluded from the total.
         unverified_count = sum(entry.verified_at is None for entry in self._unhealthy.values())
-        facts |= {
+        facts = {
             "lost": len(records),
             "all": len(self._hosts) - unverified_count,
             "cluster": self._cluster,
@@ -261,35 +179,7 @@ class HostMonitor:
             "why": ", ".join(reasons),
             "next": fixes.pop() if len(fixes) == 1 else _MIXED_FIX,
         }
-        yield Finding(HOSTS_UNREACHABLE, facts, self._subject, severity)
-
-    def _describe_no_impact(self, apps: set[str]) -> str:
-        if not apps:
-            return "No requests are failing because of it."  # an agent serves no app itself
-        first = next(iter(apps))
-        if len(apps) > 1:
-            return f"No requests are failing yet: all {len(apps)} apps have other hosts."
-        served, known = self.host_counts(first)
-        return f"No requests are failing yet: {first} has {served} of {known} hosts."
-
-
-def _in_batches(apps: Iterable[str]) -> Iterator[list[str]]:
-    rest = iter(apps)
-    while batch := list(islice(rest, APP_BATCH_SIZE)):
-        yield batch
-
-
-def _describe_impact(
-    app_ids: Sequence[str], severe: bool, *, peers: bool, catalog_only: Callable[[str], bool]
-) -> str:
-    apps = summarize_names(app_ids)
-    if all(map(catalog_only, app_ids)):
-        return f"Model calls for {apps} fall back to another deployment, or get 503 if none is up."
-    if not severe:
-        return f"No requests fail as long as the owner cluster of {apps} has a host."
-    if peers:
-        return f"Writes to {apps} get 503. Reads also fail unless another cluster has a host."
-    return f"Clients of {apps} get 503."
+        return Finding(HOSTS_UNREACHABLE, facts, self._subject)
 
 
 def _is_retired(record: HostRecord, now: float) -> bool:

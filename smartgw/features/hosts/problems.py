@@ -28,7 +28,7 @@ HOSTS_UNREACHABLE = ProblemType(
     id="hosts_unreachable",
     severity=Severity.WARNING,
     message="{lost} of {all} hosts in {cluster} are unavailable: {hosts} ({why}).",
-    effect="{effect}",
+    effect="Their requests go to other hosts or gateways. An app that has none left is down.",
     next="On their machines{at}: {next}",
 )
 HOSTS_OUTDATED = ProblemType(

@@ -38,7 +38,7 @@ class Table(StrEnum):
     TOTAL = auto()
     """The requests for the history. Tenants and apps have only those that entered here."""
     HEALTH = auto()
-    """All requests, for baselines. Routing errors are failures, and only local hosts are timed."""
+    """All requests, for baselines. They are not timed, and routing errors are failures."""
     HOSTS = auto()
     """The requests that local hosts served, by host."""
     ABANDONED = auto()
@@ -195,7 +195,7 @@ class Recorder:
         for (app_id, host_id), host in counts.hosts.items():
             app = key_of(app_id)
             handled = Tally.of(host)
-            health = handled if host_id else Tally(handled.requests, handled.failed)
+            health = Tally(handled.requests, handled.failed)
             yield Row(Table.HEALTH, app), health
             if app == OWN_API:
                 continue

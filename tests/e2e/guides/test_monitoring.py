@@ -79,8 +79,8 @@ def check_that_the_api_stays_protected(operator: Operator) -> None:
 
 def fire_an_alert(operator: Operator, guide: Guide) -> None:
     operator.stop_app("shop-1")
-    operator.repeat(query("ALERTS"), 'id="hosts_unreachable"')
-    assert "SmartGatewayCritical" in operator.repeat(guide.next("firing"), "hosts_unreachable")
+    operator.repeat(query("ALERTS"), 'id="app_down"')
+    assert "SmartGatewayCritical" in operator.repeat(guide.next("firing"), "app_down")
     operator.start_app("shop-1")
     operator.wait_until_served({SHOP: "shop-1"})
 

@@ -25,7 +25,7 @@ def test_the_commands_reveal_each_fault(operator: Operator) -> None:
 
 def crash_the_app(operator: Operator, guide: Guide) -> None:
     operator.stop_app("shop-1")
-    status = operator.repeat(guide.next("smartgw status"), "problems.md#hosts_unreachable")
+    status = operator.repeat(guide.next("smartgw status"), "problems.md#app_down")
     assert status.startswith("critical")
     assert "unhealthy (app_unreachable)" in operator.run(guide.next("smartgw status events"))
 

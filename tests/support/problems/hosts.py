@@ -32,10 +32,7 @@ def host(name: str, reason: str = "verified", detail: str = "") -> HostRecord:
 
 
 def problems(
-    watch: HostMonitor, now: float = 0.0, skewed: tuple[HostRecord, ...] = (), *, owner: bool = True
+    watch: HostMonitor, now: float = 0.0, skewed: tuple[HostRecord, ...] = ()
 ) -> list[Problem]:
-    """Return the problems reported for a cluster in which all apps are registered."""
-    findings = watch.faults(
-        now, skewed=skewed, owns=lambda app: owner, expected=lambda app: True, peers=True
-    )
-    return list(root_causes(filter(None, findings), GATEWAY))
+    """Return the problems reported about the hosts."""
+    return list(root_causes(watch.faults(now, skewed=skewed), GATEWAY))

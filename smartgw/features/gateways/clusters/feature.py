@@ -10,8 +10,11 @@ from smartgw.control.feature import Feature, Tag
 from smartgw.control.handover import HandoverFailed, Takeover
 from smartgw.features.gateways.clusters.api import ClustersApi
 from smartgw.features.gateways.clusters.directory import DirectoryFollower
-from smartgw.features.gateways.clusters.monitor import ClusterMonitor
-from smartgw.features.gateways.clusters.problems import CLUSTER_UNREACHABLE, DIRECTORY_ERROR
+from smartgw.features.gateways.clusters.problems import (
+    CLUSTER_UNREACHABLE,
+    DIRECTORY_ERROR,
+    unreachable_findings,
+)
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.settings.keys import load_cluster_identity
@@ -35,7 +38,6 @@ class ClustersFeature(Feature):
         self.directory = DirectoryFollower(settings.cluster, key, settings.peers, self._publish)
         context.view = self.directory.view
         context.directory_age = lambda: self.directory.confirmed_ago
-        self._monitor = ClusterMonitor(context)
         self._probing: asyncio.Task[None] | None = None
 
     def routes(self) -> Iterable[BoundOperation]:
@@ -80,7 +82,8 @@ class ClustersFeature(Feature):
         return self.directory.faults()
 
     async def check(self, now: float) -> Sequence[Finding]:
-        return await self._monitor.check()
+        heartbeat = self.context.heartbeat
+        return list(unreachable_findings(heartbeat.unreachable, heartbeat.reports))
 
     async def status(self) -> Mapping[str, Any]:
         return {"peers": self.directory.status()}

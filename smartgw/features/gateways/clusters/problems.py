@@ -1,17 +1,19 @@
 """Problem types for peer clusters and the cluster directory."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
+from smartgw.control.health.events import summarize_names
+from smartgw.control.health.heartbeat import ReportTable
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw.telemetry.problem import Finding, ProblemType, Severity
+from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject, SubjectKind
 from smartgw_hosts.ownership.clusters import ClusterState
 from smartgw_hosts.protocol.identity import PublicKey
 
 CLUSTER_UNREACHABLE = ProblemType(
     id="cluster_unreachable",
     severity=Severity.CRITICAL,
-    message="Cluster {cluster} is unreachable: {gateways} ({why}).",
-    effect="Writes to {apps} get 502 or 504. Reads go to other clusters' hosts.{counts}",
+    message="Cluster {cluster} is unreachable: {count} of {count} gateways are failing ({why}).",
+    effect="Writes to its apps get 502 or 504. Reads go to other clusters' hosts.",
     next="On its machines ({addresses}): smartgw status",
 )
 DIRECTORY_ERROR = ProblemType(
@@ -21,6 +23,22 @@ DIRECTORY_ERROR = ProblemType(
     effect="{effect}",
     next="Repair the directory at {source}. smartgw status --gateways shows whether it is in use.",
 )
+
+
+def unreachable_findings(
+    unreachable: Mapping[str, Mapping[str, str]], reports: ReportTable
+) -> Iterator[Finding]:
+    """Yield a finding for each cluster in which no gateway responds."""
+    for cluster, errors in unreachable.items():
+        facts = {
+            "cluster": cluster,
+            "count": len(errors),
+            "why": ", ".join(sorted(set(errors.values()))),
+            "addresses": summarize_names(url.partition("://")[2] for url in errors),
+        }
+        subject = Subject(SubjectKind.CLUSTER, cluster)
+        gateways = frozenset(reports.gateways(cluster))
+        yield Finding(CLUSTER_UNREACHABLE, facts, subject, affects=gateways)
 
 
 def directory_findings(

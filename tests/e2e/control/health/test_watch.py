@@ -35,7 +35,7 @@ def test_missing_nats_permission_for_reports_is_reported() -> None:
 
 
 def test_unreachable_cluster_lists_only_affected_apps(tmp_path: Path) -> None:
-    """An unreachable cluster's problem omits inactive apps and models."""
+    """Inactive apps and models are not reported as down because of an unreachable cluster."""
     apps = [app for app in map("app-{}".format, range(20)) if owner(app, ("c1", "c2")) == "c2"]
     states = dict(zip(apps, ("retired", "suspended", "active"), strict=False))
     path, local_cluster = tmp_path / "clusters.json", cluster_list_entry("c1", 1)
@@ -53,10 +53,8 @@ def test_unreachable_cluster_lists_only_affected_apps(tmp_path: Path) -> None:
         )
         path.write_bytes(list_text(local_cluster, unreachable_cluster))
         wait_until(lambda: "cluster_unreachable" in gateway.problems())
-        assert (
-            f"Writes to {apps[2]} get 502 or 504"
-            in gateway.problems()["cluster_unreachable"]["effect"]
-        )
+        wait_until(lambda: "app_down" in gateway.problems())
+        assert f"Requests to {apps[2]} fail." in gateway.problems()["app_down"]["effect"]
     finally:
         cluster.stop()
         cluster.nats.stop()

@@ -216,9 +216,7 @@ def test_a_blackholed_link_and_then_a_dead_sibling(new_site: Site) -> None:
         assert all(request.raw_target != b"/lost" for request in host.upstream.requests)
         wait_until(lambda: "hosts_unreachable" in site.entry.problems())
         wait_until(lambda: "host_failing" not in site.entry.problems(), timeout=30)
-        problem = site.entry.problems()["hosts_unreachable"]
-        assert problem["severity"] == "warning"
-        assert f"{app} are forwarded to another gateway" in problem["effect"]
+        assert app not in str(site.entry.problems().get("app_down"))
         doomed.kill()
         site.cluster.gateways.remove(doomed)
         stack.callback(doomed.stop)

@@ -1,15 +1,13 @@
 """Tests the problems reported for lost hosts."""
 
-from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
 
 from smartgw.control.health.events import EventLog
 from smartgw.control.health.history import root_causes
-from smartgw.features.hosts.monitor import APP_BATCH_SIZE, HostMonitor
+from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.registry.anomalies import Duplicate
-from smartgw.telemetry.problem import Finding
 from tests.support.problems.hosts import host, problems
 from tests.support.reported_errors import GATEWAY
 
@@ -19,12 +17,9 @@ def test_a_host_with_two_processes() -> None:
     findings = HostMonitor("east", EventLog()).faults(
         0.0,
         skewed=(),
-        owns=lambda app: True,
-        expected=lambda app: True,
-        peers=False,
         duplicates=[Duplicate("h1", "10.0.0.5:9000", "10.0.0.6:9000", 0.0, 0.0)],
     )
-    (problem,) = root_causes(filter(None, findings), GATEWAY)
+    (problem,) = root_causes(findings, GATEWAY)
     assert (
         problem.message
         == "h1 is running twice: at 10.0.0.5:9000, which gets the requests, and at 10.0.0.6:9000."
@@ -32,54 +27,25 @@ def test_a_host_with_two_processes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("reasons", "owner", "expected"),
+    ("reasons", "expected"),
     [
-        (["verified", "verified"], True, []),
-        (["verified", "left"], True, []),
-        (
-            ["verified", "lease_expired"],
-            True,
-            [
-                (
-                    "warning 1 of 2 hosts in east are unavailable: h1 (lease_expired). No "
-                    "requests are failing yet: "
-                )
-            ],
-        ),
-        # Hosts that fail for the same reason form one problem, which also explains the app outage.
+        (["verified", "verified"], []),
+        (["verified", "left"], []),
         (
             ["verification: unreachable", "lease_expired"],
-            True,
-            [
-                (
-                    "critical 2 of 2 hosts in east are unavailable: h0, h1 (lease_expired, "
-                    "unreachable). Writes"
-                )
-            ],
-        ),
-        (
-            ["lease_expired", "lease_expired"],
-            False,
-            [
-                (
-                    "warning 2 of 2 hosts in east are unavailable: h0, h1 (lease_expired). No "
-                    "requests fail"
-                )
-            ],
+            ["warning 2 of 2 hosts in east are unavailable: h0, h1 (lease_expired, unreachable)."],
         ),
         (
             ["verified", "verification: bad_status"],
-            True,
             ["warning 1 of 2 hosts in east are unavailable: h1 (bad_status)."],
         ),
         (
             ["verified", "key_changed"],
-            True,
             ["warning Announcements from h1 are not trusted: key_changed."],
         ),
     ],
 )
-def test_hosts_that_are_lost(reasons: list[str], owner: bool, expected: list[str]) -> None:
+def test_hosts_that_are_lost(reasons: list[str], expected: list[str]) -> None:
     """Each cause is one problem that lists the hosts, the reason and the impact."""
     monitor = HostMonitor("east", EventLog())
     names = [f"h{number}" for number in range(len(reasons))]
@@ -89,7 +55,7 @@ def test_hosts_that_are_lost(reasons: list[str], owner: bool, expected: list[str
     )
     found = [
         f"{problem_entry.severity} {problem_entry.message} {problem_entry.effect}"
-        for problem_entry in problems(monitor, owner=owner)
+        for problem_entry in problems(monitor)
     ]
     assert len(found) == len(expected)
     for line, prefix in zip(found, expected, strict=True):
@@ -100,12 +66,15 @@ def test_the_last_host_of_an_app_is_remembered_after_it_expires() -> None:
     monitor = HostMonitor("east", EventLog())
     monitor.apply_changes([host("h0")], [])
     monitor.apply_changes([], ["h0"])
-    assert problems(monitor) == []
+    list(monitor.forget_apps(expected=lambda app: True))
     assert monitor.restart_advice("shop") == (
         "The last host was h0 at 10.0.0.6:9000.",
         "On 10.0.0.6: start smartgw host again. With systemd: systemctl start smartgw-host@h0",
     )
     monitor.apply_changes([host("h0")], [])
+    assert monitor.restart_advice("shop") is None
+    monitor.apply_changes([], ["h0"])
+    list(monitor.forget_apps(expected=lambda app: False))
     assert monitor.restart_advice("shop") is None
 
 
@@ -123,7 +92,8 @@ def test_the_last_host_of_an_app_is_remembered_after_it_expires() -> None:
         ),
         (
             "tunnels_lost",
-            "On their machines: check that smartgw host is running. With systemd: "
+            "On their machines: check that smartgw host is running and can reach every gateway. "
+            "With systemd: "
             "systemctl status 'smartgw-host@*'",
         ),
     ],
@@ -175,51 +145,6 @@ def test_the_warning_about_a_revoked_host_clears(
     (problem,) = problems(monitor, 105.0)
     assert (problem.id, problem.severity) == ("host_untrusted", "warning")
     assert [problem.id for problem in problems(monitor, 160.0)] == lasting
-
-
-def test_many_apps_are_checked_incrementally() -> None:
-    """Every app counts toward the severity, and hosts may return mid-scan."""
-    monitor, queried = HostMonitor("east", EventLog()), list[str]()
-    apps = tuple(f"app-{number:04}" for number in range(3 * APP_BATCH_SIZE))
-    for host_state in ("verified", "lease_expired"):
-        monitor.apply_changes([replace(host("h0", host_state), apps=apps)], [])
-
-    def owns(app_id: str) -> bool:
-        queried.append(app_id)
-        return app_id == apps[-1]
-
-    def search() -> Iterator[Finding | None]:
-        return monitor.faults(100.0, skewed=(), owns=owns, expected=lambda app: True, peers=False)
-
-    findings = []
-    for finding in search():
-        assert len(queried) <= APP_BATCH_SIZE
-        queried.clear()
-        findings.append(finding)
-    causes = root_causes(filter(None, findings), GATEWAY)
-    assert causes[0].severity == "critical"
-    assert f"app-0004 and {len(apps) - 4 - len(causes)} more" in causes[-1].effect
-    pending_search = search()
-    next(pending_search)
-    monitor.apply_changes([replace(host("h0"), apps=apps)], [])
-    assert len(list(filter(None, pending_search))) == 1
-    assert problems(monitor, 101.0) == []
-
-
-def test_a_deployment_without_hosts_does_not_mean_that_calls_fail() -> None:
-    monitor = HostMonitor("east", EventLog())
-    monitor.apply_changes([host("h0")], [])
-    monitor.apply_changes([host("h0", "app_unreachable")], [])
-    findings = monitor.faults(
-        0.0,
-        skewed=(),
-        owns=lambda app: True,
-        expected=lambda app: True,
-        peers=False,
-        catalog_only=lambda app: app == "shop",
-    )
-    (problem,) = root_causes(filter(None, findings), GATEWAY)
-    assert problem.effect.startswith("Model calls for shop fall back to another deployment")
 
 
 def test_hosts_that_are_lost_for_different_reasons_are_all_named() -> None:
