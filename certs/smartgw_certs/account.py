@@ -447,7 +447,11 @@ class _Connection:
         about_account = outcome.action is NextAction.OPERATOR or (
             step is Step.ACCOUNT and outcome.action is not NextAction.PAUSE_ALL
         )
-        return OrderFailed(last.detail or str(error), outcome, about_account=about_account)
+        detail = last.detail or str(error)
+        if last.status >= 400 and last.error_type == "unauthorized":
+            # A failed challenge has the same type, but there the cause is the domain.
+            detail = f"the CA refused the request: {detail}"
+        return OrderFailed(detail, outcome, about_account=about_account)
 
 
 def _retry_seconds(header: str, now: float) -> int:

@@ -70,7 +70,7 @@ VIEWS = (
     "apps/shop/domains/www.example.test",  # exists only during the fault
     *FIRST_ROW_VIEWS,
 )
-EXPECTED_PROBLEMS = {"cluster_unreachable", "hosts_unreachable", "domain_unverified"}
+EXPECTED_PROBLEMS = {"cluster_unreachable", "hosts_unreachable", "hostname_misconfigured"}
 ERROR_SHARE = 0.002
 DOCS_WIDTH = 1440
 DIALOG_HEIGHT = 800

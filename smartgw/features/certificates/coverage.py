@@ -1,35 +1,42 @@
 """What is known about the certificate of a hostname."""
 
 from dataclasses import dataclass
-from typing import Final
 
-from smartgw.features.certificates.data.files import EXPIRY_WARNING_SECONDS
-
-EXPIRING_DIVISOR: Final = 6
-"""Renewals begin in the last third of the lifetime, so they are overdue in the last sixth."""
+from smartgw.features.certificates.advice import advise
+from smartgw.features.certificates.data.validity import Validity, format_time
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Coverage:
+class Coverage(Validity):
     """A hostname's certificate and its next order. Times are Unix seconds.
 
     Attributes:
-        not_before, not_after: The validity period, or zeros if there is no certificate.
         issued_at: When the gateways obtained it from a CA, or 0 if they did not.
         managed: Whether the gateways order certificates for the hostname.
-        error, failing_since, fix: Why the last order failed, since when, and what to do.
+        error: Why the last order failed. `advice` removes what only the operator may read.
+        failing_since, next_attempt: When the failures began, and when the order is repeated.
     """
 
-    not_before: float = 0.0
-    not_after: float = 0.0
     issued_at: float = 0.0
     managed: bool = False
     error: str = ""
     failing_since: float = 0.0
-    fix: str = ""
+    next_attempt: float = 0.0
 
-    @property
-    def expiring_at(self) -> float:
-        """When the certificate should have been replaced."""
-        margin = (self.not_after - self.not_before) / EXPIRING_DIVISOR
-        return self.not_after - min(margin, EXPIRY_WARNING_SECONDS)
+    def advice(self, now: float, *, for_operator: bool) -> tuple[str, str]:
+        """Return what to append to the sentence of `condition`, and the next step."""
+        if self.key_error:
+            detail = f" ({self.key_error})" if for_operator else ""
+            return detail, "Restore the gateway's encryption key, or replace the certificate."
+        if not self.managed:
+            return "", "Upload a certificate for the name with `smartgw certs upload`."
+        reason, fix = advise(self.error, for_operator=for_operator)
+        detail = f" (last order: {reason})" if reason else ""
+        if reason and self.next_attempt > now:
+            detail += f"; next attempt at {format_time(self.next_attempt)}"
+        return detail, sentence(fix or "to follow the order, run `smartgw certs`")
+
+
+def sentence(text: str) -> str:
+    """Capitalize a text and end it with a period."""
+    return f"{text[:1].upper()}{text[1:].removesuffix('.')}."

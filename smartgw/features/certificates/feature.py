@@ -18,12 +18,8 @@ from smartgw.features.certificates.api import CertificateControl
 from smartgw.features.certificates.bucket_file import FILE, RecordReader
 from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
-from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
-from smartgw.features.certificates.problems import (
-    CERTIFICATE_MISSING,
-    CERTIFICATE_RATE_LIMITED,
-    CERTIFICATE_SYNC_FAILING,
-)
+from smartgw.features.certificates.data.validity import CERTIFICATE_NEEDED
+from smartgw.features.certificates.problems import CERTIFICATE_SYNC_FAILING
 from smartgw.features.certificates.remote.api import RemoteCertificatesApi
 from smartgw.features.certificates.settings import AcmeConfig, CertsConfig, remote_key_file
 from smartgw.features.certificates.supplied.records import SUPPLIED_CERTIFICATES
@@ -58,12 +54,7 @@ class CertificatesFeature(Feature):
         ),
     )
     data = "smartgw.features.certificates.data.extension"
-    problems = (
-        CERTIFICATE_EXPIRING,
-        CERTIFICATE_MISSING,
-        CERTIFICATE_RATE_LIMITED,
-        CERTIFICATE_SYNC_FAILING,
-    )
+    problems = (CERTIFICATE_NEEDED, CERTIFICATE_SYNC_FAILING)
 
     service: "CertificateService | None" = None
     """None unless both an ACME directory and an HTTPS listener are configured."""
@@ -91,7 +82,7 @@ class CertificatesFeature(Feature):
             served.on_change.append(self._notify)
 
     def coverage(self, hostname: str) -> Coverage | None:
-        """Describe a hostname's certificate, or return None if it needs none."""
+        """Describe the certificate that clients get, or return None if the name needs none."""
         served = self.context.data_plane.local.listeners.certificates
         if served is None:
             return None
@@ -101,14 +92,18 @@ class CertificatesFeature(Feature):
             if self.service.scheduler.is_planning:
                 stored = replace(stored, managed=True)
         # Loading every certificate would evict the busy ones from the cache for handshakes.
-        if time.time() < stored.expiring_at:
+        now = time.time()
+        if stored.is_current(now):
             return stored
         other = served.find_any(hostname)
         if other is None and not stored.managed and hostname.endswith(".localhost"):
             return None  # browsers treat plain HTTP as secure for these names
-        if other is None or other.not_after <= stored.not_after or other.not_before > time.time():
+        if other is None:
             return stored
-        return replace(stored, not_before=other.not_before, not_after=other.not_after)
+        actual = replace(
+            stored, not_before=other.not_before, not_after=other.not_after, key_error=""
+        )
+        return stored if stored.key_error and not actual.is_valid(now) else actual
 
     def _notify(self, pattern: str) -> None:
         for listener in self.on_change:

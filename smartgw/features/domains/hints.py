@@ -152,9 +152,9 @@ def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[ProofRecor
             )
         case ProofFailure.NO_ANSWER:
             return (
-                "the domain's name servers do not answer: check that the domain is registered "
-                "and that they are running; if their addresses are private, the operator must "
-                "allow them in domains.private_networks"
+                f"the domain's name servers do not answer ({seen or 'timeout'}): check that the "
+                "domain is registered and that they are running; if their addresses are private, "
+                "the operator must allow them in domains.private_networks"
             )
         case ProofFailure.DNSSEC_BOGUS:
             return (

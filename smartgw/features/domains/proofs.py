@@ -199,7 +199,7 @@ def _resolver_failure(answer: DnsAnswer) -> ProofFinding | None:
     if answer.is_definitive:
         return None
     bogus = answer.rcode == "SERVFAIL" and answer.without_checks in ("NOERROR", "NXDOMAIN")
-    return _unclear(ProofFailure.DNSSEC_BOGUS if bogus else ProofFailure.NO_ANSWER)
+    return _unclear(ProofFailure.DNSSEC_BOGUS if bogus else ProofFailure.NO_ANSWER, answer.rcode)
 
 
 def _has_token(token: str, texts: Iterable[bytes]) -> bool:
@@ -335,9 +335,13 @@ class FileCheck:
             return self._redirect(answer.location)
         if answer.status != 200:
             return _gone(ProofFailure.HTTP_ANSWER, str(answer.status))
-        if len(answer.body) > MAX_FILE_BYTES or answer.body.rstrip() != self._content:
+        if len(answer.body) <= MAX_FILE_BYTES and answer.body.rstrip() == self._content:
+            return PROVEN
+        # Many sites answer 200 for every path, and some repeat the path, which has the token.
+        token, _, digest = self._content.partition(b".")
+        if answer.body.lstrip().startswith(token) or digest in answer.body:
             return _WRONG_FILE
-        return PROVEN
+        return _gone(ProofFailure.HTTP_ANSWER, "200 with an unrelated page")
 
     def _redirect(self, location: str) -> ProofFinding | None:
         self._redirects += 1

@@ -12,7 +12,7 @@ from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.status.apps.findings import APP_DOWN, APP_FAILING
 from smartgw.features.status.apps.tracker import AppStatuses
-from smartgw.features.status.hostname_problems import HOSTNAME_PROBLEMS
+from smartgw.features.status.hostname_problems import HOSTNAME_MISCONFIGURED
 from smartgw.features.status.hostnames import HostnameStatuses
 from smartgw.routing.model_catalog import Deployment
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -23,7 +23,7 @@ from smartgw.telemetry.problem import Finding
 class StatusFeature(Feature, Statuses):
     """The status of apps and hostnames."""
 
-    problems = (APP_DOWN, APP_FAILING, *HOSTNAME_PROBLEMS)
+    problems = (APP_DOWN, APP_FAILING, HOSTNAME_MISCONFIGURED)
 
     def __init__(
         self,

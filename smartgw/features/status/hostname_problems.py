@@ -5,35 +5,21 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from smartgw.control.live_status import LiveState, Status
-from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
-from smartgw.features.certificates.problems import CERTIFICATE_MISSING
+from smartgw.features.certificates.data.validity import CERTIFICATE_NEEDED
 from smartgw.features.status.hostname_verdict import ROUTING_REASONS
 from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
 
 _MAX_EXAMPLES: Final = 3
 
-DOMAIN_UNVERIFIED = ProblemType(
-    id="domain_unverified",
-    severity=Severity.INFO,
-    message="A DNS or CDN correction is needed for {name}{why}.",
-    effect="A name does not work reliably until its owner corrects it.",
-    next="{next}",
-)
-DOMAIN_FAILING = ProblemType(
-    id="domain_failing",
+HOSTNAME_MISCONFIGURED = ProblemType(
+    id="hostname_misconfigured",
     severity=Severity.WARNING,
-    message="Ownership can no longer be verified for {name}{why}.",
-    effect="A domain stops being served 7 days after its proof disappears.",
+    message="A DNS or CDN correction is needed for {name}. {why}",
+    effect="{effect}",
     next="{next}",
 )
-HOSTNAME_UNREACHABLE = ProblemType(
-    id="hostname_unreachable",
-    severity=Severity.WARNING,
-    message="Visitors cannot reach {name}{why}.",
-    effect="Requests fail before they reach the app.",
-    next="{next}",
-)
-HOSTNAME_PROBLEMS: Final = (DOMAIN_FAILING, DOMAIN_UNVERIFIED, HOSTNAME_UNREACHABLE)
+_SETUP: Final = "setup"
+"""The cause of the names that have not worked yet, or whose owners have moved on."""
 
 
 class Name(NamedTuple):
@@ -48,8 +34,16 @@ class _Cause(NamedTuple):
     reason: str
 
 
+class OrderFailure(NamedTuple):
+    """A failed order's public code, and the certificate's status as the operator may read it."""
+
+    code: str
+    status: Status
+
+
 class _Affected(NamedTuple):
     status: Status
+    for_operator: Status
     is_critical: bool
 
 
@@ -57,18 +51,14 @@ def _cause_of(name: Name, status: Status) -> _Cause | None:
     """Return the group that a status belongs to, or None if it needs no attention."""
     match status.reason:
         case "ownership_incorrect" | "ownership_lost" | "stray_address":
-            return _Cause(DOMAIN_UNVERIFIED, "setup")
-        case "ownership_failing":
-            return _Cause(DOMAIN_FAILING, status.reason)
+            return _Cause(HOSTNAME_MISCONFIGURED, _SETUP)
         case reason if reason in ROUTING_REASONS and status.state is LiveState.PENDING:
-            return _Cause(DOMAIN_UNVERIFIED, "setup")
-        case str(reason) if reason in ROUTING_REASONS:
-            return _Cause(HOSTNAME_UNREACHABLE, reason)
-        # The certificates feature reports on the gateways' own certificates in more detail.
-        case "certificate_missing" if name.app_id:
-            return _Cause(CERTIFICATE_MISSING, status.reason)
-        case "certificate_expiring" | "certificate_expired" if name.app_id:
-            return _Cause(CERTIFICATE_EXPIRING, status.reason)
+            return _Cause(HOSTNAME_MISCONFIGURED, _SETUP)
+        case str(reason) if reason in ROUTING_REASONS or reason == "ownership_failing":
+            return _Cause(HOSTNAME_MISCONFIGURED, reason)
+        # The certificates feature reports on the gateways' own certificates.
+        case str(reason) if name.app_id and reason.startswith("certificate_"):
+            return None if reason == "certificate_pending" else _Cause(CERTIFICATE_NEEDED, reason)
     return None
 
 
@@ -80,7 +70,14 @@ class HostnameProblems:
         self._groups: dict[_Cause, dict[Name, _Affected]] = {}
         self._findings: list[Finding] | None = None
 
-    def update(self, name: Name, status: Status | None, *, is_domain: bool = False) -> None:
+    def update(
+        self,
+        name: Name,
+        status: Status | None,
+        *,
+        is_domain: bool = False,
+        order: OrderFailure | None = None,
+    ) -> None:
         """Record whether a name reaches the gateways, or remove the name if `status` is None."""
         if (previous := self._causes.pop(name, None)) is not None:
             del self._groups[previous][name]
@@ -88,8 +85,13 @@ class HostnameProblems:
         if status is None or (cause := _cause_of(name, status)) is None:
             return
         # A customer who points a domain elsewhere must not page the operator.
-        is_ours = not is_domain or cause.type is CERTIFICATE_EXPIRING
-        affected = _Affected(status, is_critical=is_ours and status.state is LiveState.DOWN)
+        is_ours = not is_domain or cause.type is CERTIFICATE_NEEDED
+        for_operator = status
+        if order is not None and cause.type is CERTIFICATE_NEEDED:
+            for_operator = order.status
+            cause = cause._replace(reason=f"{cause.reason} {order.code}".strip())
+        is_critical = is_ours and status.state is LiveState.DOWN
+        affected = _Affected(status, for_operator, is_critical=is_critical)
         self._causes[name] = cause
         self._groups.setdefault(cause, {})[name] = affected
         self._findings = None
@@ -98,7 +100,9 @@ class HostnameProblems:
         """Return the operator's findings, which cover all hostnames."""
         if self._findings is None:
             groups = self._groups.items()
-            self._findings = [_finding(cause, group) for cause, group in groups if group]
+            self._findings = [
+                _finding(cause, group, for_operator=True) for cause, group in groups if group
+            ]
         return self._findings
 
     def findings_for(self, is_own_app: Callable[[str], bool]) -> Iterator[Finding]:
@@ -107,17 +111,18 @@ class HostnameProblems:
             own_apps = set(filter(is_own_app, {name.app_id for name in group} - {""}))
             if own_apps:
                 own = {name: item for name, item in group.items() if name.app_id in own_apps}
-                yield _finding(cause, own)
+                yield _finding(cause, own, for_operator=False)
 
 
-def _finding(cause: _Cause, group: Mapping[Name, _Affected]) -> Finding:
+def _finding(cause: _Cause, group: Mapping[Name, _Affected], *, for_operator: bool) -> Finding:
     """Describe a group, with the details of its most urgent or else its oldest member."""
     examples = heapq.nsmallest(
         _MAX_EXAMPLES,
         group,
         key=lambda name: (not group[name].is_critical, group[name].status.since, name),
     )
-    status, is_critical = group[examples[0]]
+    first = group[examples[0]]
+    status = first.for_operator if for_operator else first.status
     names = ", ".join(name.hostname for name in examples)
     prefix = ""
     if len(group) > 1:
@@ -126,11 +131,12 @@ def _finding(cause: _Cause, group: Mapping[Name, _Affected]) -> Finding:
         prefix = f"{examples[0].hostname}: "
     facts = {
         "name": names,
-        "why": f". {prefix}{status.message.removesuffix('.')}",
+        "why": f"{prefix}{status.message}",
+        "effect": "No impact yet." if status.live else "Requests fail before they reach the app.",
         "next": f"{prefix}{status.next_step}",
     }
-    if cause.type is CERTIFICATE_EXPIRING:
-        facts["ends"] = "has expired" if cause.reason == "certificate_expired" else "expires soon"
-        facts["effect"] = "No impact yet." if status.live else "Browsers refuse to connect."
-    severity = Severity.CRITICAL if is_critical else None
+    severity = Severity.CRITICAL if first.is_critical else None
+    if cause.reason == _SETUP:
+        severity = Severity.INFO
+        facts["effect"] = "A name does not work reliably until its owner corrects it."
     return Finding(cause.type, facts, Subject("hostnames", cause.reason), severity)

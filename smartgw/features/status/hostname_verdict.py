@@ -5,11 +5,12 @@ seconds.
 """
 
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import Final
 
 from smartgw.control.live_status import LiveState, Status
-from smartgw.features.certificates.coverage import Coverage
+from smartgw.features.certificates.advice import advise
+from smartgw.features.certificates.coverage import Coverage, sentence
+from smartgw.features.certificates.data.validity import format_time
 from smartgw.features.certificates.probes.findings import CDN_FIXES
 from smartgw.features.certificates.probes.verdict import Routing
 from smartgw.features.domains import hints
@@ -21,23 +22,12 @@ from smartgw.features.domains.records import DomainClaim
 
 ORDER_SECONDS: Final = 300.0
 """How long a first certificate may take before it counts as missing."""
-_POINT_DNS: Final = "Point the name's DNS records to the gateways, and remove any other addresses."
 _ROUTING_TEXTS: Final = {
-    "no_address": (
-        "The name has no address in DNS",
-        "Create a CNAME, ALIAS or A record that points the name to the gateways.",
-    ),
-    "resolver_failed": (
-        "DNS lookups of the name fail",
-        "Check the domain's registration, name servers and DNSSEC signatures.",
-    ),
-    "wrong_address": ("The name points to a different server", _POINT_DNS),
-    "stray_address": ("The name has an extra address that is not a gateway's", _POINT_DNS),
-    "unreachable": (
-        "No gateway answers at the name's addresses",
-        "Check that the name's DNS records point to the gateways or to a working CDN, and that "
-        "no firewall blocks the HTTPS port.",
-    ),
+    "no_address": "The name has no address in DNS",
+    "resolver_failed": "DNS lookups of the name fail",
+    "wrong_address": "The name points to a different server",
+    "stray_address": "The name has an extra address that is not a gateway's",
+    "unreachable": "No gateway answers at the name's addresses",
 }
 ROUTING_REASONS: Final = frozenset((*_ROUTING_TEXTS, *CDN_FIXES))
 
@@ -88,7 +78,7 @@ def check_ownership(
         if claim.state is ClaimState.FAILING:
             state = LiveState.DEGRADED
             reason = "ownership_failing"
-            deadline = _format_time(claim.since + GRACE_SECONDS)
+            deadline = format_time(claim.since + GRACE_SECONDS)
             message = (
                 f"The domain is served only until {deadline}, because its proof is gone: {why}."
             )
@@ -133,23 +123,21 @@ def _missing_proof(
         why = f"verified by {' and '.join(verified)}, but not yet by {' and '.join(failed)}: {why}"
     is_waiting = check.finding.reason in (ProofFailure.NOT_FOUND, ProofFailure.STALE_CACHE)
     # No period is added, because the step may end with a value to copy.
-    return "ownership_pending" if is_waiting else "ownership_incorrect", why, _capitalize(fix)
+    step = fix[:1].upper() + fix[1:]
+    return "ownership_pending" if is_waiting else "ownership_incorrect", why, step
 
 
 def check_routing(routing: Routing, coverage: Coverage | None, now: float) -> Status:
     """Check where a hostname leads. `coverage` is None if the gateways do not terminate TLS."""
-    has_expired = coverage is not None and 0 < coverage.not_after <= now
-    # A CDN that rejects an expired certificate is only a symptom.
-    if not routing.failure or (routing.failure == "cdn_strict" and has_expired):
+    is_invalid = coverage is not None and coverage.not_after and not coverage.is_valid(now)
+    # A CDN that rejects an invalid certificate is only a symptom.
+    if not routing.failure or (routing.failure == "cdn_strict" and is_invalid):
         return live_since(routing.since)
     was_live = routing.ever_reached
     if coverage is not None:
         was_live = bool(coverage.issued_at or (was_live and coverage.not_after))
     state = LiveState.DOWN if was_live else LiveState.PENDING
-    text, step = _ROUTING_TEXTS.get(routing.failure) or (
-        "The CDN does not deliver requests",
-        _sentence(CDN_FIXES.get(routing.failure, "check the CDN's settings")),
-    )
+    text = _ROUTING_TEXTS.get(routing.failure, "The CDN does not deliver requests")
     if routing.failure == "stray_address":
         state = LiveState.DEGRADED
     elif routing.reached:
@@ -159,7 +147,7 @@ def check_routing(routing: Routing, coverage: Coverage | None, now: float) -> St
         state=state,
         reason=routing.failure,
         message=f"{text} ({routing.detail})." if routing.detail else f"{text}.",
-        next_step=step,
+        next_step=sentence(advise(routing.failure).fix or "check the CDN's settings"),
         since=routing.since,
     )
 
@@ -198,52 +186,32 @@ def awaiting_probe(since: float) -> Status:
     )
 
 
-def check_certificate(coverage: Coverage, routing: Routing, *, added: float, now: float) -> Status:
+def check_certificate(
+    coverage: Coverage, routing: Routing, *, added: float, now: float, for_operator: bool = False
+) -> Status:
     """Check a hostname's certificate. `added` is when the gateways began to serve the name."""
-    if now < coverage.expiring_at:
+    if coverage.is_current(now):
         return live_since(min(now, coverage.issued_at or coverage.not_before))
-    step = "Upload a certificate for the name with `smartgw certs upload`."
-    if coverage.managed:
-        step = _sentence(coverage.fix or "to see the next attempt, run `smartgw certs`")
-    if now < coverage.not_after:
+    reason, text = coverage.condition(now)
+    detail, step = coverage.advice(now, for_operator=for_operator)
+    state = LiveState.PENDING
+    since = coverage.failing_since or added
+    if coverage.is_valid(now):
         state = LiveState.DEGRADED
-        reason = "certificate_expiring"
-        text = f"The certificate expires at {_format_time(coverage.not_after)}"
         since = coverage.expiring_at
     elif routing.cdn_certificate and not coverage.managed:
         return live_since(routing.since)
-    elif coverage.not_after:
+    elif reason != "certificate_missing":
         state = LiveState.DOWN
-        reason = "certificate_expired"
-        text = f"The certificate expired at {_format_time(coverage.not_after)}"
-        since = coverage.not_after
+        since = min(coverage.not_after or now, now)
     elif coverage.managed and not coverage.error and now < added + ORDER_SECONDS:
-        state = LiveState.PENDING
         reason = "certificate_pending"
         text = "The certificate is being ordered"
         step = "Wait for the order, which usually takes less than a minute."
-        since = added
-    else:
-        state = LiveState.PENDING
-        reason = "certificate_missing"
-        text = "The name has no certificate"
-        since = coverage.failing_since or added
     return Status(
         state=LiveState.DEGRADED if routing.cdn_certificate else state,
         reason=reason,
-        message=f"{text} (last order: {coverage.error})." if coverage.error else f"{text}.",
+        message=f"{text}{detail}.",
         next_step=step,
         since=since,
     )
-
-
-def _capitalize(text: str) -> str:
-    return text[:1].upper() + text[1:]
-
-
-def _sentence(text: str) -> str:
-    return _capitalize(text.removesuffix(".")) + "."
-
-
-def _format_time(unix: float) -> str:
-    return f"{datetime.fromtimestamp(unix, UTC):%Y-%m-%d %H:%M} UTC"

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import filterfalse
 from typing import Final
 
@@ -28,6 +29,7 @@ from smartgw.features.apps.queries import (
     serving_app,
 )
 from smartgw.features.apps.records import app_key
+from smartgw.features.certificates.advice import failure_code
 from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.certificates.probes.feature import ProbesFeature
@@ -38,7 +40,7 @@ from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import SHARED_TARGETS, shared_token
 from smartgw.features.status import hostname_verdict as verdict
-from smartgw.features.status.hostname_problems import HostnameProblems, Name
+from smartgw.features.status.hostname_problems import HostnameProblems, Name, OrderFailure
 from smartgw.routing.table import domain_of
 from smartgw.state.config_state import StateDiff
 from smartgw.telemetry.metrics import Family
@@ -56,6 +58,7 @@ class _Entry:
         added: When the claim's state began, or else when the name's record was written.
         is_provisional: Whether the gateway was still loading certificates or discovering hosts.
         certificate: The expiry of its valid certificate, or 0 if it has none.
+        order: Why the certificate could not be obtained or loaded, if that is known.
         valid_until: When the passage of time may change the result.
         reachability: Whether visitors reach the gateways. `status` also considers the app.
     """
@@ -65,6 +68,7 @@ class _Entry:
     is_probed: bool = False
     is_provisional: bool = True
     certificate: float = 0.0
+    order: OrderFailure | None = None
     valid_until: float = math.inf
     reachability: Status | None = None
     status: Status | None = None
@@ -102,6 +106,7 @@ class HostnameStatuses:
         self._created_at = time.time()
         self._settings: tuple[object, ...] = ()
         self._has_started = False
+        self._last_tick = 0.0
         self._reserved = Reserved()
         self._backlog = Backlog(lambda: None, delay=0.0)
 
@@ -182,7 +187,9 @@ class HostnameStatuses:
             settings.hostnames,
             settings.section(DomainsConfig),
         )
-        if inputs != self._settings:
+        was_clock_set_back = now < self._last_tick - _RECHECK_SECONDS
+        self._last_tick = now
+        if inputs != self._settings or was_clock_set_back:
             self._settings = inputs
             self._reserved = Reserved.of(settings.base_domains, settings.hostnames)
             self._backlog.add(self._refresh_app, ("", *self._context.apps.ids()))
@@ -317,7 +324,10 @@ class HostnameStatuses:
         is_expected = not app_id or self._context.apps.is_active(app_id)
         is_expected = is_expected and (claim is None or claim.mapped)
         self.problems.update(
-            name, reachability if is_expected else None, is_domain=claim is not None
+            name,
+            reachability if is_expected else None,
+            is_domain=claim is not None,
+            order=entry.order,
         )
         self._set_status(name, entry, status)
 
@@ -325,6 +335,7 @@ class HostnameStatuses:
         """Return whether visitors reach the gateways, and plan the name's next checks."""
         ownership = verdict.live_since(entry.added) if claim is None else self._ownership(claim)
         entry.valid_until = math.inf
+        entry.order = None
         was_probed = entry.is_probed
         self._set_probed(name, entry, is_served=ownership.live)
         if not ownership.live:
@@ -343,9 +354,14 @@ class HostnameStatuses:
             )
         checks = [ownership, routed]
         if coverage is not None:
-            checks.append(verdict.check_certificate(coverage, routing, added=entry.added, now=now))
+            check = partial(
+                verdict.check_certificate, coverage, routing, added=entry.added, now=now
+            )
+            checks.append(check())
+            if coverage.error or coverage.key_error:
+                entry.order = OrderFailure(failure_code(coverage.error), check(for_operator=True))
             entry.valid_until = _next_deadline(coverage, now)
-            certificate = coverage.not_after if now < coverage.not_after else 0.0
+            certificate = coverage.not_after if coverage.is_valid(now) else 0.0
             # Certificates that are merely loaded at startup need no probe.
             is_news = (
                 not certificate or routing.failure or coverage.issued_at >= int(self._created_at)
@@ -417,8 +433,8 @@ class HostnameStatuses:
 
 
 def _next_deadline(coverage: Coverage, now: float) -> float:
-    for deadline in (coverage.expiring_at, coverage.not_after):
-        if deadline > now:
-            return deadline
+    if coverage.is_valid(now):
+        return coverage.expiring_at if now < coverage.expiring_at else coverage.not_after
     # Rounded, so that all names without a certificate share one deadline.
-    return (now // _RECHECK_SECONDS + 1) * _RECHECK_SECONDS
+    recheck = (now // _RECHECK_SECONDS + 1) * _RECHECK_SECONDS
+    return coverage.not_before if now < coverage.not_before < recheck else recheck

@@ -66,8 +66,6 @@ IO_MODULES = {
 PURE_PARTS = {
     "os.strerror",
     "smartgw.control.api.responses.rfc3339",
-    "smartgw.features.certificates.data.files.CERTIFICATE_EXPIRING",
-    "smartgw.features.certificates.data.files.EXPIRY_WARNING_SECONDS",
     "smartgw.settings.core.Settings",
     "smartgw.settings.core.compose",
     "smartgw.settings.values.MACHINE",

@@ -69,7 +69,10 @@ class PreflightChecks:
         """
         addresses = await self._resolver.addresses(name)
         if not addresses:
-            return f"{ProofFailure.HTTP_UNREACHABLE}: {name} has no address"
+            lookup = await self._resolver.resolve(name, "A")
+            if lookup.is_definitive:
+                return f"no_address: {name} has no address"
+            return f"resolver_failed: the lookup of {name} ended with {lookup.rcode}"
 
         silent: set[str] = set()
 

@@ -43,7 +43,6 @@ class CertificateInventory:
         tenants: The certificates for apps.
         planned: The Unix time of each name's next check.
         obstacles: Why the last check of a name did not start an order.
-        limited: The names under a base domain that wait for the CA's rate limit.
         newer: The keys of records from a later gateway version, which must not be overwritten.
     """
 
@@ -54,7 +53,6 @@ class CertificateInventory:
         self.tenants = TenantSites()
         self.planned: dict[str, float] = {}
         self.obstacles: dict[str, Obstacle] = {}
-        self.limited: set[str] = set()
         self.newer: set[str] = set()
         # The health check reads the records of `own` every second.
         self._decode = lru_cache(maxsize=16)(CertificateRecord.decode)

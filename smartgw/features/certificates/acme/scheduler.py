@@ -160,11 +160,6 @@ _MAX_STALE: Final = 1_000
 _BATCH_SIZE: Final = 50
 
 
-def _is_rate_limited(obstacle: Obstacle | None, record: CertificateRecord) -> bool:
-    """Return whether the gateways' own count or the CA has turned down the last order."""
-    return obstacle is Obstacle.LIMITS or record.reason.startswith((Obstacle.LIMITS, "rateLimited"))
-
-
 class OrderScheduler:
     """Schedules orders from the settings, shared state and bucket. Create it on its event loop.
 
@@ -366,7 +361,6 @@ class OrderScheduler:
         for listener in self.on_change:
             for hostname in stored.record.names if stored.exists else (name,):
                 listener(hostname)
-        inventory.limited.discard(name)
         if stored.record.uploader:
             self._tenant_uploads.add(name)
         else:
@@ -385,8 +379,6 @@ class OrderScheduler:
                 self._check_wildcard(name, stored.record, now)
                 is_optional = is_optional or obstacle is Obstacle.NO_CHALLENGE
             self.overview.update(name, None if is_optional else stored.record, now)
-            if site.under_base and _is_rate_limited(obstacle, stored.record):
-                inventory.limited.add(name)
             due = stored.record.next_at(int(now))
             if not stored.exists and not site.under_base:
                 # The DNS record of a new name may not have reached every gateway yet.

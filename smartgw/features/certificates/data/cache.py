@@ -32,13 +32,11 @@ class CertificateCache:
     """An LRU cache of the certificates in the file at `path`.
 
     Attributes:
-        decrypt_error: Describes the last private key that could not be decrypted.
         on_replaced: Receives a cached certificate when a lookup finds that it has been replaced.
     """
 
     def __init__(self, path: Path, encryptor: Encryptor) -> None:
         self.path = path
-        self.decrypt_error = ""
         self.on_replaced: Callable[[Certificate], None] = lambda _: None
         self._records = RecordFile(path)
         self._encryptor = encryptor
@@ -75,6 +73,15 @@ class CertificateCache:
             self._log(logging.ERROR, "read", f"certificates: cannot read {self.path}: {error}")
             return []
         return [candidate for candidate in candidates if candidate is not None]
+
+    def key_error(self, record: CertificateRecord) -> str:
+        """Return why a record's private key cannot be decrypted, or "". This loads nothing."""
+        try:
+            if record.chain:
+                self._encryptor.open(certificate_key(record.names[0]), record.key)
+        except DecryptionError as error:
+            return str(error)
+        return ""
 
     def close(self) -> None:
         """Close the file."""
@@ -114,12 +121,7 @@ class CertificateCache:
                 # Anyone can create a certificate that also lists other tenants' hostnames.
                 certificate = replace(certificate, names=frozenset(record.names))
             return certificate
-        except DecryptionError as error:
-            self.decrypt_error = (
-                f"the private key of {record.names[0]} cannot be decrypted: {error}"
-            )
-            _log.error("certificates: %s", self.decrypt_error)
-        except CertificateRefused as rejection:
+        except (CertificateRefused, DecryptionError) as rejection:
             _log.error(
                 "certificates: not serving the certificate for %s: %s", record.names[0], rejection
             )

@@ -12,7 +12,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
+from smartgw.features.certificates.data.validity import (
+    EXPIRY_WARNING_SECONDS,
+    Validity,
+    certificate_finding,
+)
+from smartgw.telemetry.problem import Finding
 from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_certificate, peek
 from smartgw_certs.selection import Certificate
 from smartgw_hosts.file_watch import FileWatch
@@ -22,39 +27,8 @@ _LOADS_PER_POLL: Final = 500
 """The maximum number of certificates loaded per poll, for gateways that have thousands."""
 _LOAD_PAUSE_SECONDS: Final = 0.001
 """Seconds to sleep between two loads, which lets the event loop run."""
-EXPIRY_WARNING_SECONDS: Final = 14 * 86_400
-"""Seconds before expiry at which a certificate is reported as a problem."""
 
 _log = logging.getLogger(__name__)
-
-CERTIFICATE_EXPIRING = ProblemType(
-    id="certificate_expiring",
-    severity=Severity.WARNING,
-    message="The certificate for {name} {ends}{why}.",
-    effect="{effect}",
-    next="{next}",
-)
-
-
-def describe_expiry(remaining: float) -> str:
-    """Return a phrase such as "expires in 3 days" for the remaining lifetime in seconds."""
-    if remaining <= 0:
-        return "has expired"
-    days = int(remaining // 86_400)
-    return f"expires in {days} days" if days > 1 else f"expires in {int(remaining // 3_600)} hours"
-
-
-def expiry_finding(name: str, remaining: float, fix: str, why: str = "", ends: str = "") -> Finding:
-    """Report a certificate with `remaining` seconds left. `ends` replaces the phrase for that."""
-    facts = {
-        "name": name,
-        "ends": ends or describe_expiry(remaining),
-        "why": why,
-        "effect": "No impact yet." if remaining > 0 else "Browsers refuse to connect.",
-        "next": fix,
-    }
-    severity = Severity.CRITICAL if remaining <= 0 else None
-    return Finding(CERTIFICATE_EXPIRING, facts, Subject("certificate", name), severity)
 
 
 class _WatchedCertificate:
@@ -94,18 +68,20 @@ class _WatchedCertificate:
             return self._read()
 
     def faults(self) -> Iterator[Finding]:
-        """Yield a finding if the certificate expires soon or its replacement was rejected."""
-        current, file = self.current, self._certificate
-        remaining = 0.0 if current is None else current.not_after - time.time()
-        if remaining >= EXPIRY_WARNING_SECONDS and not self.rejection:
-            return
-        yield expiry_finding(
-            file.name if current is None else min(current.names),
-            remaining,
-            fix=f"Write a new certificate to {file}. The gateway reloads it automatically.",
-            why=f"; {self.rejection}" if self.rejection else "",
-            ends="cannot be replaced" if self.rejection and remaining > 0 else "",
-        )
+        """Yield a finding if the certificate is invalid, expires soon or cannot be replaced."""
+        current = self.current
+        now = time.time()
+        validity = Validity()
+        if current is not None:
+            validity = Validity(not_before=current.not_before, not_after=current.not_after)
+        if self.rejection or not validity.is_valid(now, seconds=EXPIRY_WARNING_SECONDS):
+            yield certificate_finding(
+                self._certificate.name if current is None else min(current.names),
+                validity,
+                now,
+                detail=f"; {self.rejection}" if self.rejection else "",
+                fix=f"Write a new certificate to {self._certificate}. The gateway reloads it.",
+            )
 
     def _peek(self) -> Certificate | None:
         try:

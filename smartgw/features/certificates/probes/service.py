@@ -160,7 +160,7 @@ class Probes:
         """Blame the hostname's DNS only if this gateway's resolver works for other names."""
         own_addresses = await self._find_own_addresses(fresh=bool(error))
         if error:
-            return Routing(failure="resolver_failed") if own_addresses else previous
+            return Routing(failure="resolver_failed", detail=error) if own_addresses else previous
         is_configured = self._gateway.settings.section(DomainsConfig).resolvers
         if is_configured or self._resolves_names or previous.ever_reached:
             return Routing(failure="no_address")

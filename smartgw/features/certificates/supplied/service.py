@@ -9,8 +9,9 @@ from typing import Final
 from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.base.hostnames import is_wildcard
 from smartgw.control.context import Context
-from smartgw.features.certificates.data.files import EXPIRY_WARNING_SECONDS, expiry_finding
+from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.data.supplied import CERTIFICATES, ServedCertificate
+from smartgw.features.certificates.data.validity import certificate_finding
 from smartgw.features.certificates.supplied.records import (
     SUPPLIED_CERTIFICATES,
     SuppliedCertificate,
@@ -81,12 +82,13 @@ class SuppliedCertificates:
     def _find_problems(self, now: float) -> Iterator[Finding]:
         state = self._context.state
         for record in state.listed_records(SUPPLIED_CERTIFICATES.prefix, SuppliedCertificate):
-            remaining = record.not_after - now
-            # Most tools renew with a third of the lifetime left.
-            overdue = min(EXPIRY_WARNING_SECONDS, (record.not_after - record.not_before) / 6)
-            if reason := self.undecryptable.get(record.key):
-                fix = "Restore the encryption key, or upload the certificate again."
-                yield expiry_finding(record.id, 0, fix, ends=f"has a private key that is {reason}")
-            elif remaining < overdue:
-                fix = "Renew it at its source, because the gateways do not renew it."
-                yield expiry_finding(record.id, remaining, fix)
+            coverage = Coverage(
+                not_before=record.not_before,
+                not_after=record.not_after,
+                key_error=self.undecryptable.get(record.key, ""),
+            )
+            if not coverage.is_current(now):
+                detail, fix = coverage.advice(now, for_operator=True)
+                if not coverage.key_error:
+                    fix = "Renew it at its source, because the gateways do not renew it."
+                yield certificate_finding(record.id, coverage, now, fix=fix, detail=detail)

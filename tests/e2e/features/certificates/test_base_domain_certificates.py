@@ -122,7 +122,7 @@ def test_each_existing_app_gets_a_certificate_without_a_dns_method(site: Site) -
         site.wait_for_names(label, [f"{label}.{site.base}"])
     unwanted = {f"{label}.{site.base}" for label in ("private", "registered", "stranger")}
     assert not unwanted & site.listed()
-    wait_until(lambda: "certificate_missing" not in site.gateways[0].problems())
+    wait_until(lambda: "certificate_needed" not in site.gateways[0].problems())
 
 
 def test_a_labeled_app_and_its_hostname_get_certificates(site: Site) -> None:

@@ -109,7 +109,7 @@ def test_first_check_explains_what_is_wrong(cluster: Cluster) -> None:
     assert (
         result == f"{domain} is claimed by shop, pending: {status['message']} {status['next_step']}"
     )
-    wait_until(lambda: "domain_unverified" in cluster.gateways[0].problems())
+    wait_until(lambda: "hostname_misconfigured" in cluster.gateways[0].problems())
     cluster.gateways[0].internal(path_of("shop", domain), "DELETE")
 
 

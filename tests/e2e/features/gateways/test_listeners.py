@@ -254,8 +254,11 @@ def test_private_keys_never_leave_unencrypted(platform: Platform, tmp_path: Path
 def test_an_expired_certificate_is_reported(platform: Platform) -> None:
     body = certificate_body("red", ["*"], age=400 * 86_400)
     platform.call_ok("PUT", "certificates/old", body)
-    wait_until(lambda: "certificate_expiring" in platform.gateway.problems())
-    assert "old has expired" in platform.gateway.problems()["certificate_expiring"]["message"]
+    wait_until(lambda: "certificate_needed" in platform.gateway.problems())
+    assert (
+        "old. The certificate expired"
+        in platform.gateway.problems()["certificate_needed"]["message"]
+    )
 
 
 def test_commands(

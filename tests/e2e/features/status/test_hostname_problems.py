@@ -31,12 +31,13 @@ def test_expired_certificates_are_one_critical_problem(tmp_path: Path) -> None:
                 call(gateway, "PUT", f"tenants/{tenant}", {})
                 call(gateway, "PUT", f"apps/{tenant}", {"tenant": tenant})
             operator = gateway.operator_token()
-            wait_until(lambda: "critical: The certificate for 2 hostnames" in messages(operator))
+            wait_until(lambda: "critical: A new certificate is needed for 2" in messages(operator))
             assert b'"down",reason="certificate_expired"}' in gateway.internal("/metrics")[1]
 
             created = call(gateway, "POST", "tokens", {"name": "acme", "tenant": "acme"})
             seen = messages(created["token"])
-            assert seen.startswith("critical: The certificate for acme.smart-app.test has expired")
+            assert seen.startswith("critical: A new certificate is needed for acme.smart-app.test.")
+            assert "The certificate expired at" in seen
             assert "globex" not in seen
 
             write_certificate(tmp_path)

@@ -54,7 +54,7 @@ def test_gateways_agree_on_broken_dns_and_remember_it_after_a_restart(tmp_path: 
         check()
         expect("down", "unreachable")
         assert not platform.visit(DOMAIN).works
-        wait_until(lambda: "hostname_unreachable" in problems())
+        wait_until(lambda: "hostname_misconfigured" in problems())
 
         before = status("gw-2")
         second.run("smartgw upgrade")
@@ -62,4 +62,4 @@ def test_gateways_agree_on_broken_dns_and_remember_it_after_a_restart(tmp_path: 
 
         platform.internet.set_records(DOMAIN, f"A {platform.gateway.address}")
         expect("live", None)
-        wait_until(lambda: "hostname_unreachable" not in problems())
+        wait_until(lambda: "hostname_misconfigured" not in problems())

@@ -121,7 +121,9 @@ def test_a_tenant_receives_the_problems_of_its_domains(platform: Platform) -> No
     platform.call_ok("PUT", "dns/zones/example.com/rrsets/typo.example.com./CNAME", record)
     add_tenant(platform, "typo", "127.0.0.1/32")
     with receiving(platform, tenant="typo", events=["problem.opened"]) as receiver:
-        wait_until(lambda: receiver.events("problem.opened", id="domain_unverified", gateways=[]))
+        wait_until(
+            lambda: receiver.events("problem.opened", id="hostname_misconfigured", gateways=[])
+        )
     assert not receiver.events("domain.pending")
 
 

@@ -28,16 +28,15 @@ from smartgw.features.certificates.acme import accounts as authorities
 from smartgw.features.certificates.acme import inventory, orders, propagation, scheduler
 from smartgw.features.certificates.acme.attempt import PreflightChecks
 from smartgw.features.certificates.acme.order_lease import OrderLease
-from smartgw.features.certificates.acme.status import hint
+from smartgw.features.certificates.advice import advise
 from smartgw.features.certificates.bucket import RecordBucket
-from smartgw.features.certificates.data.files import CERTIFICATE_EXPIRING
 from smartgw.features.certificates.data.records import (
     ACCOUNT,
     CertificateRecord,
     certificate_key,
     root_key,
 )
-from smartgw.features.certificates.problems import CERTIFICATE_MISSING, CERTIFICATE_RATE_LIMITED
+from smartgw.features.certificates.data.validity import CERTIFICATE_NEEDED
 from smartgw.features.certificates.service import CertificateService
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.dns.service import Nameserver
@@ -496,7 +495,7 @@ async def test_orders_pause_while_the_ca_is_down_and_then_resume(
     record = gateway.record()
     assert "cannot be reached" in record.reason
     assert (record.failures, record.recent_failures) == (0, ())
-    assert CERTIFICATE_MISSING in gateway.problems()
+    assert CERTIFICATE_NEEDED in gateway.problems()
 
     async with ca:
         await gateway.certificate()
@@ -533,7 +532,7 @@ async def test_an_outage_delays_other_names_until_an_operator_renews(
         gateway.serve_hostnames(NAME, other)
         await asyncio.sleep(0.3)  # several times the delay before a first order
         assert ca.orders() == 0
-        assert "all orders are paused" in gateway.problems(other)[CERTIFICATE_MISSING].facts["why"]
+        assert "orders are paused" in gateway.problems(other)[CERTIFICATE_NEEDED].facts["why"]
 
         assert await gateway.orders.renew(NAME)
         await gateway.certificate()
@@ -634,7 +633,7 @@ async def test_a_failed_check_is_repeated_without_placing_an_order(
     gateway = await fleet.start(pebble)
     record = await gateway.wait_for(lambda record: record.preflight_failures >= 2)
     assert "has no address" in record.reason
-    assert "create an A, ALIAS or CNAME record" in str(hint(record.reason))
+    assert "create an A, ALIAS or CNAME record" in str(advise(record.reason).fix)
     assert (record.failures, pebble.orders()) == (0, orders_before)
 
     fleet.resolves = True
@@ -653,12 +652,22 @@ async def test_a_manual_renewal_skips_the_check_that_failed(fleet: Fleet, pebble
     await gateway.certificate(after=first)
 
 
+async def test_a_key_that_cannot_be_decrypted_is_reported(fleet: Fleet) -> None:
+    name = PRIVATE_CA_NAME
+    gateway = await fleet.start(hostnames=[name])
+    record = await gateway.certificate(name)
+    await gateway.store(replace(record, key=record.key[:-8] + "A" * 8))
+    finding = gateway.problems(name)[CERTIFICATE_NEEDED]
+    assert finding.severity is Severity.CRITICAL
+    assert "cannot be decrypted" in finding.facts["why"]
+
+
 @pytest.mark.parametrize(
     ("days_left", "expected"),
     [
         (16, {}),
-        (14, {CERTIFICATE_EXPIRING: None}),
-        (-1, {CERTIFICATE_EXPIRING: Severity.CRITICAL}),
+        (13, {CERTIFICATE_NEEDED: None}),
+        (-1, {CERTIFICATE_NEEDED: Severity.CRITICAL}),
     ],
 )
 async def test_an_overdue_renewal_is_reported(
@@ -681,7 +690,7 @@ async def test_an_overdue_renewal_is_reported(
     problems = gateway.problems(name)
     assert {problem: finding.severity for problem, finding in problems.items()} == expected
     for finding in problems.values():
-        assert "unauthorized; next attempt at" in finding.facts["why"]
+        assert "unauthorized); next attempt at" in finding.facts["why"]
 
 
 # ---- tenants ----
@@ -858,24 +867,26 @@ async def test_a_tenant_gets_half_of_the_certificates_under_a_base_domain(
         return sum(bool(gateway.record(name).chain) for name in names)
 
     await add_apps("greedy", *names)
-    limited = gateway.scheduler._inventory.limited
-    await until(lambda: issued() + len(limited) == len(names))
+
+    def limited() -> list[str]:
+        return [name for name in names if gateway.service.view.coverage(name).error == "limits"]
+
+    await until(lambda: issued() + len(limited()) == len(names))
     assert issued() == 4
-    assert not any(gateway.bucket.records.get(certificate_key(name)) for name in limited)
-    assert "and 7 more" in gateway.problems(base)[CERTIFICATE_RATE_LIMITED].facts["hostnames"]
+    assert not any(gateway.bucket.records.get(certificate_key(name)) for name in limited())
 
     # An order that starts just after its app was deleted is still charged to the tenant.
     inventory, runner = gateway.scheduler._inventory, gateway.scheduler._runner
-    site = inventory.site(min(limited))
+    site = inventory.site(min(limited()))
     assert site is not None
     app_ids = frozenset(name.partition(".")[0] for name in names)
     await gateway.state.commit(lambda _: dict.fromkeys(map(app_key, app_ids)))
     await runner.run(site)
     assert issued() == 4
     gateway.service.apply(gateway.state.state, StateDiff({ROUTING: app_ids}))
-    await until(lambda: not limited)
+    await until(lambda: not limited())
     await add_apps("greedy", *names)
-    await until(lambda: len(limited) == 8)
+    await until(lambda: len(limited()) == 8)
 
     # Other names in the same registered domain come out of the same share.
     await runner.run(replace(site, names=("greedy.example.com",), under_base=False))
@@ -887,7 +898,7 @@ async def test_a_tenant_gets_half_of_the_certificates_under_a_base_domain(
     # The gateway's own certificates still fit after the apps have used up the limit.
     names += [f"platform{number}.{base}" for number in range(4)]
     await add_apps("default", *names[12:])
-    await until(lambda: issued() == 7 and len(limited) == 9)
+    await until(lambda: issued() == 7 and len(limited()) == 9)
     gateway.settings = gateway.settings.model_copy(update={"hostnames": (f"api.{base}",)})
     gateway.scheduler.configure()
     await gateway.certificate(f"api.{base}")

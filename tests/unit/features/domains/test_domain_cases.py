@@ -89,18 +89,19 @@ def test_a_redirect_stays_at_the_host_and_its_ports(location: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "txt", "reason"),
+    ("answer", "txt", "reason"),
     [
-        (200, ProofFailure.NOT_FOUND, ProofFailure.HTTP_ANSWER),
-        (404, ProofFailure.NOT_FOUND, ProofFailure.NO_CNAME),
-        (200, ProofFailure.ALTERED, ProofFailure.ALTERED),
+        (HttpAnswer(200, body=b"token"), ProofFailure.NOT_FOUND, ProofFailure.HTTP_ANSWER),
+        (HttpAnswer(200, body=b"<a href=/token>"), ProofFailure.NOT_FOUND, ProofFailure.NO_CNAME),
+        (HttpAnswer(404, body=b"token"), ProofFailure.NOT_FOUND, ProofFailure.NO_CNAME),
+        (HttpAnswer(200, body=b"token"), ProofFailure.ALTERED, ProofFailure.ALTERED),
     ],
 )
 def test_a_wrong_file_is_reported_before_missing_records(
-    status: int, txt: ProofFailure, reason: ProofFailure
+    answer: HttpAnswer, txt: ProofFailure, reason: ProofFailure
 ) -> None:
-    """A tenant who cannot change the DNS learns what is wrong with the file."""
-    file = proof_file("shop.example.com", "token", "shop").feed(HttpAnswer(status, body=b"wrong"))
+    """A tenant who tried the file learns what is wrong, but an old site's page is no attempt."""
+    file = proof_file("shop.example.com", "token", "shop").feed(answer)
     assert file is not None
     findings = {
         DomainProof.TXT: ProofFinding(ProofVerdict.GONE, txt),

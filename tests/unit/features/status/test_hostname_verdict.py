@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from smartgw.features.certificates.advice import failure_code
 from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.probes.findings import ProbeObservation, ProbeTicket
 from smartgw.features.certificates.probes.verdict import PRIVATE_ADDRESS, Routing, evaluate_probe
@@ -11,7 +12,7 @@ from smartgw.features.domains.lifecycle import DAY, ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
 from smartgw.features.domains.records import ClusterCheck, DomainClaim
 from smartgw.features.status import hostname_verdict as verdict
-from smartgw.features.status.hostname_problems import HostnameProblems, Name
+from smartgw.features.status.hostname_problems import HostnameProblems, Name, OrderFailure
 from smartgw.telemetry.problem import Problem, Subject, render_finding
 
 OWN = "93.184.216.1"
@@ -70,6 +71,8 @@ def test_the_life_of_a_certificate() -> None:
     assert summary(Routing(), none, day=0) == "pending certificate_pending"
     assert summary(Routing(), none) == "pending certificate_missing"
     assert summary(Routing(), replace(none, error="caa"), day=0) == "pending certificate_missing"
+    assert summary(Routing(), day=0) == "down certificate_not_yet_valid"
+    assert summary(Routing(), replace(ISSUED, key_error="corrupt")) == "down certificate_unreadable"
     assert summary(Routing(), day=80) == "degraded certificate_expiring"
     assert summary(Routing(), day=91) == "down certificate_expired"
     assert summary(Routing(failure="cdn_strict"), day=91) == "down certificate_expired"
@@ -118,7 +121,7 @@ def test_typos_are_one_notice_and_new_claims_are_none() -> None:
 
 def test_a_lost_proof_is_reported_with_its_deadline() -> None:
     (problem,) = problems_of_claims(ClaimState.FAILING, ProofFailure.NOT_FOUND)
-    assert (problem.id, problem.severity) == ("domain_failing", "warning")
+    assert (problem.id, problem.severity) == ("hostname_misconfigured", "warning")
     assert "until 1970-01-08 00:00 UTC" in problem.message
 
 
@@ -130,6 +133,22 @@ def test_a_customer_who_leaves_pages_nobody(is_domain: bool, severity: str) -> N
     assert [problem.severity for problem in rendered(problems)] == [severity]
     problems.update(Name("a.test", "shop"), None)
     assert rendered(problems) == []
+
+
+def test_each_cause_of_missing_certificates_is_its_own_problem() -> None:
+    problems = HostnameProblems()
+    for hostname, error in (("a.test", "limits"), ("b.test", "dns_provider: SECRET")):
+        coverage = Coverage(managed=True, error=error)
+        status, for_operator = (
+            verdict.check_certificate(coverage, Routing(), added=0, now=0, for_operator=flag)
+            for flag in (False, True)
+        )
+        order = OrderFailure(failure_code(error), for_operator)
+        problems.update(Name(hostname, "shop"), status, order=order)
+    limited, failed = rendered(problems)
+    assert "wildcard" in limited.next
+    assert "SECRET" in failed.message
+    assert "SECRET" not in repr([*problems.findings_for("shop".__eq__)])
 
 
 def test_a_foreign_server_is_no_evidence_of_hairpin_nat() -> None:

@@ -48,7 +48,7 @@ def test_invalid_certificate_is_reported_and_skipped(tmp_path: Path) -> None:
     assert certificates.has_valid(NAME)
     assert presented_names(certificates, NAME) == {"smart-app.test", "*.smart-app.test"}
     assert [finding.facts["why"] for finding in watched.faults()] == [
-        "; own.pem was rejected, so no certificate is served"
+        "The name has no certificate; own.pem was rejected, so no certificate is served."
     ]
 
 

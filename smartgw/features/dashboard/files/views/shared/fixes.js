@@ -63,12 +63,10 @@ function viewFailures({ subject }) {
 const FIXES = {
   app_down: (problem) => addHost(problem) ?? viewFailures(problem),
   app_failing: viewFailures,
-  certificate_expiring: reviewCertificate,
-  certificate_missing: reviewCertificate,
+  certificate_needed: reviewCertificate,
   change_not_applied: rollBack,
-  domain_failing: reviewDomain,
-  domain_unverified: reviewDomain,
   host_failing: drain,
+  hostname_misconfigured: reviewDomain,
   move_unfinished: reviewMove,
   rollout_stuck: reviewRollout,
 };

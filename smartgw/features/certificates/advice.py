@@ -1,0 +1,100 @@
+"""What to do about each failure of a certificate order or a probe.
+
+A failure's reason is a code, optionally followed by a colon and what the CA, the resolver or the
+gateway observed. A fix may ask for a DNS change only if the gateway has looked up that record.
+"""
+
+from typing import Final, NamedTuple
+
+from smartgw.features.certificates.probes.findings import CDN_FIXES
+
+PAUSED: Final = "orders are paused, because the CA is not accepting them"
+_WITHHELD: Final = "order_failed"
+_POINT_DNS: Final = "point the name's DNS records to the gateways, and remove any other addresses"
+_CHECK_NAME_SERVERS: Final = "check the domain's registration, name servers and DNSSEC signatures"
+
+# These reasons describe only the domain, so its owner may read all of them.
+_ABOUT_DOMAIN: Final[dict[str, str]] = {
+    "no_address": "create an A, ALIAS or CNAME record that points the name to the gateways",
+    "resolver_failed": _CHECK_NAME_SERVERS,
+    "wrong_address": _POINT_DNS,
+    "stray_address": _POINT_DNS,
+    "unreachable": (
+        "check that the name's DNS records point to the gateways or to a working CDN, and that "
+        "no firewall blocks the HTTPS port"
+    ),
+    "http_unreachable": (
+        "if this address is a gateway's, make its port 80 reachable, and otherwise remove it from "
+        "DNS; if only the gateways cannot reach it, run `smartgw certs renew`"
+    ),
+    "http_answer": (
+        "a different server answers at this address; remove the address from DNS, or, if it "
+        "is a CDN, make it forward /.well-known/ to the gateways"
+    ),
+    "address_refused": "replace this private address in DNS with a public one",
+    "no_answer": _CHECK_NAME_SERVERS,
+    "not_everywhere": "make sure that all of the zone's name servers are in sync",
+    # ACME errors (RFC 8555 6.7). Only the CA knows which address or record it tried.
+    "connection": "make sure that no firewall blocks port 80 for the CA",
+    "dns": _CHECK_NAME_SERVERS,
+    "unauthorized": "the CA did not find the challenge response; its reason says where it looked",
+    "rejectedIdentifier": "the CA does not issue for this name; use `smartgw certs upload`",
+}
+# The details of these may name gateways or ACME accounts, so tenants get only the code.
+_CODE_ONLY: Final[dict[str, str | None]] = {
+    **CDN_FIXES,
+    "off": "upload a certificate, because acme.custom_domains is turned off",
+    "covered": None,
+    "busy": None,
+    "retired": "resume the app",
+    "no_challenge": (
+        "for a custom domain, add the _acme-challenge CNAME record that `smartgw domains show` "
+        "lists, whose target the gateways must host; for a base domain, run "
+        "`smartgw certs dns-provider`"
+    ),
+    "caa": (
+        "allow the CA in the domain's CAA records, and correct or remove any accounturi or "
+        "validationmethods parameter"
+    ),
+    "limits": (
+        "wait until earlier orders no longer count toward the CA's rate limits; apps under a base "
+        "domain can instead share a wildcard certificate, see `smartgw certs dns-provider`"
+    ),
+    "rateLimited": "wait for the next attempt, which is planned for when the CA allows it",
+    "the CA cannot be reached": "check the CA's status and the gateways' outbound connections",
+    PAUSED: "wait for the next attempt",
+    _WITHHELD: "the order is retried automatically; the operator sees the cause in `smartgw certs`",
+}
+_FIXES: Final[dict[str, str | None]] = {
+    **_ABOUT_DOMAIN,
+    **_CODE_ONLY,
+    # Only the operator can act on these.
+    "dns_update": "allow the key in acme.dns_updates to change TXT records on this server",
+    "dns_provider": "check the credentials, and store them with `smartgw certs dns-provider`",
+    "dns_wildcard": "create this record, so that the challenge does not hide CNAME targets",
+    "the CA refused the request": "check the ACME account with the CA, or configure another CA",
+}
+
+
+class Advice(NamedTuple):
+    """A failure's reason as its reader may see it, and the fix if one is known."""
+
+    reason: str
+    fix: str | None
+
+
+def failure_code(reason: str) -> str:
+    """Return the part of a reason that anyone may read. The set of codes is bounded."""
+    code = _code(reason)
+    return code if not reason or code in _ABOUT_DOMAIN or code in _CODE_ONLY else _WITHHELD
+
+
+def advise(reason: str, *, for_operator: bool = True) -> Advice:
+    """Return the advice for a failure, for the operator or else for a tenant and its customers."""
+    if not for_operator and _code(reason) not in _ABOUT_DOMAIN:
+        reason = failure_code(reason)
+    return Advice(reason, _FIXES.get(_code(reason)))
+
+
+def _code(reason: str) -> str:
+    return reason.partition(":")[0].partition(" (")[0]

@@ -1,0 +1,56 @@
+"""What the operator and a domain's owner read about a failed order."""
+
+import pytest
+
+from smartgw.features.certificates.coverage import Coverage
+from smartgw.features.certificates.probes.verdict import Routing
+from smartgw.features.status.hostname_verdict import check_certificate
+
+
+def advice(reason: str, *, for_operator: bool = False) -> str:
+    coverage = Coverage(managed=True, error=reason, next_attempt=3_600)
+    status = check_certificate(coverage, Routing(), added=0, now=1, for_operator=for_operator)
+    assert status.message.endswith("next attempt at 1970-01-01 01:00 UTC.")
+    return f"{status.message} {status.next_step}"
+
+
+@pytest.mark.parametrize(
+    ("reason", "fix"),
+    [
+        ("dns_provider: the account SECRET may not edit the zone", "the operator sees the cause"),
+        ("caa: accounturi must be SECRET", "CAA records"),
+        ("cdn_strict: SECRET", "Always Use HTTPS"),
+        ("the CA cannot be reached (SECRET: refused)", "outbound"),
+        ("no_challenge: SECRET", "_acme-challenge CNAME record"),
+    ],
+)
+def test_only_the_operator_reads_details_about_the_platform(reason: str, fix: str) -> None:
+    assert "SECRET" not in advice(reason)
+    assert fix in advice(reason)
+    assert reason in advice(reason, for_operator=True)
+    assert "the operator" not in advice(reason, for_operator=True)
+
+
+@pytest.mark.parametrize(
+    "reason",
+    ["http_unreachable: 2001:db8::1: network is unreachable", "unauthorized: No TXT records found"],
+)
+def test_the_owner_reads_what_was_observed_at_the_domain(reason: str) -> None:
+    assert reason in advice(reason)
+
+
+@pytest.mark.parametrize("for_operator", [False, True])
+@pytest.mark.parametrize(
+    "reason",
+    [
+        "unauthorized: No TXT records found",
+        "the CA refused the request: unauthorized: the account is blocked",
+        "connection: Timeout during connect",
+        "dns: SERVFAIL",
+        "resolver_failed: the lookup ended with timeout",
+        "rateLimited: too many orders",
+    ],
+)
+def test_no_record_is_blamed_without_evidence(reason: str, for_operator: bool) -> None:
+    fix = advice(reason, for_operator=for_operator).partition(" UTC. ")[2].lower()
+    assert not any(word in fix for word in ("remove", "record", "7 days", "address"))
