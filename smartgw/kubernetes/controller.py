@@ -19,7 +19,7 @@ from smartgw.kubernetes.lease import Lease
 from smartgw.kubernetes.model import Backend, Outcome, Policy, Translation
 from smartgw.kubernetes.objects import Objects
 from smartgw.kubernetes.release import Release
-from smartgw.kubernetes.reporter import Report, Reporter
+from smartgw.kubernetes.reporter import Report, Reporter, rejections
 from smartgw.kubernetes.translation import translate
 from smartgw.kubernetes.watch import Watch
 from smartgw_hosts.backoff import Backoff
@@ -222,7 +222,9 @@ class Leader:
         service_errors = await self._release.write_services(
             outcome.ports, translation.services, retry=resync
         )
-        await self._release.write_backends(outcome.backends, self._tls_policies, reread=resync)
+        await self._release.write_backends(
+            outcome.backends, self._tls_policies, rejections(translation, outcome), reread=resync
+        )
         owners = {port.owner for port in translation.ports}
         report = Report(
             objects=objects,

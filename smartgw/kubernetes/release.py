@@ -12,8 +12,14 @@ from smartgw.kubernetes.load_balancers import target_ports
 from smartgw.kubernetes.model import Backend, Port, ServiceOptions, Source
 from smartgw.kubernetes.objects import Fields, Manifest, Observed
 from smartgw.kubernetes.watch import Watch
-from smartgw_hosts.containers.kubernetes.backends import Backends, encode_backends, parse_backends
+from smartgw_hosts.containers.kubernetes.backends import (
+    Backends,
+    encode_backends,
+    parse_backends,
+    parse_rejected,
+)
 from smartgw_hosts.containers.kubernetes.client import CONFIG_MAPS, SERVICES, ApiError, Client
+from smartgw_hosts.containers.model import LabelProblem
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 logger = logging.getLogger(__name__)
@@ -34,6 +40,7 @@ class Release:
         self._name = name
         self._config_map = f"{name}-backends"
         self._listed: Backends | None = None
+        self._rejected: list[LabelProblem] = []
         self._errors: dict[str, str] = {}
         self._log = RateLimitedLogger(60, logger)
 
@@ -56,34 +63,41 @@ class Release:
             if listed.get(app) not in (wanted, replace(wanted, http2=True))
         }
         if changed:
-            await self._write_list({**listed, **changed})
+            await self._write_list({**listed, **changed}, self._rejected)
         return list(changed)
 
     async def write_backends(
-        self, backends: Iterable[Backend], policies: TlsPolicies, *, reread: bool
+        self,
+        backends: Iterable[Backend],
+        policies: TlsPolicies,
+        rejected: list[LabelProblem],
+        *,
+        reread: bool,
     ) -> None:
         """Update the ConfigMap. With `reread`, also undo what others did to it. Raises ApiError."""
         listed = await self._read_list() if reread or self._listed is None else self._listed
         wanted = connections(backends, listed, policies)
-        if wanted != listed:
-            await self._write_list(wanted)
+        if wanted != listed or rejected != self._rejected:
+            await self._write_list(wanted, rejected)
 
     async def _read_list(self) -> Backends:
         path = CONFIG_MAPS.path(self._namespace, self._config_map)
         try:
-            self._listed = parse_backends(await self._client.request("GET", path))
+            config_map = await self._client.request("GET", path)
         except ApiError as error:
             if error.status != HTTPStatus.NOT_FOUND:
                 raise
-            self._listed = {}
+            config_map = {}
+        self._listed = parse_backends(config_map)
+        self._rejected = parse_rejected(config_map)
         return self._listed
 
-    async def _write_list(self, backends: Backends) -> None:
+    async def _write_list(self, backends: Backends, rejected: list[LabelProblem]) -> None:
         self._listed = None
         labels = load_balancers.owner_labels(self._name)
         body = {
             "metadata": {"name": self._config_map, "labels": labels},
-            "data": encode_backends(backends),
+            "data": encode_backends(backends, rejected),
         }
         try:
             await self._client.patch(CONFIG_MAPS.path(self._namespace, self._config_map), body)
@@ -92,6 +106,7 @@ class Release:
                 raise
             await self._client.request("POST", CONFIG_MAPS.path(self._namespace), body)
         self._listed = backends
+        self._rejected = rejected
 
     async def write_services(
         self, ports: Mapping[Port, int], options: Mapping[Source, ServiceOptions], *, retry: bool

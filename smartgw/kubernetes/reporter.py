@@ -15,8 +15,10 @@ from smartgw.kubernetes.objects import KINDS, Fields, Manifest, Objects, Observe
 from smartgw.kubernetes.status import Statuses
 from smartgw.kubernetes.watch import RESOURCES, Watch
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client
+from smartgw_hosts.containers.model import LabelProblem
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import wait_at_most
+from smartgw_hosts.tunnel.inventory import MAX_MESSAGE_LENGTH, MAX_PROBLEMS
 
 logger = logging.getLogger(__name__)
 
@@ -69,6 +71,20 @@ class Report:
             yield source, "NoService", message
         for verdict in address_failures(self.translation, self.outcome):
             yield verdict.source, verdict.reason, verdict.message
+
+
+def rejections(translation: Translation, outcome: Outcome) -> list[LabelProblem]:
+    """Return the objects that are rejected in whole or in part, for `smartgw status`."""
+    verdicts = (
+        verdict
+        for verdict in translation.verdicts
+        if (verdict.type, verdict.ok) in (("Accepted", False), ("PartiallyInvalid", True))
+    )
+    found = {
+        (str(verdict.source), verdict.message[:MAX_MESSAGE_LENGTH])
+        for verdict in (*verdicts, *outcome.failures.values())
+    }
+    return [LabelProblem(*item) for item in sorted(found)[:MAX_PROBLEMS]]
 
 
 class Reporter:

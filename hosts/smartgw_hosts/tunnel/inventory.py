@@ -43,13 +43,13 @@ MAX_HOSTNAMES: Final = 16
 """Maximum number of hostnames per container."""
 MAX_PROBLEMS: Final = 100
 """Maximum number of problems in a message. Further problems are omitted."""
+MAX_MESSAGE_LENGTH: Final = 400
 MAX_URLS: Final = 100
 """Maximum number of app URLs in a poll."""
 MAX_INVENTORY_BYTES: Final = 2 << 20
 MAX_POLL_BYTES: Final = 256 << 10
 
 _MAX_SOURCE_LENGTH: Final = 200
-_MAX_MESSAGE_LENGTH: Final = 400
 _MAX_HOSTNAME_LENGTH: Final = 253
 _MAX_JSON_VALUES: Final = 46 * MAX_CONTAINERS
 """An entry has up to 38 strings, including the field names. Problems need room too."""
@@ -219,7 +219,7 @@ def read_poll(data: bytes) -> Poll:
     return Poll(
         version=_read_version(document, minimum=0),
         rejected=_read_problems(document, "rejected"),
-        urls={app: _printable(url, _MAX_MESSAGE_LENGTH) for app, url in urls.items()},
+        urls={app: _printable(url, MAX_MESSAGE_LENGTH) for app, url in urls.items()},
     )
 
 
@@ -248,7 +248,7 @@ def _problems_to_json(problems: Iterable[ContainerProblem]) -> list[dict[str, st
     return [
         {
             "source": _printable(problem.source, _MAX_SOURCE_LENGTH),
-            "message": _printable(problem.message, _MAX_MESSAGE_LENGTH),
+            "message": _printable(problem.message, MAX_MESSAGE_LENGTH),
         }
         for problem in list(problems)[:MAX_PROBLEMS]
     ]
@@ -279,7 +279,7 @@ def _read_problems(document: Mapping[str, object], name: str) -> tuple[Container
     return tuple(
         ContainerProblem(
             source=_printable(fields.get("source"), _MAX_SOURCE_LENGTH),
-            message=_printable(fields.get("message"), _MAX_MESSAGE_LENGTH),
+            message=_printable(fields.get("message"), MAX_MESSAGE_LENGTH),
         )
         for fields in _read_objects(document, name, MAX_PROBLEMS)
     )

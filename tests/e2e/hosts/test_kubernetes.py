@@ -219,7 +219,7 @@ def test_a_wrong_label_is_reported_and_affects_only_its_service(
         wait_for_pods(gateway, "api-2--prod", pods(node, "prod", "api"))
     assert len(events("typo")) == 1
     node.kubectl("-n prod delete service typo forbidden")
-    wait_until(lambda: "container_label" not in gateway.problems(), description=gateway.problems)
+    wait_until(lambda: "workload_rejected" not in gateway.problems(), description=gateway.problems)
 
 
 def test_a_tenants_namespace_cannot_use_labels(node: Node, agent: Agent) -> None:

@@ -302,6 +302,20 @@ def test_bad_objects_are_reported_and_block_nothing(stack: Stack) -> None:
     wait_event(stack, "shop", "unlucky", "exceeded quota")
     wait_event(stack, "rival", "thief", "stable.example.test")
     wait_until(lambda: "smartgw.io/" in str(status_of(stack, "Ingress", "snippet")))
+
+    def rejected() -> dict[str, str]:
+        return {
+            problem["subject"]["name"]: problem["message"]
+            for problem in get(stack, "/api/v3/problems")["problems"]
+            if problem["id"] == "workload_rejected" and problem["resolved_at"] is None
+        }
+
+    wait_until(lambda: {"Ingress shop/snippet", "Ingress rival/thief"} <= rejected().keys())
+    assert "configuration-snippet" in rejected()["Ingress shop/snippet"]
+    assert "stable.example.test" in rejected()["Ingress rival/thief"]
+    assert "Ingress shop/fine" not in rejected()
+    stack.api.delete("Ingress", "rival", "thief")
+    wait_until(lambda: "Ingress rival/thief" not in rejected())
     assert status_at(stack.gateway.port, "stable") == 200
     stack.api.delete("ResourceQuota", RELEASE, "full")
     wait_gateway_served(stack, "unlucky")

@@ -2,12 +2,13 @@
 
 The key `backends` has one line per internal app: its ID, `svc.NAMESPACE.SERVICE.PORT[.VARIANT]`,
 and its `Connection` as JSON. Many backends share a CA, so a line only has a position in the JSON
-list under the key `cas`.
+list under the key `cas`. The key `rejected` lists the objects that the controller has rejected,
+which the agents report to the gateways.
 """
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any, Final
@@ -19,7 +20,7 @@ from smartgw_hosts.containers.kubernetes.services import (
     tcp_ports,
     with_app_protocol,
 )
-from smartgw_hosts.containers.model import BackendTls, Labels
+from smartgw_hosts.containers.model import BackendTls, LabelProblem, Labels
 
 BACKEND_ID: Final = re.compile(r"svc\.([a-z0-9-]+)\.([a-z0-9-]+)\.([0-9]{1,5})(?:\.([0-9a-f]+))?")
 _SPEC_FIELDS: Final = ("type", "externalName", "clusterIPs", "ipFamilies", "ports")
@@ -47,7 +48,7 @@ class ServiceSpec:
     load_balancer_ips: tuple[str, ...]
 
 
-def encode_backends(backends: Backends) -> dict[str, str]:
+def encode_backends(backends: Backends, rejected: Iterable[LabelProblem] = ()) -> dict[str, str]:
     """Return the data of the ConfigMap."""
     cas: dict[str, int] = {}
     lines = []
@@ -56,7 +57,11 @@ def encode_backends(backends: Backends) -> dict[str, str]:
         if connection.tls is not None:
             fields["tls"]["ca"] = cas.setdefault(connection.tls.ca, len(cas))
         lines.append(f"{app} {json.dumps(fields)}\n")
-    return {"backends": "".join(lines), "cas": json.dumps(list(cas))}
+    return {
+        "backends": "".join(lines),
+        "cas": json.dumps(list(cas)),
+        "rejected": json.dumps([(item.source, item.message) for item in rejected]),
+    }
 
 
 def parse_backends(item: Mapping[str, Any]) -> Backends:
@@ -77,6 +82,15 @@ def parse_backends(item: Mapping[str, Any]) -> Backends:
                 fields["tls"] = BackendTls(**tls)
             backends[app] = Connection(**fields)
     return backends
+
+
+def parse_rejected(item: Mapping[str, Any]) -> list[LabelProblem]:
+    """Return the rejected objects in the ConfigMap, or none if the list is damaged."""
+    try:
+        pairs = json.loads(item["data"]["rejected"])
+        return [LabelProblem(str(source), str(message)) for source, message in pairs]
+    except (LookupError, TypeError, ValueError):
+        return []
 
 
 def parse_spec(item: Mapping[str, Any]) -> ServiceSpec:

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Final
 
 from smartgw_hosts.containers.kubernetes.backends import (
@@ -12,6 +13,7 @@ from smartgw_hosts.containers.kubernetes.backends import (
     backend_services,
     exposed_ports,
     parse_backends,
+    parse_rejected,
     parse_spec,
 )
 from smartgw_hosts.containers.kubernetes.client import (
@@ -73,11 +75,11 @@ class KubernetesSource:
         self._selector = PodSelector(node, networks, agents or ("", ""))
         self._own_namespace = agents[0] if agents else ""
         self._names = ExternalNames()
-        self._backends: Mirror[Backends] | None = None
+        self._backends: Mirror[tuple[Backends, list[LabelProblem]]] | None = None
         if backends is not None:
             self._backends = Mirror(
                 CONFIG_MAPS,
-                parse=parse_backends,
+                parse=lambda item: (parse_backends(item), parse_rejected(item)),
                 on_change=self._objects_changed.set,
                 query={"fieldSelector": f"metadata.name={backends[1]}"},
                 namespace=backends[0],
@@ -116,7 +118,7 @@ class KubernetesSource:
         """Return the labeled Services and the ports that the controller lists."""
         objects = self._services.objects
         services = [service for labeled, _ in objects.values() for service in labeled]
-        for backends in self._backends.objects.values() if self._backends else ():
+        for backends, _ in self._backends.objects.values() if self._backends else ():
             specs = {key: spec for key, (_, spec) in objects.items()}
             services += backend_services(backends, specs)
         return services
@@ -152,6 +154,8 @@ class KubernetesSource:
                     for port in exposed_ports(service)
                 }
             inventory = selector.select(services, self._slices.objects.values(), now=started)
+            for _, rejected in self._backends.objects.values() if self._backends else ():
+                inventory = replace(inventory, problems=(*inventory.problems, *rejected))
             if inventory != self._inventory:
                 self._inventory = inventory
                 publish(inventory)

@@ -44,19 +44,20 @@ from smartgw.state.interface import (
     StateStore,
     StateUnavailable,
 )
-from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject, SubjectKind
+from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.inventory import ContainerProblem
 
-CONTAINER_LABEL: Final = ProblemType(
-    id="container_label",
+WORKLOAD_REJECTED: Final = ProblemType(
+    id="workload_rejected",
     severity=Severity.WARNING,
-    message="{source} at agent {agent}: {message}{more}",
-    effect="Other containers are not affected.",
-    next="To list all of the agent's problems: smartgw hosts show {agent}",
+    message="{source}: {message}",
+    effect="Some or all of its requests are not served.",
+    next="To list all problems that its agent reports: smartgw hosts show {agent}",
 )
-_MAX_REPORTED_AGENTS: Final = 20
-"""Keeps a wrong label on every node of a large cluster from crowding out other problems."""
+_MAX_REPORTED_SOURCES: Final = 30
+"""Keeps the mistakes of a large cluster from crowding out other problems."""
+_MAX_MESSAGES: Final = 3
 _RETRY_SECONDS: Final = 15.0
 _WRITES_PER_ROUND: Final = 50
 """Limits claims per second, so that agents cannot crowd out other writers."""
@@ -70,7 +71,7 @@ class LabelsFeature(Feature):
     """Applies the container labels of the connected agents."""
 
     kinds = (KIND,)
-    problems = (CONTAINER_LABEL,)
+    problems = (WORKLOAD_REJECTED,)
 
     def __init__(self, context: Context, hosts: HostsFeature, tunnels: TunnelsFeature) -> None:
         super().__init__(context)
@@ -239,21 +240,18 @@ class LabelsFeature(Feature):
 
 
 def label_findings(problems: Iterable[tuple[str, ContainerProblem]]) -> list[Finding]:
-    """Return one finding per agent. A problem that several agents share is reported once."""
-    first_agent: dict[ContainerProblem, str] = {}
-    for agent_id, problem in problems:
-        first_agent[problem] = min(agent_id, first_agent.get(problem, agent_id))
-    by_agent = defaultdict[str, list[ContainerProblem]](list)
-    for problem, agent_id in first_agent.items():
-        by_agent[agent_id].append(problem)
+    """Return one finding per container or Kubernetes object, however many agents report it."""
+    by_source = defaultdict[str, dict[str, str]](dict)
+    for agent_id, problem in sorted(problems, key=lambda item: item[0]):
+        by_source[problem.source].setdefault(problem.message, agent_id)
     findings = []
-    for agent_id in sorted(by_agent)[:_MAX_REPORTED_AGENTS]:
-        first, *others = by_agent[agent_id]
-        facts = {
-            "agent": agent_id,
-            "source": first.source,
-            "message": first.message,
-            "more": f" (and {len(others)} more)" if others else "",
-        }
-        findings.append(Finding(CONTAINER_LABEL, facts, Subject(SubjectKind.HOST, agent_id)))
+    for source in sorted(by_source)[:_MAX_REPORTED_SOURCES]:
+        agents = by_source[source]
+        message = "; ".join(islice(agents, _MAX_MESSAGES))
+        if len(agents) > _MAX_MESSAGES:
+            message += "; ..."
+        if len(findings) + 1 == _MAX_REPORTED_SOURCES < len(by_source):
+            message += f" ({len(by_source) - _MAX_REPORTED_SOURCES:,} more workloads are rejected)"
+        facts = {"source": source, "message": message, "agent": next(iter(agents.values()))}
+        findings.append(Finding(WORKLOAD_REJECTED, facts, Subject("workload", source)))
     return findings

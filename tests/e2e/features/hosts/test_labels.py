@@ -98,9 +98,10 @@ def test_wrong_labels_are_reported_until_they_are_fixed(
         wait_until(lambda: east.request("blog.example").status == 200)
         assert east.request("bank.example").status == 503
         assert east.request("blog.test").status == 404
-        summary = "container c at agent east-2: unknown label smartgw.prot (and 3 more)"
-        wait_until(lambda: east.problems().get("container_label", {}).get("message") == summary)
-        wait_until(lambda: f"{summary}. Other containers" in east.log())
+        # Each container is a problem of its own.
+        for text in ("container c: unknown label smartgw.prot", "bank.example belongs to another"):
+            wait_until(lambda: text in east.internal("/api/v3/problems")[1].decode())  # noqa: B023
+        wait_until(lambda: "container c: unknown label smartgw.prot" in east.log())
         assert "Fix the label" not in east.log()
 
         endpoint = ["--endpoint", f"127.0.0.1:{east.internal_port}"]

@@ -160,10 +160,14 @@ def test_a_problem_that_every_node_sees_is_reported_once() -> None:
     shared = ContainerProblem("Service prod/api", "unknown label")
     own = ContainerProblem("Service prod/web", "no port")
     problems = [("node-2", shared), ("node-1", shared), ("node-1", own)]
-    (finding,) = label_findings(problems)
-    assert finding.type.message.format_map(finding.facts) == (
-        "Service prod/api at agent node-1: unknown label (and 1 more)"
-    )
+    messages = [item.type.message.format_map(item.facts) for item in label_findings(problems)]
+    assert messages == ["Service prod/api: unknown label", "Service prod/web: no port"]
+
+
+def test_the_rejected_workloads_that_do_not_fit_are_counted() -> None:
+    findings = label_findings(("node", ContainerProblem(f"c{n}", "no port")) for n in range(100))
+    assert len(findings) == 30
+    assert findings[-1].facts["message"] == "no port (70 more workloads are rejected)"
 
 
 def test_too_many_hostnames_of_one_app_do_not_release_those_of_another() -> None:
