@@ -159,6 +159,25 @@ def test_an_ingress_is_served_until_it_is_deleted(ingress_stack: Stack) -> None:
     assert status_at(ingress_stack.gateway.port, "stable") == 200
 
 
+def test_each_rejected_ingress_is_a_problem_until_it_is_deleted(ingress_stack: Stack) -> None:
+    def rejected() -> dict[str, str]:
+        return {
+            problem["subject"]["name"]: problem["message"]
+            for problem in get(ingress_stack, "/api/v3/problems")["problems"]
+            if problem["id"] == "workload_rejected" and problem["resolved_at"] is None
+        }
+
+    annotations = {"lua": "configuration-snippet", "script": "server-snippet"}
+    for name, annotation in annotations.items():
+        snippet = {f"nginx.ingress.kubernetes.io/{annotation}": "access_by_lua_file check.lua;"}
+        ingress_stack.api.apply(ingress(name, annotations=snippet))
+    wait_until(lambda: len(rejected()) == len(annotations), description=rejected)
+    for name, annotation in annotations.items():
+        assert annotation in rejected()[f"Ingress shop/{name}"]
+        ingress_stack.api.delete("Ingress", "shop", name)
+    wait_until(lambda: not rejected(), description=rejected)
+
+
 def test_a_certificate_is_kept_until_an_opaque_secret_replaces_it(ingress_stack: Stack) -> None:
     stack = ingress_stack
 
@@ -302,20 +321,6 @@ def test_bad_objects_are_reported_and_block_nothing(stack: Stack) -> None:
     wait_event(stack, "shop", "unlucky", "exceeded quota")
     wait_event(stack, "rival", "thief", "stable.example.test")
     wait_until(lambda: "smartgw.io/" in str(status_of(stack, "Ingress", "snippet")))
-
-    def rejected() -> dict[str, str]:
-        return {
-            problem["subject"]["name"]: problem["message"]
-            for problem in get(stack, "/api/v3/problems")["problems"]
-            if problem["id"] == "workload_rejected" and problem["resolved_at"] is None
-        }
-
-    wait_until(lambda: {"Ingress shop/snippet", "Ingress rival/thief"} <= rejected().keys())
-    assert "configuration-snippet" in rejected()["Ingress shop/snippet"]
-    assert "stable.example.test" in rejected()["Ingress rival/thief"]
-    assert "Ingress shop/fine" not in rejected()
-    stack.api.delete("Ingress", "rival", "thief")
-    wait_until(lambda: "Ingress rival/thief" not in rejected())
     assert status_at(stack.gateway.port, "stable") == 200
     stack.api.delete("ResourceQuota", RELEASE, "full")
     wait_gateway_served(stack, "unlucky")

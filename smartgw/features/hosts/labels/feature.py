@@ -244,7 +244,7 @@ def label_findings(problems: Iterable[tuple[str, ContainerProblem]]) -> list[Fin
     by_source = defaultdict[str, dict[str, str]](dict)
     for agent_id, problem in sorted(problems, key=lambda item: item[0]):
         by_source[problem.source].setdefault(problem.message, agent_id)
-    findings = []
+    findings: list[Finding] = []
     for source in sorted(by_source)[:_MAX_REPORTED_SOURCES]:
         agents = by_source[source]
         message = "; ".join(islice(agents, _MAX_MESSAGES))

@@ -254,11 +254,8 @@ def test_private_keys_never_leave_unencrypted(platform: Platform, tmp_path: Path
 def test_an_expired_certificate_is_reported(platform: Platform) -> None:
     body = certificate_body("red", ["*"], age=400 * 86_400)
     platform.call_ok("PUT", "certificates/old", body)
-    wait_until(lambda: "certificate_needed" in platform.gateway.problems())
-    assert (
-        "old. The certificate expired"
-        in platform.gateway.problems()["certificate_needed"]["message"]
-    )
+    message = b"A new certificate is needed for old. The certificate expired at"
+    wait_until(lambda: message in platform.gateway.internal("/api/v3/problems")[1])
 
 
 def test_commands(
