@@ -8,7 +8,7 @@ from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
 from smartgw.control.live_status import Status
-from smartgw.features.hosts.monitor import HostMonitor
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.status.apps.decide import REQUESTS_FAILING
 from smartgw.telemetry.problem import (
     Finding,
@@ -53,7 +53,7 @@ _NOT_REPORTED: Final = (
 
 async def app_findings(
     context: Context,
-    monitor: HostMonitor,
+    hosts: HostsFeature,
     down: Mapping[str, Status],
     failing: Mapping[str, Status],
     now: float,
@@ -84,7 +84,7 @@ async def app_findings(
         apps = await slices.sort(unsorted, key=str)
         first = apps[0]
         facts = {"why": statuses[first].message, "next": statuses[first].next_step}
-        if reason.startswith("no_hosts") and (advice := monitor.restart_advice(first)):
+        if reason.startswith("no_hosts") and (advice := _host_advice(hosts, first)):
             facts = {"why": f"{facts['why']} {advice[0]}", "next": advice[1]}
         effect = f"Requests to {summarize_names(apps)} fail."
         if all(map(context.apps.is_catalog_only, apps)):
@@ -97,6 +97,15 @@ async def app_findings(
             subject = Subject(SubjectKind.APP, first)
         findings.append(Finding(APP_DOWN, facts | {"effect": effect}, subject, tenant_apps=apps))
     return findings
+
+
+def _host_advice(hosts: HostsFeature, app_id: str) -> tuple[str, str] | None:
+    """Return why an app has no host, and the next step. Starting a refused host would not help."""
+    for host_id, refusals in hosts.registrar.all_refusals().items():
+        if (refusal := refusals.get(app_id)) is not None:
+            why = f"Host {host_id} is refused: {refusal.message(app_id)}"
+            return why, f"Remove the cause, and then check the host: smartgw hosts show {host_id}"
+    return hosts.monitor.restart_advice(app_id)
 
 
 def _is_outage(context: Context, app_id: str, status: Status, now: float) -> bool:

@@ -186,7 +186,7 @@ class AppStatuses:
             self._update(app_id)
         if context.readiness.complete:
             self.findings = await app_findings(
-                context, self._hosts.monitor, self._down, self._failing, time.time()
+                context, self._hosts, self._down, self._failing, time.time()
             )
 
     def _update(self, app_id: str) -> None:

@@ -146,6 +146,11 @@ def test_a_label_neither_replaces_nor_removes_a_policy(
     wait_served(gateway, app, server)
     agent.publish(container("a", app, server, policy="weak"))
     wait_rejected(agent, "has policy staff instead of weak")
+    wait_until(
+        lambda: "instead of weak" in str(gateway.problems().get("app_down")),
+        timeout=40,
+        description=gateway.problems,
+    )
     agent.publish(container("a", app, server))
     wait_served(gateway, app, server)
     assert stamps(server) == {"staff"}
