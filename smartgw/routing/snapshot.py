@@ -283,6 +283,7 @@ class Snapshot:
         labels: app ids by their label under every base domain.
         hostnames: app ids by the keys from `hostname_key`, and by custom domain. A custom domain's
             leading `*.` matches one label.
+        domains: the entries of `hostnames` that are custom domains.
         apps: virtual hosts by app id, excluding internal apps.
         internal: virtual hosts of internal apps, which only callers inside the platform can reach
             by hostname.
@@ -308,6 +309,7 @@ class Snapshot:
     changing: Mapping[str, Placement] = field(default_factory=dict)
     multi_tenant: bool = False
     parents: ParentDomains = field(default_factory=ParentDomains)
+    domains: PersistentMap[bytes, str] = field(default_factory=PersistentMap)
     _lookup_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
     _listener_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
     _wildcard_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
@@ -393,6 +395,23 @@ class Snapshot:
             if app_id is not None and hostname_of(hostname) != hostname:
                 return None
         return app_id
+
+    def is_declared(self, app_id: str, hostname: bytes, listener: bytes) -> bool:
+        """Return whether a hostname is below a base domain, or in the app's own `hostnames`.
+
+        This excludes the names whose DNS a stranger may control: custom domains, and whatever
+        matches only `*`.
+        """
+        if hostname.partition(b".")[2] in self.bases:
+            return True
+        suffix = listener and b"@" + listener
+        key = hostname + suffix
+        if self.hostnames.get(key) == app_id and key not in self.domains:
+            return True
+        position = hostname.find(b".")
+        while position >= 0 and self.hostnames.get(key[position:]) != app_id:
+            position = hostname.find(b".", position + 1)
+        return position >= 0
 
     def covers_other_tenants(self, tenant: str, domain: bytes) -> bool:
         """Return whether another tenant has an app at this domain or a subdomain of it; O(1)."""

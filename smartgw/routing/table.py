@@ -133,12 +133,13 @@ class _Draft:
     `former` holds the current registrations of the apps being changed.
     """
 
-    __slots__ = ("apps", "former", "hostnames", "internal", "labels", "tenants")
+    __slots__ = ("apps", "domains", "former", "hostnames", "internal", "labels", "tenants")
 
     def __init__(self, snapshot: Snapshot) -> None:
         self.former: dict[str, AppUpdate | None] = {}
         self.labels = snapshot.labels.edit()
         self.hostnames = snapshot.hostnames.edit()
+        self.domains = snapshot.domains.edit()
         self.apps = snapshot.apps.edit()
         self.tenants = snapshot.tenants.edit()
         self.internal = snapshot.internal.edit()
@@ -171,7 +172,6 @@ class RoutingTable:
         self._tenant_hosts: set[str] = set()  # hosts with a wildcard for one tenant
         self._registered: dict[str, AppUpdate] = {}
         self._forced_suspended: set[str] = set()
-        self._domains: dict[bytes, str] = {}
         self._domains_of: dict[str, set[bytes]] = {}
         self._label_holders: dict[bytes, str] = {}
         self._apps_of_tenant: dict[str, set[str]] = {}
@@ -271,7 +271,14 @@ class RoutingTable:
         draft, self._draft = self._draft, None
         if draft is None:
             return self.snapshot
-        edits = draft.labels, draft.hostnames, draft.apps, draft.tenants, draft.internal
+        edits = (
+            draft.labels,
+            draft.hostnames,
+            draft.domains,
+            draft.apps,
+            draft.tenants,
+            draft.internal,
+        )
         self.replaced = [part for edit in edits for part in edit.replaced]
         return self._commit(draft)
 
@@ -439,8 +446,9 @@ class RoutingTable:
 
     def _map_domain(self, draft: _Draft, domain: str, app_id: str | None) -> None:
         hostname = domain.encode()
-        before = self._domains.pop(hostname, None)
+        before = draft.domains.get(hostname)
         if before is not None:
+            draft.domains.drop(hostname)
             self.snapshot.parents.remove(self._tenant_of(before), (hostname,))
             self._domains_of[before].remove(hostname)
             if not self._domains_of[before]:
@@ -448,7 +456,7 @@ class RoutingTable:
         if app_id is not None:
             self.snapshot.parents.add(self._tenant_of(app_id), (hostname,))
             self._domains_of.setdefault(app_id, set()).add(hostname)
-            self._domains[hostname] = app_id
+            draft.domains.put(hostname, app_id)
             draft.hostnames.put(hostname, app_id)
         elif before is not None and draft.hostnames.get(hostname) == before:
             draft.hostnames.drop(hostname)
@@ -477,6 +485,7 @@ class RoutingTable:
         return Snapshot(
             labels=draft.labels.done(),
             hostnames=draft.hostnames.done(),
+            domains=draft.domains.done(),
             apps=apps,
             bases=before.bases,
             own=before.own,

@@ -28,6 +28,16 @@ from smartgw.state.kinds import describe_key
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
 _DEFAULT_ROUTE: Final = "(default)"
+_ALLOW_LISTS: Final = (
+    "allow",
+    "ids",
+    "groups",
+    "emails",
+    "domains",
+    "key_groups",
+    "hostnames",
+    "exempt",
+)
 _MAX_DEPTH: Final = 16
 """The number of path segments that are compared to find overlapping routes."""
 
@@ -212,7 +222,7 @@ def _guard(name: str, settings: Mapping[str, Any]) -> _Guard:
     # Neither the content of a refusal nor the realm decides who gets in.
     other = {} if name == "respond" else {**settings, "realm": None}
     allowed = {f"user {user}" for user in other.pop("users", None) or ()}
-    for field in ("allow", "ids", "groups", "emails", "domains", "exempt"):
+    for field in _ALLOW_LISTS:
         allowed.update(f"{field} {item}" for item in other.pop(field, None) or ())
     if other.pop("any", False) or not allowed:
         allowed.add("anyone")

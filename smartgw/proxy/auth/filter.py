@@ -182,7 +182,7 @@ def signs_in(plugins: Sequence[PluginEntry]) -> bool:
 
 
 def _has_key_for_sign_in(exchange: Exchange, key_id: str = "") -> bool:
-    """Return whether an API key replaces signing in. Other credentials belong to the app."""
+    """Return whether an API key may replace signing in. Other credentials belong to the app."""
     value = exchange.request.captured.get(headers.CREDENTIAL)
     if (value is None and not key_id) or exchange.routed is None:
         return False

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 _DOMAIN: Final = r"[A-Za-z0-9-]{1,63}(\.[A-Za-z0-9-]{1,63}){0,8}"
 EMAIL: Final = rf"[!-?A-~]{{1,64}}@{_DOMAIN}"
 """Only ASCII, because other letters can turn into ASCII when their case is folded."""
+_HOSTNAME: Final = rf"(\*\.)?{_DOMAIN}"
 _GROUP: Final = r"[^\x00-\x1f\x7f]{1,256}"
 _PATH: Final = r"(/(?!\.+(/|$))[A-Za-z0-9._~@:+=-]+)+/?"
 _AMBIGUOUS: Final = re.compile(r"\.\.|[%\\;\x00-\x1f\ufffd]")
@@ -32,7 +33,7 @@ class Visit(Protocol):
 
 
 class SignInPlugin(Plugin):
-    """Admits people by verified email address, email domain or group. Any match is enough."""
+    """Admits people by verified email address, email domain or group, and API keys by group."""
 
     guard = True
     signs_in = True
@@ -45,6 +46,9 @@ class SignInPlugin(Plugin):
         self._emails = frozenset(map(str.lower, emails))
         self._domains = frozenset(map(str.lower, domains))
         self.groups = frozenset(_read(settings, "groups", 100, _GROUP, "a group name"))
+        self.key_groups = frozenset(_read(settings, "key_groups", 100, _GROUP, "a group name"))
+        hostnames = _read(settings, "hostnames", 100, _HOSTNAME, "a name such as app.example.com")
+        self._hostnames = frozenset(name.lower().encode() for name in hostnames)
         exempt = _read(settings, "exempt", 100, _PATH, "a path prefix such as /webhooks")
         self._exempt = tuple(path.rstrip("/").encode() + b"/" for path in exempt)
         if not (emails or domains or self.groups or settings.errors):
@@ -57,6 +61,10 @@ class SignInPlugin(Plugin):
             or email.partition("@")[2] in self._domains
             or not self.groups.isdisjoint(groups)
         )
+
+    def lists_hostname(self, hostname: bytes) -> bool:
+        """Return whether `hostnames` has a name. As in custom domains, `*.` matches one label."""
+        return hostname in self._hostnames or b"*." + hostname.partition(b".")[2] in self._hostnames
 
     def is_exempt(self, target: bytes) -> bool:
         """Return whether a target is below an exempt path, however the app decodes it."""

@@ -14,7 +14,7 @@ from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.routing.rules.document import HostSubset
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
-from smartgw.routing.table import APPS_PER_STEP, AppUpdate, HostUpdate, RoutingTable
+from smartgw.routing.table import APPS_PER_STEP, AppUpdate, DomainUpdate, HostUpdate, RoutingTable
 from smartgw_hosts.protocol.identity import Identity
 
 BASES = ("smart-app.example", "apps.test")
@@ -614,3 +614,33 @@ def test_a_dedicated_host_leaves_its_deployment_before_the_table_is_rebuilt() ->
     snapshot = routing.apply([dedicated("a2", "b")], ["a3"])
     assert routing.behind
     assert hosts_by_deployment(snapshot) == {"a": ["a1"], "b": ["a2"], "": []}
+
+
+@pytest.mark.parametrize(
+    ("hostname", "listener", "expected"),
+    [
+        (b"shop.apps.test", b"", True),
+        (b"own.test", b"", True),
+        (b"a.b.wild.test", b"", True),
+        (b"office.test", b"lan", True),
+        (b"own.test", b"lan", False),
+        (b"customer.test", b"", False),
+        (b"a.customers.test", b"", False),
+        (b"stranger.test", b"", False),
+        (b"other.test", b"", False),
+    ],
+)
+def test_custom_domains_and_catch_all_names_are_not_declared(
+    hostname: bytes, listener: bytes, expected: bool
+) -> None:
+    table = RoutingTable(["apps.test"], [])
+    updates: list[AppUpdate | DomainUpdate] = [
+        AppUpdate(
+            "shop", b"shop", (b"*", b".wild.test", b"office.test@lan", b"own.test"), DEFAULT_POLICY
+        ),
+        AppUpdate("other", b"other", (b"other.test",), DEFAULT_POLICY),
+        DomainUpdate("customer.test", "shop"),
+        DomainUpdate("*.customers.test", "shop"),
+    ]
+    table.register(updates, ())
+    assert table.publish().is_declared("shop", hostname, listener) is expected

@@ -44,6 +44,8 @@ _SIGN_IN: Final = {
     "emails": ("--allow-email", "EMAIL", "admit people with these verified addresses"),
     "domains": ("--allow-domain", "DOMAIN", "admit people with an address at these domains"),
     "groups": ("--allow-group", "GROUP", "admit members of these groups"),
+    "key_groups": ("--allow-key-group", "GROUP", "admit API keys that are in these groups"),
+    "hostnames": ("--allow-hostname", "NAME", "let people sign in on these custom domains"),
     "exempt": ("--exempt", "PATH", "serve these path prefixes without a sign-in"),
 }
 """The flag, placeholder and help for each setting of the `sign_in` plugin."""
@@ -70,13 +72,13 @@ def _edited_sign_in(settings: dict[str, list[str]], args: argparse.Namespace) ->
     edited = {}
     for field in _SIGN_IN:
         # The gateway ignores the case of addresses, so a removal must match every spelling.
-        normalize = str.lower if field in ("emails", "domains") else str
+        normalize = str.lower if field in ("emails", "domains", "hostnames") else str
         old = [normalize(item) for item in settings.get(field) or ()]
         added = [normalize(item) for item in getattr(args, field) or ()]
         removed = [normalize(item) for item in vars(args).get(f"remove_{field}") or ()]
         if items := without(field, old, removed) + added:
             edited[field] = list(dict.fromkeys(items))
-    if edited.keys() <= {"exempt"}:
+    if edited.keys().isdisjoint(("emails", "domains", "groups")):
         raise CommandError(
             f"nobody could sign in with policy {args.name}; "
             "also pass --allow-email, --allow-domain or --allow-group"
@@ -105,6 +107,7 @@ def _admitted(settings: dict[str, list[str]]) -> str:
         *(f"everyone at {domain}" for domain in settings.get("domains", ())),
         *(f"the group {group}" for group in settings.get("groups", ())),
         *settings.get("emails", ()),
+        *(f"API keys in the group {group}" for group in settings.get("key_groups", ())),
     ]
     return f"Who can sign in: {', '.join(people)}"
 
@@ -157,7 +160,7 @@ _SET_ARGUMENTS: Final = (
 )
 _REMOVE_ARGUMENTS: Final = tuple(
     argument(
-        f"--remove-{flag.rpartition('-')[2]}",
+        f"--remove-{flag.removeprefix('--').removeprefix('allow-')}",
         dest=f"remove_{field}",
         metavar=metavar,
         nargs="+",

@@ -79,7 +79,7 @@ class KeyResource(StoredObject, CredentialFields):
     apps: list[str] = Field(description="The apps that the key can access.")
     scopes: list[str] = Field(description="The methods and paths that the key can use.")
     models: list[str] = Field(description="The models that the key can request.")
-    groups: list[str] = Field(description="The key's groups, for the `require_caller` plugin.")
+    groups: list[str] = Field(description="The key's groups, for `require_caller` and `sign_in`.")
     budget: KeyBudget | None
     budget_group: str | None = Field(description="The group whose budgets the key shares.")
     expires: Time | None

@@ -7,10 +7,10 @@ from typing import Final, cast
 
 from smartgw.base.errors import Reason
 from smartgw.base.header_names import LINE_NAMES
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.sign_in.data import browser
 from smartgw.features.sign_in.data.sessions import SIGNED_OUT, Session, Sessions, origin_of
 from smartgw.features.sign_in.data.tickets import CALLBACK_PATH, SESSION_SECONDS, SIGN_OUT_PATH
-from smartgw.proxy.auth.filter import reaches_tenant
 from smartgw.proxy.plugins.caching import made_private
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.plugin import Decide, Outcome, Plugin, PluginRefusal
@@ -101,14 +101,17 @@ class Visit:
 
     def authorize(self, rule: SignInPlugin, exchange: Exchange, routed: Routed) -> Outcome:
         """Admit or reject the request, or ask the visitor to sign in."""
-        assert exchange.vhost is not None
-        has_key = exchange.consumer is not None and exchange.consumer.kind is ConsumerKind.KEY
-        # A tenant creates its own keys, so they must not get it past the operator's rule.
-        if has_key and not (rule.is_platform and reaches_tenant(exchange.vhost)):
+        if _admits_key(rule, exchange):
             self.is_admitted = True
+            self._follow_rules(exchange)
             return None
+        if _has_key(exchange) and browser.SESSION_COOKIE not in self._cookies:
+            return PluginRefusal(Reason.NOT_ALLOWED, "the key is in none of sign_in's key_groups")
         if self._sessions.problem:
             return PluginRefusal(Reason.AUTH_UNAVAILABLE, self._sessions.problem)
+        if not self._admits_hostname(rule, exchange):
+            detail = "nobody can sign in on this hostname, which sign_in's hostnames do not list"
+            return PluginRefusal(Reason.NOT_ALLOWED, detail)
         session = self._session(exchange)
         if session is None or not rule.allows(session.ticket.email, session.groups):
             return Decide(partial(self._challenge, exchange, session))
@@ -138,6 +141,14 @@ class Visit:
         self.new_cookies = [browser.set_cookie(browser.SESSION_COOKIE, SIGNED_OUT, SESSION_SECONDS)]
         return _page(200, "You are signed out", f"You have left {hostname}.", _SIGN_IN_LINK)
 
+    def _admits_hostname(self, rule: SignInPlugin, exchange: Exchange) -> bool:
+        """Whoever controls a hostname's DNS receives its codes and cookies, and can use them."""
+        listener = exchange.downstream.client_address.listener
+        table = self._proxy.targets.table_of(exchange)
+        assert exchange.vhost is not None
+        is_declared = table.is_declared(exchange.vhost.app_id, exchange.hostname, listener)
+        return is_declared or rule.lists_hostname(exchange.hostname)
+
     def _session(self, exchange: Exchange) -> Session | None:
         cookie = self._cookies.get(browser.SESSION_COOKIE)
         return None if cookie is None else self._sessions.verify(exchange, cookie, time.time())
@@ -165,28 +176,33 @@ class Visit:
 
     def watch(self, exchange: Exchange) -> None:
         """End a WebSocket or an event stream once its visitor is no longer allowed."""
+        exchange.credential = exchange.credential or ValidCredential(None)
+        self._follow_rules(exchange)
+        self._proxy.filters.callers.watch.add(exchange)
+
+    def _follow_rules(self, exchange: Exchange) -> None:
         if exchange.variant is not None:
             # The rules of a rollout may admit somebody whom the stable rules do not admit yet.
             self._rules_allow(exchange, None)
-        exchange.credential = exchange.credential or ValidCredential(None)
         assert exchange.routed is not None
         exchange.routed.is_still_allowed = self._is_still_allowed
-        self._proxy.filters.callers.watch.add(exchange)
 
     def _is_still_allowed(self, exchange: Exchange) -> bool:
         session = self._session(exchange)
-        return session is not None and self._rules_allow(exchange, session)
+        return (session is not None or not self.has_session) and self._rules_allow(
+            exchange, session
+        )
 
     def _rules_allow(self, exchange: Exchange, session: Session | None) -> bool:
-        """Return False if the rules have changed since the last call, and reject the session."""
+        """Return False if the rules have changed since the last call, and reject the caller."""
         assert exchange.vhost is not None
         vhost = self._proxy.targets.snapshot.app(exchange.vhost.app_id)
         rules = None if vhost is None else vhost.policy.rules
         plugins = self._proxy.filters.platform or ()
-        if self._checked_rules == (rules, plugins):
+        if self._checked_rules == (rules, plugins, exchange.consumer):
             return True
-        self._checked_rules = rules, plugins
-        if session is None or (rules is not None and not rules.readable):
+        self._checked_rules = rules, plugins, exchange.consumer
+        if rules is not None and not rules.readable:
             return False
         assert exchange.routed is not None
         request = exchange.routed.received or exchange.request
@@ -205,10 +221,30 @@ class Visit:
                 return False
             plugins += found.route.plugins
         return all(
-            rule.is_exempt(request.target) or rule.allows(session.ticket.email, session.groups)
+            rule.is_exempt(request.target)
+            or _admits_key(rule, exchange)
+            or (
+                session is not None
+                and rule.allows(session.ticket.email, session.groups)
+                and self._admits_hostname(rule, exchange)
+            )
             for rule in plugins
             if isinstance(rule, SignInPlugin)
         )
+
+
+def _has_key(exchange: Exchange) -> bool:
+    return exchange.consumer is not None and exchange.consumer.kind is ConsumerKind.KEY
+
+
+def _admits_key(rule: SignInPlugin, exchange: Exchange) -> bool:
+    """Return whether the caller has an API key in one of the rule's `key_groups`."""
+    assert exchange.vhost is not None
+    # A tenant chooses the groups of its keys, so they must not get it past the operator's rule.
+    if rule.is_platform and (exchange.vhost.tenant or DEFAULT_TENANT) != DEFAULT_TENANT:
+        return False
+    groups = () if exchange.consumer is None else exchange.consumer.groups
+    return _has_key(exchange) and not rule.key_groups.isdisjoint(groups)
 
 
 def _is_navigation(exchange: Exchange) -> bool:

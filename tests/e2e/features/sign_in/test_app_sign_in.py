@@ -30,7 +30,8 @@ pytestmark = pytest.mark.smoke
 
 API = "https://api.test"
 SESSION = "__Host-smartgw-session"
-STAFF = {"sign_in": {"domains": ["work.example"], "groups": ["staff"], "exempt": ["/hooks"]}}
+PEOPLE = {"domains": ["work.example"], "groups": ["staff"]}
+STAFF = {"sign_in": {**PEOPLE, "key_groups": ["scripts"], "exempt": ["/hooks"]}}
 ONLY_BOB = {"sign_in": {"emails": ["bob@work.example"]}}
 UPGRADE = (
     "Connection: Upgrade",
@@ -63,8 +64,9 @@ class Site:
     def put(self, path: str, body: object) -> None:
         self.platform.call_ok("PUT", f"{path}?wait=30", body)
 
-    def key(self, app: App, **fields: str) -> str:
-        key = self.platform.call_ok("POST", "keys?wait=30", {"apps": [app.id], **fields})
+    def key(self, app: App, **fields: object) -> str:
+        body = {"apps": [app.id], "groups": ["scripts"], **fields}
+        key = self.platform.call_ok("POST", "keys?wait=30", body)
         return f"Authorization: Bearer {key['key']}"
 
 
@@ -334,13 +336,76 @@ def test_api_clients_use_a_key(site: Site, app: App, browser: Browser) -> None:
     assert browser.open(app.url(), site.key(site.app())).status == 403
 
 
+def test_a_key_passes_only_the_entries_that_name_its_group(site: Site, browser: Browser) -> None:
+    app = site.app()
+    routes = [
+        {"name": "admin", "match": [{"prefix": "/admin"}], "plugins": [STAFF, ONLY_BOB]},
+        {
+            "name": "api",
+            "match": [{"prefix": "/api"}],
+            "plugins": [{"require_caller": {"any": True}}],
+        },
+        {"name": "rest", "plugins": [STAFF]},
+    ]
+    site.put(f"apps/{app.id}/rules", {"routes": routes})
+
+    def statuses(**fields: object) -> list[int]:
+        key = site.key(app, **fields)
+        return [browser.open(app.url(path), key).status for path in ("/api", "/", "/admin")]
+
+    assert statuses() == [200, 200, 403]
+    assert statuses(groups=[], apps=["*"]) == [200, 403, 403]
+    assert statuses(groups=["staff"]) == [200, 403, 403], "that is a group of people"
+
+
+@pytest.mark.parametrize("changed", ["rule", "key"])
+def test_a_websocket_ends_when_its_key_is_no_longer_named(site: Site, changed: str) -> None:
+    def hold(connection: Connection) -> None:
+        accept_websocket(connection, connection.head())
+        connection.head()
+
+    app = site.app(hold)
+    key = site.key(app)
+    with site.platform.gateway.downstream() as client:
+        lines = ("GET / HTTP/1.1", f"Host: {app.hostname}", key, *UPGRADE, "\r\n")
+        client.send("\r\n".join(lines).encode())
+        assert client.head().status == 101
+        assert not client.readable(0.7)
+        if changed == "rule":
+            site.put(f"apps/{app.id}/rules", {"plugins": [{"sign_in": PEOPLE}]})
+        else:
+            site.platform.call_ok("PATCH", f"keys/{key.split('_')[1]}", {"groups": []})
+        assert client.read_to_end().startswith(b"\x88")
+
+
+def test_a_strangers_hostname_yields_a_session_only_where_it_is_listed(
+    site: Site, browser: Browser
+) -> None:
+    app = site.app(hostnames=["*"])
+    portal = {"sign_in": {**PEOPLE, "hostnames": ["*.customer.test"]}}
+    routes = [
+        {"name": "admin", "match": [{"prefix": "/admin"}], "plugins": [STAFF]},
+        {"name": "portal", "plugins": [portal]},
+    ]
+    site.put(f"apps/{app.id}/rules", {"routes": routes})
+    try:
+        assert browser.open("https://stranger.test/").status == 403
+        assert seen(browser.sign_in("https://a.customer.test/", consent=True)) == ANN
+        assert browser.open("https://a.customer.test/admin").status == 403
+        assert seen(browser.sign_in(app.url("/admin"))) == ANN
+    finally:
+        site.platform.call_ok("PUT", f"apps/{app.id}?wait=30&force=true", {})
+
+
 def test_a_tenants_key_does_not_satisfy_the_platform(site: Site, browser: Browser) -> None:
     app = site.app(tenant="acme")
     key = site.key(app, tenant="acme")
     assert seen(browser.open(app.url(), key)) == []
-    site.put("plugins", {"plugins": [ONLY_BOB]})
+    own = site.app()
+    site.put("plugins", {"plugins": [STAFF]})
     try:
-        assert browser.open(app.url(), key).status == 302
+        assert browser.open(app.url(), key).status == 403
+        assert browser.open(own.url(), site.key(own)).status == 200
     finally:
         site.put("plugins", {})
 

@@ -148,6 +148,8 @@ def test_one_option_on_an_invitation_makes_jupyter_private(site: Site, tmp_path:
     jupyter = start_jupyter(site.platform, tmp_path, token)
     add_custom_domain(site.platform)
     site.wait_until_private(f"https://lab.{BASE_DOMAIN}/api?refused")
+    wait_until(lambda: site.statuses(f"{LAB}/api?refused") == {403}, COMMAND_TIMEOUT)
+    site.platform.gateway.run(f"smartgw policies set staff --allow-hostname {DOMAIN} --wait")
     site.wait_until_private(f"{LAB}/api?refused")
     assert site.statuses(f"{LAB}/api/events/subscribe?refused", WEBSOCKET_OPTIONS) == {401}
 

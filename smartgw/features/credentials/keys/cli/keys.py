@@ -69,7 +69,7 @@ _OPTIONS: Final = (
     _repeatable("app", "ID or pattern of an app that the key can call; a key needs at least one"),
     _repeatable("scope", "allowed methods and path, such as 'GET,POST /v1/*'"),
     _repeatable("model", "name or pattern of a model that the key can use"),
-    _repeatable("group", "group name, for the require_caller plugin"),
+    _repeatable("group", "group name, for require_caller and sign_in"),
     Option("budget.caller", "N", 'budget in units per minute, or "none"', _UNITS, flag="--units"),
     Option("budget.day", "N", 'budget in units per day, or "none"', _UNITS, flag="--day"),
     Option("budget.month", "N", 'budget in units per month, or "none"', _UNITS, flag="--month"),
