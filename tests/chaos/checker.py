@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import get_args
 
 from tests.chaos import topology
-from tests.chaos.history import Event, History, Problem, Request, RequestKind
+from tests.chaos.history import AppStatus, Event, History, Problem, Request, RequestKind
 from tests.chaos.schedule import DISK_REPLACEMENTS, FAULTS, Step
 from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS
 
@@ -27,6 +27,10 @@ PROPAGATION_SECONDS = 2
 """How long a change may take to reach a connected gateway."""
 LASTING_SECONDS = 30
 """The duration from which `status` must name a fault."""
+STATUS_SECONDS = 20
+"""How long an app's status may disagree with its clients."""
+MAX_STATUS_SECONDS = 35
+"""The same, however many gateways fail meanwhile: a gateway's last report lasts 15 seconds."""
 BUDGET_COPY_SECONDS = 10
 """The most recent charges that a Valkey failure may lose: one interval to save, and one to copy."""
 
@@ -74,6 +78,7 @@ _ABOUT_THE_REPORTER = (
     "changes_blocked",
     "redis_down",
 )
+_MAX_SAMPLE_GAP_SECONDS = 10
 _LEAK_SECONDS = 180
 _LEAK_THRESHOLDS = {"memory_mib": 40, "descriptors": 40}
 
@@ -237,7 +242,10 @@ def availability(history: History) -> Verdicts:
 
 
 def workload(history: History) -> Verdicts:
-    """Every kind of request succeeded at least once, so that the other checks mean something."""
+    """Every kind of request and every app succeeded, so that the other checks mean something."""
+    compared = {sample.app for sample in history.app_statuses if sample.live and sample.works}
+    for app in topology.APPS:
+        yield _verdict(app in compared, history.duration, f"{app} was never seen live and working")
     for kind in get_args(RequestKind):
         served = any(request.succeeded for request in history.of_kind(kind))
         yield _verdict(served, history.duration, f"no {kind} request succeeded")
@@ -262,32 +270,43 @@ def status(history: History) -> Verdicts:
 
 
 def liveness(history: History) -> Verdicts:
-    """An app's status agrees with what a client sees, once it has had time to follow a change.
+    """An app's status agrees with what its clients get, once it has had time to follow a change.
 
     A status describes the whole installation, so it says nothing about a cut or lossy link.
     """
-    differs_since: dict[tuple[str, str, bool], float] = {}
+    first_wrong: dict[tuple[str, str], AppStatus] = {}
+    sampled_at: dict[tuple[str, str], float] = {}
     for sample in sorted(history.app_statuses, key=lambda sample: sample.time):
+        key = sample.gateway, sample.app
+        gap = sample.time - sampled_at.get(key, sample.time)
+        sampled_at[key] = sample.time
         steps = [event.step for event in history.during(sample.time, sample.time)]
-        is_excused = any(step.peers or step.kind == "packet-loss" for step in steps)
-        key = sample.gateway, sample.app, sample.live
-        differs_since.pop((sample.gateway, sample.app, not sample.live), None)
-        if is_excused or sample.live == sample.works:
-            differs_since.pop(key, None)
-            seconds = 0.0
-        else:
-            since = differs_since.setdefault(key, sample.time)
-            # A gateway that fails in the meantime leaves its last report behind until it expires.
-            failures = [
-                event.start
-                for event in history.during(since, sample.time)
-                if event.step.machine in GATEWAYS
-                and event.step.kind in ("freeze-gateway", "kill-gateway", "power-loss")
-            ]
-            seconds = sample.time - max([since, *failures])
-        if not is_excused:
-            text = f"{sample} has been wrong for {seconds:.0f} s"
-            yield _verdict(seconds <= RECOVERY_SECONDS, sample.time, text)
+        if any(step.peers or step.kind == "packet-loss" for step in steps):
+            first_wrong.pop(key, None)
+            continue
+        first = first_wrong.pop(key, sample)
+        # An app that is not probed has no samples while its limit or budget is used up.
+        is_unobserved = sample.app not in topology.OPEN_APPS and gap > _MAX_SAMPLE_GAP_SECONDS
+        if is_unobserved or first.live != sample.live:
+            first = sample
+        if sample.live == sample.works:
+            yield None
+            continue
+        first_wrong[key] = first
+        text = f"{sample} has been wrong for {sample.time - first.time:.0f} s"
+        deadline = _status_deadline(history, first.time, sample.time)
+        yield _verdict(sample.time <= deadline, sample.time, text)
+
+
+def _status_deadline(history: History, wrong_since: float, now: float) -> float:
+    """Return when a status must be right. A failed gateway's last report stays in use a while."""
+    failures = [
+        event.start
+        for event in history.during(wrong_since, now)
+        if event.step.machine in GATEWAYS
+        and event.step.kind in ("freeze-gateway", "kill-gateway", "power-loss")
+    ]
+    return min(max([wrong_since, *failures]) + STATUS_SECONDS, wrong_since + MAX_STATUS_SECONDS)
 
 
 def operations(history: History) -> Verdicts:

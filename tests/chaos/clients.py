@@ -14,11 +14,11 @@ import aiohttp
 from tests.chaos.history import AppStatus, History, Problem, Request, RequestKind, Status
 from tests.chaos.installation import Installation
 from tests.chaos.topology import (
+    APPS,
     BASE_DOMAIN,
     CALL_TOKENS,
     CUSTOM_DOMAIN,
     FEED_APPS,
-    HOSTS,
     OPEN_APPS,
     RATE_LIMITS,
 )
@@ -27,6 +27,7 @@ CLIENT_ERRORS = (aiohttp.ClientError, OSError)
 _TIMEOUT = aiohttp.ClientTimeout(total=20, sock_connect=5)
 _FEED_TIMEOUT = aiohttp.ClientTimeout(sock_connect=5, sock_read=20)
 _RECONNECT_SECONDS = 2
+_COMPARE_SECONDS = 4
 _KEYS = "/api/v3/keys"
 _EXPECTED_PROBLEMS = ("clients_rate_limited", "not_compiled")
 """Problems that the workload or the checkout causes, and no fault."""
@@ -50,6 +51,7 @@ class Clients:
         self._ids = count(1)
         self._model_keys: list[ApiKey] = []
         self._old_keys: list[ApiKey] = []
+        self._latest_results: dict[tuple[str, str], Request] = {}
         self._stopping = False
         self._tls = ssl.create_default_context(cafile=installation.internet.trust)
         self._sessions: dict[str, aiohttp.ClientSession] = {}
@@ -67,7 +69,7 @@ class Clients:
             self._cycle_key: 6,
             self._use_old_key: 2,
             self.poll_status: 4,
-            self._compare_statuses: 4,
+            self._compare_statuses: _COMPARE_SECONDS,
         }
 
         async def repeat(action: Callable[[], Coroutine[Any, Any, Any]], interval: float) -> None:
@@ -93,7 +95,7 @@ class Clients:
 
     async def unserved(self) -> str:
         """Describe a hostname that some gateway does not serve yet, or return an empty string."""
-        apps = {app for host in HOSTS.values() for app in host.apps} - {"limited"}
+        apps = set(APPS) - {"limited"}
         hostnames = [f"{app}.{BASE_DOMAIN}" for app in ("api", *apps, "limited")]
         for hostname in (CUSTOM_DOMAIN, *hostnames):
             for gateway in self._installation.members:
@@ -138,22 +140,38 @@ class Clients:
         return problems
 
     async def _compare_statuses(self) -> None:
-        gateways = self._installation.members
-        await asyncio.gather(*(self._compare(name, app) for name in gateways for app in OPEN_APPS))
+        await asyncio.gather(*map(self._compare, self._installation.members))
 
-    async def _compare(self, gateway: str, app: str) -> None:
+    async def _compare(self, gateway: str) -> None:
+        """Record each app's status at a gateway, together with what its clients get there."""
+        now = self._clock()
+        try:
+            listing = await self._get_api(gateway, "/api/v3/apps")
+        except CLIENT_ERRORS:
+            return
+        statuses = {app["app_id"]: app["status"] for app in listing["apps"]}
+
+        def record(app: str, time: float, *, works: bool) -> None:
+            status = statuses.get(app, {"live": False, "reason": "not listed"})
+            sample = AppStatus(time, gateway, app, status["live"], status["reason"], works)
+            self._history.app_statuses.append(sample)
+
+        for app in set(APPS).difference(OPEN_APPS):
+            latest = self._latest_results.pop((gateway, app), None)
+            if latest is not None and latest.start > now - _COMPARE_SECONDS:
+                record(app, latest.start, works=latest.succeeded)
+        results = await asyncio.gather(*(self._probe(gateway, app) for app in OPEN_APPS))
+        for app, works in zip(OPEN_APPS, results, strict=True):
+            record(app, now, works=works)
+
+    async def _probe(self, gateway: str, app: str) -> bool:
         async def reaches_app(method: str) -> bool:
             with suppress(*CLIENT_ERRORS):
                 async with await self._open(gateway, f"{app}.{BASE_DOMAIN}", method, "/") as reply:
                     return await reply.text() == "ok"
             return False
 
-        time = self._clock()
-        with suppress(*CLIENT_ERRORS):
-            status = (await self._get_api(gateway, f"/api/v3/apps/{app}"))["status"]
-            works = all(await asyncio.gather(reaches_app("GET"), reaches_app("POST")))
-            sample = AppStatus(time, gateway, app, status["live"], status["reason"], works)
-            self._history.app_statuses.append(sample)
+        return all(await asyncio.gather(reaches_app("GET"), reaches_app("POST")))
 
     async def _read(self) -> None:
         request = self._new("read", self._random.choice(("shop", *OPEN_APPS)))
@@ -280,6 +298,8 @@ class Clients:
             request.error = type(error).__name__
             request.detail = str(error)
         request.end = self._clock()
+        if request.succeeded or request.failed:
+            self._latest_results[request.gateway, request.app] = request
 
     async def _get_api(self, gateway: str, path: str) -> Any:
         headers = {"Authorization": f"Bearer {self._installation.api_token}"}

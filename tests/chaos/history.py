@@ -113,7 +113,11 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class AppStatus:
-    """An app's status at a gateway, and whether a read and a write through that gateway worked."""
+    """An app's status at a gateway, and whether a client's requests through that gateway worked.
+
+    An open app is probed with a read and a write. For the others, a probe would use up a limit or
+    a budget, so `works` is the result of the workload's latest request.
+    """
 
     time: float
     gateway: str

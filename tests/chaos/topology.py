@@ -26,6 +26,7 @@ HOSTS = {
 }
 CLONE = "clone"
 """The machine that boots a copy of a host's disk."""
+APPS = tuple(sorted({app for host in HOSTS.values() for app in host.apps}))
 OPEN_APPS = ("shop", "blog", "docs", "wiki")
 """The apps that get reads, writes and streams. Only `shop` has more than one host."""
 FEED_APPS = ("blog", "docs", "wiki")

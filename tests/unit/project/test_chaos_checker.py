@@ -1,5 +1,6 @@
 """The chaos checker accepts what the contract allows, and rejects everything else."""
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 from xml.etree import ElementTree
@@ -9,7 +10,7 @@ import pytest
 from tests.chaos import checker, planted, schedule, timeline
 from tests.chaos.history import AppStatus, Delivery, Event, History, Problem, Request, Status, Usage
 from tests.chaos.schedule import Step
-from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS
+from tests.chaos.topology import APPS, GATEWAYS, HOSTS, MEMBERS
 from tests.support.paths import REPO
 
 
@@ -44,6 +45,47 @@ def test_a_gateway_failure_restarts_the_status_deadline(seconds: int, expected: 
     samples = [AppStatus(time, "gw-1", "shop", True, None, works=False) for time in range(seconds)]
     events = [fault("freeze-gateway", "gw-2", start=10)]
     assert violated(app_statuses=samples, events=events) == expected
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(35, []), (37, ["liveness"])])
+def test_repeated_gateway_failures_do_not_extend_the_status_deadline_forever(
+    seconds: int, expected: list[str]
+) -> None:
+    samples = [AppStatus(time, "gw-1", "shop", True, None, works=False) for time in range(seconds)]
+    events = [fault("kill-gateway", "gw-2", start=start) for start in (10, 20, 30)]
+    assert violated(app_statuses=samples, events=events) == expected
+
+
+@pytest.mark.parametrize(
+    ("app", "times", "expected"),
+    [
+        ("chat", range(0, 30, 4), ["liveness"]),
+        ("chat", (0, 4, 30, 34), []),
+        ("shop", (0, 4, 30, 34), ["liveness"]),
+    ],
+)
+def test_only_an_app_without_probes_may_have_recovered_between_samples(
+    app: str, times: Iterable[int], expected: list[str]
+) -> None:
+    samples = [AppStatus(time, "gw-1", app, True, None, works=False) for time in times]
+    assert violated(app_statuses=samples) == expected
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(48, []), (56, ["liveness"])])
+def test_a_partition_excuses_a_status_only_while_it_lasts(
+    seconds: int, expected: list[str]
+) -> None:
+    samples = [AppStatus(time, "gw-1", "shop", True, None, works=False) for time in range(seconds)]
+    events = [fault("partition", "gw-2", start=0, peers=("gw-1",))]
+    assert violated(app_statuses=samples, events=events) == expected
+
+
+def test_a_run_must_compare_the_status_of_every_app() -> None:
+    samples = [AppStatus(0, "gw-1", app, True, None, works=app != "chat") for app in APPS]
+    violations = checker.check(History(app_statuses=samples))["workload"].violations
+    assert [text for text in violations if "never seen" in text] == [
+        "at 0.0 s: chat was never seen live and working"
+    ]
 
 
 def test_rejecting_every_request_does_not_pass() -> None:
