@@ -3,6 +3,7 @@
 import asyncio
 import math
 import time
+import zlib
 from collections.abc import AsyncIterator, Callable, Set
 from functools import partial
 from typing import Any, Final
@@ -125,10 +126,12 @@ async def _observe_problems(
             visible = tenant_problems(active, types, partial(owns, tenant), findings)
         for shared in visible:
             problem = shared.problem
+            # One problem can cover many apps, and the next app that it takes down is news.
+            apps = zlib.crc32(" ".join(sorted(problem.tenant_apps)).encode())
             yield Observation(
                 subject=f"{problem.id} {problem.kind} {problem.name}",
                 state="opened",
-                reason=problem.severity.value,
+                reason=f"{problem.severity.value} {apps:08x}",
                 audience=(tenant,),
                 identity={
                     "id": problem.id,
