@@ -8,6 +8,7 @@ from smartgw.client.output import PROGRAMS, abbreviate, duration, sanitize, tabl
 
 MAX_ROWS = 60
 MAX_PROBLEMS = 10
+"""The number of problems that are shown in full. Further ones show only what is wrong."""
 _INDENT = " " * 10
 
 
@@ -19,13 +20,16 @@ def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
         return
     columns = width()
     counts = Counter(problem["id"] for problem in ordered)
-    for problem in ordered[:MAX_PROBLEMS]:
+    for position, problem in enumerate(ordered[:MAX_ROWS]):
         message = problem["message"]
         if counts[problem["id"]] > 1 and problem["subject"]["kind"] == "gateway":
             # Name the gateway, because otherwise messages from different gateways would appear to
             # be duplicates.
             message = f"{problem['subject']['name']}: {message}"
         yield from with_label(f"{problem['severity']:<9} ", sanitize(message), columns)
+        if position >= MAX_PROBLEMS:
+            yield from with_label(_INDENT, sanitize(problem["effect"]), columns)
+            continue
         since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['duration_seconds'])}."
         suffix = (
             f" It has occurred {problem['occurrences']} times."
@@ -37,7 +41,7 @@ def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
         yield from _next_step_lines(sanitize(problem["next_step"]), columns)
         yield from with_label(_INDENT, f"More: {problem['runbook']}", columns)
     if len(ordered) > MAX_PROBLEMS:
-        yield f"... and {len(ordered) - MAX_PROBLEMS} more (--json shows all)"
+        yield f"For all {len(ordered):,} problems with their next steps, add --json."
 
 
 def _next_step_lines(text: str, columns: int) -> Sequence[str]:

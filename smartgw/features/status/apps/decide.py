@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from smartgw.base.errors import Reason
+from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.control.health.heartbeat import UpstreamGroup
 from smartgw.control.live_status import HOST_FAULTS, HOST_REASONS, LiveState, Status
 from smartgw.features.apps.expansion import MissingPolicy
@@ -62,6 +62,12 @@ _CAUSED_BY_URL: Final = frozenset(
 _FAILURES: Final = {
     ABANDONED: "the client gave up before any response",
     APP_ERROR: "the app returned a 5xx status",
+    **{
+        reason.value: f"of the error {reason}. {spec.text.removesuffix('.')}"
+        for reason, spec in ERROR_SPECS.items()
+    },
+    # The error's own text is for clients, who see it only if no part of the response was sent.
+    Reason.UPSTREAM_RESET.value: "the connection to the app closed before a complete response",
 }
 _TEXTS: Final = {
     "tenant_suspended": ('Tenant "{tenant}" is suspended.', "Ask the operator to resume it."),

@@ -69,7 +69,7 @@ async def app_findings(
     by_reason: dict[str, list[str]] = {}
     async for app_id, status in slices.sliced(statuses.items()):
         if status.reason == REQUESTS_FAILING:
-            effect = f"{'Some requests' if status.live else 'Requests'} to {app_id} fail."
+            effect = "Its other requests succeed." if status.live else "The app is down."
             facts = {"why": status.message, "effect": effect, "next": status.next_step}
             kind = APP_FAILING if status.live else APP_DOWN
             findings.append(Finding(kind, facts, Subject(SubjectKind.APP, app_id)))

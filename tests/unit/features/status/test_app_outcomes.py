@@ -147,7 +147,7 @@ async def test_states_over_time(name: str) -> None:
 
 async def test_failures_are_explained() -> None:
     (gateway, _), _ = await simulate(ERRORS, Traffic(502, "upstream_malformed", per_second=2))
-    assert gateway.status().message.endswith("mostly because of the error upstream_malformed.")
+    assert "the error upstream_malformed. The app's response is invalid" in gateway.status().message
     assert gateway.status().next_step == "For details: smartgw explain id-502"
     no_hosts = fault("no_hosts", "shop", LiveState.PENDING, where="", option="")
     status = gateway.status(no_hosts)
