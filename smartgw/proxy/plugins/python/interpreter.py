@@ -10,6 +10,7 @@ import os
 import resource
 import signal
 import sys
+import traceback
 from collections.abc import Iterator
 from types import FrameType, ModuleType
 from typing import Any
@@ -193,11 +194,13 @@ def main(path: str, seconds: float, memory: int) -> None:
                 signal.setitimer(signal.ITIMER_REAL, 0)
             except Exception as error:
                 signal.setitimer(signal.ITIMER_REAL, 0)
-                sys.excepthook(type(error), error, error.__traceback__)
                 result = json.dumps({"failed": type(error).__name__})
                 if isinstance(error, MemoryError):
+                    sys.excepthook(type(error), error, error.__traceback__)  # needs no memory
                     write_result(result)
                     return
+                # One write, so that the gateway's log lines cannot end up inside the traceback.
+                sys.stderr.write(traceback.format_exc())
             write_result(result)
 
 
