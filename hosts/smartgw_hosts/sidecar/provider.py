@@ -20,6 +20,7 @@ RELOAD_SECONDS: Final = 1.0
 _MAX_VALUE_BYTES: Final = 8_192
 _VALUE: Final = re.compile(rb"[ -~]+")
 _FRAMING: Final = (b"host", b"content-length", b"transfer-encoding", b"connection", b"upgrade")
+_LOOPBACK_HOST: Final = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?", re.IGNORECASE)
 _PARENT_SEGMENT: Final = re.compile(
     rb"(/|\\|%2f|%5c)(?:\.|%2e){2}(?=[/\\;#]|%2f|%5c|%3b|%00|\Z)", re.IGNORECASE
 )
@@ -92,7 +93,8 @@ class Provider:
 
     Args:
         fields: headers whose values are read from files.
-        host_header: the Host header to send instead of the client's.
+        host_header: the Host header to send instead of the client's. With a loopback name,
+            same-origin requests also appear to come from a page at that name.
         pinned_keys: SHA-256 hashes of public keys. An https app must have one of these keys, and
             its certificate is not verified.
         ca_file: PEM certificates that replace the system's CAs.
@@ -119,6 +121,7 @@ class Provider:
         self._sends_salt = cache_salt
         self._header_files = {normalize_header_name(field.name): field for field in fields}
         self._host_header = host_header
+        self._appears_local = _LOOPBACK_HOST.fullmatch(host_header or "") is not None
         self._probe_host_header = probe_host_header
         self.pinned_keys = frozenset(pinned_keys)
         self.check = check
@@ -170,6 +173,8 @@ class Provider:
             first = _without_version(first, lines)
         if self.address.base_path:
             first = _with_base_path(self.address.base_path.encode(), first)
+        if self._appears_local:
+            lines = _with_own_origin(lines, self.own_host.encode())
         forwarded = [first]
         for line in lines:
             name = normalize_header_name(line.partition(b":")[0])
@@ -207,6 +212,32 @@ def unverified_tls() -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
+
+
+def _with_own_origin(lines: list[bytes], own_host: bytes) -> list[bytes]:
+    """Put `own_host` into an Origin or Referer header that has the request's public origin.
+
+    Every other origin is left unchanged, so that the app can still reject other sites.
+    """
+    parts = [line.partition(b":") for line in lines]
+    headers = [(name.lower(), value.strip()) for name, _, value in parts]
+    values = dict(headers)
+    if b"x-forwarded-proto" not in values or b"host" not in values:
+        return lines
+    scheme = values[b"x-forwarded-proto"] + b"://"
+    public = scheme + values[b"host"]
+    changed = []
+    for line, (name, value) in zip(lines, headers, strict=True):
+        if name == b"origin" and value == public:
+            changed.append(b"Origin: " + scheme + own_host)
+        elif name == b"referer" and value.startswith(public + b"/"):
+            changed.append(b"Referer: " + scheme + own_host + value.removeprefix(public))
+        elif name == b"x-forwarded-host" and values.get(b"origin") == public:
+            # Next.js compares the origin of a server action with this header instead of Host.
+            changed.append(b"X-Forwarded-Host: " + own_host)
+        else:
+            changed.append(line)
+    return changed
 
 
 def _without_version(request_line: bytes, headers: list[bytes]) -> bytes:

@@ -82,9 +82,9 @@ If gateways cannot reach the host, use a tunnel, which needs neither an open por
   smartgw host http://127.0.0.1:3000 --app shop --id shop-1 --key shop-1.seed \\
     --tunnel https://gw.example --pin ed25519:...
 
-Apps that accept only local hostnames, such as Ollama and Vite, need `--host-header localhost`. An
-HTTPS app with a self-signed certificate needs --upstream-key; --check prints the value. A gRPC
-server needs --http2.
+Apps that accept only local hostnames, such as Ollama, Jupyter and the dev servers of Vite and
+Next.js, need `--host-header localhost`. An HTTPS app with a self-signed certificate needs
+--upstream-key; --check prints the value. A gRPC server needs --http2.
 
 With --gateway, the host rejects writes with 421 for apps that another cluster owns. With --raw or
 --http2, this protection works only through a --tunnel.

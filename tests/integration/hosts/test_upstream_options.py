@@ -84,6 +84,37 @@ def test_an_app_that_rejects_the_host_header_is_recognized(
         assert app.requests[-1].header("x-forwarded-host") == "shop.example"
 
 
+@pytest.mark.parametrize(
+    ("host_header", "origin", "is_rewritten"),
+    [
+        ("localhost", "https://shop.example", True),
+        ("127.0.0.1:3000", "https://shop.example", True),
+        ("nas.lan", "https://shop.example", False),
+        ("localhost", "https://evil.example", False),
+        ("localhost", "https://shop.example.evil.example", False),
+        ("localhost", "https://a.shop.example", False),
+        ("localhost", "https://shop.example:8443", False),
+        ("localhost", "http://shop.example", False),
+        ("localhost", "null", False),
+    ],
+)
+def test_only_the_apps_own_origin_appears_local(
+    host_header: str, origin: str, is_rewritten: bool
+) -> None:
+    head = (
+        "POST / HTTP/1.1\r\nHost: {host}\r\nOrigin: {origin}\r\nReferer: {origin}/lab?a=1\r\n"
+        "X-Forwarded-Proto: https\r\nX-Forwarded-Host: {forwarded}\r\n\r\n"
+    )
+    received = head.format(host="shop.example", origin=origin, forwarded="shop.example")
+    expected = head.format(
+        host=host_header,
+        origin=f"https://{host_header}" if is_rewritten else origin,
+        forwarded=host_header if is_rewritten else "shop.example",
+    )
+    provider = Provider(read_app_address("http://127.0.0.1:3000"), host_header=host_header)
+    assert provider.rewrite_request(received.encode(), now=0).decode() == expected
+
+
 def test_an_app_that_rejects_every_request_gets_no_host_header_advice() -> None:
     forbidden = per_request(lambda connection, _: connection.reply(b"", "403 Forbidden"))
     with closing(Upstream(forbidden)) as app:
