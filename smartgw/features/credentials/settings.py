@@ -1,7 +1,8 @@
 """The settings for signing in through OpenID Connect."""
 
+import re
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, Field, field_validator
 
@@ -18,6 +19,12 @@ from smartgw.settings.values import (
 )
 
 _Permission = Literal["read", "write", "rollout", "approve", "gateways"]
+
+_SHARED_PROVIDER: Final = re.compile(
+    r"https://([^/]+\.)?(google|microsoft|microsoftonline|windows|live|ciamlogin|b2clogin)\.",
+    re.IGNORECASE,
+)
+"""Issuers whose accounts, including the guests of one Entra tenant, are managed by others."""
 
 
 class Grant(Section):
@@ -98,6 +105,14 @@ class OidcConfig(FeatureSection):
             "unverified email address, `sub` is used."
         ),
     )
+    trust_unverified_email: bool = Field(
+        default=False,
+        examples=[True],
+        description=(
+            "Treat every `email` claim as verified. Set this only if your own administrators "
+            "assign all addresses. It is rejected for Google and Microsoft."
+        ),
+    )
     groups_claim: Text = Field(
         default="groups",
         examples=["realm_access.roles"],
@@ -130,6 +145,13 @@ class OidcConfig(FeatureSection):
         for key, example in (("issuer", "https://id.example.com"), ("client_id", "smartgw")):
             if not getattr(config, key):
                 refuse("is required to sign in through OIDC", f"also set oidc.{key}={example}", key)
+        if config.trust_unverified_email and _SHARED_PROVIDER.match(config.issuer):
+            refuse(
+                "would let outsiders choose their address, because this provider also serves other "
+                "organizations",
+                "remove it, and for Entra add the optional claims email and xms_edov",
+                "trust_unverified_email",
+            )
         for trusted in valid["auth"].issuer:
             is_same_client = (trusted.issuer, trusted.audience) == (config.issuer, config.client_id)
             if is_same_client and "service" in trusted.roles:

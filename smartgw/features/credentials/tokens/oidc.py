@@ -30,6 +30,8 @@ _METADATA_SECONDS: Final = 300.0
 _RETRY_SECONDS: Final = 2.0
 """How long a failed discovery is remembered, because anyone can trigger one."""
 _ERROR_CODE: Final = re.compile(r"[a-z_]{1,40}")
+_GOOGLE: Final = "https://accounts.google.com"
+_GMAIL: Final = ("@gmail.com", "@googlemail.com")
 
 
 class ProviderError(Exception):
@@ -53,6 +55,8 @@ class Metadata:
 
 def parse_metadata(document: Mapping[str, Any], issuer: str) -> Metadata:
     """Validate a discovery document. Raises ProviderError."""
+    if "{tenantid}" in str(document.get("issuer")):
+        raise ProviderError("oidc.issuer covers every Entra tenant; put your tenant's ID in it")
     if document.get("issuer") != issuer:
         raise ProviderError(
             f"the provider calls itself {str(document.get('issuer'))[:200]!a}; set oidc.issuer to "
@@ -114,12 +118,22 @@ def verify_id_token(
     person = claims["sub"]
     if not isinstance(person, str) or not 0 < len(person) <= MAX_NAME or not person.isprintable():
         raise InvalidSignIn("the ID token has an invalid subject")
-    return _without_unverified_email(claims)
+    return _without_unverified_email(claims, config)
 
 
-def _without_unverified_email(claims: Claims) -> Claims:
-    # Amazon Cognito sends the value as a string.
-    if claims.get("email_verified") in (True, "true"):
+def _has_verified_email(claims: Claims, config: OidcConfig) -> bool:
+    # Entra sends `xms_edov` instead. Without it, the address is any text that a tenant entered.
+    flag = claims.get("email_verified", claims.get("xms_edov"))
+    # Amazon Cognito and Entra can send the value as a string.
+    is_verified = flag in (True, "true", "1")
+    if config.issuer == _GOOGLE and not claims.get("hd"):
+        # A personal account keeps a work address after its owner has lost the mailbox.
+        return is_verified and str(claims.get("email")).lower().endswith(_GMAIL)
+    return is_verified or config.trust_unverified_email
+
+
+def _without_unverified_email(claims: Claims, config: OidcConfig) -> Claims:
+    if _has_verified_email(claims, config):
         return claims
     return {name: value for name, value in claims.items() if name != "email"}
 
@@ -184,7 +198,7 @@ class Provider:
             info = await self._get_object(metadata.userinfo_endpoint, _access_token(tokens))
             if info.get("sub") != claims["sub"]:
                 raise InvalidSignIn("the UserInfo response describes another person")
-            claims = {**_without_unverified_email(info), **claims}
+            claims = {**_without_unverified_email(info, self.config), **claims}
         return claims
 
     async def _discover(self) -> None:

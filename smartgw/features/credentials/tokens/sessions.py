@@ -31,7 +31,7 @@ Claims = Mapping[str, Any]
 
 def grant_id(issuer: str, config: OidcConfig, grant: Grant) -> str:
     """Return an ID that changes with the grant and the provider, which ends their sessions."""
-    provider = [issuer, config.client_id]
+    provider = [issuer, config.client_id, config.trust_unverified_email]
     rule = [grant.claim, grant.value, grant.tenant, sorted(grant.permissions)]
     return digest_of(json.dumps([provider, rule]))[:20]
 
