@@ -9,8 +9,8 @@ import logging
 import re
 import secrets
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Final
 from urllib.parse import quote, urlencode
@@ -67,6 +67,7 @@ class SignInPages:
         self._provider = provider
         self._tickets = tickets
         self._limiter = AttemptLimiter(_ATTEMPTS_PER_MINUTE)
+        self._denial_limiter = AttemptLimiter(_ATTEMPTS_PER_MINUTE)
         self._log = RateLimitedLogger(60.0, logging.getLogger(__name__))
         self._failure = ""
         self._failed_at = 0.0
@@ -74,6 +75,11 @@ class SignInPages:
     def recent_failure(self, now: float) -> str:
         """Return why the provider failed the last sign-in, or "". `now` is monotonic."""
         return self._failure if now - self._failed_at < _FAILURE_SECONDS else ""
+
+    def audit_denial(self, details: Mapping[str, str]) -> None:
+        """Record that a rule rejected a visitor, unless their address has too many denials."""
+        with suppress(ApiError), self._denial_limiter.attempt(details["client_ip"]):
+            self._context.audit.event("app.deny", details)
 
     @contextmanager
     def _remembering_failures(self) -> Iterator[None]:
@@ -201,7 +207,16 @@ def _with_identity(ticket: Ticket, claims: Claims, groups_claim: str) -> Ticket:
         raise _rejected("your groups do not fit in a session; ask the app's owner to list fewer")
     # Some providers let people choose their subject, which must not pass for an email address.
     user = email or f"sub:{quote(claims['sub'], safe='|')}"
-    return replace(ticket, user=user, email=email, groups=groups, wanted="")
+    return replace(
+        ticket,
+        user=user,
+        email=email,
+        groups=groups,
+        has_groups=bool(value),
+        # Entra replaces more than 200 groups with a reference to its API (OIDC Core 5.6.2).
+        groups_omitted=not value and bool(claim_value(claims, f"_claim_names.{groups_claim}")),
+        wanted="",
+    )
 
 
 def _cookies(request: web.Request) -> dict[str, str]:

@@ -12,7 +12,7 @@ from smartgw.control.feature import Feature
 from smartgw.features.credentials.feature import CredentialsFeature
 from smartgw.features.sign_in.api import SignInPages, is_sign_in
 from smartgw.features.sign_in.checks import check_provider
-from smartgw.features.sign_in.data.extension import CLAIM_CODE
+from smartgw.features.sign_in.data.extension import CLAIM_CODE, DENIED
 from smartgw.features.sign_in.data.tickets import Tickets
 from smartgw.settings.keys import load_encryptor
 from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
@@ -54,6 +54,7 @@ class SignInFeature(Feature):
     async def load(self) -> None:
         self.configure()
         self.context.data_plane.handlers.handle(CLAIM_CODE, self._claim_code)
+        self.context.data_plane.handlers.subscribe(DENIED, self._audit_denial)
         if self.context.store is not None:
             self.context.store.checks.append(check_provider)
 
@@ -63,6 +64,10 @@ class SignInFeature(Feature):
         self._pages = None
         if provider is not None and (encryptor := load_encryptor(context.settings)) is not None:
             self._pages = SignInPages(context, provider, Tickets(encryptor, provider.config))
+
+    def _audit_denial(self, details: dict[str, str]) -> None:
+        if self._pages is not None:
+            self._pages.audit_denial(details)
 
     async def check(self, now: float) -> Sequence[Finding]:
         if self._pages is not None and (error := self._pages.recent_failure(now)):

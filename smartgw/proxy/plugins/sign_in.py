@@ -43,8 +43,8 @@ class SignInPlugin(Plugin):
         super().__init__(settings)
         emails = _read(settings, "emails", 1_000, EMAIL, "an address such as ann@example.com")
         domains = _read(settings, "domains", 100, _DOMAIN, "a domain such as example.com")
-        self._emails = frozenset(map(str.lower, emails))
-        self._domains = frozenset(map(str.lower, domains))
+        self.emails = frozenset(map(str.lower, emails))
+        self.domains = frozenset(map(str.lower, domains))
         self.groups = frozenset(_read(settings, "groups", 100, _GROUP, "a group name"))
         self.key_groups = frozenset(_read(settings, "key_groups", 100, _GROUP, "a group name"))
         hostnames = _read(settings, "hostnames", 100, _HOSTNAME, "a name such as app.example.com")
@@ -57,8 +57,8 @@ class SignInPlugin(Plugin):
     def allows(self, email: str, groups: frozenset[str]) -> bool:
         """Return whether a person is listed. `email` is verified and in lowercase, or empty."""
         return (
-            email in self._emails
-            or email.partition("@")[2] in self._domains
+            email in self.emails
+            or email.partition("@")[2] in self.domains
             or not self.groups.isdisjoint(groups)
         )
 

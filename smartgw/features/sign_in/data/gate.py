@@ -114,7 +114,7 @@ class Visit:
             return PluginRefusal(Reason.NOT_ALLOWED, detail)
         session = self._session(exchange)
         if session is None or not rule.allows(session.ticket.email, session.groups):
-            return Decide(partial(self._challenge, exchange, session))
+            return Decide(partial(self._challenge, rule, exchange, session))
         is_read = exchange.request.method in (b"GET", b"HEAD") and exchange.upgrade is None
         if (not is_read or ORIGIN in exchange.request.captured) and _is_cross_origin(exchange):
             return PluginRefusal(Reason.NOT_ALLOWED, "another origin cannot use this session")
@@ -153,15 +153,19 @@ class Visit:
         cookie = self._cookies.get(browser.SESSION_COOKIE)
         return None if cookie is None else self._sessions.verify(exchange, cookie, time.time())
 
-    async def _challenge(self, exchange: Exchange, session: Session | None) -> Outcome:
+    async def _challenge(
+        self, rule: SignInPlugin, exchange: Exchange, session: Session | None
+    ) -> Outcome:
         """Respond to a visitor who has no session, or is not listed."""
+        denial = ""
+        if session is not None and self._sessions.has_current_groups(exchange, session):
+            denial = self._sessions.deny(exchange, session, rule)
         if not _is_navigation(exchange):
             if session is None:
                 return PluginRefusal(Reason.UNAUTHORIZED, "sign in with a browser, or send a key")
             return PluginRefusal(Reason.NOT_ALLOWED, "this account has no access")
-        if session is not None and self._sessions.has_current_groups(exchange, session):
-            account = session.ticket.email or "Your account has no verified email address, and"
-            text = f"{account} has no access to this page. Ask its owner, or use another account."
+        if denial:
+            text = f"{denial} Ask the page's owner for access, or use another account."
             return _page(403, "Access denied", text, _SIGN_OUT_LINK)
         if exchange.downstream.client_address.caller_scheme(exchange.request) != b"https":
             return _page(403, "HTTPS required", "You can sign in to this app only over HTTPS.", "")

@@ -9,6 +9,8 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.sign_in.data import browser
+from smartgw.features.sign_in.data.denial import explain_denial
+from smartgw.features.sign_in.data.extension import DENIED
 from smartgw.features.sign_in.data.tickets import (
     ATTEMPT_SECONDS,
     SESSION_SECONDS,
@@ -39,10 +41,11 @@ Redirect = tuple[str, list[str]]
 class Session:
     """A verified session. `lines` are the identity headers for the app."""
 
-    __slots__ = ("groups", "lines", "ticket", "user")
+    __slots__ = ("groups", "is_denial_audited", "lines", "ticket", "user")
 
     def __init__(self, ticket: Ticket) -> None:
         self.ticket = ticket
+        self.is_denial_audited = False
         self.user = ticket.user.encode()
         self.groups = frozenset(ticket.groups)
         self.lines = [b"Remote-User: " + self.user]
@@ -93,6 +96,23 @@ class Sessions(Extension):
         """Return whether the app's rules name the same groups as when the session began."""
         return session.ticket.scope == _scope(self._named_groups(exchange))
 
+    def deny(self, exchange: Exchange, session: Session, rule: SignInPlugin) -> str:
+        """Return why a rule rejects a session, and audit the session's first denial."""
+        reason = explain_denial(rule, session.ticket)
+        if not session.is_denial_audited:
+            session.is_denial_audited = True
+            tenant, app_id, hostname = session.ticket.audience
+            details = {
+                "subject": f"user:{session.ticket.user}",
+                "tenant": tenant,
+                "app_id": app_id,
+                "hostname": hostname,
+                "client_ip": exchange.client,
+                "reason": reason,
+            }
+            self._plane.control.notify(DENIED, details)
+        return reason
+
     def begin(self, exchange: Exchange, cookies: Mapping[str, str], now: float) -> Redirect:
         """Send a visitor to the API hostname. The URL to return to stays in the state cookie."""
         assert self._tickets is not None
@@ -140,6 +160,8 @@ class Sessions(Extension):
             user=code.user,
             email=code.email,
             groups=sorted(self._named_groups(exchange).intersection(code.groups)),
+            has_groups=code.has_groups,
+            groups_omitted=code.groups_omitted,
         )
         sealed = tickets.seal(Purpose.SESSION, session)
         target = quote(decode64(state.partition(".")[2]), safe=bytes(range(0x21, 0x7F)))

@@ -43,6 +43,8 @@ class Ticket:
         wanted: the `group_hint` of each group in the app's rules, or "*" for too many to list.
         scope: a digest of those groups, which shows whether a session predates a new group.
         user, email, groups: the visitor. `email` is empty unless it is verified.
+        has_groups, groups_omitted: whether the provider sent any group, or said that it left them
+            out. These only explain a denial.
     """
 
     expires: int
@@ -58,6 +60,8 @@ class Ticket:
     user: str = ""
     email: str = ""
     groups: list[str] = field(default_factory=list)
+    has_groups: bool = False
+    groups_omitted: bool = False
 
 
 class Tickets:
@@ -65,7 +69,9 @@ class Tickets:
 
     def __init__(self, encryptor: Encryptor, config: OidcConfig) -> None:
         self._encryptor = encryptor
-        self._provider = json.dumps([config.issuer, config.client_id, config.groups_claim])
+        self._provider = json.dumps(
+            [config.issuer, config.client_id, config.groups_claim, config.trust_unverified_email]
+        )
 
     def seal(self, purpose: Purpose, ticket: Ticket) -> str:
         """Return a ticket as text that is safe in URLs and cookies."""

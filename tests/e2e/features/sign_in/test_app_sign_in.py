@@ -198,6 +198,19 @@ def test_unlisted_people_are_denied(app: App, browser: Browser, claims: dict[str
     assert (response.status, b"Access denied" in response.body) == (403, True)
 
 
+def test_a_denial_is_explained_and_audited(site: Site, app: App, browser: Browser) -> None:
+    overage = {"_claim_names": {"groups": "src1"}}
+    page = browser.sign_in(app.url(), sub="busy", email_verified=None, **overage)
+    reason = "sent no verified address, and no groups, because you are in too many"
+    assert reason in page.body.decode()
+
+    def denials() -> list[str]:
+        lines = (site.platform.folder / "audit.jsonl").read_text().splitlines()
+        return [line for line in lines if "app.deny" in line and "user:sub:busy" in line]
+
+    wait_until(lambda: any(reason in line for line in denials()))
+
+
 def test_only_named_groups_are_kept(app: App, browser: Browser) -> None:
     groups = [*(f"group-{number}" for number in range(2_000)), "staff"]
     response = browser.sign_in(app.url(), email=None, userinfo={"groups": groups})

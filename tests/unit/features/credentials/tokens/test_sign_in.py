@@ -138,6 +138,7 @@ def test_only_verified_email_addresses_count(verified: object) -> None:
     "changes",
     [
         {"issuer": f"{ISSUER}/"},
+        {"issuer": "https://login.microsoftonline.com/{tenantid}/v2.0"},
         {"authorization_endpoint": "javascript:alert(1)"},
         {"token_endpoint": "http://id.example/token"},
         {"jwks_uri": None},
