@@ -25,8 +25,6 @@ def explain_denial(rule: SignInPlugin, ticket: Ticket) -> str:
     if rule.groups:
         wanted.append(f"membership in {_some_of(rule.groups)}")
         received.append(_describe_groups(ticket))
-    if not wanted:
-        return "This page admits only API keys."
     return (
         f"This page requires {', or '.join(wanted)}. "
         f"Your identity provider sent {', and '.join(received)}."
