@@ -55,6 +55,7 @@ TARGET: Final = 5
 _DURATION: Final = 1
 _CLIENT: Final = 2
 _METHOD: Final = 3
+_PROTOCOL: Final = 6
 _STATUS: Final = 7
 _REQUEST_ID: Final = 10
 _APP: Final = 11
@@ -71,6 +72,7 @@ _CAUSE: Final = 23
 _REPORT: Final = 24
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
 _AUTH_UNAVAILABLE: Final = Reason.AUTH_UNAVAILABLE.value
+_UPGRADE_FAILED: Final = Reason.UPGRADE_FAILED.value
 _TIMEOUTS: Final = frozenset((Reason.UPSTREAM_TIMEOUT.value, Reason.PEER_TIMEOUT.value))
 _NO_RESPONSE: Final = frozenset(
     (
@@ -254,6 +256,8 @@ def count(
 def _failure(entry: Entry, reason: str | None) -> str:
     """Return why a request that was not served counts against its app, or "" if it does not."""
     status = entry[_STATUS]
+    if reason == _UPGRADE_FAILED and entry[_PROTOCOL] == _PROTOCOLS[HTTP_2]:
+        return ""  # any client can cause this, by asking an ordinary page for a WebSocket
     if reason is not None:
         is_idle_stream = 0 < status < 500 and reason in _TIMEOUTS
         return reason if reason in FAILURE_REASONS and not is_idle_stream else ""

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Final, NamedTuple
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
 from smartgw.control.health.history import TrackedProblem
 from smartgw.control.health.problems import GATEWAY_NOT_REPORTING
@@ -62,6 +62,16 @@ Name = Annotated[str, Field(max_length=256)]
 Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 UnixTime = Annotated[float, Field(ge=0, lt=253_402_300_800)]
 """Unix seconds, limited to years that `datetime` can represent."""
+
+
+def _with_valid_counts(outcomes: Outcomes) -> Outcomes:
+    """Reject counts that would overflow a calculation. A tenant may run a remote gateway."""
+    if all(0 <= item.count < 1 << 53 for item in (outcomes.served, *outcomes.failed.values())):
+        return outcomes
+    raise ValueError("a count is out of range")
+
+
+_Outcomes = Annotated[Outcomes, AfterValidator(_with_valid_counts)]
 
 
 class ReportModel(BaseModel):
@@ -258,7 +268,7 @@ class GatewayReport(ReportModel):
     peer_url: Line = ""
     tunneled_apps: tuple[TunneledApps, ...] = ()
     upstreams: UpstreamsPage = UpstreamsPage()
-    outcomes: Annotated[dict[Name, Outcomes], Field(max_length=MAX_FAILING_APPS)] = {}
+    outcomes: Annotated[dict[Name, _Outcomes], Field(max_length=MAX_FAILING_APPS)] = {}
     idle: Annotated[tuple[Name, ...], Field(max_length=MAX_IDLE)] = ()
     unused_hostnames: Annotated[tuple[Name, ...], Field(max_length=MAX_UNUSED_HOSTNAMES)] = ()
     bucket: Name | None = None

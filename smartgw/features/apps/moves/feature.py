@@ -1,6 +1,5 @@
 """Connects the moves feature to the gateway."""
 
-import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -76,9 +75,8 @@ class MovesFeature(Feature):
         return [
             Finding(
                 MOVE_UNFINISHED,
-                {"app": app_id, "quoted": shlex.quote(app_id), "target": app.moving_to},
+                {"app": app_id, "target": app.moving_to},
                 Subject(SubjectKind.APP, app_id),
-                independent=True,
             )
             for (app_id, _), since in self._first_seen.items()
             if now - since >= UNFINISHED_SECONDS and (app := get_app(state, app_id))

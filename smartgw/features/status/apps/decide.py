@@ -25,6 +25,7 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import App
 from smartgw.features.status.apps.routes import Destination, Hosts, Target, Url
+from smartgw.routing.clusters.failover import owner_elsewhere
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.document import StatusUpstream, glob_matches
@@ -38,8 +39,8 @@ WINDOW_SECONDS: Final = 60.0
 """How long the outcome of a request counts."""
 DEGRADED_RATE: Final = 0.05
 _DOWN_RATE: Final = 0.9
-_MIN_FAILURES: Final = 5
-_SUSTAINED_SECONDS: Final = 15.0
+MIN_FAILURES: Final = 5
+SUSTAINED_SECONDS: Final = 15.0
 """How long failures must go on, and how long they must have stopped. It is longer than a restart,
 and than two reports, in which the other gateways learn of the failures and add their successes."""
 _SILENT_SECONDS: Final = 30.0
@@ -253,19 +254,21 @@ def with_outcomes(
 
 def _state_of(served: Requests, failed: Requests, reasons: Collection[str]) -> LiveState:
     rate = failed.count / max(1, failed.count + served.count)
-    is_sustained = failed.oldest - failed.newest >= _SUSTAINED_SECONDS
-    has_recovered = served.newest < failed.newest and failed.newest >= _SUSTAINED_SECONDS
-    if failed.count < _MIN_FAILURES or rate < DEGRADED_RATE or has_recovered or not is_sustained:
+    is_sustained = failed.oldest - failed.newest >= SUSTAINED_SECONDS
+    has_recovered = served.newest < failed.newest and failed.newest >= SUSTAINED_SECONDS
+    if failed.count < MIN_FAILURES or rate < DEGRADED_RATE or has_recovered or not is_sustained:
         return LiveState.LIVE
     is_silent = served.newest - failed.newest >= _SILENT_SECONDS
     other_urls_work = not served.paths <= failed.paths
     if len(failed.paths) == 1 and _CAUSED_BY_URL.issuperset(reasons):
-        if set(reasons) == {ABANDONED} and failed.seconds < served.seconds:
+        is_same_url = failed.paths <= served.paths
+        if set(reasons) == {ABANDONED} and is_same_url and failed.seconds < served.seconds:
             return LiveState.LIVE  # the clients did not wait as long as a response takes
         # While its home page fails, nobody gets to an app's other URLs.
         if other_urls_work and not (is_silent and _HOME_PAGE in failed.paths):
-            is_dominant = rate >= _DOWN_RATE and ABANDONED not in reasons
-            return LiveState.DEGRADED if is_dominant else LiveState.LIVE
+            # A URL that also succeeds is in real use, and may be all that an API has.
+            matters = (rate >= _DOWN_RATE or is_same_url) and ABANDONED not in reasons
+            return LiveState.DEGRADED if matters else LiveState.LIVE
     if is_silent or (rate >= _DOWN_RATE and not other_urls_work):
         return LiveState.DOWN
     return LiveState.DEGRADED
@@ -365,9 +368,9 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
         clusters = listed if view.failover or not is_model else {view.own_id}
         return _in_clusters(app, clusters.difference(facts.unreachable), conditions, facts)
     # Without affinity, the cluster that receives a write serves it.
-    owner = app.owner or (view.affinity and view.owner(app.app_id)) or view.own_id
-    if app.owner is not None and not view.lists(owner):
-        status = fault("owner_unlisted", app.app_id, cluster=owner)
+    owner = owner_elsewhere(view, app.app_id, app.owner) or view.own_id
+    if app.owner is not None and not view.lists(app.owner):
+        status = fault("owner_unlisted", app.app_id, cluster=app.owner)
     elif owner in facts.unreachable:
         status = fault("owner_unreachable", app.app_id, cluster=owner)
     else:

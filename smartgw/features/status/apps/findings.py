@@ -9,7 +9,7 @@ from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
 from smartgw.control.live_status import Status
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.status.apps.decide import REQUESTS_FAILING
+from smartgw.features.status.apps.decide import REQUESTS_FAILING, SUSTAINED_SECONDS
 from smartgw.telemetry.problem import (
     Finding,
     ProblemType,
@@ -37,10 +37,16 @@ APP_FAILING: Final = ProblemType(
     message="{why}",
     effect="{effect}",
     next="{next}",
-    tenant_text=TenantText(),
+    tenant_text=TenantText(
+        message="Some requests to {app} fail.",
+        effect="Its other requests succeed.",
+        next="For the cause and the fix: smartgw apps show {quoted}",
+    ),
 )
 RESTART_SECONDS: Final = 10.0
 """How long an app may be down before it is reported, so that a restart pages nobody."""
+_MAX_SEPARATE: Final = 20
+"""More unexplained failures are grouped too, or they would crowd out all other problems."""
 _NOT_REPORTED: Final = (
     "tenant_suspended",
     "app_suspended",
@@ -62,17 +68,18 @@ async def app_findings(
 
     Args:
         down: The apps to which the router cannot send requests.
-        failing: The apps whose requests have been failing for a while.
+        failing: The apps whose requests have been failing for a while. `since` is when `live`
+            last changed.
     """
     statuses = {**down, **failing}
     findings = []
     by_reason: dict[str, list[str]] = {}
+    unexplained: dict[ProblemType, list[str]] = {APP_DOWN: [], APP_FAILING: []}
     async for app_id, status in slices.sliced(statuses.items()):
         if status.reason == REQUESTS_FAILING:
-            effect = "Its other requests succeed." if status.live else "The app is down."
-            facts = {"why": status.message, "effect": effect, "next": status.next_step}
-            kind = APP_FAILING if status.live else APP_DOWN
-            findings.append(Finding(kind, facts, Subject(SubjectKind.APP, app_id)))
+            # An app is degraded while it recovers from being down, which must not page again.
+            if not status.live or now - status.since >= SUSTAINED_SECONDS:
+                unexplained[APP_FAILING if status.live else APP_DOWN].append(app_id)
         elif status.reason not in _NOT_REPORTED and (
             app_id in failing or _is_outage(context, app_id, status, now)
         ):
@@ -80,6 +87,21 @@ async def app_findings(
             owner = context.apps.owner(app_id)
             if owner not in context.view.peers or status.reason == "owner_unreachable":
                 by_reason.setdefault(str(status.reason), []).append(app_id)
+    for kind, unsorted in unexplained.items():
+        effect = "The app is down." if kind is APP_DOWN else "Its other requests succeed."
+        apps = await slices.sort(unsorted, key=str)
+        for app_id in apps[:_MAX_SEPARATE]:
+            status = statuses[app_id]
+            facts = {"why": status.message, "effect": effect, "next": status.next_step}
+            findings.append(Finding(kind, facts, Subject(SubjectKind.APP, app_id)))
+        if rest := apps[_MAX_SEPARATE:]:
+            facts = {
+                "why": f"Requests to more apps are failing: {summarize_names(rest)}.",
+                "effect": "Their clients get errors.",
+                "next": "To list them: smartgw apps",
+            }
+            subject = Subject("cause", REQUESTS_FAILING)
+            findings.append(Finding(kind, facts, subject, tenant_apps=rest))
     for reason, unsorted in by_reason.items():
         apps = await slices.sort(unsorted, key=str)
         first = apps[0]

@@ -15,7 +15,12 @@ from smartgw.base.table_quota import TableQuota
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_FAILING_APPS
 from smartgw.features.apps.queries import get_app
-from smartgw.features.status.apps.decide import DEGRADED_RATE, WINDOW_SECONDS
+from smartgw.features.status.apps.decide import (
+    DEGRADED_RATE,
+    MIN_FAILURES,
+    SUSTAINED_SECONDS,
+    WINDOW_SECONDS,
+)
 from smartgw.telemetry.app_outcomes import Outcomes, Requests
 from smartgw.telemetry.traffic_counts import MAX_KEYS, TrafficCounts
 
@@ -74,32 +79,53 @@ class RecentOutcomes:
                     totals[app_id].add(outcomes, gateway.seconds)
                     rates[app_id] = max(rates[app_id], outcomes.failure_rate)
         own: dict[str, Outcomes] = {}
+        by_tenant: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
         async for app_id in slices.sliced([*rates.keys() | self._windows.keys()]):
             outcomes = self._summarize(app_id, now)
             rates[app_id] = max(rates[app_id], outcomes.failure_rate)
             if rates[app_id] >= DEGRADED_RATE:
                 own[app_id] = outcomes
+                by_tenant[self._tenant_of(app_id)].append((rates[app_id], app_id))
                 totals[app_id].add(outcomes)
                 self._watch(app_id)
-            elif not outcomes.failed:
+            elif not self._has_failures(app_id):
                 self._unwatch(app_id)
         self.failing = {app_id: totals[app_id] for app_id in own}
         # For the apps that do not fit in the reports, each gateway decides from its own clients.
-        worst = heapq.nlargest(MAX_FAILING_APPS, own, key=lambda app_id: (rates[app_id], app_id))
-        self._reported = {app_id: own[app_id] for app_id in worst}
+        # Tenants take turns, so that none can crowd out the others.
+        ranked = (
+            (turn, -rate, app_id)
+            for apps in by_tenant.values()
+            for turn, (rate, app_id) in enumerate(heapq.nlargest(MAX_FAILING_APPS, apps))
+        )
+        worst = heapq.nsmallest(MAX_FAILING_APPS, ranked)
+        self._reported = {app_id: own[app_id] for _, _, app_id in worst}
 
     def _summarize(self, app_id: str, now: float) -> Outcomes:
         total = Outcomes()
+        earlier = Outcomes()
         steps = self._windows[app_id].steps if app_id in self._windows else {}
         for step_end in list(steps):
-            if now - step_end < WINDOW_SECONDS:
-                total.add(steps[step_end], now - step_end)
-            else:
+            if (age := now - step_end) >= WINDOW_SECONDS:
                 del steps[step_end]
+                continue
+            latest = min((item.newest for item in total.failed.values()), default=0.0)
+            pause = latest - age - _STEP_SECONDS
+            if total.served.newest < latest and pause >= SUSTAINED_SECONDS:
+                earlier.add(total)
+                total = Outcomes()
+            total.add(steps[step_end], age)
+        # A restart and a stray error after the recovery are no outage, but repeated crashes are.
+        if sum(item.count for item in total.failed.values()) >= MIN_FAILURES:
+            total.add(earlier)
         if not total.served.count and app_id in self._last_served:
             at, paths, seconds = self._last_served[app_id]
             total.served = Requests(paths=set(paths), seconds=seconds, newest=now - at)
         return total
+
+    def _has_failures(self, app_id: str) -> bool:
+        window = self._windows.get(app_id)
+        return window is not None and any(step.failed for step in window.steps.values())
 
     def _watch(self, app_id: str) -> _Window | None:
         """Return an app's window, or None if its tenant has too many failing apps."""

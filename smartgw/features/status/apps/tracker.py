@@ -207,11 +207,13 @@ class AppStatuses:
             self._routable[app_id] = routable
             if status.state is LiveState.DOWN:
                 self._down[app_id] = routable
-            if (failing := self._with_outcomes(app_id, status)) is not None:
-                self._failing[app_id] = status = failing
+            failing = self._with_outcomes(app_id, status)
+            status = failing or status
             after = _dated(decide.with_hostnames(status, self.reachability(app_id)), before)
             self._statuses[app_id] = after
             self._serving[app_id] = _dated(_for_hostnames(app_id, status), served_before)
+            if failing is not None:
+                self._failing[app_id] = replace(failing, since=self._serving[app_id].since)
             self._counts[after.state] += 1
         if before is not None:
             self._counts[before.state] -= 1

@@ -101,7 +101,11 @@ def run(args: argparse.Namespace) -> int:
         sections.append(with_label("  hint       ", hint))
     elif suggested_host is not None:
         sections.append([f"did you mean {suggested_host}?"])
-    if problems:
+    is_failing = any(problem["id"] in ("app_down", "app_failing") for problem in problems)
+    if is_failing and all(response["outcome"] != "refused" for response in responses):
+        # The route alone would suggest that all is well.
+        sections.insert(0, chain(problem_lines(problems), [""]))
+    elif problems:
         sections.append(chain([""], problem_lines(problems)))
     failures = []
     if responses and (app_id := responses[0]["app_id"]):

@@ -1,5 +1,6 @@
 """An app's status follows from the outcomes of its requests at all gateways."""
 
+import json
 import time
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -10,14 +11,17 @@ import pytest
 from smartgw.control.health.heartbeat import MAX_FAILING_APPS, GatewayReport, Presence
 from smartgw.control.live_status import LiveState, Status
 from smartgw.features.apps.records import App, app_key
-from smartgw.features.status.apps.decide import SERVED, fault, with_outcomes
+from smartgw.features.status.apps.decide import REQUESTS_FAILING, SERVED, fault, with_outcomes
+from smartgw.features.status.apps.findings import app_findings
 from smartgw.features.status.apps.outcomes import RecentOutcomes
 from smartgw.proxy.log_line import count
 from smartgw.state.config_state import ConfigState
+from smartgw.telemetry.problem import MAX_PROBLEMS
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.access_log import entry
 
 END = 100
+OTHER_APPS = [f"app-{number}" for number in range(MAX_FAILING_APPS)]
 
 
 class Traffic(NamedTuple):
@@ -35,12 +39,14 @@ class Traffic(NamedTuple):
     sender: str | None = None
     cluster: str | None = "east"
     app: str = "shop"
+    protocol: str = "HTTP/1.1"
 
     def entries(self, second: int) -> Iterator[Any]:
         if self.start <= second < self.stop and second % self.every == 0:
             for path in self.paths.split() * self.per_second:
                 yield entry(
                     app_id=self.app,
+                    protocol=self.protocol,
                     status=self.status,
                     reason=self.reason,
                     target=path.encode(),
@@ -55,7 +61,8 @@ class Gateway:
     def __init__(self) -> None:
         self.heard: list[Presence] = []
         self.heartbeat = SimpleNamespace(reporters=[], presence=lambda: self.heard)
-        state = ConfigState().with_change({app_key("shop"): App("shop")})[0]
+        apps = App("shop"), App("blog", tenant="guest"), *map(App, OTHER_APPS)
+        state = ConfigState().with_change({app_key(app.app_id): app for app in apps})[0]
         self.outcomes = RecentOutcomes(
             cast(Any, SimpleNamespace(state=state, heartbeat=self.heartbeat))
         )
@@ -113,6 +120,19 @@ CASES = {
     "hang": ("live down", WORKED, HANGS._replace(start=10)),
     "hang behind preflights": ("live down", HANGS, Traffic(204, cluster=None)),
     "home page hangs": ("live down", WORKED._replace(paths="/logo.png"), HANGS),
+    "hang after a long stream": ("live down", WORKED._replace(paths="/events", seconds=600), HANGS),
+    "an API's only URL mostly fails": (
+        "live degraded",
+        ERRORS._replace(paths="/graphql", per_second=4),
+        WORKS._replace(paths="/graphql"),
+        WORKS._replace(paths="/health", gateway=1),
+    ),
+    "invalid handshakes": ("live down", Traffic(502, "upgrade_failed")),
+    "stranger asks for WebSockets": (
+        "live",
+        Traffic(502, "upgrade_failed", protocol="HTTP/2.0"),
+        WORKS,
+    ),
     "nearly all fail": ("live down", ERRORS._replace(per_second=20), WORKS),
     "failures among rejections": ("live down", ERRORS, Traffic(429, "rate_limited", per_second=9)),
     "failures at another gateway": ("live down", ERRORS._replace(gateway=1)),
@@ -122,6 +142,18 @@ CASES = {
     "recovery": ("live down degraded live", ERRORS._replace(stop=30), WORKS._replace(start=30)),
     "traffic stops": ("live down live", ERRORS._replace(stop=20)),
     "restart": ("live", Traffic(503, "no_upstream", stop=10, per_second=50)),
+    "restart and a stray error": (
+        "live",
+        Traffic(503, "no_upstream", stop=10, per_second=50),
+        WORKS._replace(start=10),
+        ERRORS._replace(start=40, stop=41),
+    ),
+    "repeated crashes": (
+        "live degraded",
+        ERRORS._replace(start=50, stop=60),
+        WORKS._replace(start=60, stop=90),
+        ERRORS._replace(start=90),
+    ),
     "rare errors": ("live", ERRORS, WORKS._replace(per_second=30)),
     "4xx": ("live", Traffic(404, paths=MANY), Traffic(401, "unauthorized")),
     "fixed error": ("live", Traffic(503, cluster=None)),
@@ -163,8 +195,35 @@ async def test_a_remote_gateway_is_believed_only_about_its_tenants() -> None:
     assert not gateway.outcomes.failing
 
 
-async def test_a_report_lists_only_the_worst_apps() -> None:
-    others = [ERRORS._replace(app=f"app-{n}", start=END - 1) for n in range(MAX_FAILING_APPS)]
-    (gateway, _), _ = await simulate(ERRORS, WORKS, *others)
+async def test_a_report_lists_the_worst_apps_of_each_tenant() -> None:
+    others = [ERRORS._replace(app=app, start=END - 1) for app in OTHER_APPS]
+    traffic = [item._replace(app=app) for app in ("shop", "blog") for item in (ERRORS, WORKS)]
+    (gateway, _), _ = await simulate(*traffic, *others)
     assert "shop" not in gateway.report().outcomes
     assert gateway.status().state is LiveState.DEGRADED
+    assert "blog" in gateway.report().outcomes
+
+
+@pytest.mark.parametrize("count", [-1, 10**400], ids=["negative", "huge"])
+def test_a_report_with_an_impossible_count_is_rejected(count: int) -> None:
+    report = Gateway().report().model_dump(mode="json")
+    report["outcomes"] = {"shop": {"failed": {"app_error": {"count": count}}}}
+    with pytest.raises(ValueError, match="out of range"):
+        GatewayReport.model_validate_json(json.dumps(report))
+
+
+async def test_failing_apps_leave_room_for_other_problems() -> None:
+    failing = {
+        app_id: fault(REQUESTS_FAILING, app_id, detail="", example="id")
+        for app_id in map(str, range(MAX_PROBLEMS))
+    }
+    *separate, rest = await app_findings(cast(Any, None), cast(Any, None), {}, failing, now=0)
+    assert len(separate) < MAX_PROBLEMS / 2
+    assert len(separate) + len(rest.tenant_apps) == len(failing)
+
+
+@pytest.mark.parametrize(("seconds", "problems"), [(3, 0), (30, 1)])
+async def test_a_recovering_app_raises_no_new_problem(seconds: int, problems: int) -> None:
+    failing = {"shop": fault(REQUESTS_FAILING, "shop", LiveState.DEGRADED, detail="", example="id")}
+    findings = await app_findings(cast(Any, None), cast(Any, None), {}, failing, now=seconds)
+    assert len(findings) == problems
