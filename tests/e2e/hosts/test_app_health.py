@@ -103,7 +103,7 @@ def test_frozen_or_failing_app_is_removed_and_restored(clusters: Federation, kin
 
 
 def test_a_frozen_app_without_a_check_is_reported(clusters: Federation) -> None:
-    """A frozen app is reported even if its clients give up before the gateway's timeout."""
+    """One of two hosts is reported even if its clients give up before the gateway's timeout."""
     gateway = clusters.gateways["c1"]
     host = clusters.host("c1", clusters.app("c1"), per_request(lambda connection, request: None))
     with ExitStack() as stack:
@@ -111,6 +111,8 @@ def test_a_frozen_app_without_a_check_is_reported(clusters: Federation) -> None:
             client = stack.enter_context(gateway.downstream())
             client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         wait_until(lambda: len(host.upstream.requests) == 5)
+        clusters.host("c1", host.app)
+        assert gateway.request(host.hostname).status == 200
         time.sleep(10.1)  # how long the clients wait; any longer has the same result
     expected = (
         f"{host.host_id} is failing every request for {host.app}: the last 5 got no response."

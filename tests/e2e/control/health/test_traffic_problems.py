@@ -9,6 +9,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
+from smartgw.cli.main import main
 from smartgw_certs.local import new_local_ca
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
@@ -61,7 +62,9 @@ def write(gateway: Gateway, path: str, body: object) -> int:
     return int(answer["generation"])
 
 
-def test_failing_login_service_is_reported(gateway: Gateway) -> None:
+def test_failing_login_service_is_reported(
+    gateway: Gateway, capsys: pytest.CaptureFixture[str]
+) -> None:
     """A login service's 5xx takes the app down, and the example request has the cause."""
     host = new_app(gateway)
     failing = per_request(lambda connection, _: connection.reply(b"", "500 Internal Server Error"))
@@ -74,6 +77,9 @@ def test_failing_login_service_is_reported(gateway: Gateway) -> None:
         rules = {"plugins": [{"forward_auth": {"url": f"{service.address}/verify"}}]}
         write(gateway, f"apps/{host.app}/rules", rules)
         wait_until(is_down, timeout=60, description=gateway.problems)
+        options = ["--endpoint", f"127.0.0.1:{gateway.internal_port}"]
+        assert main(["explain", host.hostname, *options, "--token", gateway.operator_token()]) == 0
+        assert capsys.readouterr().out.startswith("critical")
     request_id = gateway.problems()["app_down"]["next_step"].split()[-1]
     found = call(gateway, "GET", f"requests?id={request_id}")
     assert "the login service responded with 500" in json.dumps(found)
