@@ -243,7 +243,7 @@ def test_harmless_traffic_raises_nothing(site: Site) -> None:
         "scanned": by_path("/.", reply_with("404 Not Found")),
         "one-bad-url": by_path("/report", reply_with("500 Internal Server Error")),
         "abandoned": by_path("/export", hang),
-        "abandoned-idle": reply_after(0.5),
+        "abandoned-idle": reply_after(10),
     }
     apps = {name: site.add_app(name) for name in behaviors}
     for app in apps.values():
