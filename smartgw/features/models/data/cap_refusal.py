@@ -52,7 +52,7 @@ context window.
 
 @dataclass(slots=True)
 class HeldRefusal:
-    """An error response that is held back until it is known whether the cap caused it."""
+    """An error response that is held back to decompress it, or to see whether the cap caused it."""
 
     head: ResponseHead
     body: bytes = b""

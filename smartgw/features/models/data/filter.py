@@ -36,7 +36,7 @@ from smartgw.features.models.data.cap_refusal import (
     fit_limits,
     reported_limits,
 )
-from smartgw.features.models.data.decompression import CODINGS, MAX_RATIO
+from smartgw.features.models.data.decompression import CODINGS, MAX_RATIO, max_content_bytes
 from smartgw.features.models.data.fallback import DECLINED, is_repeatable
 from smartgw.features.models.data.held_body import PARSE_STEP_BYTES, HeldBody
 from smartgw.features.models.data.interruption import StreamEstimator, estimator_for
@@ -92,7 +92,7 @@ from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw.settings.core import Settings
 from smartgw.transport.body_memory import BodyMemory
 from smartgw.transport.exchange import CallHandler, Exchange, FilterAction, ResponseState, Sent
-from smartgw.transport.headers import first_value, make_chunked, with_lines
+from smartgw.transport.headers import first_value, make_chunked, remove_lines, with_lines
 from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
 
 _MAX_CACHED_CALLERS: Final = 16_384
@@ -630,7 +630,7 @@ class CallMeter(CallHandler):
 
     def response(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         call = call_of(exchange)
-        if _may_refuse_cap(exchange, call, head):
+        if _may_refuse_cap(exchange, call, head) or _may_hide_key(exchange, head):
             call.refusal = HeldRefusal(head)
             self._hold_refusal(exchange, call.refusal, payload, done=done)
         elif self._models.is_answer(exchange, head, payload, done):
@@ -639,14 +639,20 @@ class CallMeter(CallHandler):
     def _hold_refusal(
         self, exchange: Exchange, refusal: HeldRefusal, payload: bytes, *, done: bool
     ) -> None:
-        """Collect an error response. If the gateway's cap caused it, correct the call."""
+        """Collect an error response and decompress it. If the cap caused it, correct the call."""
         refusal.body += payload
         fits = len(refusal.body) <= MAX_BYTES
         if fits and not done:
             return
         call = call_of(exchange)
         call.refusal = None
-        if fits and self._correct_cap(exchange, call, refusal):
+        if _may_hide_key(exchange, refusal.head) and not (done and _decompress(refusal)):
+            call.attempts -= 1
+            detail = f"the provider's {refusal.head.status} response cannot be decompressed"
+            self._proxy.fail(exchange, Reason.UPSTREAM_MALFORMED, detail)
+            return
+        may_correct = fits and _may_refuse_cap(exchange, call, refusal.head)
+        if may_correct and self._correct_cap(exchange, call, refusal):
             self._proxy.router.repeat(exchange)
             return
         if done and refusal.head.length < 0:
@@ -786,6 +792,37 @@ def _may_refuse_cap(exchange: Exchange, call: MeteredCall, head: ResponseHead) -
     return waiting and exchange.forward is None and call.body is not None
 
 
+def _may_hide_key(exchange: Exchange, head: ResponseHead) -> bool:
+    """Return whether a provider has compressed an error, where its key cannot be masked."""
+    deployed = exchange.deployed
+    if deployed is None or deployed.provider is None or not deployed.lines:
+        return False
+    is_relayed_error = head.status >= 400 and head.status not in (401, 403)
+    return is_relayed_error and _content_encoding(head) != b""
+
+
+def _decompress(refusal: HeldRefusal) -> bool:
+    """Decompress a complete error response in place. Return False if it is invalid or too large."""
+    head = refusal.head
+    coding = CODINGS.get(_content_encoding(head))
+    if coding is None:
+        return False
+    body = b""
+    try:
+        for part in coding.decode([refusal.body]) if refusal.body else ():
+            body += part
+            if len(body) > max_content_bytes(0):
+                return False
+    except BadCall:
+        return False
+    refusal.body = body
+    outdated = (b"content-encoding", b"content-length")
+    remove_lines(head, [n for n, line in enumerate(head.lines) if LINE_NAMES[line] in outdated])
+    head.length = len(body)
+    head.lines.append(b"Content-Length: %d" % len(body))
+    return True
+
+
 def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[bytes]:
     changes: dict[str, object] = {} if call.stored is None else call.stored.body_changes
     if call.plan is not None:
@@ -891,9 +928,9 @@ def _body_limit(exchange: Exchange, call: MeteredCall) -> int | None:
     return limit
 
 
-def _content_encoding(request: RequestHead) -> bytes:
+def _content_encoding(head: RequestHead | ResponseHead) -> bytes:
     """Return the Content-Encoding in lowercase, which is empty for an uncompressed body."""
-    lines = [line for line in request.lines if LINE_NAMES[line] == b"content-encoding"]
+    lines = [line for line in head.lines if LINE_NAMES[line] == b"content-encoding"]
     values = [line.partition(b":")[2].strip().lower() for line in lines]
     return b",".join([value for value in values if value != b"identity"])
 

@@ -1,5 +1,6 @@
 """Deployments that are a URL with a stored secret, over real TLS."""
 
+import gzip
 import json
 import ssl
 import time
@@ -43,7 +44,11 @@ def serve_provider(folder: Path) -> Upstream:
         with context.wrap_socket(connection.socket, server_side=True) as connection.socket:
             while True:
                 request = connection.request()
-                if (status := request.raw_target[1:4].decode()).isdigit():
+                if request.raw_target.startswith(b"/gzip"):
+                    _, _, coding, status, *_ = request.raw_target.decode().split("/")
+                    quote = gzip.compress(request.head)
+                    connection.reply(quote, f"{status} No", f"Content-Encoding: {coding}")
+                elif (status := request.raw_target[1:4].decode()).isdigit():
                     # The key is repeated so that it also straddles the gateway's reads.
                     quote = request.head + KEY.encode() * (50_000 if status == "200" else 1)
                     connection.reply(quote, f"{status} No", f"Location: https://ai.example/{KEY}")
@@ -155,6 +160,20 @@ def test_other_responses_are_relayed_without_the_key(site: Site, status: int) ->
 def test_compression_cannot_hide_the_key_from_the_gateway(site: Site) -> None:
     site.call(site.create(site.hosted()), "Accept-Encoding: gzip", path="/v1/tokenize")
     assert site.requests[0].header_values("accept-encoding") == [b"identity"]
+
+
+@pytest.mark.parametrize("status", [400, 404, 429, 500])
+def test_an_error_that_is_compressed_anyway_is_masked(site: Site, status: int) -> None:
+    answer = site.call(site.create(site.hosted(f"/gzip/gzip/{status}")))
+    assert (answer.status, answer.header("content-encoding")) == (status, "")
+    assert b"Authorization: Bearer ***" in answer.body
+
+
+@pytest.mark.parametrize("coding", ["br", "unknown", "gzip,gzip"])
+def test_an_error_that_cannot_be_decompressed_is_not_relayed(site: Site, coding: str) -> None:
+    answer = site.call(site.create(site.hosted(f"/gzip/{coding}/400")))
+    assert answer.status == 502
+    assert b"400 response cannot be decompressed" in answer.body
 
 
 def test_a_redirect_does_not_move_other_callers(site: Site) -> None:
