@@ -28,7 +28,8 @@ from smartgw.proxy.local_reply import (
 )
 from smartgw.proxy.log_line import build_log_entry
 from smartgw.proxy.plugins.body import body_limit_detail
-from smartgw.proxy.response_headers import ResponseHeaders
+from smartgw.proxy.plugins.caching import made_private
+from smartgw.proxy.response_headers import ResponseHeaders, is_identified
 from smartgw.proxy.targets import Targets
 from smartgw.routing import cors
 from smartgw.routing.clusters.retries import NO_HOST, OUTCOMES
@@ -576,6 +577,8 @@ class Proxy(ExchangeHandler):
             elif line[:11].lower() == b"set-cookie:":
                 line = self._headers.narrow_cookie(exchange, line)
             lines.append(line)
+        if response.reason is None and is_identified(exchange):
+            lines = made_private(lines)
         self._send_local_reply(exchange, response.status, lines, body, response.close)
 
     def _send_local_reply(

@@ -7,6 +7,7 @@ from typing import Final
 from smartgw.proxy import upstreams
 from smartgw.proxy.limits.filter import Limits
 from smartgw.proxy.local_reply import add_forward_status
+from smartgw.proxy.plugins.caching import made_private
 from smartgw.proxy.targets import Targets
 from smartgw.routing import cors
 from smartgw.transport import headers
@@ -18,8 +19,14 @@ _MAX_COOKIE_WARNINGS: Final = 100
 _log = logging.getLogger(__name__)
 
 
+def is_identified(exchange: Exchange) -> bool:
+    """Return whether the gateway knows the caller, whose responses a CDN must not share."""
+    routed = exchange.routed
+    return exchange.consumer is not None or (routed is not None and routed.user != b"")
+
+
 class ResponseHeaders:
-    """Edits the rate limit, cookie, CORS and request ID headers of responses."""
+    """Edits the rate limit, caching, cookie, CORS and request ID headers of responses."""
 
     def __init__(self, targets: Targets, limits: Limits, cluster: str) -> None:
         self._targets = targets
@@ -45,6 +52,8 @@ class ResponseHeaders:
             if exchange.routed is None or not exchange.routed.public_cors:
                 origin = exchange.request.captured.get(headers.ORIGIN)
                 cors.apply_policy(vhost.policy, origin, lines, head.marked)
+            if is_identified(exchange):
+                lines[:] = made_private(lines)
             lines.append(b"X-Request-Id: " + exchange.request_id)
             return
         # The client-facing gateway adds the remaining headers.

@@ -55,19 +55,20 @@ class PresentedCredential:
 
 
 def extract_credential(
-    lines: Sequence[bytes], cookies: Collection[bytes] = ()
+    lines: Sequence[bytes], cookies: Collection[bytes] = (), *, keys_only: bool = False
 ) -> PresentedCredential:
     """Extract the credentials that the gateway handles from a request's headers.
 
     `cookies` contains the issuers' cookie names. Apps cannot distinguish `X_Api_Key` from
-    `X-Api-Key`, so both spellings are recognized.
+    `X-Api-Key`, so both spellings are recognized. With `keys_only`, a credential header without an
+    API key belongs to the app, and is kept.
     """
     presented, names = PresentedCredential(), set()
     for line in lines:
         if line[0] in _FIRST_LETTERS:
             raw_name, _, value = line.partition(b":")
             name = normalize_header_name(raw_name)
-            if name in CREDENTIAL_HEADERS:
+            if name in CREDENTIAL_HEADERS and (not keys_only or has_key(value)):
                 value = value.strip(b" \t")
                 match = (_BEARER if name == AUTHORIZATION else _CREDENTIAL).fullmatch(value)
                 presented.add(None if match is None or name in names else match[match.re.groups])

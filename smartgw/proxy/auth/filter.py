@@ -3,7 +3,7 @@
 Tracking a request costs one dictionary insertion and removal. One timer per process checks the open
 requests, and it runs only while there are any.
 
-Credentials are stripped here, so they are never forwarded to hosts or other gateways.
+The gateway's credentials are stripped here, so they are never forwarded to hosts or other gateways.
 """
 
 import asyncio
@@ -183,10 +183,14 @@ def signs_in(plugins: Sequence[PluginEntry]) -> bool:
 
 def _has_key_for_sign_in(exchange: Exchange, key_id: str = "") -> bool:
     """Return whether an API key may replace signing in. Other credentials belong to the app."""
-    value = exchange.request.captured.get(headers.CREDENTIAL)
-    if (value is None and not key_id) or exchange.routed is None:
+    if exchange.routed is None or not (key_id or _presents_key(exchange.request)):
         return False
-    return signs_in(exchange.routed.plugins) and (bool(key_id) or has_key(value or b""))
+    return signs_in(exchange.routed.plugins)
+
+
+def _presents_key(request: RequestHead) -> bool:
+    value = request.captured.get(headers.CREDENTIAL)
+    return value is not None and has_key(value)
 
 
 def _apply_key(
@@ -305,7 +309,7 @@ class Authenticator:
         self._callback: AuthCallback = self._resume
         self._keys: dict[str, tuple[ApiKey, Consumer]] = {}
         # Cache results, because clients send the same headers and keys repeatedly.
-        self._header_cache: dict[tuple[bytes, ...], PresentedCredential] = {}
+        self._header_cache: dict[tuple[object, ...], PresentedCredential] = {}
         self._verified_keys: dict[tuple[bytes, str, str], _VerifiedKey] = {}
         self._tokens: AppTokens | None = None
         self._cookies: frozenset[bytes] = frozenset()
@@ -387,7 +391,7 @@ class Authenticator:
             passed to `callback` later.
         """
         request = exchange.request
-        presented = self._extract_credential(request)
+        presented = self._extract_credential(request, is_catalog=_is_catalog(exchange.vhost))
         if presented.changed:
             exchange.request = headers.with_lines(request, presented.lines)
         if self.stale and access.closed:
@@ -416,17 +420,18 @@ class Authenticator:
             self.configure(self._auth)
         return self._tokens.identify(exchange, credential, access, callback, optional=optional)
 
-    def _extract_credential(self, request: RequestHead) -> PresentedCredential:
+    def _extract_credential(self, request: RequestHead, *, is_catalog: bool) -> PresentedCredential:
         """Extract the request's credential, caching the result by header lines."""
-        if request.upgrade:  # each handshake has a unique Sec-WebSocket-Key
-            return extract_credential(request.lines, self._cookies)
-        lines = tuple(request.lines)
-        presented = self._header_cache.get(lines)
+        cache_key = (is_catalog, *request.lines)
+        presented = self._header_cache.get(cache_key)
         if presented is None:
-            presented = extract_credential(request.lines, self._cookies)
-            if len(self._header_cache) >= _MAX_CACHED_HEADERS:
-                self._header_cache.clear()
-            self._header_cache[lines] = presented
+            # A catalog has no login of its own, and its deployments may be other tenants' apps.
+            keys_only = not is_catalog and _presents_key(request)
+            presented = extract_credential(request.lines, self._cookies, keys_only=keys_only)
+            if not request.upgrade:  # each handshake has a unique Sec-WebSocket-Key
+                if len(self._header_cache) >= _MAX_CACHED_HEADERS:
+                    self._header_cache.clear()
+                self._header_cache[cache_key] = presented
         return presented
 
     def claimed_consumer_id(self, request: RequestHead) -> str | None:
@@ -435,7 +440,7 @@ class Authenticator:
         The ID selects the rollout variant, which must happen before routing and authentication.
         This is safe because both variants have the same access policy.
         """
-        presented = self._extract_credential(request)
+        presented = self._extract_credential(request, is_catalog=False)
         credential = (presented.credential or presented.cookie or b"").decode("latin-1")
         if credential.startswith(PREFIX):
             key_id = parse_key_id(credential)
@@ -466,7 +471,9 @@ class Authenticator:
         if access is None or not access.checks_credentials:
             is_checked = requires_caller(exchange.routed) or _has_key_for_sign_in(exchange, key_id)
             access = _ANY_CREDENTIAL if is_checked else None
-        presented = extract_credential(exchange.request.lines, self._cookies)
+        sends_key = bool(key_id) or _presents_key(exchange.request)
+        keys_only = sends_key and not _is_catalog(exchange.vhost)
+        presented = extract_credential(exchange.request.lines, self._cookies, keys_only=keys_only)
         credential = presented.cookie if presented.credential is None else presented.credential
         is_anonymous = credential is None and not key_id
         if access is None or is_anonymous or not presented.valid or (self.stale and access.closed):
@@ -570,12 +577,10 @@ class Authenticator:
                 return CallerRefusal(Reason.CREDENTIAL_REVOKED)
             exchange.credential = ValidCredential(key.expires)
         exchange.consumer = consumer
+        # The first gateway has consumed its credential, so any other belongs to the app.
+        self._strip_api_keys(exchange)
         if access is None or not access.checks_credentials:
-            self._strip_api_keys(exchange)
             return None
-        request = exchange.request
-        if headers.CREDENTIAL in request.captured:
-            exchange.request = headers.with_lines(request, extract_credential(request.lines).lines)
         if forward_token.inside or forward_token.by_route or accepts_consumer(access, consumer):
             return None
         return _UNAUTHORIZED if consumer is None else WRONG_KIND
@@ -583,8 +588,7 @@ class Authenticator:
     def _strip_api_keys(self, exchange: Exchange) -> None:
         """Strip gateway API keys from a request to an app that does its own auth."""
         request = exchange.request
-        header_value = request.captured.get(headers.CREDENTIAL)
-        if header_value is not None and has_key(header_value):
+        if _presents_key(request):
             exchange.request = headers.with_lines(request, without_keys(request.lines))
 
     def _record_result(self, exchange: Exchange, refusal: CallerRefusal | None) -> Reason | None:
@@ -603,7 +607,11 @@ def reaches_tenant(vhost: VirtualHost) -> bool:
     """Return whether requests to this app or catalog may reach a tenant's hosts."""
     if vhost.tenant and vhost.tenant != DEFAULT_TENANT:
         return True
-    access = vhost.policy.access
+    return _is_catalog(vhost)
+
+
+def _is_catalog(vhost: VirtualHost | None) -> bool:
+    access = None if vhost is None else vhost.policy.access
     return access is not None and access.catalog is not None
 
 

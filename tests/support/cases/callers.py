@@ -21,7 +21,7 @@ from smartgw.proxy.auth.jwt import (
 )
 from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.consumer import CallerRefusal, may_use_model
-from smartgw.routing.credentials import extract_credential, without_keys
+from smartgw.routing.credentials import extract_credential, has_key, without_keys
 from smartgw_hosts.protocol.enrollment import allows
 from tests.support.cases.files import Outcome, lines
 
@@ -62,7 +62,7 @@ def fields(file: Path) -> Iterator[Outcome]:
         access = read_access_policy({"callers": case["callers"]}) or OPEN_ACCESS
         actual: dict[str, Any]
         if access.checks_credentials:
-            result = extract_credential(header_lines)
+            result = extract_credential(header_lines, keys_only=any(map(has_key, header_lines)))
             credential, forwarded = result.credential, result.lines
             if not result.valid or (credential is None and not access.anyone):
                 yield case_name(case), case["want"], {"status": 401}

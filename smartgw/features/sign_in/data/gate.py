@@ -11,7 +11,6 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.sign_in.data import browser
 from smartgw.features.sign_in.data.sessions import SIGNED_OUT, Session, Sessions, origin_of
 from smartgw.features.sign_in.data.tickets import CALLBACK_PATH, SESSION_SECONDS, SIGN_OUT_PATH
-from smartgw.proxy.plugins.caching import made_private
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.plugin import Decide, Outcome, Plugin, PluginRefusal
 from smartgw.proxy.plugins.sign_in import SignInPlugin
@@ -72,8 +71,6 @@ class Gate(Plugin):
                 lines.append(line)
         visit = cast("Visit | None", routed.visit)
         if visit is not None:
-            if visit.is_admitted:
-                lines = made_private(lines)
             if is_stream and visit.has_session:
                 visit.watch(exchange)
             for cookie in visit.new_cookies:
@@ -85,8 +82,7 @@ class Visit:
     """The sign-in state of one request.
 
     Attributes:
-        is_admitted: whether a `sign_in` plugin has let the request pass with a credential.
-        has_session: whether that credential was a session, and not an API key.
+        has_session: whether a `sign_in` plugin has let the request pass with a session.
         new_cookies: the Set-Cookie values for the response.
     """
 
@@ -95,14 +91,12 @@ class Visit:
         self._sessions = sessions
         self._cookies = cookies
         self._checked_rules: object = None
-        self.is_admitted = False
         self.has_session = False
         self.new_cookies: list[str] = []
 
     def authorize(self, rule: SignInPlugin, exchange: Exchange, routed: Routed) -> Outcome:
         """Admit or reject the request, or ask the visitor to sign in."""
         if _admits_key(rule, exchange):
-            self.is_admitted = True
             self._follow_rules(exchange)
             return None
         if _has_key(exchange) and browser.SESSION_COOKIE not in self._cookies:
@@ -120,7 +114,6 @@ class Visit:
             return PluginRefusal(Reason.NOT_ALLOWED, "another origin cannot use this session")
         change_request(exchange, routed, HeaderChanges(_IDENTITY, [], session.lines))
         routed.user = session.user
-        self.is_admitted = True
         self.has_session = True
         return None if exchange.upgrade is None else Decide(partial(self._watch_upgrade, exchange))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 import threading
@@ -10,16 +11,24 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import bcrypt
 import pytest
 
 from tests.support.api import issuer as issuing
 from tests.support.api.services import reason
 from tests.support.api_keys import change_key, make_key, register
-from tests.support.gateway import Cluster, Gateway, Host, wait_until
+from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
 from tests.support.programs import run
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
+from tests.support.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+    respond_raw,
+)
 
 pytestmark = pytest.mark.smoke
 
@@ -105,6 +114,64 @@ def test_api_key_grants_access(cluster: Cluster, gateway: Gateway) -> None:
         401,
         "unauthorized",
     )
+
+
+def test_only_the_header_with_the_key_is_consumed(cluster: Cluster, gateway: Gateway) -> None:
+    host = restricted_host(cluster, gateway, "keys")
+    _, key = make_key(gateway, host.app)
+    _, other = make_key(gateway, host.app)
+    for ours, name, value in (
+        (f"X-Api-Key: {key}", "authorization", "Bearer abc"),
+        (f"Api_Key: {key}", "authorization", "Basic YTpi"),
+        (f"Authorization: Bearer {key}", "x-api-key", "the app's own"),
+        (f"Sec-WebSocket-Protocol: smartgw.{key}", "authorization", "Token abc"),
+    ):
+        answer = send_request(gateway, host, ours, f"{name}: {value}")
+        assert received_headers(answer)[name] == value
+        assert key.encode() not in answer.body
+        assert send_request(gateway, host, ours, f"{name}: Bearer {other}").status == 401
+        assert send_request(gateway, host, f"{name}: {value}").status == 401
+
+
+def test_a_catalog_accepts_no_second_credential(gateway: Gateway) -> None:
+    catalog = {"models": {"m": [{"id": "a", "app": "gpu"}]}}
+    register(gateway, "catalog", callers=["keys"], catalog=catalog)
+    _, key = make_key(gateway, "catalog")
+    call = (f"catalog.{BASE_DOMAIN}", "/v1/models", "GET", f"X-Api-Key: {key}")
+    assert gateway.request(*call).status == 200
+    assert gateway.request(*call, "Authorization: Bearer abc").status == 401
+
+
+def test_a_cdn_cannot_share_the_response_to_a_credential(
+    cluster: Cluster, gateway: Gateway
+) -> None:
+    public = "public, max-age=60"
+    head = f"HTTP/1.1 200 OK\r\nCache-Control: {public}\r\nContent-Length: 0\r\n\r\n"
+    host = cluster.host(respond_raw(head.encode()))
+    _, key = make_key(gateway, host.app)
+    caller = {"require_caller": {"any": True}}
+    users = {"ann": bcrypt.hashpw(b"secret", bcrypt.gensalt(4)).decode()}
+    cached = {"headers": {"response": {"set": {"Cache-Control": public}}}}
+    guards = {
+        "key": [caller],
+        "password": [{"basic_auth": {"users": users}}],
+        "fixed": [caller, cached, {"respond": {"status": 200, "body": "hello"}}],
+    }
+    routes = [
+        {"name": name, "match": [{"prefix": f"/{name}"}], "plugins": plugins}
+        for name, plugins in guards.items()
+    ]
+    rules = {"routes": [*routes, {"name": "open"}]}
+    assert gateway.internal(f"/api/v3/apps/{host.app}/rules?wait=30", "PUT", rules)[0] == 201
+    for target, header in (
+        ("/key", f"X-Api-Key: {key}"),
+        ("/key", f"Authorization: Bearer {key}"),
+        ("/fixed", f"X-Api-Key: {key}"),
+        ("/password", f"Authorization: Basic {base64.b64encode(b'ann:secret').decode()}"),
+    ):
+        answer = send_request(gateway, host, header, target=target)
+        assert (answer.status, answer.header("cache-control")) == (200, "private, max-age=60")
+    assert send_request(gateway, host).header("cache-control") == public
 
 
 def test_public_app_receives_its_own_credentials(cluster: Cluster, gateway: Gateway) -> None:

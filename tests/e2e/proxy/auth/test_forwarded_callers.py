@@ -40,7 +40,9 @@ def answer(connection: Connection, request: Request) -> None:
         connection.wait_closed()
     else:
         connection.read_body(request)
-        connection.reply(request.header("x-smartgw-caller").encode())
+        connection.reply(
+            (request.header("x-smartgw-caller") + request.header("authorization")).encode()
+        )
 
 
 def test_key_works_and_is_revoked_in_all_clusters(federation: Federation) -> None:
@@ -63,6 +65,8 @@ def test_key_works_and_is_revoked_in_all_clusters(federation: Federation) -> Non
         assert gateway.request(hostname).status == 401
         response = gateway.request(hostname, "/", "GET", f"X-Api-Key: {key}")
         assert response.body == f'key;id="{key_id}"'.encode()
+        response = gateway.request(hostname, "/", "GET", f"X-Api-Key: {key}", "Authorization: own")
+        assert response.body == f'key;id="{key_id}"own'.encode()
     forwarded = [
         federation.metric(cluster_id, 'smartgw_peer_requests_sent_total{kind="affinity"}')
         for cluster_id in CLUSTER_IDS
