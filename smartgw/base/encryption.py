@@ -1,6 +1,8 @@
 """Encrypts the secrets in the shared state, binding each secret to its record.
 
 Write access to the shared state is not enough to read a secret or to move it to another record.
+The encryption key stays on the installation's machines: what a remote gateway needs is encrypted
+again for that gateway's own key.
 """
 
 import hmac
@@ -13,10 +15,12 @@ from nacl.exceptions import CryptoError
 from nacl.secret import Aead
 
 from smartgw.base.secrets import Secret
-from smartgw_hosts.protocol.identity import Identity, decode64, encode64
+from smartgw_hosts.protocol.identity import KEY_BYTES, Identity, PublicKey, decode64, encode64
 
 _CONTEXT: Final = b"smartgw/encryption/v1"
 _ID_CHARACTERS: Final = 16
+_ONE_TIME_NONCE: Final = bytes(Aead.NONCE_SIZE)
+"""The nonce for a key that encrypts only one message."""
 
 
 class DecryptionError(Exception):
@@ -26,8 +30,11 @@ class DecryptionError(Exception):
 class Encryptor:
     """Encrypts with the first of `keys`, and decrypts with any of them.
 
-    `key_id` is the id of the first key. `second` is the id of the second key, or None.
+    `key_id` is the id of the first key. `second` is the id of the second key, or None. `fix` says
+    what to do about a secret that another key has encrypted.
     """
+
+    fix = "set the same encryption.key_file on all gateways"
 
     def __init__(self, keys: Iterable[Identity]) -> None:
         # Ed25519 signatures are deterministic (RFC 8032), so signing a dedicated context derives a
@@ -48,16 +55,35 @@ class Encryptor:
     def open(self, record: str, sealed: str) -> bytes:
         """Decrypt a secret that belongs to this record. Raises DecryptionError."""
         key_id = sealed_by(sealed)
-        box = self._boxes.get(key_id)
-        if box is None:
+        if key_id not in self._boxes:
             raise DecryptionError(
                 f"encrypted with key {key_id!a}, which this gateway does not have (it has "
-                f"{', '.join(self._boxes)}); set the same encryption.key_file on all gateways"
+                f"{', '.join(self._boxes)}); {self.fix}"
             )
         try:
-            return box.decrypt(decode64(sealed[_ID_CHARACTERS:]), record.encode())
+            return self._decrypt(key_id, decode64(sealed[_ID_CHARACTERS:]), record.encode())
         except (CryptoError, ValueError):
             raise DecryptionError("corrupt, or encrypted for a different record") from None
+
+    def _decrypt(self, key_id: str, data: bytes, record: bytes) -> bytes:
+        return self._boxes[key_id].decrypt(data, record)
+
+    def reseal_for(self, recipient: PublicKey, record: str, sealed: str) -> str:
+        """Convert a secret so that only the recipient's `RemoteEncryptor` can decrypt it.
+
+        Every gateway computes the same result, because a bundle's version must not depend on its
+        source. The sender's one-time key is therefore derived instead of random.
+
+        Raises:
+            DecryptionError: This gateway cannot decrypt the secret.
+        """
+        secret = self.open(record, sealed)
+        key = bytes(self._boxes[sealed_by(sealed)])
+        seed = blake2b(recipient.value + sealed.encode(), key=key, digest_size=32, person=b"sender")
+        sender = Identity.from_seed(seed.digest())
+        box = _one_time_box(sender.shared_secret(recipient), sender.public_key, recipient)
+        encrypted = box.encrypt(secret, record.encode(), _ONE_TIME_NONCE).ciphertext
+        return f"{recipient.key_id}{encode64(sender.public_key.value + encrypted)}"
 
     def reseal(self, record: str, sealed: str) -> str:
         """Convert a secret from the second key to the first. Any other secret stays as it is."""
@@ -74,6 +100,29 @@ class Encryptor:
                 if hmac.compare_digest(self.open(record, previous), secret):
                     return previous
         return self.seal(record, secret)
+
+
+class RemoteEncryptor(Encryptor):
+    """Decrypts the results of `Encryptor.reseal_for` on a remote gateway."""
+
+    fix = (
+        "if this gateway has lost its key, run `smartgw gateways rotate-token`; the secrets of "
+        "platform plugins go only to remote gateways of the default tenant"
+    )
+
+    def __init__(self, identity: Identity) -> None:
+        super().__init__([identity])
+        self._identity = identity
+
+    def _decrypt(self, key_id: str, data: bytes, record: bytes) -> bytes:
+        sender = PublicKey(data[:KEY_BYTES])
+        box = _one_time_box(self._identity.shared_secret(sender), sender, self._identity.public_key)
+        return box.decrypt(data[KEY_BYTES:], record, _ONE_TIME_NONCE)
+
+
+def _one_time_box(shared_secret: bytes, sender: PublicKey, recipient: PublicKey) -> Aead:
+    keys = sender.value + recipient.value
+    return Aead(blake2b(keys, key=shared_secret, digest_size=32, person=b"remote").digest())
 
 
 def sealed_by(sealed: str) -> str:

@@ -869,6 +869,14 @@ class StateConfig(Section):
             refuse("applies only to a remote gateway", "set state.sources, or remove this setting")
         return value
 
+    @field_validator("sources")
+    @classmethod
+    def _check_remote_dir(cls, value: object, info: ValidationInfo) -> object:
+        if value and info.data.get("dir", "") is None:
+            fix = "set state.dir to a directory that persists across restarts"
+            refuse("needs state.dir, where a remote gateway keeps its own key", fix)
+        return value
+
 
 class EncryptionConfig(Section):
     """Encryption of secrets in the shared state."""
@@ -878,8 +886,8 @@ class EncryptionConfig(Section):
         examples=["/etc/smartgw/vault.seed"],
         description="File with the key that encrypts private keys in the shared state. Create it "
         "with `smartgw debug keypairs create --encryption`. It must be the same for all gateways "
-        "that share "
-        "`state.bucket`. By default `identity.seed_file` is used, which is enough for a single "
+        "that share `state.bucket`, and is rejected on a remote gateway. "
+        "By default `identity.seed_file` is used, which is enough for a single "
         "cluster.",
     )
     secondary_key_file: Annotated[FilePath | None, SEED_FILE] = Field(
@@ -1432,6 +1440,22 @@ class Settings(Section):
                 "cannot be combined with listen.pool: a remote gateway has no named listeners",
                 "remove listen.pool",
                 "sources",
+            )
+        return value
+
+    @field_validator("encryption")
+    @classmethod
+    def _check_key_is_not_remote(
+        cls, value: EncryptionConfig, info: ValidationInfo
+    ) -> EncryptionConfig:
+        state = info.data.get("state")
+        if state and state.sources and (value.key_file or value.secondary_key_file):
+            refuse(
+                "is not allowed on a remote gateway, which gets its secrets encrypted for its own "
+                "key",
+                "remove [encryption], delete the file from this machine, and rotate the "
+                "installation's encryption key",
+                "key_file" if value.key_file else "secondary_key_file",
             )
         return value
 

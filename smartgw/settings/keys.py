@@ -2,12 +2,13 @@
 
 from pathlib import Path
 
-from smartgw.base.encryption import Encryptor
+from smartgw.base.encryption import Encryptor, RemoteEncryptor
 from smartgw.settings.core import Settings
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import Identity
 
 SEED = "identity.seed"
+_REMOTE_SEED = "remote.seed"
 
 
 def load_cluster_identity(settings: Settings) -> Identity | None:
@@ -28,12 +29,27 @@ def load_gateway_identity(settings: Settings) -> Identity | None:
     return load_cluster_identity(settings)
 
 
+def load_remote_identity(settings: Settings) -> Identity | None:
+    """Return a remote gateway's own key, which is created if necessary. Others have none.
+
+    Raises:
+        keyfile.KeyFileError: The key file cannot be created or loaded.
+    """
+    if not settings.state.sources or settings.state.dir is None:
+        return None
+    path = settings.state.dir / _REMOTE_SEED
+    keyfile.make_folder(path)
+    return keyfile.load_or_generate(path)
+
+
 def load_encryptor(settings: Settings) -> Encryptor | None:
     """Return the gateway's encryptor, or None if no shared key is configured.
 
     Raises:
         keyfile.KeyFileError: A key file cannot be loaded.
     """
+    if (identity := load_remote_identity(settings)) is not None:
+        return RemoteEncryptor(identity)
     paths = key_files(settings)
     return Encryptor(map(keyfile.load, paths)) if paths else None
 

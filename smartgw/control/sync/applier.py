@@ -425,7 +425,7 @@ class ChangeApplier:
                 target.version,
                 active.version,
                 active.checksums.counts,
-                [*_undecryptable_secrets(target, self._can_decrypt, batches)],
+                [*_undecryptable_secrets(target, self._encryptor, batches)],
             )
         )
         refused += locked
@@ -444,10 +444,6 @@ class ChangeApplier:
     @cached_property
     def _encryptor(self) -> Encryptor | None:
         return load_encryptor(self._gateway.settings)
-
-    def _can_decrypt(self, sealed: str) -> bool:
-        encryptor = self._encryptor
-        return encryptor is not None and sealed_by(sealed) in (encryptor.key_id, encryptor.second)
 
     def _publish_report(self, report: StateReport) -> None:
         before, self.report = self.report, report
@@ -473,11 +469,12 @@ def _generation_of(key: str, written: int, batches: _Batches) -> int:
 
 
 def _undecryptable_secrets(
-    target: ConfigState, can_decrypt: Callable[[str], bool], batches: _Batches
+    target: ConfigState, encryptor: Encryptor | None, batches: _Batches
 ) -> Iterator[ReportedRefusal]:
     """Yield a rejection for each use of a secret that this gateway cannot decrypt."""
+    key_ids = () if encryptor is None else encryptor.key_ids
     for staging in filter(None, (kind.staging for kind in linked_kinds())):
-        for secret, user in staging.locked(target, can_decrypt):
+        for secret, user in staging.locked(target, lambda sealed: sealed_by(sealed) in key_ids):
             yield ReportedRefusal(
                 generation=max(
                     _generation_of(key, stored.revision + target.generation_offset, batches)
@@ -485,7 +482,7 @@ def _undecryptable_secrets(
                     if (stored := target.stored(key))
                 ),
                 reason=NackReason.LOCKED_SECRET,
-                detail=f"{describe_key(secret)}: set the same encryption.key_file on all gateways",
+                detail=f"{describe_key(secret)}: {(encryptor or Encryptor).fix}"[:256],
             )
 
 

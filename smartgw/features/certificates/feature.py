@@ -21,7 +21,7 @@ from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
 from smartgw.features.certificates.data.validity import CERTIFICATE_NEEDED
 from smartgw.features.certificates.problems import CERTIFICATE_SYNC_FAILING
 from smartgw.features.certificates.remote.api import RemoteCertificatesApi
-from smartgw.features.certificates.settings import AcmeConfig, CertsConfig, remote_key_file
+from smartgw.features.certificates.settings import AcmeConfig, CertsConfig
 from smartgw.features.certificates.supplied.records import SUPPLIED_CERTIFICATES
 from smartgw.features.certificates.supplied.service import SuppliedCertificates
 from smartgw.features.dns.feature import DnsFeature
@@ -240,16 +240,16 @@ class CertificatesFeature(Feature):
         )
 
     def _start_receiver(self) -> None:
-        """On a remote gateway with `state.dir`, start receiving certificates from its sources."""
-        key_file = remote_key_file(self.context.settings)
-        if key_file is None:
+        """On a remote gateway, start receiving certificates from its sources."""
+        state = self.context.settings.state
+        if not state.sources or state.dir is None:
             return
         # Imported lazily, because few gateways are remote.
         from smartgw.features.certificates.remote.receiver import CertificateReceiver
 
         try:
             self._receiver = CertificateReceiver(
-                self.context.settings, key_file, self._serve, self._wait_for_workers
+                self.context.settings, state.dir / FILE, self._serve, self._wait_for_workers
             )
         except (OSError, sqlite3.Error, KeyFileError) as error:
             # The gateway can still serve plain HTTP and `certs.files`.

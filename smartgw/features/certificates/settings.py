@@ -6,7 +6,6 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, Field
 
-from smartgw.settings.core import Settings
 from smartgw.settings.values import (
     AddressPort,
     Count,
@@ -132,19 +131,6 @@ class CertsConfig(FeatureSection):
         ),
     )
 
-    @classmethod
-    def check(cls, name: str, valid: Mapping[str, Any]) -> None:
-        """Require a source of certificates on a remote gateway, which cannot order any."""
-        if name != cls.name or not valid.keys() >= {"listen", "state"}:
-            return
-        state = valid["state"]
-        if valid["listen"].https and state.sources and not (state.dir or valid[name].files):
-            refuse(
-                "is missing, and without a certificate no client can connect to listen.https",
-                "add [[certs.files]], or set state.dir to receive the tenants' certificates",
-                "files",
-            )
-
 
 class AcmeConfig(FeatureSection):
     """Automatic certificate issuance and renewal through ACME (RFC 8555)."""
@@ -224,15 +210,6 @@ class AcmeConfig(FeatureSection):
                 "file in the configuration file of every gateway",
                 "directories",
             )
-
-
-def remote_key_file(settings: Settings) -> Path | None:
-    """Return the file with the key that protects a remote gateway's certificates.
-
-    Returns None unless this is a remote gateway with `state.dir`.
-    """
-    folder = settings.state.dir
-    return folder / "certificates.seed" if settings.state.sources and folder is not None else None
 
 
 SECTIONS = (AcmeConfig, CertsConfig)

@@ -75,7 +75,15 @@ def _show(args: argparse.Namespace) -> int:
 def _details(row: Item) -> Iterator[str]:
     yield f"Gateway {row['gateway']} is {row['state'].replace('_', ' ')}."
     yield from _warnings(row)
-    names = ("cluster", "release", "last_seen", "tenants", "cert_sha256", "rotating_until")
+    names = (
+        "cluster",
+        "release",
+        "last_seen",
+        "tenants",
+        "public_key",
+        "cert_sha256",
+        "rotating_until",
+    )
     fields = {name: row[name] for name in names if row[name]}
     for section in ("machine", "config", "stats"):
         for name, value in (row[section] or {}).items():

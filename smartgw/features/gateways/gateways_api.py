@@ -138,6 +138,7 @@ class Gateway(Model):
     remote: bool = Field(False, description="Whether the gateway serves only `tenants`.")
     tenants: list[str] = Field([])
     cert_sha256: str | None = None
+    public_key: str | None = None
     rotating_until: Time | None = None
     etag: str | None = None
     updated_at: Time | None = None

@@ -42,11 +42,11 @@ from smartgw.control.health.heartbeat import MAX_BYTES, GatewayReport
 from smartgw.features.credentials.remote.api import (
     GATEWAY_PATH,
     check_poll_count,
+    pin_key,
     registrations,
     remote_caller,
     signer,
 )
-from smartgw.features.credentials.remote.authentication import end_rotation
 from smartgw.features.credentials.tokens.records import (
     MAX_TENANTS,
     ApiToken,
@@ -57,6 +57,7 @@ from smartgw.features.credentials.tokens.records import (
     generate_token,
 )
 from smartgw.features.remote.source import BundleSource
+from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ConfigState
 from smartgw.state.credentials import Digest
 from smartgw.state.disk.bundle import (
@@ -84,6 +85,9 @@ class GatewayResource(GatewayWrite, StoredObject):
     """The registration of a remote gateway."""
 
     gateway: str = Field(examples=["edge-1"])
+    public_key: str | None = Field(
+        description="The gateway's own key, which was pinned when its token was first used."
+    )
     rotating_until: Time | None = Field(
         description="When the previous token expires, if a rotation is in progress."
     )
@@ -222,6 +226,11 @@ class BundlePollQuery(Model):
         pattern="^([0-9a-f]{24})?$",
         description="The version that the caller has applied.",
     )
+    public_key: str = Field(
+        default="",
+        max_length=64,
+        description="The caller's own key. Secrets are encrypted for the first one that it sends.",
+    )
     generation: int | None = Field(
         default=None,
         ge=0,
@@ -237,7 +246,7 @@ class BundlesApi(Endpoints, tag="gateways"):
 
     def __init__(self, gateway: Context) -> None:
         self._gateway = gateway
-        self._source = BundleSource()
+        self._source = BundleSource(load_encryptor(gateway.settings))
         self._polls: Counter[str] = Counter()
 
     @endpoint(
@@ -261,7 +270,7 @@ class BundlesApi(Endpoints, tag="gateways"):
         check_poll_count(self._polls[caller.name])
         self._polls[caller.name] += 1
         try:
-            await end_rotation(call.request, loaded_store(self._gateway), caller)
+            await pin_key(self._gateway, call, call.query.public_key)
             return await self._wait(call)
         finally:
             self._polls -= Counter((caller.name,))
@@ -294,7 +303,7 @@ class BundlesApi(Endpoints, tag="gateways"):
         scope = BundleScope(self._gateway.settings.cluster, gateway.name, gateway.tenants)
         force = query.generation is not None and query.generation < desired.generation
         data = await self._source.build_update(
-            query.have, desired, scope, signer(self._gateway), force
+            query.have, desired, scope, signer(self._gateway), force, gateway.public_key
         )
         age = int(loaded_store(self._gateway).age or 0)
         headers = {GENERATION_HEADER: str(desired.generation), "Age": str(age)}

@@ -2,7 +2,7 @@
 
 A remote gateway receives the records of its tenants, including their apps, rules, domains, keys,
 secrets and rollouts. It also receives the global plugins and the enrollments of the hosts in its
-cluster that may serve those apps.
+cluster that may serve those apps. Secrets are encrypted for the gateway's own key.
 """
 
 import asyncio
@@ -10,12 +10,14 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+from smartgw.base.encryption import DecryptionError, Encryptor, sealed_by
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.base.secrets import SECRETS
+from smartgw.base.secrets import SECRETS, Secret
 from smartgw.control.tenants.records import TENANTS
 from smartgw.features.apps.queries import DEPLOYED, app_tenant, is_catalog_only, secret_keys_of
 from smartgw.features.apps.records import (
@@ -44,7 +46,7 @@ from smartgw.state.disk_cache import yielding_gil
 from smartgw.state.kinds import encode, key_of, kind_at, kind_of
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings
 from smartgw_hosts.protocol.enrollment import Enrollment, allows
-from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.strict_json import parse_object
 
 _TENANT_KINDS: Final = frozenset((APPS, GROUPS.prefix, KEYS, POLICIES, SECRETS, TENANTS))
@@ -72,9 +74,20 @@ _REMOTE_SETTINGS: Final = (
 
 
 class StateSubset:
-    """The subset of the state for some tenants in a cluster, as `values` and `checksums`."""
+    """The subset of the state for some tenants in a cluster, as `values` and `checksums`.
 
-    def __init__(self, cluster: str, tenants: Collection[str]) -> None:
+    Secrets are converted from `encryptor` to `recipient`, and have no value without both.
+    """
+
+    def __init__(
+        self,
+        cluster: str,
+        tenants: Collection[str],
+        encryptor: Encryptor | None = None,
+        recipient: PublicKey | None = None,
+    ) -> None:
+        self._encryptor = encryptor
+        self._recipient = recipient
         self.values: dict[str, bytes] = {}
         self.checksums = Checksums()
         self._cluster = cluster
@@ -103,9 +116,7 @@ class StateSubset:
         for kind in linked_kinds():
             if kind.remote_keys is not None:
                 copied += kind.remote_keys(desired, self._tenants)
-        derived = {
-            key: bundle_value(desired.records.get(key)) for key in copied
-        } | self._enrollments
+        derived = {key: self._value(key) for key in copied} | self._enrollments
         derived[SETTINGS_KEY] = self._settings()
         new_values = {key: self._value(key) if self._includes(key) else None for key in keys}
         new_values |= dict.fromkeys(self._derived) | derived
@@ -132,7 +143,21 @@ class StateSubset:
         if isinstance(record, App) and is_catalog_only(self._desired, record.app_id):
             # The catalog that makes the app internal may belong to a tenant outside this subset.
             return encode(record.as_internal())
+        if isinstance(record, Secret):
+            return encode(replace(record, sealed=self._reseal(record)))
         return bundle_value(self._desired.records.get(key))
+
+    def _reseal(self, secret: Secret) -> str:
+        """Return the ciphertext, or only a key ID, so that the gateway reports a locked secret."""
+        # A tenant may run the gateway, and must not learn the secrets of the global plugins.
+        if (
+            self._encryptor
+            and self._recipient
+            and (secret.tenant or DEFAULT_TENANT) in self._tenants
+        ):
+            with suppress(DecryptionError):
+                return self._encryptor.reseal_for(self._recipient, secret.key, secret.sealed)
+        return sealed_by(secret.sealed)
 
     def _includes(self, key: str) -> bool:
         if (app := kind_at(key).parent(key)) is not None:
@@ -219,10 +244,13 @@ bundle.
 class _GatewaySession:
     """One remote gateway's subset of the state, and the versions that it may have."""
 
-    def __init__(self, scope: BundleScope) -> None:
+    def __init__(
+        self, scope: BundleScope, encryptor: Encryptor | None, recipient: PublicKey | None
+    ) -> None:
         self.polled_at = 0.0
         self.scope = scope
-        self._subset = StateSubset(scope.cluster, scope.tenants)
+        self.recipient = recipient
+        self._subset = StateSubset(scope.cluster, scope.tenants, encryptor, recipient)
         self._versions: dict[str, Checksums] = {}
         # A threading lock, because a thread keeps running after its request is canceled.
         self._lock = threading.Lock()
@@ -256,20 +284,29 @@ class _GatewaySession:
 class BundleSource:
     """Builds bundles and deltas for the remote gateways that polled this gateway recently."""
 
-    def __init__(self) -> None:
+    def __init__(self, encryptor: Encryptor | None) -> None:
+        self._encryptor = encryptor
         self._sessions: dict[str, _GatewaySession] = {}
         self._executor = BackgroundExecutor()
 
     async def build_update(
-        self, have: str, desired: ConfigState, scope: BundleScope, identity: Identity, force: bool
+        self,
+        have: str,
+        desired: ConfigState,
+        scope: BundleScope,
+        identity: Identity,
+        force: bool,
+        recipient: PublicKey | None,
     ) -> bytes | None:
         """Return the signed bundle or delta for a gateway whose version is `have` ("" if none).
 
         Returns None if that version is still current, unless `force` requests a new head.
+        `recipient` is the gateway's pinned key, if it has one.
         """
         now = time.monotonic()
-        entry = self._sessions.pop(scope.gateway, None)
-        session = entry if entry is not None and entry.scope == scope else _GatewaySession(scope)
+        session = self._sessions.pop(scope.gateway, None)
+        if session is None or (session.scope, session.recipient) != (scope, recipient):
+            session = _GatewaySession(scope, self._encryptor, recipient)
         session.polled_at = now
         self._sessions[scope.gateway] = session
         while (oldest := next(iter(self._sessions.values()))).polled_at < now - _IDLE_SECONDS:

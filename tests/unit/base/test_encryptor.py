@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.encryption import DecryptionError, Encryptor
+from smartgw.base.encryption import DecryptionError, Encryptor, RemoteEncryptor
 from smartgw.settings.core import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw_hosts.protocol.identity import Identity
@@ -80,3 +80,29 @@ def test_resealing_converts_only_intact_secrets_of_the_second_key() -> None:
     assert Encryptor([NEW]).open("shop", converted) == b"secret"
     assert both.reseal("shop", converted) == converted
     assert both.reseal("another record", sealed) == sealed
+
+
+def test_a_secret_for_a_remote_gateway_is_bound_to_its_record() -> None:
+    source = Encryptor([OLD])
+    sealed = source.reseal_for(NEW.public_key, "shop", source.seal("shop", b"secret"))
+    assert RemoteEncryptor(NEW).open("shop", sealed) == b"secret"
+    for record, text in (("blog", sealed), ("shop", sealed[:16]), ("shop", sealed[:60])):
+        with pytest.raises(DecryptionError, match="corrupt"):
+            RemoteEncryptor(NEW).open(record, text)
+
+
+@pytest.mark.parametrize("setting", ["key_file", "secondary_key_file"])
+def test_a_remote_gateway_has_only_its_own_key(setting: str, tmp_path: Path) -> None:
+    key_file = str(seed_file(tmp_path / "key", "key"))
+    state = {
+        "sources": ["https://api.example.com"],
+        "public_keys": [OLD.public_key.text],
+        "token_file": key_file,
+    }
+    tables = {"cluster": "c1", "host_networks": ["10.0.0.0/8"], "state": state}
+    with pytest.raises(ValueError, match=r"needs state\.dir"):
+        Settings.model_validate(tables)
+    state["dir"] = str(tmp_path / "state")
+    assert isinstance(load_encryptor(Settings.model_validate(tables)), RemoteEncryptor)
+    with pytest.raises(ValueError, match="not allowed on a remote gateway"):
+        Settings.model_validate(tables | {"encryption": {setting: key_file}})

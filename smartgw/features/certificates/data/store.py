@@ -10,10 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from smartgw.base.encryption import Encryptor
 from smartgw.features.certificates.data.files import POLL_SECONDS, WatchedCertificates
 from smartgw.features.certificates.data.supplied import ServedCertificate
-from smartgw.features.certificates.settings import CertificateFiles, CertsConfig, remote_key_file
+from smartgw.features.certificates.settings import CertificateFiles, CertsConfig
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
 from smartgw.proxy.worker.topics import merge_into
@@ -25,7 +24,6 @@ from smartgw.transport.downstream.https import ALPN_PROTOCOLS, HttpsServer
 from smartgw.transport.downstream.tls_server import Handshakes
 from smartgw.transport.peer_tls import peer_server_context, placeholder_pem
 from smartgw_certs.pending import PendingOrder
-from smartgw_hosts import keyfile
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import next_tick
 
@@ -50,7 +48,7 @@ class Https(Extension):
         self._managed: CertificateCache | None = None
         self._supplied: dict[str, ServedCertificate] = {}
         self._pending_orders: dict[str, PendingOrder] = {}
-        self._make_encryptor = partial(_record_encryptor, settings)
+        self._make_encryptor = partial(load_encryptor, settings)
         self._apply_file_certificates()
         self._task: asyncio.Task[None] | None = None
         identity = plane.listeners.identity
@@ -147,12 +145,6 @@ class Https(Extension):
                     self._apply_file_certificates()
             except Exception:  # keep watching after an unexpected error
                 _log.exception("failed to reload the certificate files")
-
-
-def _record_encryptor(settings: Settings) -> Encryptor | None:
-    """Return the encryptor for the private keys in the record file."""
-    key_file = remote_key_file(settings)
-    return load_encryptor(settings) if key_file is None else Encryptor([keyfile.load(key_file)])
 
 
 def _load_files(files: Iterable[CertificateFiles]) -> WatchedCertificates:

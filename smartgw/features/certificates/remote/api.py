@@ -9,25 +9,24 @@ from aiohttp import web
 
 from smartgw.control.api.operations import Access, ApiRequest, Endpoints, ResponseSpec, endpoint
 from smartgw.control.api.resources import loaded_store
-from smartgw.control.api.responses import ApiError, BadBody, unavailable
+from smartgw.control.api.responses import ApiError, unavailable
 from smartgw.control.context import Context
 from smartgw.features.certificates.remote.messages import (
     MEDIA_TYPE,
     CertificateRequest,
     CertificateResponse,
-    seal_key,
 )
 from smartgw.features.credentials.remote.api import (
     GATEWAY_PATH,
     check_poll_count,
+    pin_key,
     remote_caller,
     signer,
 )
-from smartgw.features.credentials.remote.authentication import presented_token
 from smartgw.features.credentials.tokens.records import ApiToken
 from smartgw.state.disk.bundle import POLL_SECONDS
-from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.telemetry.readiness import Phase
+from smartgw_hosts.protocol.identity import PublicKey
 
 if TYPE_CHECKING:
     from smartgw.features.certificates.remote.source import CertificateIndex, CertificateSource
@@ -51,7 +50,7 @@ class RemoteCertificatesApi(Endpoints, tag="gateways"):
         ResponseSpec(409, "Another key is pinned, or this gateway cannot sign."),
         description=(
             "Returns the certificates whose names all belong to the gateway's tenants, with "
-            "private keys encrypted for `recipient`. The first recipient that a token presents is "
+            "private keys encrypted for `public_key`. The first key that a token presents is "
             f"pinned. Without `names`, it waits up to {POLL_SECONDS} seconds for a change."
         ),
         access=Access.GATEWAY,
@@ -66,59 +65,55 @@ class RemoteCertificatesApi(Endpoints, tag="gateways"):
         check_poll_count(source.polls(gateway))
         try:
             with source.poll(gateway, body.orders_version):
-                await self._check_recipient(call, gateway, body.recipient)
-                gateway, index = await self._wait(call, body)
-            return await self._response(gateway, index, body)
+                await pin_key(self._context, call, body.public_key)
+                gateway, recipient, index = await self._wait(call, body)
+            return await self._response(gateway, recipient, index, body)
         except sqlite3.Error as error:
             raise unavailable(f"the certificates cannot be read ({error})") from None
 
-    async def _check_recipient(self, call: ApiRequest, gateway: ApiToken, recipient: str) -> None:
-        # Imported lazily, like everything else that uses the certificate bucket.
-        from smartgw.features.certificates.remote.pins import KeyMismatch, Pin, check_pin
-
-        try:
-            seal_key(b"", recipient)
-        except ValueError as error:
-            raise BadBody(("/recipient", str(error))) from None
-        presented = Pin(recipient=recipient, token=presented_token(call.request))
-        state = loaded_store(self._context).state
-        try:
-            await check_pin(self._source().bucket, state, gateway, presented)
-        except KeyMismatch:
+    def _pinned_key(self, gateway: ApiToken, presented: str) -> PublicKey:
+        """Return the key to encrypt for. Raises ApiError unless the caller has presented it."""
+        if gateway.public_key is None:
+            raise unavailable("the gateway's key cannot be stored yet; try again")
+        if gateway.public_key.text != presented:
             message = (
                 "this token was first used with a different key; to get a new token, run: "
                 f"smartgw gateways rotate-token {gateway.name}"
             )
-            raise ApiError(409, "key_mismatch", message) from None
-        except (Conflict, StateUnavailable):
-            raise unavailable("the gateway's key cannot be stored yet; try again") from None
+            raise ApiError(409, "key_mismatch", message)
+        return gateway.public_key
 
     async def _wait(
         self, call: ApiRequest, body: CertificateRequest
-    ) -> "tuple[ApiToken, CertificateIndex]":
+    ) -> "tuple[ApiToken, PublicKey, CertificateIndex]":
         """Wait until there is something to send, or until the poll ends."""
         loop = asyncio.get_running_loop()
         end = loop.time() + POLL_SECONDS
         while True:
             # Authenticate on every iteration, because the token or tenants may have changed.
             gateway = remote_caller(self._context, call)
+            recipient = self._pinned_key(gateway, body.public_key)
             index = await self._source().index(gateway)
             source = self._source()
             is_final = loop.time() >= end or call.request.transport is None
             if index is not None:
                 versions = (index.version, source.orders(gateway)[1])
                 if is_final or body.names or versions != (body.index_version, body.orders_version):
-                    return gateway, index
+                    return gateway, recipient, index
             elif is_final:
                 raise unavailable("the list of certificates is not ready yet; try again")
             await source.wait_for_orders(_CHECK_SECONDS)
 
     async def _response(
-        self, gateway: ApiToken, index: "CertificateIndex", body: CertificateRequest
+        self,
+        gateway: ApiToken,
+        recipient: PublicKey,
+        index: "CertificateIndex",
+        body: CertificateRequest,
     ) -> web.Response:
         certificates = []
         for name in dict.fromkeys(body.names):
-            if sealed := self._source().sealed(gateway, name, body.recipient):
+            if sealed := self._source().sealed(gateway, name, recipient):
                 certificates.append(sealed)
             await asyncio.sleep(0)
         orders, orders_version = self._source().orders(gateway)

@@ -7,15 +7,12 @@ forged nor replayed. Private keys are encrypted for the requesting gateway.
 from collections.abc import Sequence
 from typing import Annotated, Final
 
-from nacl.exceptions import CryptoError
-from nacl.public import PrivateKey, SealedBox
-from nacl.public import PublicKey as BoxKey
 from pydantic import BaseModel, ConfigDict, Field
 
 from smartgw.control.api.models import Model
 from smartgw.state.disk.bundle import SignedFormat
 from smartgw_certs.pending import PendingOrder
-from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
+from smartgw_hosts.protocol.identity import Identity, PublicKey
 
 FORMAT: Final = SignedFormat(b"smartgw-certificates", b"smartgw/certificates/v1", 1, 64 << 20)
 MEDIA_TYPE: Final = "application/vnd.smartgw.certificates"
@@ -28,10 +25,11 @@ _Version = Annotated[str, Field(pattern="^([0-9a-f]{24})?$")]
 class CertificateRequest(Model):
     """A remote gateway's request for changes to its certificates."""
 
-    recipient: str = Field(
-        pattern="^[0-9a-f]{64}$",
-        examples=["9f" * 32],
-        description="The X25519 public key for which private keys are encrypted, in hex.",
+    public_key: str = Field(
+        min_length=1,
+        max_length=64,
+        examples=["ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"],
+        description="The caller's own key, for which private keys are encrypted.",
     )
     nonce: str = Field(
         pattern="^[0-9a-f]{32}$",
@@ -98,27 +96,3 @@ class CertificateResponse(_Message):
         if (response.gateway, response.nonce) != (gateway, nonce):
             raise ValueError("it answers a different request")
         return response
-
-
-def seal_key(private_key: bytes, recipient: str) -> str:
-    """Encrypt a certificate's key for a recipient. Raises ValueError if that key is unusable."""
-    try:
-        return encode64(bytes(SealedBox(BoxKey(bytes.fromhex(recipient))).encrypt(private_key)))
-    except CryptoError:
-        raise ValueError("is not a usable X25519 public key") from None
-
-
-class Recipient:
-    """A remote gateway's X25519 key pair. `public_key` is in hex."""
-
-    def __init__(self, identity: Identity) -> None:
-        key = PrivateKey(identity.secret(b"certificates"))
-        self.public_key = bytes(key.public_key).hex()
-        self._box = SealedBox(key)
-
-    def open(self, sealed_key: str) -> bytes:
-        """Decrypt a certificate's private key. Raises ValueError."""
-        try:
-            return self._box.decrypt(decode64(sealed_key))
-        except CryptoError:
-            raise ValueError("a private key was encrypted for another gateway") from None

@@ -15,8 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from smartgw.base.encryption import Encryptor
-from smartgw.features.certificates.bucket_file import FILE, RecordCache, is_corruption
+from smartgw.features.certificates.bucket_file import RecordCache, is_corruption
 from smartgw.features.certificates.data.records import (
     CertificateRecord,
     certificate_key,
@@ -27,7 +26,6 @@ from smartgw.features.certificates.remote.messages import (
     MAX_NAMES,
     CertificateRequest,
     CertificateResponse,
-    Recipient,
     SealedCertificate,
 )
 from smartgw.features.credentials.remote.client import SourceClient, SourceUnavailable
@@ -35,8 +33,7 @@ from smartgw.settings.core import Settings
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.telemetry.problem import Finding
 from smartgw_certs.pending import PendingOrder
-from smartgw_hosts import keyfile
-from smartgw_hosts.protocol.identity import Identity, PublicKey
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -54,8 +51,7 @@ class CertificateReceiver:
     """Polls the sources for certificates and ACME challenges. Create it on its event loop.
 
     Args:
-        key_file: The gateway's own key, which is created if necessary. The records are stored in
-            the same directory.
+        path: The file that stores the records.
         serve: Passes the record file and changed orders to all processes.
         wait_served: Waits until all processes have applied what `serve` passed to them.
 
@@ -66,19 +62,17 @@ class CertificateReceiver:
     def __init__(
         self,
         settings: Settings,
-        key_file: Path,
+        path: Path,
         serve: Callable[[Path, Mapping[str, PendingOrder | None]], None],
         wait_served: Callable[[], Awaitable[None]],
     ) -> None:
-        identity = _load_or_create_key(key_file)
         self._gateway = settings.gateway
         self._trusted_keys = [*map(PublicKey.parse, settings.state.public_keys)]
-        self._recipient = Recipient(identity)
-        self._encryptor = Encryptor([identity])
-        self._records = RecordCache(key_file.with_name(FILE))
-        if self._records.known[0] != self._encryptor.key_id:
-            self._clear()  # any stored private keys were encrypted with another key
+        self._records = RecordCache(path)
         self._client = SourceClient(settings)
+        self._own_key = self._client.identity.public_key
+        if self._records.known[0] != self._own_key.key_id:
+            self._clear()  # any stored private keys were encrypted for another key
         self._serve = serve
         self._wait_served = wait_served
         self._index_version = ""
@@ -142,7 +136,7 @@ class CertificateReceiver:
     async def _sync(self) -> float:
         """Send one request and apply its response. Return the pause before the next request."""
         request = CertificateRequest(
-            recipient=self._recipient.public_key,
+            public_key=self._own_key.text,
             nonce=secrets.token_hex(16),
             index_version=self._index_version,
             orders_version=self._orders_version,
@@ -187,13 +181,12 @@ class CertificateReceiver:
 
     def _clear(self) -> None:
         self._records.reset()
-        self._records.set_position(self._encryptor.key_id, 0)
+        self._records.set_position(self._own_key.key_id, 0)
 
     def _store(self, certificate: SealedCertificate) -> None:
         key = certificate_key(certificate.names[0])
-        private_key = self._recipient.open(certificate.sealed_key)
         record = CertificateRecord(
-            certificate.names, chain=certificate.chain, key=self._encryptor.seal(key, private_key)
+            certificate.names, chain=certificate.chain, key=certificate.sealed_key
         )
         # Workers reload a certificate when its revision changes, so the fingerprint serves as one.
         entry = KeyValueEntry(key, record.encode(), certificate.fingerprint, time.time())
@@ -211,8 +204,3 @@ class CertificateReceiver:
         self._orders_version = ""
         level = logging.INFO if is_temporary else logging.WARNING
         self._log(level, self._client.url, f"certificates: {reason}")
-
-
-def _load_or_create_key(path: Path) -> Identity:
-    keyfile.make_folder(path)
-    return keyfile.load_or_generate(path)

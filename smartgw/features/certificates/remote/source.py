@@ -25,7 +25,7 @@ from smartgw.features.certificates.data.records import (
     certificate_key,
     hostname_from_key,
 )
-from smartgw.features.certificates.remote.messages import SealedCertificate, seal_key
+from smartgw.features.certificates.remote.messages import SealedCertificate
 from smartgw.features.certificates.remote.ownership import tenant_of_name, tenants_of_names
 from smartgw.features.credentials.tokens.records import ApiToken, TokenRole, tokens_in
 from smartgw.state.config_state import ConfigState
@@ -33,6 +33,7 @@ from smartgw.state.disk.bundle import VERSION_DIGITS
 from smartgw.state.disk_cache import yielding_gil
 from smartgw_certs.checks import peek
 from smartgw_certs.pending import PendingOrder
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tasks import wait_at_most
 
 CONFIRM_SECONDS: Final = 3.0
@@ -117,7 +118,9 @@ class CertificateSource:
                 self._next_scan = end + max(_MIN_SCAN_PAUSE, _PAUSE_FACTOR * (end - start))
         return self._scan.indexes.get(gateway.tenants)
 
-    def sealed(self, gateway: ApiToken, name: str, recipient: str) -> SealedCertificate | None:
+    def sealed(
+        self, gateway: ApiToken, name: str, recipient: PublicKey
+    ) -> SealedCertificate | None:
         """Return a certificate with its key encrypted for `recipient`, if the gateway may have it.
 
         Ownership is checked against the current state, not against the last scan.
@@ -134,14 +137,14 @@ class CertificateSource:
             return None
         record = CertificateRecord.decode(key, entry.value or b"")
         try:
-            private_key = self._encryptor.open(key, record.key)
+            sealed_key = self._encryptor.reseal_for(recipient, key, record.key)
         except DecryptionError:
             return None  # the certificate status reports this
         return SealedCertificate(
             names=record.names,
             fingerprint=summary.fingerprint,
             chain=record.chain,
-            sealed_key=seal_key(private_key, recipient),
+            sealed_key=sealed_key,
         )
 
     # ---- ACME challenges ----

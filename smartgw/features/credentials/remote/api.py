@@ -1,5 +1,6 @@
 """What the API operations for remote gateways have in common."""
 
+import contextlib
 import time
 from typing import Any, Final
 
@@ -9,11 +10,12 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import Records, loaded_store
 from smartgw.control.api.responses import (
     ApiError,
+    parameter,
     rfc3339,
     unauthorized,
 )
 from smartgw.control.context import Context
-from smartgw.features.credentials.remote.authentication import calling_gateway
+from smartgw.features.credentials.remote.authentication import calling_gateway, presented_token
 from smartgw.features.credentials.tokens.records import (
     ApiToken,
     TokenRole,
@@ -21,7 +23,8 @@ from smartgw.features.credentials.tokens.records import (
 )
 from smartgw.settings.keys import load_gateway_identity
 from smartgw.state.config_state import ConfigState
-from smartgw_hosts.protocol.identity import Identity
+from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
+from smartgw_hosts.protocol.identity import Identity, PublicKey
 
 GATEWAY_PATH: Final = "/api/v3/gateways/{gateway}"
 _MAX_POLLS: Final = 4
@@ -39,6 +42,7 @@ def gateway_json(_: ConfigState, record: ApiToken) -> dict[str, Any]:
         "gateway": record.name,
         "tenants": list(record.tenants),
         "cert_sha256": record.cert_sha256,
+        "public_key": record.public_key and record.public_key.text,
         "rotating_until": rfc3339(record.previous_expires)
         if time.time() < record.previous_expires
         else None,
@@ -52,6 +56,23 @@ def remote_caller(gateway: Context, call: ApiRequest) -> ApiToken:
     if registration is None:
         raise unauthorized('Bearer realm="smartgw"')
     return registration
+
+
+async def pin_key(gateway: Context, call: ApiRequest, key: str) -> None:
+    """Store the effects of using a token; see `ApiToken.used`. The next poll retries on failure.
+
+    Args:
+        key: The public key that the remote gateway presents, or "".
+
+    Raises:
+        ApiError: The caller or the key is invalid.
+    """
+    caller, store = remote_caller(gateway, call), loaded_store(gateway)
+    public_key = parameter(PublicKey.parse, key, "public_key") if key else None
+    after = caller.used(presented_token(call.request), public_key)
+    if after != caller and (stored := store.state.stored(caller.key)) is not None:
+        with contextlib.suppress(ChangeRefused, Conflict, StateUnavailable):
+            await store.write(after, stored.revision)
 
 
 def check_poll_count(waiting: int) -> None:

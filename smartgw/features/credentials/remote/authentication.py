@@ -1,11 +1,9 @@
 """Authenticates a remote gateway by its token and client certificate."""
 
 import base64
-import contextlib
 import re
 import time
 from collections.abc import Sequence
-from dataclasses import replace
 from hashlib import sha256
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from typing import Final
@@ -19,7 +17,6 @@ from smartgw.features.credentials.remote.certificate_proof import (
 )
 from smartgw.features.credentials.tokens.records import ApiToken, digest_of, gateway_key
 from smartgw.state.config_state import ConfigState
-from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 
 Terminators = Sequence[IPv4Network | IPv6Network]
 _PEM_DELIMITERS: Final = re.compile(r"-----(?:BEGIN|END) CERTIFICATE-----|[:\s]")
@@ -41,20 +38,6 @@ def calling_gateway(
         if verify_certificate_proof(request.headers.get(PROOF_HEADER, ""), pinned, token, now)
         else None
     )
-
-
-async def end_rotation(request: web.Request, durable: StateStore, caller: ApiToken) -> None:
-    """Revoke the previous token once the new one is used. The next request retries on failure."""
-    stored = durable.state.stored(caller.key)
-    if (
-        caller.previous_digest is not None
-        and stored is not None
-        and presented_token(request) == caller.digest
-    ):
-        with contextlib.suppress(ChangeRefused, Conflict, StateUnavailable):
-            await durable.write(
-                replace(caller, previous_digest=None, previous_expires=0), stored.revision
-            )
 
 
 def presented_token(request: web.Request) -> str:

@@ -13,6 +13,7 @@ from smartgw.base.http_client import new_session, read_body
 from smartgw.features.credentials.remote.certificate_proof import PROOF_HEADER, CertificateProver
 from smartgw.features.credentials.tokens.records import digest_of
 from smartgw.settings.core import Settings
+from smartgw.settings.keys import load_remote_identity
 from smartgw.state.disk.bundle import BUNDLE, GENERATION_HEADER, POLL_SECONDS
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
@@ -48,12 +49,15 @@ class SourceResponse:
 class SourceClient:
     """Talks to one configured source at a time. Create it in its event loop, and `close` it.
 
-    Raises OSError if the TLS files cannot be loaded.
+    Raises OSError if the TLS files cannot be loaded, and KeyFileError for the gateway's own key.
     """
 
     def __init__(self, settings: Settings) -> None:
         state = settings.state
         assert state.token_file is not None, "settings validation requires state.token_file"
+        identity = load_remote_identity(settings)
+        assert identity is not None, "settings validation requires state.dir"
+        self.identity = identity
         self._urls = [*state.sources]
         self._token_file = state.token_file
         self._path = f"/api/v3/gateways/{settings.gateway}"
@@ -84,6 +88,7 @@ class SourceClient:
 
     async def poll(self, query: Mapping[str, str | int]) -> SourceResponse:
         """Long-poll for the next bundle. Raises SourceUnavailable."""
+        query = {**query, "public_key": self.identity.public_key.text}
         return await self._request("bundle", query, body=None, limits=_POLL_TIMEOUT)
 
     async def report(self, report: bytes) -> None:

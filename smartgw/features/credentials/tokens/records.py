@@ -20,10 +20,12 @@ from smartgw.base.creator import OPERATOR
 from smartgw.base.permissions import Permission, Permissions
 from smartgw.control.api.authentication import API_TOKEN_ISSUER, API_TOKEN_PREFIX, SESSION_ISSUER
 from smartgw.control.api.models import Id
+from smartgw.features.hosts.records import StoredPublicKey
 from smartgw.proxy.auth.jwt import Caller, Refusal, Role
 from smartgw.state.config_state import ConfigState
 from smartgw.state.credentials import Digest, StoredCreator
 from smartgw.state.kinds import Credential
+from smartgw_hosts.protocol.identity import PublicKey
 
 API_TOKENS: Final = "api_tokens"
 MAX_TOKENS: Final = 1000
@@ -60,6 +62,7 @@ class ApiToken:
         previous_digest: The digest of the previous secret, during a rotation.
         previous_expires: When the previous secret expires.
         cert_sha256: The hash of the client certificate that a remote gateway must present.
+        public_key: A remote gateway's own key, which is pinned when the token is first used.
     """
 
     id: Id
@@ -76,6 +79,7 @@ class ApiToken:
     previous_digest: Annotated[Digest | None, OPTIONAL] = None
     previous_expires: Annotated[int, Field(ge=0, lt=1 << 37), OPTIONAL] = 0
     cert_sha256: Annotated[Digest | None, OPTIONAL] = None
+    public_key: Annotated[StoredPublicKey | None, OPTIONAL] = None
 
     @property
     def full_name(self) -> str:
@@ -144,6 +148,16 @@ class ApiToken:
             previous_digest=self.digest,
             previous_expires=int(now) + ROTATION_SECONDS,
         )
+
+    def used(self, digest: str, public_key: PublicKey | None) -> "ApiToken":
+        """Return a remote gateway's record after it has presented a token and a key.
+
+        The first use of a new token revokes the previous token and replaces the pinned key.
+        Otherwise a pinned key stays, so a token that is stolen later cannot decrypt anything.
+        """
+        if self.previous_digest is not None and digest == self.digest:
+            return replace(self, previous_digest=None, previous_expires=0, public_key=public_key)
+        return replace(self, public_key=self.public_key or public_key)
 
 
 def token_key(full_name: str) -> str:

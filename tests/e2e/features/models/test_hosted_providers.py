@@ -237,9 +237,7 @@ def test_a_tenant_is_confined_and_rotates_its_key_everywhere(site: Site) -> None
     assert site.call(app).status == 200
     assert "smartgw-tenant" in site.requests[0].header("via")
 
-    (edge,) = platform.cluster.start(
-        platform.remote_gateway("edge", "acme", encryption=platform.encryption)
-    )
+    (edge,) = platform.cluster.start(platform.remote_gateway("edge", "acme"))
 
     def sent_keys() -> list[str]:
         site.call(app)

@@ -10,7 +10,9 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.certificates.remote.messages import CertificateResponse, Recipient
+from smartgw.base.encryption import RemoteEncryptor
+from smartgw.features.certificates.data.records import certificate_key
+from smartgw.features.certificates.remote.messages import CertificateResponse
 from smartgw.features.models.remote_api import DOCUMENTS_PER_GATEWAY, DOCUMENTS_PER_TENANT
 from smartgw.features.models.service import today
 from smartgw_hosts import keyfile
@@ -91,7 +93,7 @@ class Site:
 
     def poll(self, name: str, token: str, recipient: str, *names: str) -> PlatformResponse:
         """Request certificates as the remote gateway `name`, retrying while the source is busy."""
-        body = {"recipient": recipient, "nonce": NONCE, "names": names}
+        body = {"public_key": recipient, "nonce": NONCE, "names": names}
         responses: list[PlatformResponse] = []
 
         def is_answered() -> bool:
@@ -136,24 +138,26 @@ def test_only_certificates_of_its_own_tenants_are_sent(site: Site) -> None:
     site.upload("wide", "gamma", "wide.test", f"*.{BASE_DOMAIN}")
     key = site.upload("own", "gamma", "own.test")
     token = site.register("curious", "gamma")
-    recipient = Recipient(identity_of("curious"))
+    recipient = identity_of("curious")
     wanted = ("bank.test", "mixed.test", "wide.test", "own.test", BASE_DOMAIN)
-    data = site.poll("curious", token, recipient.public_key, *wanted).body
+    data = site.poll("curious", token, recipient.public_key.text, *wanted).body
     response = CertificateResponse.verified(
         data, [SIGNER.public_key], gateway="curious", nonce=NONCE
     )
     assert [*(response.index or ())] == ["own.test"]
     (certificate,) = response.certificates
-    assert recipient.open(certificate.sealed_key) == key
+    assert (
+        RemoteEncryptor(recipient).open(certificate_key("own.test"), certificate.sealed_key) == key
+    )
     assert b"PRIVATE KEY" not in data
-    assert site.poll("edge-1", token, recipient.public_key).status == 401
-    assert site.poll("curious", issuing.token(), recipient.public_key).status == 401
+    assert site.poll("edge-1", token, recipient.public_key.text).status == 401
+    assert site.poll("curious", issuing.token(), recipient.public_key.text).status == 401
 
 
 def test_a_stolen_token_cannot_change_the_recipient(site: Site) -> None:
     old = site.register("robbed", "gamma")
-    own = Recipient(identity_of("robbed")).public_key
-    other = Recipient(identity_of("other")).public_key
+    own = identity_of("robbed").public_key.text
+    other = identity_of("other").public_key.text
     assert site.poll("robbed", old, "00" * 32).status == 400
     assert site.poll("robbed", old, own).status == 200
     assert site.poll("robbed", old, other).outcome == (409, "key_mismatch")
@@ -185,7 +189,7 @@ def test_files_take_precedence_and_a_lost_key_is_reported(site: Site) -> None:
         expected = ssl.PEM_cert_to_DER_cert(f"{leaf}-----END CERTIFICATE-----")
         assert site.served("filed.test", port) == expected
         edge.kill()
-        key_file = edge.folder / "state/certificates.seed"
+        key_file = edge.folder / "state/remote.seed"
         key_file.unlink()
         keyfile.generate(key_file)
         edge.start()

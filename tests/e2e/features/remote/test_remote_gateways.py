@@ -25,7 +25,7 @@ from smartgw.state.disk.bundle import BundleScope
 from smartgw_certs.local import new_local_ca
 from tests.support.api import issuer as issuing
 from tests.support.api.services import reason
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.gateway import BASE_DOMAIN, Gateway, identity_of, wait_until
 from tests.support.paths import REPO
 from tests.support.servers import Server, find_binary
 from tests.support.tenant_gateways import (
@@ -120,15 +120,48 @@ def test_one_list_has_regular_and_remote_gateways(platform: Platform, edge: Gate
     ] == ["edge-1"]
 
 
-def test_undecryptable_secret_is_reported(platform: Platform, edge: Gateway) -> None:
-    """A gateway without the encryption key does not acknowledge the change."""
-    assert platform.call_ok("PUT", "secrets/s?tenant=acme&wait=30", {"value": "v"})["refused"] == []
-    rules = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:s"}}}}]}
-    written = platform.call_ok("PUT", "apps/shop/rules?wait=30", rules)
+def rules_with(secret: str) -> dict[str, object]:
+    return {"plugins": [{"headers": {"request": {"set": {"X-Key": f"secret:{secret}"}}}}]}
+
+
+def test_secrets_work_without_the_encryption_key(platform: Platform, edge: Gateway) -> None:
+    def received_key() -> str:
+        assert edge.request(SHOP).status == 200
+        return platform.cluster.hosts[0].upstream.requests[-1].header("x-key")
+
+    platform.call_ok("PUT", "secrets/s?tenant=acme", {"value": "first"})
+    assert platform.call_ok("PUT", "apps/shop/rules?wait=30", rules_with("s"))["refused"] == []
+    assert received_key() == "first"
+    platform.call_ok("PUT", "secrets/s?tenant=acme&wait=30", {"value": "second"})
+    assert received_key() == "second"
+    platform.call_ok("DELETE", "apps/shop/rules?wait=30")
+
+
+def test_a_platform_secret_is_withheld_and_reported(platform: Platform, edge: Gateway) -> None:
+    platform.call_ok("PUT", "secrets/all?platform=true", {"value": "v"})
+    written = platform.call_ok("PUT", "plugins?wait=30", rules_with("all"))
     assert [(one["gateway"], one["reason"]) for one in written["refused"]] == [
         ("c1/edge-1", "locked_secret")
     ]
-    assert platform.call_ok("DELETE", "apps/shop/rules?wait=30")["refused"] == []
+    assert edge.request(SHOP).status == 503
+    assert platform.call_ok("PUT", "plugins?wait=30", {})["refused"] == []
+
+
+def test_only_a_new_token_can_replace_the_pinned_key(platform: Platform) -> None:
+    own, other = (identity_of(name).public_key.text for name in ("own", "other"))
+
+    def pinned_after(token: str, key: str) -> object:
+        platform.call_ok("GET", f"gateways/robbed/bundle?public_key={key}", token=token)
+        return platform.call_ok("PUT", "gateways/robbed", {"tenants": ["beta"]})["public_key"]
+
+    old = platform.call_ok("PUT", "gateways/robbed", {"tenants": ["beta"]})["token"]
+    weak = f"gateways/robbed/bundle?public_key={'00' * 32}"
+    assert platform.call("GET", weak, token=old).status == 400
+    assert [pinned_after(old, key) for key in (own, other, "")] == [own] * 3
+    new = platform.call_ok("POST", "gateways/robbed/rotate")["token"]
+    assert pinned_after(old, other) == own
+    assert [pinned_after(new, key) for key in (other, own)] == [other] * 2
+    platform.call_ok("DELETE", "gateways/robbed")
 
 
 def test_token_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:

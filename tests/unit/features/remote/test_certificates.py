@@ -5,9 +5,8 @@ import pytest
 from smartgw.base.reserved_names import Reserved
 from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.records import App
-from smartgw.features.certificates.remote.messages import CertificateResponse, Recipient, seal_key
+from smartgw.features.certificates.remote.messages import CertificateResponse
 from smartgw.features.certificates.remote.ownership import tenants_of_names
-from smartgw.features.certificates.remote.pins import KeyMismatch, Pin, next_pin
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.state.config_state import ConfigState
@@ -50,19 +49,6 @@ def test_every_name_must_belong_to_a_tenant(names: list[str], owners: set[str] |
     assert tenants_of_names(state, Reserved(), names, uploader="former") is None
 
 
-def test_only_an_unused_new_token_can_replace_a_pin() -> None:
-    pinned = Pin(recipient="own", token="old")
-    assert next_pin(None, pinned, current_token="old") == pinned
-    for current_token in ("old", "new"):
-        assert next_pin(pinned, pinned, current_token) == pinned
-        with pytest.raises(KeyMismatch):
-            next_pin(pinned, Pin(recipient="thief", token="old"), current_token)
-    replacement = Pin(recipient="replacement", token="new")
-    assert next_pin(pinned, replacement, current_token="new") == replacement
-    with pytest.raises(KeyMismatch):
-        next_pin(replacement, pinned, current_token="new")
-
-
 def test_a_response_is_bound_to_its_signer_gateway_and_request() -> None:
     cluster = identity_of("cluster")
     response = CertificateResponse(
@@ -84,11 +70,3 @@ def test_a_response_is_bound_to_its_signer_gateway_and_request() -> None:
         CertificateResponse.verified(
             response.signed(identity_of("forger")), keys, gateway="edge", nonce="1"
         )
-
-
-def test_only_the_recipient_can_decrypt_a_key() -> None:
-    recipient = Recipient(identity_of("edge"))
-    sealed = seal_key(b"private", recipient.public_key)
-    assert recipient.open(sealed) == b"private"
-    with pytest.raises(ValueError, match="another gateway"):
-        Recipient(identity_of("other")).open(sealed)

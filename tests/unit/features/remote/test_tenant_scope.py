@@ -1,6 +1,7 @@
 """Tests which records a remote gateway receives and persists."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.secrets import Secret
+from smartgw.base.encryption import DecryptionError, Encryptor, RemoteEncryptor
+from smartgw.base.secrets import Secret, secret_key
 from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.records import PLATFORM, App, RulesHead
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -71,6 +73,41 @@ def test_other_tenants_are_excluded() -> None:
     assert {decode(key, value) for key, value in values.items()} == {*TENANT_RECORDS, *hosts}
 
 
+@pytest.mark.parametrize(
+    ("tenants", "readable"), [(["acme"], {"acme"}), (["acme", "default"], {"acme", None})]
+)
+def test_a_gateway_can_decrypt_only_its_own_secrets(
+    tenants: list[str], readable: set[str | None]
+) -> None:
+    """Sources agree on the ciphertext, even while their primary encryption keys differ."""
+    old, new, edge = map(identity_of, ("old", "new", "edge"))
+    secrets = [
+        Secret(tenant, "all", Encryptor([old]).seal(secret_key(tenant, "all"), b"value"))
+        for tenant in ("acme", "beta", None)
+    ]
+    state = with_records(ConfigState(), *TENANT_RECORDS, *secrets)
+    first, second = (
+        StateSubset("c1", tenants, Encryptor(keys), edge.public_key)
+        for keys in ([old, new], [new, old])
+    )
+    first.update(state)
+    second.update(state)
+    assert first.values == second.values
+
+    def readable_with(encryptor: Encryptor) -> set[str | None]:
+        owners = set()
+        for key, value in first.values.items():
+            if isinstance(secret := decode(key, value), Secret):
+                with suppress(DecryptionError):
+                    assert encryptor.open(key, secret.sealed) == b"value"
+                    owners.add(secret.tenant)
+        return owners
+
+    assert readable_with(RemoteEncryptor(edge)) == readable
+    assert readable_with(RemoteEncryptor(identity_of("thief"))) == set()
+    assert readable_with(Encryptor([old])) == set()
+
+
 def test_a_host_keeps_the_policy_of_its_join_token() -> None:
     """A remote gateway gets enrollments instead of tokens."""
     token = EnrollmentToken("t", "0" * 64, ("*",), 1, 1.0, "", "c1", (("h", KEY),), policy="staff")
@@ -103,10 +140,12 @@ def test_scope_depends_only_on_the_state(changes: list[dict[Record, bool]]) -> N
 
 async def bundle_files(*changes: list[Record]) -> list[bytes]:
     """Return the full bundle after the first change, then a diff for each later change."""
-    source, state, base_version, files = BundleSource(), ConfigState(), "", []
+    source, state, base_version, files = BundleSource(None), ConfigState(), "", []
     for records in changes:
         state = with_records(state, *records)
-        files.append(await source.build_update(base_version, state, SCOPE, SIGNER, True) or b"")
+        files.append(
+            await source.build_update(base_version, state, SCOPE, SIGNER, True, None) or b""
+        )
         base_version = scope_of(state).checksums.version
     return files
 
