@@ -23,7 +23,7 @@ if TYPE_CHECKING:
         RecentTraffic,
     )
     from smartgw.proxy.auth.jwt import Caller
-    from smartgw.state.config_state import ConfigState
+    from smartgw.state.config_state import ConfigState, StateChange
 
 
 class Context(ApiServices):
@@ -82,6 +82,10 @@ class Context(ApiServices):
         self.pending_changes: PendingChanges = lambda state, tenant: ()
         self.count_rollouts: Callable[[ConfigState, str], int] = lambda state, tenant: 0
         """Returns the number of a tenant's rollouts in progress."""
+
+        # The sign-in feature
+        self.end_app_sessions: Callable[[ConfigState, str, float], StateChange] = lambda *_: {}
+        """Plans to end the sessions in apps that a person has begun up to a Unix time."""
 
         # The status feature
         self.statuses = Statuses()

@@ -32,6 +32,9 @@ _DOCUMENTS: Final = 256
 _MAX_ENTRIES: Final = 1_500
 """The entries per document, which must fit in a NATS message."""
 _MAX_PENDING: Final = 100_000
+_CLAIM_SECONDS: Final = 300
+"""How long a claim lasts. It covers a code's lifetime and the skew between clocks."""
+_MAX_CLAIMS: Final = 20_000
 _TIMEOUT_SECONDS: Final = 2.0
 _RETRY_SECONDS: Final = 1.0
 _UNAVAILABLE: Final = (NatsUnavailable, JetStreamError, TimeoutError)
@@ -46,6 +49,7 @@ class CredentialUse:
         self._context = context
         self._documents: dict[str, dict[str, int]] = {}
         self._pending: dict[str, int] = {}
+        self._claimed: dict[str, None] = {}
         self._has_pending = asyncio.Event()
         self._read_slots = asyncio.Semaphore(32)
         self._task: asyncio.Task[None] | None = None
@@ -73,6 +77,25 @@ class CredentialUse:
         if is_due and self._context.store is not None and len(self._pending) < _MAX_PENDING:
             self._pending[credential_id] = int(at)
             self._has_pending.set()
+
+    async def claim(self, code_id: str) -> bool:
+        """Use up a short-lived, single-use code. Return False if it has been used before.
+
+        While NATS is unavailable, only this gateway's own uses count.
+        """
+        if code_id in self._claimed:
+            return False
+        if len(self._claimed) >= _MAX_CLAIMS:
+            del self._claimed[next(iter(self._claimed))]
+        self._claimed[code_id] = None
+        key = f"{BucketKind.USAGE.transient}.{code_id}"
+        headers = jetstream.put_headers({"Nats-TTL": f"{_CLAIM_SECONDS}s"}, key_revision=0)
+        try:
+            return (
+                await self._bucket().put(key, b"", headers, tolerate=jetstream.WRONG_SEQUENCE) > 0
+            )
+        except _UNAVAILABLE:
+            return True
 
     def last_used(self, credential_id: str) -> int | None:
         """Return the last use at this gateway, or at any gateway as of the last `refresh`."""

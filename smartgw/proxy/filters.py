@@ -18,7 +18,7 @@ from smartgw.base.hostnames import MACHINE_API_HOSTNAME, hostname_of
 from smartgw.base.os import descriptors
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.proxy import edge
-from smartgw.proxy.auth.filter import Authenticator, reaches_tenant, signs_in
+from smartgw.proxy.auth.filter import Authenticator, Recheck, reaches_tenant, signs_in
 from smartgw.proxy.forwarded_charges import charged_app, receive_charge
 from smartgw.proxy.hooks import Filter
 from smartgw.proxy.https import HttpsRules
@@ -80,13 +80,14 @@ class Filters:
         settings: "Settings",
         handler: ExchangeHandler,
         targets: Targets,
+        recheck_for: Callable[[Exchange], Recheck],
         issuers: "IssuerSource | None",
     ) -> None:
         self._handler = handler
         self._targets = targets
         self._counters = handler.counters
         self.limits = Limits(settings, handler)
-        self.callers = Authenticator(handler, lambda: targets.snapshot, issuers)
+        self.callers = Authenticator(handler, self._configuration, recheck_for, issuers)
         self.plugins = PluginRunner(handler, targets.pools.dialer, lambda: self.limits.meter.store)
         self.receive_deployment: Callable[[Exchange, ForwardToken, bytes], None] | None = None
         self.platform: tuple[PluginEntry, ...] | None = ()
@@ -128,6 +129,9 @@ class Filters:
             field_line=settings.limits.header_line_bytes,
             target=settings.limits.uri_bytes,
         )
+
+    def _configuration(self) -> object:
+        return [self._targets.snapshot, self.platform, self.select_variant]
 
     def add(self, entry: Filter, *, before: str | None = None) -> None:
         """Add a filter before the filter with the name `before`, or else at the end of the table.

@@ -12,6 +12,7 @@ from smartgw.base.errors import Reason
 from smartgw.base.header_names import without_names
 from smartgw.proxy import grpc_errors
 from smartgw.proxy.api_responses import ApiResponses
+from smartgw.proxy.auth.filter import Recheck
 from smartgw.proxy.error_format import overload_response
 from smartgw.proxy.filters import Filters
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
@@ -29,6 +30,7 @@ from smartgw.proxy.local_reply import (
 from smartgw.proxy.log_line import build_log_entry
 from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.plugins.caching import made_private
+from smartgw.proxy.readmission import Admission
 from smartgw.proxy.response_headers import ResponseHeaders, is_identified
 from smartgw.proxy.targets import Targets
 from smartgw.routing import cors
@@ -46,7 +48,7 @@ from smartgw.transport.exchange import (
     Sent,
     UpstreamStream,
 )
-from smartgw_hosts.http.heads import HTTP_2, ResponseHead
+from smartgw_hosts.http.heads import CHUNKED, HTTP_2, ResponseHead
 from smartgw_hosts.http.writer import FlushQueue
 
 if TYPE_CHECKING:
@@ -99,10 +101,10 @@ class Proxy(ExchangeHandler):
         self.targets = Targets(self, pools, peers, settings.cluster, on_stale_clusters)
         self.router = self.targets.router
         self.chooser = self.targets.chooser
-        self.filters = Filters(settings, self, self.targets, issuers)
+        self.filters = Filters(settings, self, self.targets, self._recheck_for, issuers)
         self.limits = self.filters.limits
         self._plugins = self.filters.plugins
-        self._credentials = self.filters.callers.watch
+        self._watch = self.filters.callers.watch
         self._loop = pools.loop
         self._response_names = headers.response_names()
         self._log = log
@@ -159,13 +161,15 @@ class Proxy(ExchangeHandler):
             else:
                 self.answer(exchange, 204, exchange.preflight or [], b"", False)
             return
+        if exchange.request.length == CHUNKED:
+            self._watch.add(exchange)  # the client may stream for as long as it likes
         self.targets.route(exchange)
 
     def resume(self, exchange: Exchange, reason: Reason | None) -> None:
         reason = reason or exchange.refusal
         if reason is None and exchange.credential is not None:
             # The credential may have expired since the last periodic check.
-            refusal = self._credentials.refusal(exchange)
+            refusal = self._watch.refusal(exchange)
             if refusal is not None:
                 reason = refusal.reason
                 exchange.detail = refusal.detail
@@ -173,6 +177,9 @@ class Proxy(ExchangeHandler):
             self._run_filters(exchange, exchange.next_filter)
         else:
             self._stop(exchange, reason)
+
+    def _recheck_for(self, exchange: Exchange) -> Recheck:
+        return Admission(exchange, self.filters, self.targets).check
 
     def send_answer(self, exchange: Exchange) -> None:
         status, lines, body = self._plugins.answer(exchange)
@@ -368,6 +375,8 @@ class Proxy(ExchangeHandler):
             payload = exchange.call.handler.response_start(exchange, head, payload, done)
         exchange.sent_bytes = len(payload)
         exchange.begin_response(head.status)
+        if not done:
+            self._watch.add(exchange)
         self._headers.add(exchange, head)
         lines = head.lines
         if exchange.routed is not None and exchange.routed.encoder is not None:
@@ -471,6 +480,7 @@ class Proxy(ExchangeHandler):
                 # Browsers fail the connection if the response selects no subprotocol.
                 head.lines.append(b"Sec-WebSocket-Protocol: " + exchange.subprotocol)
             self.counters.websocket_upgrades += 1
+            self._watch.add(exchange)
             exchange.downstream.upgrade(exchange, head, stream)
             self.settle(exchange)
 
@@ -622,8 +632,7 @@ class Proxy(ExchangeHandler):
         # Release resources first, so that they do not leak if anything below fails.
         if exchange.pool is not None:
             exchange.pool.done(exchange)
-        if exchange.credential is not None:
-            self._credentials.remove(exchange)
+        self._watch.remove(exchange)
         if exchange.admitted:
             self.filters.release_slot(exchange)
         if exchange.vhost is not None and not exchange.vhost.app_id:

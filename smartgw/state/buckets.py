@@ -20,25 +20,25 @@ class BucketKind(Enum):
         suffix: Appended to `state.bucket` to form the bucket's name.
         history: Versions of each record that the bucket keeps.
         max_age: Seconds after which a record expires, or 0 for never.
-        presence: First token of the keys with which running gateways announce themselves, or "".
-            Gateways rewrite these records, so they do not count as data.
+        transient: First token of the keys that do not count as data, because running gateways
+            rewrite them or they soon expire. It may be empty.
         durable: Whether the bucket holds data that must survive. Only these are backed up.
     """
 
     STATE = ("", 32, 0, "probers", True)
     CERTS = ("-certs", 1, 0, "gateways", True)
-    USAGE = ("-usage", 1, 400 * 86_400, "", True)
+    USAGE = ("-usage", 1, 400 * 86_400, "claimed", True)
     LEASES = ("-leases", 1, 7, "", False)
     # A restored queue would report outdated states. An empty one reports the current ones.
     WEBHOOKS = ("-webhooks", 1, 0, "", False)
 
     def __init__(
-        self, suffix: str, history: int, max_age: int, presence: str, durable: bool
+        self, suffix: str, history: int, max_age: int, transient: str, durable: bool
     ) -> None:
         self.suffix = suffix
         self.history = history
         self.max_age = max_age
-        self.presence = presence
+        self.transient = transient
         self.durable = durable
 
     @property
@@ -52,7 +52,7 @@ class BucketKind(Enum):
 
     def is_data(self, key: str) -> bool:
         """Return whether a key belongs in a backup."""
-        return key not in (RESTORE_KEY, LOST_KEY) and key.partition(".")[0] != self.presence
+        return key not in (RESTORE_KEY, LOST_KEY) and key.partition(".")[0] != self.transient
 
 
 DURABLE_BUCKETS: Final = tuple(kind for kind in BucketKind if kind.durable)

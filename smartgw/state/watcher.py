@@ -380,7 +380,7 @@ class BucketFollower:
         A gateway that starts without a cached copy recreates a lost bucket and announces itself
         there. That must not make the other gateways drop their copies.
         """
-        presence = jetstream.subject(self._name, f"{self._kind.presence}.>")
+        presence = jetstream.subject(self._name, f"{self._kind.transient}.>")
         state = (await self.kv.describe(subjects_filter=presence)).get("state", {})
         return bool(state.get("num_subjects", 0) == len(state.get("subjects") or ()))
 

@@ -143,6 +143,7 @@ class SignInPages:
                 needed=("email", groups_claim) if ticket.wanted else ("email",),
             )
         self._failure = ""
+        ticket = replace(ticket, signed_in=int(time.time() * 1000))
         ticket = _with_identity(ticket, claims, groups_claim)
         return self._consent_page(ticket) if ticket.consent else self._hand_back(request, ticket)
 

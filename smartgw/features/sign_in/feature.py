@@ -1,6 +1,10 @@
 """Connects the sign-in feature to the gateway."""
 
+import asyncio
+import re
+import time
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Final
 
 from aiohttp import web
@@ -12,9 +16,14 @@ from smartgw.control.feature import Feature
 from smartgw.features.credentials.feature import CredentialsFeature
 from smartgw.features.sign_in.api import SignInPages, is_sign_in
 from smartgw.features.sign_in.checks import check_provider
-from smartgw.features.sign_in.data.extension import CLAIM_CODE, DENIED
+from smartgw.features.sign_in.data.sign_outs import SIGN_OUTS, SignOut, plan_sign_out
 from smartgw.features.sign_in.data.tickets import Tickets
+from smartgw.features.sign_in.data.topics import CLAIM_CODE, DENIED, SIGN_OUT, SIGN_OUT_RECORDS
+from smartgw.proxy.plugins.sign_in import EMAIL
 from smartgw.settings.keys import load_encryptor
+from smartgw.state.config_state import ConfigState, StateChange, StateDiff
+from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
+from smartgw.state.kinds import Kind
 from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
 
 SIGN_IN_FAILING: Final = ProblemType(
@@ -24,21 +33,33 @@ SIGN_IN_FAILING: Final = ProblemType(
     effect="People cannot sign in. Existing sessions and API keys still work.",
     next="Check the provider and the oidc settings, and then sign in again.",
 )
-_MAX_USED_CODES: Final = 20_000
-"""More sign-ins than a gateway can complete during the lifetime of a code."""
+SIGN_OUTS_KIND: Final = Kind(
+    prefix=SIGN_OUTS,
+    model=SignOut,
+    key=attrgetter("key"),
+    describe=lambda _: "ended sessions",
+    listed=lambda _: True,
+    history="none",
+    versioned=False,
+    is_restored=lambda _: False,
+)
+_STORE_SECONDS: Final = 8.0
+_REPLICATION_SECONDS: Final = 2.0
 
 
 class SignInFeature(Feature):
     """Single sign-on for the visitors of apps."""
 
     data = "smartgw.features.sign_in.data.extension"
+    kinds = (SIGN_OUTS_KIND,)
     problems = (SIGN_IN_FAILING,)
 
     def __init__(self, context: Context, credentials: CredentialsFeature) -> None:
         super().__init__(context)
         self._credentials = credentials
         self._pages: SignInPages | None = None
-        self._used_codes: dict[str, None] = {}
+        self._sign_out_lock = asyncio.Lock()
+        context.end_app_sessions = self._end_sessions_of
 
     def mount(self, application: web.Application, guard: AccessGuard) -> None:
         # This cannot be a route, because the dashboard has the path of the redirect URI.
@@ -53,10 +74,15 @@ class SignInFeature(Feature):
 
     async def load(self) -> None:
         self.configure()
-        self.context.data_plane.handlers.handle(CLAIM_CODE, self._claim_code)
         self.context.data_plane.handlers.subscribe(DENIED, self._audit_denial)
+        self.context.data_plane.handlers.handle(CLAIM_CODE, self.context.credential_use.claim)
+        self.context.data_plane.handlers.handle(SIGN_OUT, self._sign_out)
         if self.context.store is not None:
             self.context.store.checks.append(check_provider)
+
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        if records := {key: state.get(key, SignOut) for key in changed.of(SIGN_OUTS)}:
+            self.context.data_plane.publish(SIGN_OUT_RECORDS, records)
 
     def configure(self) -> None:
         context = self.context
@@ -75,10 +101,30 @@ class SignInFeature(Feature):
             return [Finding(SIGN_IN_FAILING, {"error": error}, Subject("provider", "oidc"))]
         return ()
 
-    async def _claim_code(self, code_id: str) -> bool:
-        if code_id in self._used_codes:
+    def _end_sessions_of(self, state: ConfigState, name: str, now: float) -> StateChange:
+        is_subject = name.startswith("sub:")
+        if self._pages is None or not (is_subject or re.fullmatch(EMAIL, name)):
+            return {}
+        user = name if is_subject else name.lower()
+        return _plan(state, SignOut(user=user, until=int(now * 1000)))
+
+    async def _sign_out(self, ended: SignOut) -> bool:
+        store = self.context.store
+        if store is None or not store.live:
             return False
-        if len(self._used_codes) >= _MAX_USED_CODES:
-            del self._used_codes[next(iter(self._used_codes))]
-        self._used_codes[code_id] = None
+        try:
+            # With one write at a time, visitors cannot fill the queue that other changes use.
+            async with asyncio.timeout(_STORE_SECONDS), self._sign_out_lock:
+                stored = store.state.get(ended.key, SignOut)
+                if stored is not None and stored.ends(ended.latest):
+                    return True
+                committed = await store.commit(lambda state: _plan(state, ended))
+        except (StateUnavailable, ChangeRefused, Conflict, TimeoutError):
+            return False
+        await self.context.acks.wait(committed.generation, _REPLICATION_SECONDS, tenants=(None,))
         return True
+
+
+def _plan(state: ConfigState, ended: SignOut) -> StateChange:
+    stored = list(state.listed_records(SIGN_OUTS, SignOut))
+    return plan_sign_out(stored, ended, int(time.time() * 1000))

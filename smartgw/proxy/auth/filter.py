@@ -1,4 +1,4 @@
-"""Authenticates callers, and terminates requests whose credential is revoked.
+"""Authenticates callers, and terminates open requests that are no longer allowed.
 
 Tracking a request costs one dictionary insertion and removal. One timer per process checks the open
 requests, and it runs only while there are any.
@@ -36,7 +36,6 @@ from smartgw.routing.consumer import (
     ValidCredential,
     accepts_consumer,
     may_use_model,
-    rule_for,
 )
 from smartgw.routing.credentials import (
     SUBPROTOCOL,
@@ -47,12 +46,21 @@ from smartgw.routing.credentials import (
 )
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import Routed
-from smartgw.routing.snapshot import Snapshot, VirtualHost
+from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import RequestHead
 
+if TYPE_CHECKING:
+    from smartgw.proxy.auth.token_cache import AppTokens, IssuerSource
+    from smartgw.settings.core import AuthConfig, IssuerConfig
+
+Recheck = Callable[[], CallerRefusal | None]
+"""Returns why the current configuration would refuse one open request, or None."""
+
 CHECK_INTERVAL_SECONDS: Final = 0.5
+_SLICE_SECONDS: Final = 0.003
+"""A long check alternates between working and serving requests for this long."""
 
 _UNAUTHORIZED: Final = CallerRefusal(Reason.UNAUTHORIZED)
 _REVOKED: Final = CallerRefusal(Reason.CREDENTIAL_REVOKED)
@@ -62,38 +70,58 @@ _NO_LONGER_ALLOWED: Final = CallerRefusal(
 )
 
 
-class CredentialWatch:
-    """Tracks the open requests and upgraded connections that a key or token has authorized.
+class _Watched:
+    """The state of an open request.
+
+    Attributes:
+        refusal: why it must end. It is stored because a request cannot always end immediately.
+        version: the `AccessWatch._version` that it was last checked against.
+    """
+
+    __slots__ = ("recheck", "refusal", "version")
+
+    def __init__(self) -> None:
+        self.refusal: CallerRefusal | None = None
+        self.recheck: Recheck | None = None
+        self.version = -1
+
+
+class AccessWatch:
+    """Tracks upgraded connections, streams, and the requests that a key or token has authorized.
 
     Args:
-        snapshot: returns the current routing table.
+        configuration: returns a value that changes with the apps and their rules.
+        recheck_for: is called at most once for a request, and only if it stays open.
         is_trusted: returns whether the issuer of a token still publishes its signing key.
     """
 
     def __init__(
         self,
         handler: ExchangeHandler,
-        snapshot: Callable[[], Snapshot],
+        configuration: Callable[[], object],
+        recheck_for: Callable[[Exchange], Recheck],
         is_trusted: Callable[[ValidCredential], bool],
     ) -> None:
         self._handler = handler
-        self._snapshot = snapshot
+        self._configuration = configuration
+        self._recheck_for = recheck_for
         self._is_trusted = is_trusted
-        # Maps each open request to its pending rejection, if any. The rejection is stored because a
-        # request cannot always be terminated immediately.
-        self._open: dict[Exchange, CallerRefusal | None] = {}
-        self._checked_snapshot: Snapshot | None = None
+        self._open: dict[Exchange, _Watched] = {}
+        self._due: list[Exchange] = []
+        self._checked: object = None
+        self._version = 0
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, exchange: Exchange) -> None:
-        """Track a request whose `credential` is set."""
-        self._open[exchange] = None
+        """Track a request, unless it is already tracked."""
+        if exchange not in self._open:
+            self._open[exchange] = _Watched()
         if self._timer is None:
-            self._schedule()
+            self._schedule(CHECK_INTERVAL_SECONDS)
 
     def remove(self, exchange: Exchange) -> None:
         """Stop tracking a finished request, unless it continues as an upgraded connection."""
-        if exchange.relay is None:
+        if self._open and exchange.relay is None:
             self._open.pop(exchange, None)
 
     def stop(self) -> None:
@@ -104,51 +132,69 @@ class CredentialWatch:
 
     def refusal(self, exchange: Exchange) -> CallerRefusal | None:
         """Return why a suspended request may not resume, or None if it may."""
-        return self._open.get(exchange) or self._check_expiry(exchange, time.time())
+        watched = self._open.get(exchange)
+        pending = None if watched is None else watched.refusal
+        return pending or self._check_credential(exchange, time.time())
 
     def update_keys(self, changes: Mapping[str, ApiKey | None]) -> None:
         """Terminate open requests that changed or deleted API keys no longer allow."""
         now = time.time()
-        for exchange, pending_refusal in list(self._open.items()):
+        for exchange, watched in list(self._open.items()):
             consumer = exchange.consumer
             if consumer is None or consumer.kind is not ConsumerKind.KEY:
                 continue
-            if pending_refusal is None and consumer.name in changes:
+            if watched.refusal is None and consumer.name in changes:
+                # A guard may depend on the key's groups, so note the old ones and check again.
+                watched.recheck = watched.recheck or self._recheck_for(exchange)
+                watched.version = -1
                 refusal = _apply_key(exchange, consumer, changes[consumer.name], now)
                 if refusal is not None:
                     self._end(exchange, refusal)
 
-    def _schedule(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_SECONDS, self._check_all)
+    def _schedule(self, delay: float) -> None:
+        self._timer = asyncio.get_running_loop().call_later(delay, self._check_slice)
 
-    def _check_all(self) -> None:
+    def _check_slice(self) -> None:
         self._timer = None
-        if not self._open:
-            return
-        self._schedule()
+        configuration = self._configuration()
+        if configuration != self._checked:
+            self._checked = configuration
+            self._version += 1
+        due = self._due = self._due or list(self._open)
         now = time.time()
-        snapshot = self._snapshot()
-        apps_changed = snapshot is not self._checked_snapshot
-        self._checked_snapshot = snapshot
-        for exchange, pending_refusal in list(self._open.items()):
-            if exchange.relay is not None and exchange.relay.closed:
-                self._open.pop(exchange, None)
-                continue
-            refusal = pending_refusal or self._check_expiry(exchange, now)
-            if refusal is None and apps_changed:
-                refusal = _app_refusal(exchange, snapshot)
-            if refusal is not None:
-                self._end(exchange, refusal)
+        end = time.monotonic() + _SLICE_SECONDS
+        while due and time.monotonic() < end:
+            self._handler.run(due.pop(), self._check, now)
+        if not self._open:
+            due.clear()
+            self._checked = None
+        elif self._timer is None:
+            self._schedule(_SLICE_SECONDS if due else CHECK_INTERVAL_SECONDS)
 
-    def _check_expiry(self, exchange: Exchange, now: float) -> CallerRefusal | None:
+    def _check(self, exchange: Exchange, now: float) -> None:
+        watched = self._open.get(exchange)
+        if watched is None:
+            return
+        if exchange.ended and (exchange.relay is None or exchange.relay.closed):
+            del self._open[exchange]
+            return
+        refusal = watched.refusal or self._check_credential(exchange, now)
+        if refusal is None and watched.version != self._version:
+            watched.version = self._version
+            recheck = watched.recheck = watched.recheck or self._recheck_for(exchange)
+            refusal = recheck()
+        if refusal is not None:
+            self._end(exchange, refusal)
+
+    def _check_credential(self, exchange: Exchange, now: float) -> CallerRefusal | None:
+        is_still_allowed = None if exchange.routed is None else exchange.routed.is_still_allowed
+        if is_still_allowed is not None and not is_still_allowed(exchange):
+            return _UNAUTHORIZED
         credential = exchange.credential
         if credential is None:
             return None
         if credential.expires_at is not None and now >= credential.expires_at:
             return _EXPIRED
-        is_still_allowed = None if exchange.routed is None else exchange.routed.is_still_allowed
-        if is_still_allowed is not None and not is_still_allowed(exchange):
-            return _UNAUTHORIZED
         return _UNAUTHORIZED if credential.issuer and not self._is_trusted(credential) else None
 
     def _end(self, exchange: Exchange, refusal: CallerRefusal) -> None:
@@ -160,7 +206,7 @@ class CredentialWatch:
             relay.go_away()
             relay.close()
             return
-        self._open[exchange] = refusal
+        self._open[exchange].refusal = refusal
         # If the response is waiting for a plugin, a later check terminates it.
         if not exchange.stopped:
             self._handler.run(exchange, self._handler.fail, refusal.reason, refusal.detail)
@@ -233,35 +279,6 @@ def _apply_key(
     )
 
 
-def _app_refusal(exchange: Exchange, snapshot: Snapshot) -> CallerRefusal | None:
-    """Return why the app's current policy no longer admits the caller, or None."""
-    vhost = exchange.vhost
-    consumer = exchange.consumer
-    if vhost is None or consumer is None or exchange.forward_token is not None:
-        return None
-    current = snapshot.app(vhost.app_id)
-    if current is None:
-        return None
-    tenant_changed = (current.tenant or DEFAULT_TENANT) != (vhost.tenant or DEFAULT_TENANT)
-    if tenant_changed and consumer.kind is ConsumerKind.KEY:
-        return _UNAUTHORIZED
-    access = current.policy.access
-    if access is None or access is vhost.policy.access or exchange.private:
-        return None
-    if access.internal:
-        return _UNAUTHORIZED
-    if accepts_consumer(access, consumer):
-        return None
-    if consumer.kind is not ConsumerKind.TOKEN:
-        return WRONG_KIND
-    matching_rule = rule_for(access.issuers, consumer.issuer, consumer.name, consumer.groups)
-    return WRONG_KIND if matching_rule is None else None
-
-
-if TYPE_CHECKING:
-    from smartgw.proxy.auth.token_cache import AppTokens, IssuerSource
-    from smartgw.settings.core import AuthConfig, IssuerConfig
-
 AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
 
 _READ_METHODS: Final = frozenset((b"GET", b"HEAD"))
@@ -294,18 +311,19 @@ class Authenticator:
     Attributes:
         source: provides the issuers' signing keys, or None if there is no provider.
         stale: whether the shared state is too old to make access decisions.
-        watch: terminates open requests when their credential is no longer valid.
+        watch: terminates open requests that are no longer allowed.
         on_key_used: receives the IDs of the API keys that are in use.
     """
 
     def __init__(
         self,
         handler: ExchangeHandler,
-        snapshot: Callable[[], Snapshot],
+        configuration: Callable[[], object],
+        recheck_for: Callable[[Exchange], Recheck],
         source: "IssuerSource | None" = None,
     ) -> None:
         self._handler = handler
-        self.watch = CredentialWatch(handler, snapshot, self._is_trusted)
+        self.watch = AccessWatch(handler, configuration, recheck_for, self._is_trusted)
         self._callback: AuthCallback = self._resume
         self._keys: dict[str, tuple[ApiKey, Consumer]] = {}
         # Cache results, because clients send the same headers and keys repeatedly.
@@ -333,7 +351,7 @@ class Authenticator:
             self._tokens.configure(_issuers(auth), auth.max_clock_skew)
 
     async def stop(self) -> None:
-        """Stop the credential watch and cancel pending issuer key fetches."""
+        """Stop the watch and cancel pending issuer key fetches."""
         self.watch.stop()
         if self._report_timer is not None:
             self._report_timer.cancel()

@@ -178,7 +178,7 @@ class Routed:
         operation: for a forwarded request, the format or price name that the sender supplied.
         user: the user name that `basic_auth` or `sign_in` has verified, or empty.
         visit: the `sign_in.Visit` of a request to an app whose visitors sign in, or None.
-        is_still_allowed: given the exchange, returns whether a visitor's stream may stay open.
+        is_still_allowed: given the exchange, returns whether the visitor's session is still valid.
         public_cors: a rule allows every origin to read the response, instead of the app's list.
         login_failed: the response is a 5xx from the `forward_auth` login service.
     """

@@ -21,8 +21,8 @@ that you pass, and creates the app if necessary. Hostnames, origins, labels and 
 the current ones. Remove some with an option such as --remove-hostnames, or all by passing no
 values. --callers replaces the list. Changes reach every gateway within two seconds.
 
-New requests to a suspended or retired app get 503, but open streams continue. A deleted app gets
-404, even if its hosts keep running. `smartgw rollback` restores it with its settings and rules.
+A suspended or retired app gets 503, and a deleted app gets 404, even if its hosts keep running.
+Open streams are closed. `smartgw rollback` restores a deleted app with its settings and rules.
 
 examples:
   smartgw apps create shop

@@ -251,12 +251,18 @@ class _Revocation:
     def _targets(self, state: ConfigState) -> Iterable[ApiToken]:
         if self._is_person:
             sessions = tokens_in(state, TokenRole.SESSION)
-            return (session for session in sessions if session.creator.name == self._name)
+            return (session for session in sessions if self._is_named(session.creator))
         return filter(None, [state.get(token_key(self._name), ApiToken)])
+
+    def _is_named(self, creator: Creator) -> bool:
+        # Apps get an email address in lowercase, but the dashboard keeps the provider's spelling.
+        if "@" in self._name:
+            return creator.name.lower() == self._name.lower()
+        return creator.name == self._name
 
     def _is_revoked(self, creator: Creator) -> bool:
         # A person also answers for what they created in sessions that have ended.
-        if self._is_person and creator.name == self._name:
+        if self._is_person and self._is_named(creator):
             return True
         return any(token.id in creator.tokens for token in self.tokens.values())
 
@@ -337,16 +343,22 @@ class TokensApi(Endpoints, tag="tokens"):
 
         Within two seconds, every gateway rejects the token and ends its streams. The same change
         revokes the unused credentials that it created, also through other tokens. The warnings list
-        the used ones, which stay valid.
+        the used ones, which stay valid. `user:NAME` also ends the person's sessions in apps.
         """
         name = call.path["token_name"]
         store = store_of(self._context)
         revocation = _Revocation(name)
         was_used = await self._read_uses(name)
+        now = time.time()
 
         def plan(state: ConfigState) -> StateChange:
-            change = revocation.plan(state, was_used)
-            if not (change or revocation.tokens or revocation.ended or revocation.kept):
+            sign_outs: StateChange = {}
+            if name.startswith("user:"):
+                sign_outs = self._context.end_app_sessions(state, name.removeprefix("user:"), now)
+            change = {**state.effective_change(sign_outs), **revocation.plan(state, was_used)}
+            if not (
+                change or sign_outs or revocation.tokens or revocation.ended or revocation.kept
+            ):
                 raise unknown("token", "(hidden)" if API_TOKEN_PREFIX in name else name[:MAX_NAME])
             return change
 

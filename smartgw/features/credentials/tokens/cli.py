@@ -145,7 +145,8 @@ def _revoke(args: argparse.Namespace) -> int:
     # People and unreadable records are not listed, but can be revoked.
     kind, token = _find(api, args)
     api.delete(kind.item_path(api, token.get("name", args.name)))
-    return print_result(args, {"revoked": args.name}, [f"Revoked token {args.name}."])
+    what = "all sessions of" if args.name.startswith("user:") else "token"
+    return print_result(args, {"revoked": args.name}, [f"Revoked {what} {args.name}."])
 
 
 def _token_name(text: str) -> str:

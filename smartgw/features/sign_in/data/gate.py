@@ -10,16 +10,16 @@ from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.sign_in.data import browser
 from smartgw.features.sign_in.data.sessions import SIGNED_OUT, Session, Sessions, origin_of
-from smartgw.features.sign_in.data.tickets import CALLBACK_PATH, SESSION_SECONDS, SIGN_OUT_PATH
+from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS
+from smartgw.features.sign_in.data.tickets import CALLBACK_PATH, SIGN_OUT_PATH
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.plugin import Decide, Outcome, Plugin, PluginRefusal
 from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing import cors
-from smartgw.routing.consumer import ConsumerKind, ValidCredential
+from smartgw.routing.consumer import ConsumerKind
 from smartgw.routing.rules.plugin_entry import SIGN_IN_PATHS, PluginEntry
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
-from smartgw.routing.rules.table import RouteMiss
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import ORIGIN, first_value
 
@@ -61,18 +61,13 @@ class Gate(Plugin):
         return None
 
     def response(self, exchange: Exchange, routed: Routed, response: PluginResponse) -> None:
-        lines = []
-        is_stream = False
-        for line in response.lines:
-            name = LINE_NAMES[line]
-            if name == b"content-type":
-                is_stream = line.lower().find(b"text/event-stream") > 0
-            if name != b"set-cookie" or _COOKIE_PREFIX not in line.lower():
-                lines.append(line)
+        lines = [
+            line
+            for line in response.lines
+            if LINE_NAMES[line] != b"set-cookie" or _COOKIE_PREFIX not in line.lower()
+        ]
         visit = cast("Visit | None", routed.visit)
         if visit is not None:
-            if is_stream and visit.has_session:
-                visit.watch(exchange)
             for cookie in visit.new_cookies:
                 lines.append(b"Set-Cookie: " + cookie.encode())
         response.lines = lines
@@ -82,7 +77,6 @@ class Visit:
     """The sign-in state of one request.
 
     Attributes:
-        has_session: whether a `sign_in` plugin has let the request pass with a session.
         new_cookies: the Set-Cookie values for the response.
     """
 
@@ -90,14 +84,12 @@ class Visit:
         self._proxy = proxy
         self._sessions = sessions
         self._cookies = cookies
-        self._checked_rules: object = None
-        self.has_session = False
+        self._verified: Session | None = None
         self.new_cookies: list[str] = []
 
     def authorize(self, rule: SignInPlugin, exchange: Exchange, routed: Routed) -> Outcome:
         """Admit or reject the request, or ask the visitor to sign in."""
         if _admits_key(rule, exchange):
-            self._follow_rules(exchange)
             return None
         if _has_key(exchange) and browser.SESSION_COOKIE not in self._cookies:
             return PluginRefusal(Reason.NOT_ALLOWED, "the key is in none of sign_in's key_groups")
@@ -114,8 +106,8 @@ class Visit:
             return PluginRefusal(Reason.NOT_ALLOWED, "another origin cannot use this session")
         change_request(exchange, routed, HeaderChanges(_IDENTITY, [], session.lines))
         routed.user = session.user
-        self.has_session = True
-        return None if exchange.upgrade is None else Decide(partial(self._watch_upgrade, exchange))
+        routed.is_still_allowed = self._has_session
+        return None
 
     async def serve_endpoint(self, exchange: Exchange) -> Outcome:
         """Respond to a request for one of the gateway's paths on the app's hostname."""
@@ -132,6 +124,10 @@ class Visit:
         if _is_cross_origin(exchange):
             return _page(200, "Sign out?", f"This ends your session at {hostname}.", _SIGN_OUT_LINK)
         self.new_cookies = [browser.set_cookie(browser.SESSION_COOKIE, SIGNED_OUT, SESSION_SECONDS)]
+        session = self._session(exchange)
+        if session is not None and not await self._sessions.end(exchange, session):
+            text = f"This browser has left {hostname}, but open tabs stay connected. Close them."
+            return _page(503, "Sign-out incomplete", text, _SIGN_IN_LINK)
         return _page(200, "You are signed out", f"You have left {hostname}.", _SIGN_IN_LINK)
 
     def _admits_hostname(self, rule: SignInPlugin, exchange: Exchange) -> bool:
@@ -144,7 +140,14 @@ class Visit:
 
     def _session(self, exchange: Exchange) -> Session | None:
         cookie = self._cookies.get(browser.SESSION_COOKIE)
-        return None if cookie is None else self._sessions.verify(exchange, cookie, time.time())
+        now = time.time()
+        # Open streams are checked often, and there may be more of them than the cache holds.
+        if cookie and (self._verified is None or not self._sessions.is_valid(self._verified, now)):
+            self._verified = self._sessions.verify(exchange, cookie, now)
+        return self._verified
+
+    def _has_session(self, exchange: Exchange) -> bool:
+        return self._session(exchange) is not None
 
     async def _challenge(
         self, rule: SignInPlugin, exchange: Exchange, session: Session | None
@@ -167,67 +170,6 @@ class Visit:
     def _redirect(self, location: str, cookies: list[str]) -> PluginAnswer:
         self.new_cookies = cookies
         return PluginAnswer(302, (b"Location: " + location.encode(), b"Cache-Control: no-store"))
-
-    async def _watch_upgrade(self, exchange: Exchange) -> None:
-        self.watch(exchange)
-
-    def watch(self, exchange: Exchange) -> None:
-        """End a WebSocket or an event stream once its visitor is no longer allowed."""
-        exchange.credential = exchange.credential or ValidCredential(None)
-        self._follow_rules(exchange)
-        self._proxy.filters.callers.watch.add(exchange)
-
-    def _follow_rules(self, exchange: Exchange) -> None:
-        if exchange.variant is not None:
-            # The rules of a rollout may admit somebody whom the stable rules do not admit yet.
-            self._rules_allow(exchange, None)
-        assert exchange.routed is not None
-        exchange.routed.is_still_allowed = self._is_still_allowed
-
-    def _is_still_allowed(self, exchange: Exchange) -> bool:
-        session = self._session(exchange)
-        return (session is not None or not self.has_session) and self._rules_allow(
-            exchange, session
-        )
-
-    def _rules_allow(self, exchange: Exchange, session: Session | None) -> bool:
-        """Return False if the rules have changed since the last call, and reject the caller."""
-        assert exchange.vhost is not None
-        vhost = self._proxy.targets.snapshot.app(exchange.vhost.app_id)
-        rules = None if vhost is None else vhost.policy.rules
-        plugins = self._proxy.filters.platform or ()
-        if self._checked_rules == (rules, plugins, exchange.consumer):
-            return True
-        self._checked_rules = rules, plugins, exchange.consumer
-        if rules is not None and not rules.readable:
-            return False
-        assert exchange.routed is not None
-        request = exchange.routed.received or exchange.request
-        if rules is not None:
-            plugins += rules.rules.plugins
-        if rules is not None and rules.rows:
-            found = rules.find(
-                request.method,
-                exchange.hostname,
-                exchange.downstream.client_address.server_name,
-                request.target,
-                request.lines,
-                exchange.client,
-            )
-            if isinstance(found, RouteMiss):
-                return False
-            plugins += found.route.plugins
-        return all(
-            rule.is_exempt(request.target)
-            or _admits_key(rule, exchange)
-            or (
-                session is not None
-                and rule.allows(session.ticket.email, session.groups)
-                and self._admits_hostname(rule, exchange)
-            )
-            for rule in plugins
-            if isinstance(rule, SignInPlugin)
-        )
 
 
 def _has_key(exchange: Exchange) -> bool:

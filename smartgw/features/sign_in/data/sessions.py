@@ -1,7 +1,8 @@
 """Starts sign-ins on an app's hostname, and issues and verifies its session cookies."""
 
 import secrets
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping
 from typing import Final
 from urllib.parse import quote
 
@@ -10,10 +11,9 @@ from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.sign_in.data import browser
 from smartgw.features.sign_in.data.denial import explain_denial
-from smartgw.features.sign_in.data.extension import DENIED
+from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS, SignOut, keys_for
 from smartgw.features.sign_in.data.tickets import (
     ATTEMPT_SECONDS,
-    SESSION_SECONDS,
     START_PATH,
     Purpose,
     Ticket,
@@ -21,6 +21,7 @@ from smartgw.features.sign_in.data.tickets import (
     digest,
     group_hint,
 )
+from smartgw.features.sign_in.data.topics import CLAIM_CODE, DENIED, SIGN_OUT
 from smartgw.proxy.plugins.rewrite import placeholder_value
 from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
@@ -39,13 +40,29 @@ Redirect = tuple[str, list[str]]
 
 
 class Session:
-    """A verified session. `lines` are the identity headers for the app."""
+    """A verified session.
 
-    __slots__ = ("groups", "is_denial_audited", "lines", "ticket", "user")
+    Attributes:
+        lines: the identity headers for the app.
+        opened_by: what decrypted the cookie. New settings replace it.
+        sign_out_keys: the keys of the records that can end the session.
+    """
 
-    def __init__(self, ticket: Ticket) -> None:
+    __slots__ = (
+        "groups",
+        "is_denial_audited",
+        "lines",
+        "opened_by",
+        "sign_out_keys",
+        "ticket",
+        "user",
+    )
+
+    def __init__(self, ticket: Ticket, opened_by: Tickets | None) -> None:
         self.ticket = ticket
         self.is_denial_audited = False
+        self.opened_by = opened_by
+        self.sign_out_keys = keys_for(ticket.audience[0], ticket.audience[1], ticket.user)
         self.user = ticket.user.encode()
         self.groups = frozenset(ticket.groups)
         self.lines = [b"Remote-User: " + self.user]
@@ -59,13 +76,13 @@ class Session:
 class Sessions(Extension):
     """The sessions of one process. `problem` says why nobody can sign in here, or is empty."""
 
-    def __init__(self, plane: LocalDataPlane, claim_code: Callable[[str], Awaitable[bool]]) -> None:
+    def __init__(self, plane: LocalDataPlane, sign_outs: Mapping[str, SignOut]) -> None:
         self._plane = plane
-        self._claim_code = claim_code
+        self._sign_outs = sign_outs
         self.configure(plane.settings)
 
     def configure(self, settings: Settings) -> None:
-        self._cache: dict[tuple[str, str, str, bytes], Session] = {}
+        self._cache: OrderedDict[tuple[str, str, str, bytes], Session] = OrderedDict()
         self._tickets: Tickets | None = None
         self.problem = ""
         config = settings.section(OidcConfig)
@@ -88,9 +105,32 @@ class Sessions(Extension):
             if ticket is None:
                 return None
             if len(self._cache) >= _MAX_CACHED_SESSIONS:
-                self._cache.clear()
-            session = self._cache[key] = Session(ticket)
-        return session if now < session.ticket.expires else None
+                self._cache.popitem(last=False)
+            session = self._cache[key] = Session(ticket, self._tickets)
+        else:
+            self._cache.move_to_end(key)
+        return session if self.is_valid(session, now) else None
+
+    def is_valid(self, session: Session, now: float) -> bool:
+        """Return whether a session has neither expired nor ended, nor predates the settings."""
+        if self._sign_outs:
+            for key in session.sign_out_keys:
+                record = self._sign_outs.get(key)
+                if record is not None and record.ends(session.ticket.signed_in):
+                    return False
+        return now < session.ticket.expires and session.opened_by is self._tickets
+
+    async def end(self, exchange: Exchange, session: Session) -> bool:
+        """End a session on all gateways. Return False if that failed."""
+        ticket = session.ticket
+        # Anybody whom the provider knows can get a cookie, so a useless one must store nothing.
+        if not any(rule.allows(ticket.email, session.groups) for rule in self._rules(exchange)):
+            return True
+        tenant, app_id, _ = ticket.audience
+        ended = SignOut(
+            tenant=tenant, app_id=app_id, user=ticket.user, sessions=(ticket.signed_in,)
+        )
+        return await self._plane.control.call(SIGN_OUT, ended)
 
     def has_current_groups(self, exchange: Exchange, session: Session) -> bool:
         """Return whether the app's rules name the same groups as when the session began."""
@@ -151,10 +191,11 @@ class Sessions(Extension):
             return None
         state = browser.find_state(cookies, code.app_cookie)
         # The wrong browser uses up the code too, because an attacker may have the state cookie.
-        if not await self._claim_code(code.app_cookie) or state is None:
+        if not await self._plane.control.call(CLAIM_CODE, code.app_cookie) or state is None:
             return None
         session = Ticket(
-            expires=int(now) + SESSION_SECONDS,
+            expires=code.signed_in // 1000 + SESSION_SECONDS,
+            signed_in=code.signed_in,
             audience=code.audience,
             scope=code.scope,
             user=code.user,
@@ -163,6 +204,8 @@ class Sessions(Extension):
             has_groups=code.has_groups,
             groups_omitted=code.groups_omitted,
         )
+        if not self.is_valid(Session(session, self._tickets), now):
+            return None
         sealed = tickets.seal(Purpose.SESSION, session)
         target = quote(decode64(state.partition(".")[2]), safe=bytes(range(0x21, 0x7F)))
         # The location is absolute, so that a target such as //example.com stays on this origin.
@@ -185,11 +228,14 @@ class Sessions(Extension):
         return tenant == DEFAULT_TENANT and named is not None and named.app_id == app_id
 
     def _named_groups(self, exchange: Exchange) -> set[str]:
+        return set().union(*(rule.groups for rule in self._rules(exchange)))
+
+    def _rules(self, exchange: Exchange) -> list[SignInPlugin]:
         assert exchange.vhost is not None
         rules = exchange.vhost.policy.rules
         plugins = self._plane.proxy.filters.shared_plugins(exchange)
         plugins += () if rules is None else rules.sign_ins
-        return set().union(*(each.groups for each in plugins if isinstance(each, SignInPlugin)))
+        return [plugin for plugin in plugins if isinstance(plugin, SignInPlugin)]
 
 
 def origin_of(exchange: Exchange) -> str:

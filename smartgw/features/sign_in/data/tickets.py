@@ -16,7 +16,6 @@ CALLBACK_PATH: Final = "/.smartgw/callback"
 SIGN_OUT_PATH: Final = "/.smartgw/sign-out"
 ATTEMPT_SECONDS: Final = 900
 CODE_SECONDS: Final = 60
-SESSION_SECONDS: Final = 12 * 3600
 
 
 class Purpose(StrEnum):
@@ -42,6 +41,7 @@ class Ticket:
         reauthenticate: whether the provider should ask for credentials again.
         wanted: the `group_hint` of each group in the app's rules, or "*" for too many to list.
         scope: a digest of those groups, which shows whether a session predates a new group.
+        signed_in: when the provider identified the visitor, in Unix milliseconds.
         user, email, groups: the visitor. `email` is empty unless it is verified.
         has_groups, groups_omitted: whether the provider sent any group, or said that it left them
             out. These only explain a denial.
@@ -57,6 +57,7 @@ class Ticket:
     reauthenticate: bool = False
     wanted: str = ""
     scope: str = ""
+    signed_in: int = 0
     user: str = ""
     email: str = ""
     groups: list[str] = field(default_factory=list)

@@ -63,10 +63,10 @@ def test_write_is_applied_promptly_on_all_gateways(
                 )
 
 
-def test_suspended_or_retired_app_rejects_requests_but_keeps_streams(
+def test_suspended_or_retired_app_rejects_requests(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:
-    """New requests get 503 `app_suspended` or `app_retired`; active streams finish."""
+    """New requests get 503 `app_suspended` or `app_retired`."""
     host = cluster.host()
     service = Service(gateways[0])
     service.put(host.app)

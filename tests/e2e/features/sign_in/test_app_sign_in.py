@@ -22,7 +22,7 @@ from smartgw.features.sign_in.data.tickets import Purpose, Ticket, Tickets
 from tests.support.gateway import Gateway, identity_of, wait_until
 from tests.support.oidc import CLIENT_ID, ScriptedProvider, oidc_settings
 from tests.support.programs import run
-from tests.support.raw_http import RawResponse
+from tests.support.raw_http import Downstream, RawResponse
 from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.upstreams import Connection, Script, accept_websocket, respond_raw, serve
 
@@ -158,6 +158,11 @@ def app(site: Site) -> App:
     return site.app(hostnames=["wiki.example", "*.wild.example"], origins=["https://ui.example"])
 
 
+@pytest.fixture(scope="module")
+def gateways(site: Site) -> list[Gateway]:
+    return [site.platform.gateway, site.platform.cluster.gateway(site.platform.settings)]
+
+
 @pytest.fixture
 def browser(site: Site) -> Browser:
     return Browser(site)
@@ -258,13 +263,16 @@ def test_no_login_csrf(site: Site, app: App, browser: Browser) -> None:
     assert SESSION not in browser.cookies[app.hostname]
 
 
-def test_a_code_works_once_on_its_own_hostname(app: App, browser: Browser) -> None:
+def test_a_code_works_once_on_its_own_hostname(
+    app: App, browser: Browser, gateways: list[Gateway]
+) -> None:
     url = browser.code_url(app.url())
     state = browser.cookies["wiki.example"] = dict(browser.cookies[app.hostname])
     assert browser.open(url.replace(app.hostname, "wiki.example")).status == 403
     browser.follow(url)
     browser.cookies[app.hostname] = state
-    assert {browser.open(url).status for _ in range(10)} == {403}
+    for browser.gateway in gateways:
+        assert {browser.open(url).status for _ in range(10)} == {403}
     assert browser.open(app.url(), f"Cookie: {SESSION}={url.partition('=')[2]}").status == 302
 
 
@@ -494,6 +502,93 @@ def test_an_event_stream_ends_whatever_the_client_accepts(site: Site, browser: B
         assert not client.readable(0.7)
         site.put(f"apps/{app.id}/rules", {"plugins": [ONLY_BOB]})
         assert b"data: 1" not in client.read_to_end()
+
+
+def hold_streams(connection: Connection) -> None:
+    """Serve a WebSocket or a response that never ends."""
+    request = connection.head()
+    if request.header_values("upgrade"):
+        accept_websocket(connection, request)
+    else:
+        connection.send(b"HTTP/1.1 200 OK\r\n\r\nbegun")
+    connection.wait_closed()
+
+
+class Visitor:
+    """A session with a WebSocket and a stream at each gateway."""
+
+    def __init__(
+        self, site: Site, app: App, gateways: list[Gateway], stack: ExitStack, **claims: Any
+    ) -> None:
+        self.browser = Browser(site)
+        self.browser.follow(self.browser.code_url(app.url(), **claims))
+        cookie = f"Cookie: {SESSION}={self.browser.cookies[app.hostname][SESSION]}"
+        self._head = f"GET / HTTP/1.1\r\nHost: {app.hostname}\r\n{cookie}\r\n"
+        self._gateways = gateways
+        self._stack = stack
+        self.streams = [self._send(gateway, UPGRADE) for gateway in gateways]
+        assert {stream.head().status for stream in self.streams} == {101}
+        for gateway in gateways:
+            self.streams.append(self._send(gateway))
+            self.streams[-1].read_until(b"begun")
+
+    def _send(self, gateway: Gateway, lines: tuple[str, ...] = ()) -> Downstream:
+        client = self._stack.enter_context(gateway.downstream())
+        client.send((self._head + "\r\n".join((*lines, "\r\n"))).encode())
+        return client
+
+    def statuses(self) -> set[int]:
+        """Present a copy of the cookie to all workers."""
+        return {self._send(gateway).head().status for gateway in self._gateways * 6}
+
+    def assert_ended(self) -> None:
+        assert all(stream.closed() for stream in self.streams)
+        wait_until(lambda: self.statuses() == {401})
+
+    def assert_active(self) -> None:
+        assert self.statuses() == {200}
+        assert not any(stream.closed(0.2) for stream in self.streams)
+
+
+def test_signing_out_ends_only_that_session(site: Site, gateways: list[Gateway]) -> None:
+    app = site.app(hold_streams)
+    with ExitStack() as stack:
+        laptop, phone = (Visitor(site, app, gateways, stack) for _ in range(2))
+        assert b"You are signed out" in laptop.browser.open(app.url("/.smartgw/sign-out")).body
+        laptop.assert_ended()
+        phone.assert_active()
+
+
+def test_an_unlisted_person_stores_nothing(site: Site, app: App, browser: Browser) -> None:
+    before = site.platform.stored_values().keys()
+    assert browser.sign_in(app.url(), email="eve@evil.example").status == 403
+    assert b"You are signed out" in browser.open(app.url("/.smartgw/sign-out")).body
+    assert not any("sign_outs" in key for key in site.platform.stored_values().keys() - before)
+
+
+@pytest.mark.parametrize(
+    ("name", "claims"),
+    [
+        ("Fired@work.example", {"email": "fired@Work.example"}),
+        ("sub:Fired", {"email": None, "sub": "Fired", "groups": ["staff"]}),
+    ],
+)
+def test_one_command_ends_all_sessions_of_a_person(
+    site: Site, gateways: list[Gateway], name: str, claims: dict[str, Any]
+) -> None:
+    apps = [site.app(hold_streams), site.app(hold_streams, tenant="acme")]
+    with ExitStack() as stack:
+        colleague = Visitor(site, apps[0], gateways, stack)
+        first = Visitor(site, apps[0], gateways, stack, **claims)
+        second = Visitor(site, apps[1], gateways, stack, consent=True, **claims)
+        late = Browser(site)
+        consent_page = late.open(late.approve(late.begin(apps[1].url()), **claims))
+        assert run("tokens", "revoke", f"user:{name}", "--endpoint", site.platform.url)[0] == 0
+        first.assert_ended()
+        second.assert_ended()
+        assert late.open(late.consent(consent_page).header("location")).status == 403
+        colleague.assert_active()
+        Visitor(site, apps[0], gateways, stack, **claims).assert_active()
 
 
 def test_strangers_do_not_interrupt_a_sign_in(site: Site, app: App, browser: Browser) -> None:

@@ -1,9 +1,11 @@
-"""Open requests end when their key or token is no longer valid."""
+"""Open requests end when their credential or the configuration no longer allows them."""
 
 import asyncio
+import base64
 from collections.abc import AsyncIterator
 from typing import Any, cast
 
+import bcrypt
 import pytest
 
 from smartgw.base.errors import Reason
@@ -178,6 +180,61 @@ async def test_an_app_moves_to_another_tenant(proxy: InProcessProxy) -> None:
     exchange = await open_request(proxy, proxy.put_key("ann", "shop"))
     proxy.put_app("shop", "rival", callers=["keys"])
     assert await end_reason(exchange) is Reason.UNAUTHORIZED
+
+
+def users(**passwords: str) -> dict[str, Any]:
+    salt = b"$2b$04$" + b"." * 22
+    hashes = {name: bcrypt.hashpw(text.encode(), salt).decode() for name, text in passwords.items()}
+    return {"basic_auth": {"users": hashes}}
+
+
+def plugins(*entries: object) -> dict[str, Any]:
+    return {"rules": {"plugins": entries}}
+
+
+def on_route(prefix: str, entry: object) -> dict[str, Any]:
+    guarded = {"name": "guarded", "match": [{"prefix": prefix}], "plugins": [entry]}
+    return {"rules": {"routes": [guarded, {"name": "rest"}]}}
+
+
+DENY = {"ip_filter": {"deny": ["192.0.2.0/24"]}}
+CHANGES: list[tuple[dict[str, Any], dict[str, Any], Reason | None]] = [
+    ({}, {"callers": ["keys"]}, Reason.UNAUTHORIZED),
+    ({}, {"exposure": "internal"}, Reason.UNKNOWN_HOST),
+    ({}, {"tenant": "rival"}, Reason.UNAUTHORIZED),
+    ({}, plugins(DENY), Reason.IP_DENIED),
+    ({}, on_route("/live", DENY), Reason.IP_DENIED),
+    ({}, {"rules": {"routes": [{"name": "a", "match": [{"prefix": "/a"}]}]}}, Reason.NO_ROUTE),
+    ({}, plugins({"require_caller": {"any": True}}), Reason.UNAUTHORIZED),
+    ({}, plugins({"respond": {"status": 503}}), Reason.NOT_ALLOWED),
+    ({}, plugins({"forward_auth": {"url": "http://login.example/"}}), Reason.NOT_ALLOWED),
+    ({}, plugins({"python": {"file": "guard.py"}}), Reason.NOT_ALLOWED),
+    ({}, plugins(users(ann="other")), Reason.NOT_ALLOWED),
+    (plugins(users(ann="pw")), plugins(users(ann="new")), Reason.NOT_ALLOWED),
+    (plugins(users(ann="pw", bob="pw")), plugins(users(bob="pw")), Reason.NOT_ALLOWED),
+    (plugins(users(ann="pw")), plugins(users(ann="pw", bob="pw")), None),
+    (plugins(users(ann="pw")), {}, None),
+    ({}, {"callers": ["anyone", "keys"]}, None),
+    ({}, plugins({"ip_filter": {"allow": ["192.0.2.0/24"]}}), None),
+    ({}, on_route("/admin", DENY), None),
+    ({}, plugins({"rate_limit": {"requests": 1, "window": 60}}), None),
+    ({}, plugins({"headers": {"request": {"set": {"X-A": "1"}}}}), None),
+]
+
+
+async def test_a_stream_ends_only_if_it_would_now_be_refused(proxy: InProcessProxy) -> None:
+    password = base64.b64encode(b"ann:pw").decode()
+    headers = {"Transfer-Encoding": "chunked", "Authorization": f"Basic {password}"}
+    streams = []
+    for number, (before, _, _) in enumerate(CHANGES):
+        proxy.put_app(f"app-{number}", **before)
+        streams.append(proxy.exchange(f"app-{number}", headers, request="POST /live"))
+        proxy.proxy.accept(streams[-1])
+    await until(lambda: len(proxy.host.received) == len(streams))
+    for number, (_, after, _) in enumerate(CHANGES):
+        proxy.put_app(f"app-{number}", **after)
+    await end_reason(streams[0])  # the oldest request is checked last
+    assert [stream.reason for stream in streams] == [reason for _, _, reason in CHANGES]
 
 
 async def test_requests_start_no_tasks_and_are_forgotten(proxy: InProcessProxy) -> None:

@@ -1,0 +1,14 @@
+"""What the sign-in gate and the control plane send each other."""
+
+from typing import Final
+
+from smartgw.features.sign_in.data.sign_outs import SignOut
+from smartgw.proxy.worker.topics import Event, KeyedTopic, Rpc, Stage
+
+CLAIM_CODE: Final = Rpc[str, bool]("claim sign-in code")
+"""Marks a code as used on all gateways. Returns whether this is its first use."""
+DENIED: Final = Event[dict[str, str]]("sign-in denied")
+"""The audit fields of a visitor whom a rule has rejected."""
+SIGN_OUT: Final = Rpc[SignOut, bool]("sign out")
+"""Ends a session on all gateways. Returns False if that could not be stored."""
+SIGN_OUT_RECORDS: Final = KeyedTopic[SignOut]("sign-outs", Stage.API_KEYS)

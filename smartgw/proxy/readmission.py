@@ -1,0 +1,148 @@
+"""Decides whether the current configuration would still admit an open request.
+
+A copy of the request passes through the filters that have no side effects. Nothing is charged, and
+no password check, login service or Python plugin is run again.
+"""
+
+from collections.abc import Sequence
+from typing import Final, cast
+
+from smartgw.base.errors import Reason
+from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.proxy.filters import Filters
+from smartgw.proxy.plugins.basic_auth import CheckPassword
+from smartgw.proxy.plugins.plugin import Decide, Plugin, PluginOperation, PluginRefusal
+from smartgw.proxy.plugins.rate_limit import Charge
+from smartgw.proxy.targets import Targets
+from smartgw.proxy.upstreams import INACTIVE_REASONS, skips_policy
+from smartgw.routing.consumer import WRONG_KIND, CallerRefusal, accepts_consumer, rule_for
+from smartgw.routing.rules.routed import Routed
+from smartgw.routing.snapshot import VirtualHost
+from smartgw.transport.exchange import Exchange
+
+_UNAUTHORIZED: Final = CallerRefusal(Reason.UNAUTHORIZED)
+_NEW_GUARD: Final = CallerRefusal(Reason.NOT_ALLOWED, "the app's rules have changed")
+
+
+class Admission:
+    """An open request, and the configuration that last admitted it."""
+
+    __slots__ = ("_consumer", "_exchange", "_filters", "_platform", "_policy", "_targets")
+
+    def __init__(self, exchange: Exchange, filters: Filters, targets: Targets) -> None:
+        assert exchange.vhost is not None
+        self._exchange = exchange
+        self._filters = filters
+        self._targets = targets
+        self._consumer = exchange.consumer
+        self._policy = exchange.vhost.policy
+        self._platform: object = tuple(each for each in _plugins(exchange) if each.is_platform)
+
+    def check(self) -> CallerRefusal | None:
+        """Return why the request would be refused now, or None."""
+        exchange = self._exchange
+        filters = self._filters
+        targets = self._targets
+        assert exchange.vhost is not None
+        if not exchange.vhost.app_id:
+            return None  # the gateway's API ends its own streams
+        if exchange.forward_token is not None:
+            # The gateway that the client connected to checks everything else.
+            target = targets.snapshot.app(exchange.forward_token.app_id)
+            return None if target is None else _state_refusal(target)
+        probe = _probe(exchange)
+        if filters.select_variant is not None:
+            probe.variant = exchange.variant  # it may hold the cookie that identifies the caller
+        if exchange.downstream.client_address.edge is None:
+            filters.match(probe)
+        else:
+            # The request no longer has the headers with which the edge proxy chose the app.
+            probe.vhost = targets.table_of(probe).public_app(exchange.vhost.app_id)
+        app = probe.vhost
+        if app is None or app.app_id != exchange.vhost.app_id:
+            return CallerRefusal(Reason.UNKNOWN_HOST) if targets.snapshot.complete else None
+        if (app.tenant or DEFAULT_TENANT) != (exchange.vhost.tenant or DEFAULT_TENANT):
+            return _UNAUTHORIZED
+        refusal = _state_refusal(app)
+        if refusal is None and exchange.status and exchange.app_id not in ("", app.app_id):
+            target = targets.table_of(probe).app(exchange.app_id)
+            if target is None or skips_policy(app, target):
+                return CallerRefusal(Reason.UNRESOLVED_UPSTREAM)
+            refusal = _state_refusal(target)
+        platform = filters.platform if probe.variant is None else probe.variant.platform
+        is_unchanged = app.policy is self._policy and platform == self._platform
+        if refusal is not None or (is_unchanged and exchange.consumer is self._consumer):
+            return refusal
+        self._consumer = exchange.consumer
+        self._policy = app.policy
+        self._platform = platform
+        if (reason := filters.match_route(probe)) is not None:
+            return CallerRefusal(reason)
+        return _caller_refusal(probe, app) or _plugin_refusal(probe, exchange)
+
+
+def _probe(exchange: Exchange) -> Exchange:
+    """Return a copy of a request as it was before the plugins changed it."""
+    received = None if exchange.routed is None else exchange.routed.received
+    probe = Exchange(exchange.downstream, received or exchange.request, exchange.started, 0.0)
+    probe.client = exchange.client
+    probe.consumer = exchange.consumer
+    probe.forwarding = exchange.forwarding
+    probe.hostname = exchange.hostname
+    probe.upgrade = exchange.upgrade
+    return probe
+
+
+def _plugins(exchange: Exchange) -> Sequence[Plugin]:
+    return cast("Sequence[Plugin]", () if exchange.routed is None else exchange.routed.plugins)
+
+
+def _state_refusal(app: VirtualHost) -> CallerRefusal | None:
+    reason = INACTIVE_REASONS.get(app.policy.state)
+    return None if reason is None else CallerRefusal(reason)
+
+
+def _caller_refusal(probe: Exchange, app: VirtualHost) -> CallerRefusal | None:
+    access, consumer = app.policy.access, probe.consumer
+    if access is None or probe.private or accepts_consumer(access, consumer):
+        return None
+    if consumer is None:
+        return _UNAUTHORIZED
+    rule = rule_for(access.issuers, consumer.issuer, consumer.name, consumer.groups)
+    return WRONG_KIND if rule is None else None
+
+
+def _plugin_refusal(probe: Exchange, exchange: Exchange) -> CallerRefusal | None:
+    routed = probe.routed
+    if routed is None:
+        return None
+    for plugin in _plugins(probe):
+        outcome = plugin.request(probe, routed)
+        if isinstance(outcome, PluginRefusal):
+            return CallerRefusal(outcome.reason, outcome.detail)
+        if isinstance(outcome, PluginOperation):
+            if not _has_passed(probe, routed, plugin, outcome, _plugins(exchange)):
+                return _NEW_GUARD
+        elif outcome is not None:
+            return _NEW_GUARD
+    # The request must begin again, so that it ends with the session that it now needs.
+    has_session = exchange.routed is not None and exchange.routed.is_still_allowed is not None
+    return None if has_session or routed.is_still_allowed is None else _NEW_GUARD
+
+
+def _has_passed(
+    probe: Exchange,
+    routed: Routed,
+    plugin: Plugin,
+    operation: PluginOperation,
+    passed: Sequence[Plugin],
+) -> bool:
+    """Return whether the plugins that admitted a request have already decided an operation."""
+    if isinstance(operation, Charge):
+        return True  # rate limits apply to new requests
+    same_kind = [old for old in passed if old.name == plugin.name]
+    if isinstance(operation, CheckPassword):
+        # Only this user's hash matters, and a secret can change it without changing the entry.
+        return any(old.request(probe, routed) == operation for old in same_kind)
+    # A guard uses `Decide` to send the visitor away.
+    return not isinstance(operation, Decide) and any(old.text == plugin.text for old in same_kind)
