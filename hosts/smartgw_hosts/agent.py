@@ -25,15 +25,17 @@ from smartgw_hosts.machine import LocalMachine
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.protocol import messages
-from smartgw_hosts.protocol.addresses import parse_address
+from smartgw_hosts.protocol.addresses import is_loopback, parse_address
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.enrollment import enrollment_command
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_cluster_id, check_id
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.system import state_directory
 from smartgw_hosts.tasks import cancel_and_wait, run_cleanup
 from smartgw_hosts.tunnel.handshake import COPY_FIX
+from smartgw_hosts.tunnel.pins import PinnedKeys
 from smartgw_hosts.version import own_release, python_changed
 from smartgw_hosts.write_guard import WriteGuard
 
@@ -155,7 +157,11 @@ class HostAgent:
         boot_file: stores the last boot number, so that it increases even if the clock steps back.
         gateways: gateway URLs from which `guard` fetches the cluster list.
         gateway_tls: the TLS context for `https` gateway URLs.
-        check_in: obtains the NATS servers, credentials and cluster list. `join` sets it.
+        pin: the cluster's public key. The host serves only gateways that hold it, and follows key
+            rotations. Without any key, the host serves everybody, and `address` must be loopback.
+        pin_file: stores the keys from a rotation. The default is in `~/.local/state/smartgw`.
+        remote_pin: the public keys of the remote gateways that the host also serves.
+        check_in: obtains the NATS servers, credentials, keys and cluster list. `join` sets it.
 
     Raises:
         ValueError: if an argument has a value that gateways would reject.
@@ -181,8 +187,15 @@ class HostAgent:
         boot_file: Path | None = None,
         gateways: Sequence[str] = (),
         gateway_tls: SSLContext | None = None,
+        pin: Iterable[PublicKey] = (),
+        pin_file: Path | None = None,
+        remote_pin: Iterable[PublicKey] = (),
         check_in: CheckInClient | None = None,
     ) -> None:
+        default_pin_file = state_directory() / f"{identity.public_key.key_id}.pins"
+        self._pins = PinnedKeys(pin, pin_file or default_pin_file)
+        self._remote_keys = frozenset(remote_pin)
+        self._knows_gateways = bool(check_in or self._pins.keys or self._remote_keys)
         self._cluster = check_cluster_id(cluster)
         self._host_id = check_id("host id", host_id)
         self._identity = identity
@@ -194,7 +207,7 @@ class HostAgent:
         self._old_addresses: dict[str, float] = {}
         self._left_at: float | None = None
         self._description = messages.Description(
-            address=_checked_address(address),
+            address=self._checked_address(address),
             apps=check_app_ids(apps),
             key=identity.public_key,
             weight=weight,
@@ -224,6 +237,10 @@ class HostAgent:
         self.renewal: Renewal | None = None
         if check_in is not None:
             self.renewal = Renewal(check_in, self.nats, self.guard, lambda: self._description.apps)
+            self.responder.trusts = check_in.trusts
+        elif self._knows_gateways:
+            self.responder.trusts = lambda key: key in self._pins.keys or key in self._remote_keys
+            self.responder.on_keys = self._follow_rotation
 
     @classmethod
     def join(
@@ -333,7 +350,7 @@ class HostAgent:
         before = self._description
         after = replace(
             before,
-            address=before.address if address is None else _checked_address(address),
+            address=before.address if address is None else self._checked_address(address),
             apps=before.apps if apps is None else check_app_ids(apps),
             ready=before.ready if ready is None else ready,
             unready_reason=before.unready_reason if ready is None else reason,
@@ -351,6 +368,20 @@ class HostAgent:
             self._old_addresses[before.address] = now + OLD_ADDRESS_SECONDS
         if self._heartbeat_task is not None:
             self._send(MessageKind.ANNOUNCE)
+
+    def _checked_address(self, text: str) -> str:
+        address = parse_address(text)
+        if not self._knows_gateways and not is_loopback(address):
+            raise ValueError(
+                f"pin: required, because other machines can reach {address}; "
+                "`smartgw gateways cluster-keys` shows the cluster's key"
+            )
+        return str(address)
+
+    def _follow_rotation(self, signer: PublicKey, keys: Sequence[PublicKey]) -> None:
+        # A remote gateway must not be able to change the pins.
+        if signer in self._pins.keys and signer in keys:
+            self._pins.replace(frozenset(keys))
 
     def _begin_boot(self) -> None:
         self._boot = next_boot(self._boot_file)
@@ -494,7 +525,3 @@ class HostAgent:
             description=None if kind is MessageKind.LEAVE else self._description,
         )
         return messages.encode(message, self._cluster, self._identity)
-
-
-def _checked_address(address: str) -> str:
-    return str(parse_address(address))

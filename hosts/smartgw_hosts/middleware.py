@@ -1,15 +1,23 @@
-"""The SDK's middleware for ASGI and aiohttp: answers challenges and guards writes."""
+"""The SDK's middleware for ASGI and aiohttp: admits only gateways and guards writes."""
 
 import asyncio
 import json
+import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.protocol.challenge import MAX_CHALLENGE_BYTES, PATH, ChallengeResponder
-from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
+from smartgw_hosts.protocol.challenge import (
+    MAX_CHALLENGE_BYTES,
+    NOT_A_GATEWAY,
+    PATH,
+    Answer,
+    ChallengeResponder,
+)
+from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER, TOKEN_HEADER
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.write_guard import Accept, NotOwner, WriteGuard
 
 if TYPE_CHECKING:  # aiohttp is an optional dependency
@@ -25,14 +33,21 @@ Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 ASGIApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 _OWNER_UNKNOWN_TEXT = tuple(part.decode() for part in OWNER_UNKNOWN_HEADER)
-_TIMEOUT_RESPONSE = (408, json.dumps({"error": "timed out reading the challenge body"}).encode())
+_FORBIDDEN_BODY = json.dumps({"error": NOT_A_GATEWAY}).encode()
+_CLOSE = (b"connection", b"close")
+_TIMEOUT_RESPONSE = Answer(
+    408, json.dumps({"error": "timed out reading the challenge body"}).encode()
+)
 
 
 class SmartgwASGI:
     """ASGI middleware that answers challenges and rejects writes for apps owned by other clusters.
 
-    Use `app.add_middleware(SmartgwASGI, agent=agent)` or `SmartgwASGI(app, agent)`. All other
-    requests go to `app`.
+    Use `app.add_middleware(SmartgwASGI, agent=agent)` or `SmartgwASGI(app, agent)`. Requests that
+    do not come from a gateway get 403, and all others go to `app`.
+
+    ASGI does not identify connections, and servers may take `client` from a header. The response to
+    a challenge therefore has a token, which the gateway repeats in each request.
 
     Args:
         agent: the HostAgent, or a ChallengeResponder with the host's key.
@@ -49,13 +64,18 @@ class SmartgwASGI:
         self._app = app
         self._responder = _responder(agent)
         self._guard = _guard(agent, guard)
+        self._signers: dict[bytes, PublicKey] = {}  # by token, one for each trusted key
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
-            await self._app(scope, receive, send)
-        elif _is_challenge(scope):
+        is_http = scope["type"] == "http"
+        if is_http and _is_challenge(scope):
             await self._challenge(scope, receive, send)
-        elif self._guard is None:
+        elif scope["type"] != "lifespan" and not self._responder.trusts(self._take_signer(scope)):
+            if is_http:
+                await _send_asgi_response(send, 403, _FORBIDDEN_BODY, _CLOSE)
+            else:
+                await send({"type": "websocket.close"})  # the server responds with 403
+        elif not is_http or self._guard is None:
             await self._app(scope, receive, send)
         else:
             verdict = self._guard.check_request(scope["method"], scope["headers"])
@@ -65,25 +85,41 @@ class SmartgwASGI:
                 flagged = send if verdict is Accept.SURE else _with_owner_unknown_header(send)
                 await self._app(scope, receive, flagged)
 
+    def _take_signer(self, scope: Scope) -> PublicKey | None:
+        """Return the key behind a request's token, and hide the token from the app."""
+        for name, value in scope["headers"]:
+            if name == TOKEN_HEADER:
+                scope["headers"] = [pair for pair in scope["headers"] if pair[0] != TOKEN_HEADER]
+                return self._signers.get(value)
+        return None
+
+    def _token_for(self, signer: PublicKey) -> str:
+        tokens = {key: token for token, key in self._signers.items() if self._responder.trusts(key)}
+        tokens.setdefault(signer, secrets.token_urlsafe(16).encode())
+        self._signers = {token: key for key, token in tokens.items()}
+        return tokens[signer].decode()
+
     async def _challenge(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             async with asyncio.timeout(BODY_TIMEOUT):
                 body = await _asgi_body(receive)
         except TimeoutError:
-            status, answer = _TIMEOUT_RESPONSE
+            status, answer, signer = _TIMEOUT_RESPONSE
         else:
             if body is None:
                 return
             # ASGI cannot distinguish an empty query (`?`) from none. Any other query is passed on
             # and rejected.
             query = b"?" + scope["query_string"] if scope.get("query_string") else b""
-            status, answer = _answer(
+            status, answer, signer = _answer(
                 self._responder,
                 method=scope["method"].encode("latin-1"),
                 raw_target=PATH + query,
                 headers=scope["headers"],
                 body=body,
             )
+        if signer is not None:
+            answer = json.dumps(json.loads(answer) | {"token": self._token_for(signer)}).encode()
         await _send_asgi_response(send, status, answer)
 
 
@@ -134,10 +170,29 @@ async def _asgi_body(receive: Receive) -> bytes | None:
     return body
 
 
+class _GatewayConnections:
+    """The key that has signed the challenge on each connection."""
+
+    def __init__(self) -> None:
+        self.signers: dict[asyncio.Transport, PublicKey] = {}
+        self._prune_at = 0
+
+    def add(self, transport: asyncio.Transport, signer: PublicKey) -> None:
+        # aiohttp does not tell middleware when a connection closes.
+        if len(self.signers) >= self._prune_at:
+            self.signers = {
+                item: key for item, key in self.signers.items() if not item.is_closing()
+            }
+            self._prune_at = 2 * len(self.signers)
+        self.signers[transport] = signer
+
+
 def aiohttp_middleware(
     agent: HostAgent | ChallengeResponder, *, guard: WriteGuard | bool = True
 ) -> "Middleware":
     """Return middleware that answers challenges and rejects writes for other clusters' apps.
+
+    Requests that do not come from a gateway get 403.
 
     Put it first: `web.Application(middlewares=[aiohttp_middleware(agent)])`. `guard` checks writes;
     it defaults to the agent's guard, and False disables it. Streamed responses do not get the
@@ -146,6 +201,7 @@ def aiohttp_middleware(
     from aiohttp import web  # only an aiohttp app comes here, and it has aiohttp
 
     responder, write_guard = _responder(agent), _guard(agent, guard)
+    connections = _GatewayConnections()
 
     def make_response(status: int, body: bytes, *extra_headers: tuple[bytes, bytes]) -> Any:
         headers = {"Cache-Control": "no-store"}
@@ -157,7 +213,14 @@ def aiohttp_middleware(
     @web.middleware
     async def answer_challenge(request: Any, handler: Any) -> Any:
         if request.raw_path.encode("utf-8", "surrogateescape") == PATH:
-            return make_response(*await _aiohttp_answer(responder, request))
+            status, answer, signer = await _aiohttp_answer(responder, request)
+            if signer is not None and request.transport is not None:
+                connections.add(request.transport, signer)
+            return make_response(status, answer)
+        if not responder.trusts(connections.signers.get(request.transport)):
+            refusal = make_response(403, _FORBIDDEN_BODY)
+            refusal.force_close()
+            return refusal
         verdict: Accept | NotOwner = Accept.SURE
         if write_guard is not None:
             verdict = write_guard.check_request(request.method, request.raw_headers)
@@ -177,9 +240,7 @@ def aiohttp_middleware(
     return answer_challenge
 
 
-async def _aiohttp_answer(
-    responder: ChallengeResponder, request: "web.Request"
-) -> tuple[int, bytes]:
+async def _aiohttp_answer(responder: ChallengeResponder, request: "web.Request") -> Answer:
     body = b""
     try:
         async with asyncio.timeout(BODY_TIMEOUT):
@@ -224,6 +285,6 @@ def _answer(
     raw_target: bytes,
     headers: Iterable[tuple[bytes, bytes]],
     body: bytes,
-) -> tuple[int, bytes]:
+) -> Answer:
     now_ms = time.time_ns() // 1_000_000
     return responder.answer(method, raw_target, headers, body, time.monotonic(), now_ms)

@@ -122,7 +122,7 @@ class Guard:
     def learn(self, notice: Notice, now: float) -> None:
         """Replace the placements, unless a gateway with a newer state has sent a notice.
 
-        Challenges are not authenticated, so the current notice may have a forged generation. A
+        A gateway that has since been removed may have sent a generation that does not exist. A
         gateway that confirmed its state after that notice arrived has every real generation up to
         then, so its notice applies regardless. A gateway that is cut off cannot confirm its state.
         """

@@ -90,9 +90,10 @@ def challenge() -> str:
         bytes(range(100, 132)), "gw-1", "eu-1", "shop-1", ADDRESS, IDENTITY.public_key, TIME_MS
     )
     responder = ChallengeResponder(IDENTITY, "shop-1", "eu-1", lambda: [ADDRESS])
-    sent = request(sample_challenge)
+    cluster = Identity.from_seed(bytes(range(32, 64)))
+    sent = request(sample_challenge, "", cluster, [cluster.public_key])
     head, _, body = sent.partition(b"\r\n\r\n")
-    status, answer = responder.answer(
+    status, answer, _ = responder.answer(
         b"POST", b"/.well-known/smartgw/challenge", [], body, 0.0, TIME_MS
     )
     assert verify_response(sample_challenge, status, answer).ok
@@ -102,8 +103,8 @@ def challenge() -> str:
             _block("\n".join(lines), "http"),
             "",
             "The JSON is formatted here for readability, but is sent as a single line.",
-            f"The host signs the context `{CONTEXT.decode()}`, a NUL byte, and the fields in the "
-            "order shown.",
+            f"The host signs the context `{CONTEXT.decode()}`, a NUL byte, and the fields up to "
+            "`issued`, in order.",
             "Each field is prefixed with its length as a 4-byte big-endian integer.",
             "`nonce` and `key` are decoded to raw bytes, and `issued` is an 8-byte big-endian "
             "integer.",

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from smartgw.control.api.services import ApiServices
 from smartgw.control.live_status import Statuses
 from smartgw.control.providers import AppDeletions, Tenancy
+from smartgw_hosts.protocol.identity import PublicKey
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -44,7 +45,7 @@ class Context(ApiServices):
     - hosts: `readiness.hosts`, the local dialer's `notice_for`
     - remote: `shared`, `api.authenticate_gateway`, `api.is_served`
     - tenants: `api.admission`, `credentials.is_tenant_deleted`
-    - tunnels: `handover.on_sync`
+    - tunnels: `handover.on_sync`, the local dialer's `cluster_keys`
     """
 
     api: Api
@@ -75,6 +76,8 @@ class Context(ApiServices):
         # The remote feature
         self.remote_gateways: Callable[[], Mapping[str, Collection[str]]] = dict
         """Returns the tenants of each registered remote gateway, by its name."""
+        self.remote_keys: Callable[[Collection[str]], tuple[PublicKey, ...]] = lambda apps: ()
+        """Returns the keys of the remote gateways that may call a host with these apps."""
         self.gateway_tenants: Callable[[Caller], Collection[str]] = lambda caller: ()
         """Returns the tenants of the remote gateway that makes an API call."""
 

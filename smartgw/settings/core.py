@@ -299,15 +299,6 @@ class DiscoveryConfig(Section):
 class UpstreamConfig(Section):
     """Connections to hosts."""
 
-    verify: Literal["connection", "periodic"] = Field(
-        default="connection",
-        description=(
-            'When to verify a host\'s identity. "connection" challenges the host on every new '
-            'connection, so a process that takes over its port receives no requests. "periodic" '
-            "challenges it only every `discovery.reverify_interval` seconds, which suits hosts "
-            "that close the connection after each response."
-        ),
-    )
     connect_timeout: Seconds = Field(
         default=1.0,
         description=(

@@ -124,7 +124,7 @@ class Signer(asyncio.Protocol):
             responder = self._responders.get(f"{challenge.get('cluster')} {challenge.get('host')}")
             if responder is not None:
                 now, now_ms = time.monotonic(), time.time_ns() // 1_000_000
-                self._respond(*responder.answer(method, target, headers, body, now, now_ms))
+                self._respond(*responder.answer(method, target, headers, body, now, now_ms)[:2])
                 return
         self._respond(400, b'{"error": "no such host here"}')
 

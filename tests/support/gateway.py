@@ -428,8 +428,10 @@ class Sidecar(Server):
         *,
         raw: bool = True,
         http2: bool = False,
+        options: Sequence[str] = (),
     ) -> None:
         super().__init__()
+        self.options = options
         self.cluster = cluster
         self.host_id = host_id
         self.apps = apps
@@ -445,6 +447,7 @@ class Sidecar(Server):
             *("--key", str(self.key), "--nats", self.cluster.nats.url),
             *("--listen", f"127.0.0.1:{self.port}", "--to", f"http://127.0.0.1:{self.to_port}"),
             *apps,
+            *self.options,
         ]
 
     def ready(self) -> bool:

@@ -51,7 +51,7 @@ class Host(asyncio.Protocol):
             method, target, _ = lines[0].split(b" ")
             if target == PATH:
                 now = time.time()
-                status, answer = self._responder.answer(
+                status, answer, _ = self._responder.answer(
                     method,
                     target,
                     [(k, v) for k, v in headers],

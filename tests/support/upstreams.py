@@ -213,7 +213,7 @@ class Connection:
             responder = self.upstream.responder
             if responder is None:
                 raise EOFError
-            status, response_body = responder.answer(
+            status, response_body, _ = responder.answer(
                 request.method.encode(),
                 request.raw_target,
                 request.headers,

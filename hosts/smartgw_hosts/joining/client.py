@@ -15,6 +15,7 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.machine import LocalMachine
 from smartgw_hosts.nats_client.credentials import NKey
 from smartgw_hosts.protocol.addresses import Address, parse_address
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.system import state_directory
 from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRefused
@@ -69,12 +70,17 @@ class CheckInClient:
         self._dial_count = 0
         self._enrolled = False
         self._leaving = False
+        self._listed_keys: frozenset[PublicKey] = frozenset()
 
     @property
     def nats_key(self) -> NKey:
         """The key of the host's NATS user. Gateways accept only one, so it survives restarts."""
         name = f"{self._token.cluster}.{self._host_id}".encode()
         return NKey("U", hashlib.sha256(self._identity.secret(b"nats-user") + name).digest())
+
+    def trusts(self, key: PublicKey | None) -> bool:
+        """Return whether a key is the cluster's, or that of a remote gateway for this host."""
+        return key in self._listed_keys or key in self._pins.keys
 
     async def leave(self) -> None:
         """Revoke this host and close the client. Raises the same errors as `check_in`."""
@@ -158,6 +164,7 @@ class CheckInClient:
             self._session = None
             raise
         self._enrolled = True
+        self._listed_keys = frozenset((*response.keys, *response.remote_keys))
         self._session = session._replace(
             greeting=replace(session.greeting, nonce=nonce), greeted_at=time.monotonic()
         )

@@ -5,12 +5,15 @@ A check-in is a tunnel handshake that is sent with PUT and opens no tunnel.
 
 import json
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from smartgw_hosts.joining.token import parse_urls
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.tunnel.handshake import parse_keys
+
+_MAX_REMOTE_KEYS: Final = 1000
+"""An installation has at most this many API tokens, including those of remote gateways."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +42,7 @@ class CheckInResponse:
         app_refusal: Why one of the host's apps is not served, or "".
         gateways: The URLs of the cluster's gateways.
         keys: The cluster's public keys.
+        remote_keys: The keys of the remote gateways that may call this host.
         clusters: The cluster list, or "" if the gateway has none.
         clusters_age: The seconds since the list's origin confirmed it.
         nats: New credentials, if the host has requested them.
@@ -48,6 +52,7 @@ class CheckInResponse:
     app_refusal: str = ""
     gateways: tuple[str, ...]
     keys: tuple[PublicKey, ...]
+    remote_keys: tuple[PublicKey, ...] = ()
     clusters: str = ""
     clusters_age: float = 0.0
     nats: NatsAccess | None = None
@@ -58,6 +63,7 @@ class CheckInResponse:
             "app_refusal": self.app_refusal,
             "gateways": self.gateways,
             "keys": [key.text for key in self.keys],
+            "remote_keys": [key.text for key in self.remote_keys],
             "clusters": self.clusters,
             "clusters_age": self.clusters_age,
             "nats": None if self.nats is None else asdict(self.nats),
@@ -83,6 +89,7 @@ class CheckInResponse:
                 app_refusal=ascii(document.get("app_refusal", ""))[1:-1],
                 gateways=parse_urls(document["gateways"]),
                 keys=parse_keys(document["keys"]),
+                remote_keys=parse_keys(document["remote_keys"], _MAX_REMOTE_KEYS),
                 clusters=str(document["clusters"]),
                 clusters_age=float(document["clusters_age"]),
                 nats=access,

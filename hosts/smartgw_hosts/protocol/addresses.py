@@ -84,6 +84,14 @@ def format_authority(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def is_loopback(address: Address) -> bool:
+    """Return whether only this machine can reach an address."""
+    try:
+        return ip_address(address.host).is_loopback
+    except ValueError:
+        return address.host.rpartition(".")[2] == "localhost"
+
+
 def parse_address(text: str) -> Address:
     """Parse a host's address: http or https, host and port, and optionally `/`.
 

@@ -1,15 +1,19 @@
 """Both sides of the challenge with which a host proves that it holds its key.
 
+The gateway signs the challenge too, so that the host serves only its own gateways.
 This module does no I/O. Nonces and times are passed in as arguments.
 """
 
 import json
+import re
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import NamedTuple
 
 from smartgw_hosts.protocol.addresses import AddressRefused, parse_address
+from smartgw_hosts.protocol.headers import TOKEN_HEADER
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.placement import NOTICE_HEADER
@@ -17,6 +21,7 @@ from smartgw_hosts.protocol.strict_json import parse_object
 
 PATH = b"/.well-known/smartgw/challenge"
 CONTEXT = b"smartgw/challenge/v1"
+GATEWAY_CONTEXT = b"smartgw/gateway-challenge/v1"
 NONCE_BYTES = 32
 MAX_CHALLENGE_BYTES = 4096
 """Maximum body size of a challenge or its response."""
@@ -25,12 +30,15 @@ MAX_SKEW_MS = 30_000
 """Maximum clock difference between the gateway and the host."""
 _WRONG_ADDRESS = "this host does not announce that address"
 _STALE = f"issued more than {MAX_SKEW_MS // 1000} s from this host's clock"
+_UNTRUSTED = "the challenge is not signed by a key that this host trusts"
+NOT_A_GATEWAY = "this host serves only its gateways"
+"""The message for a request that follows no trusted challenge."""
+_TOKEN = re.compile(r"[A-Za-z0-9_-]{1,128}")
 
 NONCE_TTL_SECONDS = 60.0
 MAX_NONCES = 16_384
 """A nonce is remembered for as long as its issue time is acceptable, so that it is used only once.
-Beyond this limit the oldest are evicted, which is safe: a replay only yields the same signature
-again, and the gateway never accepts a nonce twice.
+Beyond this limit the oldest are evicted, which only a trusted gateway can cause.
 """
 
 _DECLINE_STATUSES = frozenset((400, 403, 405, 409))
@@ -54,10 +62,16 @@ class Proof(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of a verification. `detail` is one printable ASCII line for operators."""
+    """The result of a verification.
+
+    Attributes:
+        detail: one printable ASCII line for operators.
+        token_line: a header line that the host requires in each request on the connection.
+    """
 
     reason: Proof
     detail: str = ""
+    token_line: bytes = field(default=b"", repr=False)
 
     @property
     def ok(self) -> bool:
@@ -97,7 +111,7 @@ def signed_bytes(challenge: Challenge) -> bytes:
     Each field is prefixed with its length (4 bytes, big-endian), which makes the encoding
     unambiguous.
     """
-    fields = (
+    return _with_lengths(
         challenge.nonce,
         challenge.gateway_id.encode(),
         challenge.cluster_id.encode(),
@@ -106,11 +120,37 @@ def signed_bytes(challenge: Challenge) -> bytes:
         challenge.key.value,
         challenge.issued_ms.to_bytes(8, "big"),
     )
-    return b"".join(len(field).to_bytes(4, "big") + field for field in fields)
 
 
-def request(challenge: Challenge, notice: str = "") -> bytes:
-    """Return the challenge as a complete HTTP/1.1 request, with a notice of placements."""
+def _gateway_signed_bytes(challenge: Challenge, notice: bytes, keys: Sequence[PublicKey]) -> bytes:
+    return signed_bytes(challenge) + _with_lengths(notice, *(key.value for key in keys))
+
+
+def _with_lengths(*values: bytes) -> bytes:
+    return b"".join(len(value).to_bytes(4, "big") + value for value in values)
+
+
+def request(
+    challenge: Challenge,
+    notice: str = "",
+    signer: Identity | None = None,
+    cluster_keys: Sequence[PublicKey] = (),
+) -> bytes:
+    """Return the challenge as a complete HTTP/1.1 request.
+
+    Args:
+        notice: the placements of the host's apps.
+        signer: the cluster's key or a remote gateway's own key, if the gateway has one.
+        cluster_keys: the keys that the host should pin from now on, if they are known.
+    """
+    proof: dict[str, object] = {}
+    if signer is not None:
+        signed = _gateway_signed_bytes(challenge, notice.encode(), cluster_keys)
+        proof = {
+            "cluster_keys": [key.text for key in cluster_keys],
+            "signer": signer.public_key.text,
+            "signature": encode64(signer.sign(GATEWAY_CONTEXT, signed)),
+        }
     body = json.dumps(
         {
             "nonce": encode64(challenge.nonce),
@@ -120,6 +160,7 @@ def request(challenge: Challenge, notice: str = "") -> bytes:
             "address": challenge.address,
             "key": challenge.key.text,
             "issued": challenge.issued_ms,
+            **proof,
         }
     ).encode()
     authority = parse_address(challenge.address).authority.encode()
@@ -141,16 +182,24 @@ def verify_response(challenge: Challenge, status: int, body: bytes) -> Verdict:
         if answer.get("host") != challenge.host_id:
             return Verdict(Proof.BAD_ANSWER, "the response is from a different host")
         signature = decode64(_string(answer, "signature"))
+        token = _string(answer, "token") if "token" in answer else ""
+        if token and not _TOKEN.fullmatch(token):
+            raise ValueError("token: must be at most 128 base64url characters")
     except ValueError as error:
         return Verdict(Proof.BAD_ANSWER, f"invalid response: {error}")
     if not challenge.key.verify(CONTEXT, signed_bytes(challenge), signature):
         return Verdict(Proof.BAD_SIGNATURE, f"not signed by key {challenge.key.key_id}")
-    return Verdict(Proof.OK)
+    return Verdict(Proof.OK, token_line=TOKEN_HEADER + b": " + token.encode() if token else b"")
 
 
 def refused_as_stale(verdict: Verdict) -> bool:
     """Return whether the host rejected the challenge because of its timestamp."""
     return verdict.reason is Proof.REFUSED and verdict.detail.endswith(_STALE)
+
+
+def refused_as_untrusted(verdict: Verdict) -> bool:
+    """Return whether the challenge reached the right host, which does not trust its sender."""
+    return verdict.reason is Proof.REFUSED and _UNTRUSTED in verdict.detail
 
 
 def refused_as_wrong_address(verdict: Verdict) -> bool:
@@ -182,6 +231,14 @@ class _Declined(Exception):
         self.text = text
 
 
+class Answer(NamedTuple):
+    """A response to a challenge. `signer` is the gateway's key, if it was verified."""
+
+    status: int
+    body: bytes
+    signer: PublicKey | None = None
+
+
 class ChallengeResponder:
     """Answers challenges for a host. It signs only challenges addressed to that host."""
 
@@ -197,7 +254,10 @@ class ChallengeResponder:
 
         `signed_at` is the monotonic time of the last signed challenge, and `declined` is the reason
         why a later challenge was not signed. `on_notice` is called with the notice of placements
-        in each valid challenge.
+        in each valid challenge, and `on_keys` with its verified signer and cluster keys.
+
+        `trusts` returns whether the holder of a key may call the app, where None stands for a
+        client without a key. By default it accepts everybody, which is safe only on loopback.
 
         Args:
             addresses: returns the announced addresses, in the format of `parse_address`.
@@ -207,6 +267,8 @@ class ChallengeResponder:
         self.signed_at: float | None = None
         self.declined = ""
         self.on_notice: Callable[[str], None] = lambda notice: None
+        self.on_keys: Callable[[PublicKey, Sequence[PublicKey]], None] = lambda signer, keys: None
+        self.trusts: Callable[[PublicKey | None], bool] = lambda key: True
         self._identity = identity
         self._host_id = check_id("host id", host_id)
         self._cluster_id = check_id("cluster id", cluster_id)
@@ -222,7 +284,7 @@ class ChallengeResponder:
         body: bytes,
         now: float,
         now_ms: int,
-    ) -> tuple[int, bytes]:
+    ) -> Answer:
         """Return the response status and JSON body for a challenge request. Never raises.
 
         The status is 200 with `{"host", "signature"}`, or 400, 403, 405 or 409 with `{"error"}`. It
@@ -236,23 +298,26 @@ class ChallengeResponder:
             now_ms: Unix time in milliseconds.
         """
         headers = [*headers]
+        notice = b"".join(value.strip() for name, value in headers if name.lower() == NOTICE_HEADER)
         try:
             _check_request(method, raw_target, headers, body)
-            challenge = _parse_challenge(body)
+            challenge, document = _parse_challenge(body)
             self._check_recipient(challenge)
+            signer, keys = self._check_sender(challenge, notice, document)
             self._check_fresh(challenge, now, now_ms)
         except _Declined as declined:
             if declined.status == 403:
                 self.declined = declined.text
-            return declined.status, json.dumps({"error": declined.text}).encode()
-        for name, value in headers:
-            if name.lower() == NOTICE_HEADER:
-                self.on_notice(value.decode("latin-1").strip())
+            return Answer(declined.status, json.dumps({"error": declined.text}).encode())
+        if notice:
+            self.on_notice(notice.decode("latin-1"))
+        if signer is not None:
+            self.on_keys(signer, keys)
         self.signed_at = now
         self.declined = ""
         signature = self._identity.sign(CONTEXT, signed_bytes(challenge))
         answer = {"host": self._host_id, "signature": encode64(signature)}
-        return 200, json.dumps(answer).encode()
+        return Answer(200, json.dumps(answer).encode(), signer)
 
     def _check_recipient(self, challenge: Challenge) -> None:
         """Reject a challenge for another host or address, which an attacker may have relayed."""
@@ -265,6 +330,26 @@ class ChallengeResponder:
         announced = {parse_address(address) for address in self._addresses()}
         if parse_address(challenge.address) not in announced:
             raise _Declined(403, _WRONG_ADDRESS)
+
+    def _check_sender(
+        self, challenge: Challenge, notice: bytes, document: dict[str, object]
+    ) -> tuple[PublicKey | None, Sequence[PublicKey]]:
+        """Verify the gateway's signature, and return its key and the cluster keys that it lists."""
+        if self.trusts(None):
+            return None, ()
+        try:
+            signer = PublicKey.parse(_string(document, "signer"))
+            signature = decode64(_string(document, "signature"))
+            if not self.trusts(signer):
+                raise _Declined(403, f"{_UNTRUSTED}, but by {signer.text}")
+            listed = document.get("cluster_keys")
+            keys = [PublicKey.parse(str(key)) for key in listed] if type(listed) is list else []
+        except ValueError:
+            raise _Declined(403, f"{_UNTRUSTED}; gateways need identity.seed_file") from None
+        signed = _gateway_signed_bytes(challenge, notice, keys)
+        if not signer.verify(GATEWAY_CONTEXT, signed, signature):
+            raise _Declined(403, _UNTRUSTED)
+        return signer, keys
 
     def _check_fresh(self, challenge: Challenge, now: float, now_ms: int) -> None:
         """Refuse an old or repeated challenge.
@@ -299,13 +384,13 @@ def _check_request(
         raise _Declined(400, f"the body must not exceed {MAX_CHALLENGE_BYTES} bytes")
 
 
-def _parse_challenge(body: bytes) -> Challenge:
+def _parse_challenge(body: bytes) -> tuple[Challenge, dict[str, object]]:
     try:
         document = parse_object(body)
         issued = document.get("issued")
         if type(issued) is not int:
             raise ValueError("issued: must be an integer")
-        return Challenge(
+        challenge = Challenge(
             nonce=decode64(_string(document, "nonce")),
             gateway_id=_string(document, "gateway"),
             cluster_id=_string(document, "cluster"),
@@ -318,6 +403,7 @@ def _parse_challenge(body: bytes) -> Challenge:
         raise _Declined(400, f"address: {error}") from None
     except ValueError as error:
         raise _Declined(400, f"challenge: {error}") from None
+    return challenge, document
 
 
 def _string(document: dict[str, object], name: str) -> str:

@@ -34,6 +34,7 @@ from smartgw_hosts.http.writer import half_close
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.sidecar.replies import (
     answer_challenge,
     error_body,
@@ -125,13 +126,17 @@ class Registry(Protocol):
 
 
 class SidecarConnection(asyncio.Protocol):
-    """A connection from a gateway. `expire` is called after `deadline`."""
+    """A connection from a gateway. `expire` is called after `deadline`.
+
+    `signer` is the key that has signed a challenge on this connection, if any.
+    """
 
     transport: asyncio.Transport
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
         self.deadline = time.monotonic() + HEAD_TIMEOUT
+        self.signer: PublicKey | None = None
         self._input = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -144,6 +149,11 @@ class SidecarConnection(asyncio.Protocol):
     def idle(self) -> bool:
         """Whether the connection can close without losing a request."""
         return not self._input
+
+    @property
+    def _may_reach_app(self) -> bool:
+        """Whether a gateway has authenticated this connection, or the host does not require it."""
+        return self.signer is not None or self._registry.responder.trusts(None)
 
     def expire(self) -> None:
         """Handle the timeout."""
@@ -309,6 +319,8 @@ class HttpConnection(SidecarConnection):
         if request.method == b"CONNECT":
             raise MessageRefused(405, "CONNECT is not supported")
         is_challenge = raw.split(b" ", 2)[1] == challenge.PATH
+        if not is_challenge and not self._may_reach_app:
+            raise MessageRefused(403, challenge.NOT_A_GATEWAY)
         if not is_challenge and not self._register_first_request(proven=False):
             raise MessageRefused(503, "too many connections did not open with a challenge")
         if request.target != raw.split(b" ", 2)[1]:
@@ -367,9 +379,10 @@ class HttpConnection(SidecarConnection):
         assert self._request is not None
         complete = self._body.done or len(self._challenge) > challenge.MAX_CHALLENGE_BYTES
         if self._reading is Reading.CHALLENGE and complete:
-            status, answer = answer_challenge(
+            status, answer, signer = answer_challenge(
                 self._registry.responder, self._raw_head, self._request, bytes(self._challenge)
             )
+            self.signer = signer or self.signer
             self._challenge.clear()
             if not self._register_first_request(proven=status == 200):
                 self._close_after = True

@@ -1,7 +1,7 @@
 """Connections in `--raw` mode, which answer the first challenge and then relay bytes.
 
-Everything after the challenge goes to the app unparsed, as does any connection that does not start
-with a challenge.
+Everything after the challenge goes to the app unparsed. A connection without a valid challenge is
+reset, unless the host trusts every client.
 """
 
 import asyncio
@@ -103,7 +103,7 @@ class RawConnection(SidecarConnection):
         return bool(self._input)
 
     def _answer(self, initial: InitialChallenge) -> None:
-        status, answer = answer_challenge(
+        status, answer, self.signer = answer_challenge(
             self._registry.responder, initial.raw_head, initial.request, initial.body
         )
         self._proven = status == 200 and self._registry.on_first_request(self, proven=True)
@@ -115,7 +115,9 @@ class RawConnection(SidecarConnection):
 
     def _relay(self) -> None:
         if self._task is None:
-            if not self._proven and not self._registry.on_first_request(self, proven=False):
+            if not self._may_reach_app or (
+                not self._proven and not self._registry.on_first_request(self, proven=False)
+            ):
                 reset(self.transport)
                 return
             self._refresh_tunnel_deadline()

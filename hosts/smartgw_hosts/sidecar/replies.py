@@ -7,7 +7,7 @@ from http import HTTPStatus
 from typing import Final
 
 from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.protocol.challenge import ChallengeResponder
+from smartgw_hosts.protocol.challenge import Answer, ChallengeResponder
 
 LOCAL_REPLY_HEADER: Final = b"x-smartgw-answer"
 """Header that marks a sidecar-generated response, with the reason and how much of the request
@@ -23,7 +23,7 @@ APP_ERRORS: Final = {
 
 def answer_challenge(
     responder: ChallengeResponder, raw_head: bytes, request: RequestHead, body: bytes
-) -> tuple[int, bytes]:
+) -> Answer:
     """Pass a request to the responder exactly as it was received."""
     return responder.answer(
         request.method,

@@ -3,7 +3,7 @@
 Half of the slots are reserved for connections that start with a challenge, as gateway connections
 do. Other connections are limited to a quarter of the slots per address. When all slots are taken, a
 new connection evicts the oldest connection that has sent no request. Failing that, it evicts an
-idle connection from the address with the most slots, because anyone can send a challenge.
+idle connection from the address with the most slots.
 """
 
 import asyncio
@@ -269,10 +269,12 @@ class Sidecar:
             self._empty.set()
 
     def sweep(self) -> None:
-        """Close all connections whose deadline has passed."""
+        """Close all connections whose deadline has passed, or whose key is no longer trusted."""
         now = time.monotonic()
         for connection in self._slots.all():
-            if connection.deadline <= now:
+            if connection.signer is not None and not self.responder.trusts(connection.signer):
+                reset(connection.transport)
+            elif connection.deadline <= now:
                 connection.expire()
 
     async def _sweep_forever(self) -> None:

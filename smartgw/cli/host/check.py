@@ -237,9 +237,10 @@ class _Check:
         try:
             connection.request("POST", challenge.PATH.decode(), body)
             response = connection.getresponse()
-            return challenge.verify_response(
+            verdict = challenge.verify_response(
                 probe, response.status, response.read(challenge.MAX_CHALLENGE_BYTES)
-            ).ok
+            )
+            return verdict.ok or challenge.refused_as_untrusted(verdict)
         except (OSError, http.client.HTTPException):
             return False
         finally:

@@ -23,10 +23,11 @@ from smartgw.client.process import cancel_on_signal, log_to_stderr
 from smartgw_hosts import keyfile, system
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.joining.client import describe_failure
+from smartgw_hosts.joining.identity import pin_file_for
 from smartgw_hosts.joining.renewal import Renewal
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.nats_client.connection import NatsAddress
-from smartgw_hosts.protocol.addresses import Address
+from smartgw_hosts.protocol.addresses import Address, is_loopback
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_cluster_id
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
@@ -66,12 +67,13 @@ Without a token, an operator must enroll the host first:
   2. Start the app, here on port 3000, and then run:
      smartgw host http://127.0.0.1:3000 --app shop --cluster eu-1 --id shop-1 \\
        --key shop-1.seed --listen 0.0.0.0:9000 \\
-       --announce http://10.0.0.5:9000 --nats nats://10.0.0.1:4222
+       --announce http://10.0.0.5:9000 --nats nats://10.0.0.1:4222 \\
+       --pin ed25519:...
   3. To troubleshoot, add --check. It tests each step and explains how to fix
      the first one that fails.
 
 Gateways reach the app through this process, which answers their identity challenges with the host's
-key and forwards all other requests. The app itself should listen only on localhost.
+key and rejects all other clients. The app itself should listen only on localhost.
 
 Options can also be set as environment variables, such as SMARTGW_HOST_TO for --to. Use commas to
 separate the values of SMARTGW_HOST_APP, SMARTGW_HOST_NATS and SMARTGW_HOST_GATEWAY, and 1 to
@@ -143,6 +145,8 @@ def _start(args: argparse.Namespace) -> int:
             f"add --join with the token from `smartgw invite host --{args.source} --app APP`"
         )
     uses_tunnel = bool(args.tunnel or (args.join and not token.listens(args)))
+    if args.remote_pin and (args.join or uses_tunnel):
+        args.usage_error("--remote-pin cannot be used with --join or --tunnel")
     if uses_tunnel:
         tunnel.fill_missing_options(args)
     else:
@@ -386,6 +390,9 @@ def _create_agent(args: argparse.Namespace) -> HostAgent:
         nkey_seed=args.nats_nkey.read_text() if args.nats_nkey else None,
         tls=tls_context_for(args.nats_ca) if args.nats_ca else None,
         boot_file=key.with_name(f"{key.name}.boot"),
+        pin=args.pin or (),
+        pin_file=pin_file_for(key),
+        remote_pin=args.remote_pin or (),
         gateways=() if args.raw or args.http2 else args.gateway or (),
         gateway_tls=gateway_tls,
         **description,
@@ -416,6 +423,12 @@ def _fill_missing_options(args: argparse.Namespace) -> None:
     args.nats = args.nats or [_DEFAULT_NATS_URL]
     args.listen = args.listen or _listener(_DEFAULT_LISTEN)
     _fill_addresses(args)
+    is_local = is_loopback(args.listen) and is_loopback(address(args.announce))
+    if not (args.join or args.pin or args.remote_pin or is_local):
+        args.usage_error(
+            "add --pin with the key that `smartgw gateways cluster-keys` shows, so that only "
+            "gateways can call the app; only a host on a loopback address works without it"
+        )
 
 
 def _fill_from_environment(args: argparse.Namespace) -> None:
@@ -591,8 +604,8 @@ _COMMON = (
         "pin",
         "KEY",
         PublicKey.parse,
-        "the cluster's public key, for verifying the --tunnel gateways; key rotations are "
-        "followed automatically (default: require a valid certificate)",
+        "the cluster's public key, for verifying the gateways; key rotations are followed "
+        "automatically (default for --tunnel: require a valid certificate)",
         repeat=True,
     ),
     _option(
@@ -671,6 +684,13 @@ _APP = (
         _url,
         "URL at which gateways reach this host (default: the --listen address, unless that "
         "is a wildcard)",
+    ),
+    _option(
+        "remote-pin",
+        "KEY",
+        PublicKey.parse,
+        "public key of a remote gateway that may connect, from `smartgw gateways show`",
+        repeat=True,
     ),
     _option(
         "nats", "URL", _nats_url, f"NATS server URL (default: {_DEFAULT_NATS_URL})", repeat=True

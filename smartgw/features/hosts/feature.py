@@ -53,6 +53,7 @@ from smartgw.state.nats_connection import outage_findings
 from smartgw.state.placements import PLACED
 from smartgw.telemetry.metrics import Family, by_label
 from smartgw.telemetry.problem import Finding
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.protocol.placement import MAX_NOTICE_HEADER_BYTES
 from smartgw_hosts.tasks import cancel_and_wait
@@ -116,6 +117,7 @@ class HostsFeature(Feature):
         self.siblings = SiblingRoutes(context, self.known, self.dialed)
         self._forged = CounterWindow()
         self._awaiting_notice: set[str] = set()
+        self._cluster_keys: tuple[PublicKey, ...] = ()
         self._refusing: set[str] = set()
         self._confirmation: asyncio.Task[None] | None = None
         self._created_at = time.monotonic()
@@ -202,7 +204,7 @@ class HostsFeature(Feature):
             self._refusing.add(host_id)
 
     async def _correct_guards(self) -> None:
-        """Send a confirmed notice to the hosts that refused writes, in case theirs is forged."""
+        """Send a confirmed notice to the hosts that refused writes, in case theirs is wrong."""
         hosts, self._refusing = self._refusing, set()
         store, started = self.context.store, time.monotonic()
         if store is None:
@@ -242,6 +244,11 @@ class HostsFeature(Feature):
         self.registrar.tick(now)
         self.siblings.tick()
         self._expiry.tick(context.app_deletions, now)
+        keys = context.view.own_keys
+        if keys != self._cluster_keys and self._cluster_keys:
+            # Hosts without a join token learn about a key rotation only from challenges.
+            self._awaiting_notice.update(host.host_id for host in self.state.pool.records())
+        self._cluster_keys = keys
         self._send_notices()
         if self._refusing and (self._confirmation is None or self._confirmation.done()):
             self._confirmation = asyncio.create_task(self._correct_guards(), name="write guards")

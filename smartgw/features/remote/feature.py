@@ -8,11 +8,20 @@ from aiohttp import web
 from smartgw.control.api.operations import BoundOperation, Operation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter
+from smartgw.features.apps.queries import app_tenant
 from smartgw.features.credentials.remote.authentication import calling_gateway
-from smartgw.features.credentials.tokens.records import ApiToken, TokenRole, gateway_key, tokens_in
+from smartgw.features.credentials.tokens.records import (
+    API_TOKENS,
+    ApiToken,
+    TokenRole,
+    gateway_key,
+    tokens_in,
+)
 from smartgw.features.remote.api import BundlesApi, RegistrationsApi
 from smartgw.proxy.auth.jwt import Caller, Role
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.problem import Finding
+from smartgw_hosts.protocol.identity import PublicKey
 
 if TYPE_CHECKING:
     from smartgw.features.remote.service import RemoteState
@@ -38,6 +47,8 @@ class RemoteFeature(Feature):
         context.api.authenticate_gateway = self._authenticate
         context.gateway_tenants = self._tenants_of
         context.remote_gateways = self._registered
+        context.remote_keys = self._keys_for
+        self._pinned: list[tuple[PublicKey, tuple[str, ...]]] = []
         if context.settings.state.sources:
             # Imported late, because few gateways are remote.
             from smartgw.features.remote import service
@@ -55,6 +66,23 @@ class RemoteFeature(Feature):
     async def load(self) -> None:
         if self._state is not None:
             self.context.heartbeat.on_report.append(self._state.report)
+
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        if changed.of(API_TOKENS):
+            tokens = tokens_in(state, TokenRole.GATEWAY)
+            self._pinned = [
+                (token.public_key, token.tenants) for token in tokens if token.public_key
+            ]
+
+    def _keys_for(self, apps: Collection[str]) -> tuple[PublicKey, ...]:
+        """Return the keys of the remote gateways that serve all of a host's apps.
+
+        A host cannot limit a connection to some apps, and a gateway can send any identity.
+        """
+        if not self._pinned or not apps:
+            return ()
+        owners = {app_tenant(self.context.state, app_id) for app_id in apps}
+        return tuple(key for key, tenants in self._pinned if owners.issubset(tenants))
 
     async def check(self, now: float) -> Sequence[Finding]:
         """Forget the remote gateways that are no longer registered."""

@@ -1,7 +1,7 @@
 """Opens connections to hosts and to gateways of other clusters.
 
 The dialer checks that the address is allowed, sets up TLS, and sends the challenge with which a
-host proves its key.
+host and the gateway prove their keys.
 """
 
 import asyncio
@@ -22,6 +22,7 @@ from smartgw.base.os.exhaustion import exhausted
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.routing.rules.egress import Networks, tenant_refusal, tenant_via
 from smartgw.routing.table import HostUpdate
+from smartgw.settings.keys import load_cluster_identity, load_remote_identity
 from smartgw.transport.exchange import ExchangeHandler
 from smartgw.transport.headers import (
     api_response_names,
@@ -92,12 +93,12 @@ class ConnectFailed(Exception):
 class HostHandshake:
     """The handshake in which a host proves its key. See `http1_client.Handshake`."""
 
-    def __init__(self, challenge: Challenge, notice: str) -> None:
+    def __init__(self, challenge: Challenge, request_bytes: bytes) -> None:
         self._challenge = challenge
-        self._notice = notice
+        self._request = request_bytes
 
     def build_request(self, transport: asyncio.Transport) -> bytes:
-        return request(self._challenge, self._notice)
+        return self._request
 
     def verify(self, status: int, body: bytes) -> Verdict:
         return verify_response(self._challenge, status, body)
@@ -149,6 +150,9 @@ class Dialer:
         self._peer_bounds = bounds_for_peers(bounds)
         self.notice_for: Callable[[str], str] = lambda host_id: ""
         """Returns the notice of placements for a host's challenge. Workers send none."""
+        self.cluster_keys: Callable[[], Sequence[PublicKey]] = tuple
+        """Returns the keys that hosts should pin. Workers and remote gateways send none."""
+        self._identity = load_remote_identity(settings) or load_cluster_identity(settings)
         self.configure(settings)
 
     def configure(self, settings: "Settings") -> None:
@@ -179,10 +183,8 @@ class Dialer:
             name = parse_address(host.address).host
             self.hosts.learn(name, host.resolved, host.host_id)
 
-    async def dial(
-        self, host_id: str, address: str, key: PublicKey, prove: bool
-    ) -> UpstreamConnection:
-        """Open a connection to a host. With `prove`, the host must answer a challenge.
+    async def dial(self, host_id: str, address: str, key: PublicKey) -> UpstreamConnection:
+        """Open a connection to a host, which must answer a challenge.
 
         Raises:
             ConnectFailed: nothing but a challenge was sent.
@@ -192,12 +194,12 @@ class Dialer:
         clock = self._issue_clock
         issued = clock.offset(time.monotonic(), time.time())
         try:
-            return await self._dial_once(host_id, address, key, prove)
+            return await self._dial_once(host_id, address, key)
         except ConnectFailed as failed:
             stale = refused_as_stale(failed.verdict)
             if not stale or not clock.try_other_offset(issued, time.monotonic(), time.time()):
                 raise
-        return await self._dial_once(host_id, address, key, prove)
+        return await self._dial_once(host_id, address, key)
 
     async def dial_unix(self, path: str) -> UpstreamConnection:
         """Open a connection to the gateway's own API. Raises ConnectFailed."""
@@ -323,9 +325,7 @@ class Dialer:
             raise AddressRefused("; ".join(refusals))
         return chosen
 
-    async def _dial_once(
-        self, host_id: str, text: str, key: PublicKey, prove: bool
-    ) -> UpstreamConnection:
+    async def _dial_once(self, host_id: str, text: str, key: PublicKey) -> UpstreamConnection:
         try:
             address = parse_address(text)
         except AddressRefused as refused:
@@ -338,11 +338,11 @@ class Dialer:
             ]
 
         async def connect(ip: str, proven: VerdictFuture) -> UpstreamConnection:
-            handshake = None
-            if prove:
-                challenge = self._challenge(host_id, text, key)
-                handshake = HostHandshake(challenge, self.notice_for(host_id))
-            return await self._connect(address, ip, handshake, proven)
+            challenge = self._challenge(host_id, text, key)
+            signed = request(
+                challenge, self.notice_for(host_id), self._identity, self.cluster_keys()
+            )
+            return await self._connect(address, ip, HostHandshake(challenge, signed), proven)
 
         return await self._dial_name(
             name=address.host,
@@ -350,7 +350,7 @@ class Dialer:
             resolver=self.hosts,
             allowed=allowed,
             connect=connect,
-            prove=prove,
+            prove=True,
         )
 
     async def _dial_name(
@@ -459,7 +459,7 @@ class Dialer:
         _log.info("Connections to hosts and peers can be opened again")
 
     async def _connect(
-        self, address: Address, ip: str, handshake: Handshake | None, proven: VerdictFuture
+        self, address: Address, ip: str, handshake: Handshake, proven: VerdictFuture
     ) -> UpstreamConnection:
         tls = self._tls_context() if address.scheme == "https" else None
         connection = self._connection(self._host_names, handshake, proven)

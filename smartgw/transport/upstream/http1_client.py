@@ -45,10 +45,7 @@ _MAX_HANDSHAKE_BYTES = 8_192
 """Maximum size of the response that proves the other side's key."""
 
 
-NO_KEEPALIVE = (
-    "the host closes the connection after each response; run the sidecar in front of it, or set "
-    "upstream.verify"
-)
+NO_KEEPALIVE = "the host closes the connection after each response; run the sidecar in front of it"
 """The error for a host that closes its verified connections."""
 
 
@@ -202,6 +199,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         "owner",
         "signer",
         "state",
+        "token_line",
         "transport",
     )
 
@@ -228,6 +226,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self.bounds = bounds
         self.handshake = handshake
         self.signer = signer
+        self.token_line = b""
         self._on_proof: Callable[[UpstreamConnection, Verdict], None] | None = on_proof
         self._handshake_response: HandshakeResponse | None = None
         self.owner: ConnectionOwner | None = None
@@ -382,6 +381,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             return
         self.handshake = self._handshake_response = None
         if verdict.ok:
+            self.token_line = verdict.token_line
             self.state = _IDLE
             self.idle_since = self.loop.time()
         else:
@@ -426,6 +426,8 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         signer = self.signer
         if signer is None:
             identity_lines, upgrade = exchange.identity_lines(request), exchange.upgrade
+            if self.token_line:
+                identity_lines = [*identity_lines, self.token_line]
             head = headers.upstream_head(request, identity_lines, exchange.request_id, upgrade)
             # Plugins can add a credential that the parser has not seen.
             if headers.CREDENTIAL in request.captured or exchange.routed is not None:

@@ -109,6 +109,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         ready: the host has sent its SETTINGS. It receives no requests before that.
         reports: the host may mark a response as coming from its sidecar, not the app.
         speaks_grpc: the app may be a gRPC server, so gRPC-Web calls are translated.
+        token_line: a header line that the host requires in each request, or empty.
     """
 
     __slots__ = (
@@ -133,6 +134,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         "reports",
         "scheme",
         "speaks_grpc",
+        "token_line",
     )
 
     def __init__(
@@ -173,6 +175,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.scheme = scheme
         self.ready = self.reports = False
         self.speaks_grpc = True
+        self.token_line = b""
         self.flushes = 0
         self.own_streams = 0
         self.long_lived: set[int] = set()
@@ -418,9 +421,10 @@ class ClientStream(UpstreamStream):
         client = self._client
         self.exchange = exchange
         self._tenant = exchange.tenant
-        fields = request_fields(
-            request, exchange.identity_lines(request), exchange.request_id, client.scheme
-        )
+        identity_lines = exchange.identity_lines(request)
+        if client.token_line:
+            identity_lines = [*identity_lines, client.token_line]
+        fields = request_fields(request, identity_lines, exchange.request_id, client.scheme)
         # Otherwise this is a tunnel to an HTTP/1 app, whose agent closes the app's connection.
         if self.speaks_grpc and (headers.CREDENTIAL in request.captured or exchange.routed):
             fields = without_connection_auth(fields)
@@ -792,6 +796,7 @@ class Http2HostPool(StreamPool):
             scheme=scheme,
             settings_timeout=self.pools.silence,
         )
+        client.token_line = connection.token_line
         self._clients[client] = None
 
     def handle_failure(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:

@@ -287,10 +287,7 @@ class ExchangePool(ConnectionPool):
 
     @abstractmethod
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
-        """Open a connection. Raises ConnectFailed.
-
-        With `prove`, the connection is verified regardless of the settings.
-        """
+        """Open a connection. `prove` marks a health check. Raises ConnectFailed."""
 
     @abstractmethod
     def adopt(self, endpoint: PoolEndpoint, connection: UpstreamConnection) -> None:
@@ -545,7 +542,7 @@ class HostPool(ExchangePool):
         return bool(self.outstanding or self.is_open())
 
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
-        return await self.pools.open(self.host_id, self.address, self.key, prove)
+        return await self.pools.open(self.host_id, self.address, self.key)
 
     def adopt(self, endpoint: PoolEndpoint, connection: UpstreamConnection) -> None:
         self.suspect = False
@@ -738,7 +735,6 @@ class Pools:
         """Apply settings to new connections."""
         self.idle = settings.upstream.idle_timeout
         self.limit = settings.upstream.max_connections_per_host
-        self._prove_connections = settings.upstream.verify == "connection"
         self.probe_after = self.checker.probe_after = probe_after(settings)
         self.silence = settings.upstream.challenge_timeout
         self.url_check_interval = settings.upstream.url_check_interval
@@ -916,15 +912,14 @@ class Pools:
     async def prove(self, host_id: str, address: str, key: PublicKey) -> Verdict:
         """Verify a host: open a connection, and check that it stays open."""
         try:
-            connection = await self.dialer.dial(host_id, address, key, True)
+            connection = await self.dialer.dial(host_id, address, key)
         except ConnectFailed as failed:
             return failed.verdict
         adopted = False
         try:
-            if self._prove_connections:
-                await asyncio.sleep(_KEEPALIVE_CHECK_SECONDS)
-                if not connection.alive(b"POST", 0.0):
-                    return Verdict(Proof.NO_KEEPALIVE, NO_KEEPALIVE)
+            await asyncio.sleep(_KEEPALIVE_CHECK_SECONDS)
+            if not connection.alive(b"POST", 0.0):
+                return Verdict(Proof.NO_KEEPALIVE, NO_KEEPALIVE)
             host_pools = self._by_host.get(host_id, ())
             for pool in host_pools:
                 # Keep the verified connection, so that the next request need not open one.
@@ -936,11 +931,9 @@ class Pools:
             if not adopted:
                 connection.close()
 
-    async def open(
-        self, host_id: str, address: str, key: PublicKey | None, prove: bool
-    ) -> UpstreamConnection:
+    async def open(self, host_id: str, address: str, key: PublicKey | None) -> UpstreamConnection:
         """Open a connection for requests. Raises ConnectFailed."""
         if address.startswith(UNIX):
             return await self.dialer.dial_unix(address.removeprefix(UNIX))
         assert key is not None
-        return await self.dialer.dial(host_id, address, key, prove or self._prove_connections)
+        return await self.dialer.dial(host_id, address, key)

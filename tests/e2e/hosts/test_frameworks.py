@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, seed_file, wait_until
+from tests.support.gateway import BASE_DOMAIN, Cluster, identity_of, seed_file, wait_until
 from tests.support.plain_app import EXPECTED_APP_RESULTS, exercise_app
 from tests.support.process_logs import ProcessLog
 from tests.support.servers import die_with, free_port
@@ -19,10 +19,11 @@ import contextlib, hashlib, sys
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.keyfile import load
 from smartgw_hosts.middleware import SmartgwASGI
+from smartgw_hosts.protocol.identity import PublicKey
 
-name, host_id, address, bus = sys.argv[1:5]
+name, host_id, address, bus, key = sys.argv[1:6]
 agent = HostAgent(cluster="c1", host_id=host_id, identity=load("host.seed"), address=address,
-                  apps=[name], nats_servers=[bus])
+                  apps=[name], nats_servers=[bus], pin=[PublicKey.parse(key)])
 
 @contextlib.asynccontextmanager
 async def lifespan(app):
@@ -103,6 +104,7 @@ def test_framework_app_serves_as_a_host(cluster: Cluster, tmp_path: Path, text: 
             host_id,
             address,
             cluster.nats.url,
+            identity_of("cluster c1").public_key.text,
         ]
         server = subprocess.Popen(
             argv, cwd=tmp_path, stderr=log, stdout=log, preexec_fn=lambda: die_with(parent)

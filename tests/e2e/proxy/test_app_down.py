@@ -132,21 +132,6 @@ def test_undelivered_write_is_reported_as_not_sent(gateway: Gateway, make_host: 
         assert b"upstream_refused" in answer.body
 
 
-def test_report_from_unverified_host_is_not_trusted(cluster: Cluster, make_host: MakeHost) -> None:
-    """A host that was not verified on this connection may have processed the request."""
-    periodic_gateway = cluster.gateway({"upstream": {"verify": "periodic"}})
-    try:
-        appless = make_host(per_request(report_app_unreachable))
-        running_app = make_host(app=appless.app)
-        status_counts = statuses(periodic_gateway, appless.hostname, 40, "POST")
-        assert status_counts[502] == len(appless.upstream.requests) > 0
-        assert status_counts[200] == len(running_app.upstream.requests)
-        answers = [periodic_gateway.request(appless.hostname) for _ in range(20)]
-        assert {answer.header("x-smartgw-answer") for answer in answers} == {""}
-    finally:
-        periodic_gateway.stop()
-
-
 @pytest.mark.parametrize("status", ["200 OK", "503 Busy", "500 Oops"])
 def test_app_response_is_never_treated_as_sidecar_report(
     gateway: Gateway, make_host: MakeHost, status: str

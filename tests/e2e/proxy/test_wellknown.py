@@ -81,7 +81,7 @@ def permissive_host(make_host: MakeHost) -> Host:
 
     def script(connection: Connection, request: Request) -> None:
         connection.read_body(request)
-        status, body = host.responder.answer(
+        status, body, _ = host.responder.answer(
             request.method.encode(),
 challenge.PATH, request.headers, request.body, time.monotonic(),
             int(time.time() * 1000),

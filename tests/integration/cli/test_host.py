@@ -125,6 +125,7 @@ VALID_OPTIONS = {
     "--cluster": "c1",
     "--id": "h1",
     "--key": "h.seed",
+    "--pin": "ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo",
 }
 
 
@@ -135,6 +136,9 @@ VALID_OPTIONS = {
         ({"--key": None}, "--key (or SMARTGW_HOST_KEY)"),
         ({"--header-file": "Authorization"}, "a header name and a file"),
         ({"--to": "nas.lan:3000"}, "did you mean http://nas.lan:3000?"),
+        ({"--pin": None}, "add --pin"),
+        ({"--pin": None, "--announce": "http://127.0.0.1:9000"}, "add --pin"),
+        ({"--pin": None, "--listen": "127.0.0.1:9000"}, "add --pin"),
         ({"--listen": ":9000"}, "argument --listen"),
         ({"--listen": "localhost"}, "as 0.0.0.0:9000"),
         ({"--announce": None}, "--announce (or SMARTGW_HOST_ANNOUNCE)"),

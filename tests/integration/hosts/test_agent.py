@@ -200,6 +200,7 @@ async def test_the_boot_id_increases(tmp_path: Path, monkeypatch: pytest.MonkeyP
         ({"address": "ftp://x"}, "http"),
         ({"apps": [""]}, "app id"),
         ({"weight": 0}, "weight"),
+        ({"pin": []}, "pin: required"),
         ({"region": "é" * 40}, "region"),
         ({"nats_servers": []}, "nats"),
         ({"apps": "shop"}, "must be a list"),
@@ -213,6 +214,7 @@ def test_invalid_arguments_are_rejected(change: dict[str, object], expected_erro
         "identity": identity_of("h1"),
         "address": ADDRESS,
         "apps": ["shop"],
+        "pin": [identity_of("cluster").public_key],
         "nats_servers": ["nats://127.0.0.1"],
     }
     with pytest.raises(ValueError, match=expected_error):

@@ -27,9 +27,12 @@ from smartgw_hosts.http.heads import HeadLimits, parse_request
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.servers import stop_listening
 from tests.support.gateway import identity_of, seed_file
+from tests.support.hosts.challenges import without_challenges as without_challenges
 from tests.support.local_plane import data_plane, register_apps
 from tests.support.raw_peer import cluster_key, entry, list_text
 from tests.support.servers import WAIT_TIMEOUT
+
+pytestmark = pytest.mark.usefixtures("without_challenges")
 
 RESPONSE_PARTS = (
     b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n",
@@ -156,7 +159,6 @@ class Rig:
                 "nats": {"servers": ["nats://127.0.0.1:1"]},
                 "identity": {"seed_file": str(seed)},
                 "upstream": {
-                    "verify": "periodic",
                     "restart_timeout": 0,
                     "max_connections_per_host": 1,
                 },

@@ -16,6 +16,7 @@ def make_agent(url: str, heartbeat: float = 5.0, boot_file: Path | None = None) 
         address=ADDRESS,
         apps=["shop", "blog", "shop"],
         nats_servers=[url],
+        pin=[identity_of("cluster").public_key],
         weight=7,
         region="eu",
         version="1.2",

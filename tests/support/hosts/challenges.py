@@ -3,6 +3,8 @@
 import os
 import time
 
+import pytest
+
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import Challenge, ChallengeResponder, Proof
 from tests.support.hosts.bus_messages import identity_of
@@ -34,3 +36,9 @@ def challenge_body(asked: Challenge) -> bytes:
 
 def is_valid_proof(asked: Challenge, status: int, body: bytes) -> bool:
     return challenge.verify_response(asked, status, body).reason is Proof.OK
+
+
+@pytest.fixture
+def without_challenges(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let an in-process gateway use plain servers as hosts."""
+    monkeypatch.setattr("smartgw.transport.upstream.dialer.HostHandshake", lambda *_: None)

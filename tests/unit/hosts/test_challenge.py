@@ -55,7 +55,7 @@ def send_challenge(
     now_ms: int = _NOW_MS,
 ) -> tuple[int, bytes]:
     body = challenge if isinstance(challenge, bytes) else _body(challenge)
-    return responder.answer(method, raw_target, headers, body, now, now_ms)
+    return responder.answer(method, raw_target, headers, body, now, now_ms)[:2]
 
 
 def body_with(**overrides: Any) -> bytes:

@@ -52,9 +52,9 @@ def _lines(report: Mapping[str, Any]) -> Iterator[str]:
         yield from listing(("HOST", "CONNECTED", "STATE"), rows, "")
         yield ""
         yield (
-            "Start the hosts that are offline, and check the logs of the connected hosts. You can "
-            "ignore offline hosts that connect through NATS without a join token, because they "
-            "pin no cluster key."
+            "Start the hosts that are offline, and check the logs of the connected hosts. Direct "
+            "hosts without a join token are listed only while they are offline, and learn the "
+            "keys from the gateways' challenges."
         )
     if len(listed) > 1 and report["open_tokens"]:
         yield ""

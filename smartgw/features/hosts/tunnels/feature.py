@@ -51,6 +51,11 @@ class TunnelsFeature(Feature):
 
     async def load(self) -> None:
         self.service.subscribe(self.context.data_plane.handlers)
+        if not self.context.settings.state.sources:
+            dialer = self.context.data_plane.local.pools.dialer
+            keys = self.service.keys
+            # Without the directory, this gateway would make hosts forget the others' keys.
+            dialer.cluster_keys = lambda: keys.cluster_keys if keys.listed_keys else ()
 
     def started(self) -> None:
         self.service.readiness.start()

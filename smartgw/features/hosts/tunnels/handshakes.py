@@ -280,6 +280,7 @@ class TunnelAdmission:
             app_refusal=self._grants.app_refusal(host_id, admission.apps),
             gateways=self._addresses.address_of(self._gateway.settings.cluster)[0],
             keys=self._keys.cluster_keys,
+            remote_keys=self._gateway.remote_keys(handshake.description.apps),
             clusters="" if clusters is None or age is None else clusters.text().decode(),
             clusters_age=age or 0.0,
             nats=nats,

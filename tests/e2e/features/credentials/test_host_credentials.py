@@ -6,9 +6,11 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from smartgw.cli.main import main
@@ -21,7 +23,7 @@ from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
+from tests.support.gateway import identity_of, wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
 from tests.support.servers import free_port
 from tests.support.state_stores import until
@@ -103,6 +105,38 @@ async def test_the_sdk_announces_itself_and_learns_the_owner(
         assert agent.guard.check("sdk")
         pending = machine.api.get("/api/v3/cluster-keys")["pending"]
         assert agent.host_id not in {entry["host_id"] for entry in pending}
+
+
+async def test_a_host_trusts_the_remote_gateways_that_serve_all_of_its_apps(
+    machine: InstalledMachine, capsys: pytest.CaptureFixture[str]
+) -> None:
+    token = JoinToken.parse(invite(machine, capsys, "trusting"))
+    key_file, host_id = ensure_identity(token, "", None)
+    client = CheckInClient(token, host_id=host_id, key_file=key_file)
+    machine.api.put("/api/v3/tenants/acme", {})
+    keys = {tenant: identity_of(tenant).public_key for tenant in ("default", "acme")}
+    for tenant, key in keys.items():
+        path = f"/api/v3/gateways/edge-{tenant}"
+        bearer = {
+            "Authorization": f"Bearer {machine.api.put(path, {'tenants': [tenant]})['token']}"
+        }
+        url = f"http://127.0.0.1:{machine.ports.internal}{path}/bundle?public_key={key.text}"
+        async with aiohttp.request("GET", url, headers=bearer) as response:
+            assert response.status == 200
+
+    async def trusted(*apps: str) -> set[str]:
+        await client.check_in(apps, None)
+        assert client.trusts(token.pins[0])
+        assert not client.trusts(None)
+        return {tenant for tenant, key in keys.items() if client.trusts(key)}
+
+    machine.api.put("/api/v3/apps/theirs", {"tenant": "acme"})
+    with closing(client):
+        assert await trusted("trusting") == {"default"}
+        assert await trusted("trusting", "theirs") == set()
+        machine.api.request("DELETE", "/api/v3/gateways/edge-default")
+        assert await trusted("trusting") == set()
+    machine.api.request("DELETE", "/api/v3/gateways/edge-acme")
 
 
 async def test_credentials_are_limited_and_end_with_the_enrollment(

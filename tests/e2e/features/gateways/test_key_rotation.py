@@ -127,7 +127,9 @@ def test_a_key_rotation_loses_no_request(
             },
         )
         stack.callback(gateway.stop)
-        sidecar = Sidecar(cluster, "sidecar", ["sidecar"], app.port, raw=False)
+        sidecar = Sidecar(
+            cluster, "sidecar", ["sidecar"], app.port, raw=False, options=("--pin", old_pin)
+        )
         stack.callback(sidecar.stop)
         pinned = make_tunnel_host("pinned", old_pin)
         offline_host = make_tunnel_host("asleep", old_pin)
@@ -150,6 +152,8 @@ def test_a_key_rotation_loses_no_request(
                 == 1
             )
             assert "3/5 tunnel hosts are ready" in capsys.readouterr().out
+            stored_pins = sidecar.key.with_name("host.seed.pins")
+            wait_until(lambda: stored_pins.exists() and new_pin in stored_pins.read_text())
             mid_rotation_join = join_string("late")
 
             gateway.config.write_text(gateway.config.read_text().replace("old.seed", "new.seed"))
@@ -161,6 +165,7 @@ def test_a_key_rotation_loses_no_request(
 
             list_keys(new_pin)
             wait_until(lambda: pending(new_pin) == {"asleep": "unknown", "absent": "unknown"})
+            wait_until(lambda: json.loads(stored_pins.read_text())["keys"] == [new_pin])
             sent = outcomes[200]
             wait_until(lambda: outcomes[200] > sent + len(serving))
         assert set(outcomes) == {200}, outcomes

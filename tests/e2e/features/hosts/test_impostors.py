@@ -11,7 +11,13 @@ from typing import Any
 
 import pytest
 
-from smartgw_hosts.protocol.challenge import CONTEXT, Challenge, ChallengeResponder, signed_bytes
+from smartgw_hosts.protocol.challenge import (
+    CONTEXT,
+    Answer,
+    Challenge,
+    ChallengeResponder,
+    signed_bytes,
+)
 from smartgw_hosts.protocol.identity import PublicKey, decode64, encode64
 from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.gateway import Gateway, Host, MakeHost, identity_of, wait_until
@@ -36,7 +42,7 @@ class Forger(ChallengeResponder):
 
     def answer(
         self, method: bytes, raw_target: bytes, headers: Any, body: bytes, now: float, now_ms: int
-    ) -> tuple[int, bytes]:
+    ) -> Answer:
         pending_challenge = json.loads(body)
         challenge = Challenge(
             nonce=decode64(pending_challenge["nonce"]),
@@ -48,7 +54,7 @@ class Forger(ChallengeResponder):
             issued_ms=pending_challenge["issued"],
         )
         signature = encode64(self.forge(challenge))
-        return 200, json.dumps({"host": self.host.host_id, "signature": signature}).encode()
+        return Answer(200, json.dumps({"host": self.host.host_id, "signature": signature}).encode())
 
 
 class RandomSignature(Forger):

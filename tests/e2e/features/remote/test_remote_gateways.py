@@ -11,6 +11,7 @@ import time
 import tomllib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
 
@@ -25,8 +26,9 @@ from smartgw.state.disk.bundle import BundleScope
 from smartgw_certs.local import new_local_ca
 from tests.support.api import issuer as issuing
 from tests.support.api.services import reason
-from tests.support.gateway import BASE_DOMAIN, Gateway, identity_of, wait_until
+from tests.support.gateway import BASE_DOMAIN, Gateway, Sidecar, identity_of, wait_until
 from tests.support.paths import REPO
+from tests.support.raw_http import Downstream
 from tests.support.servers import Server, find_binary
 from tests.support.tenant_gateways import (
     SIGNER,
@@ -35,6 +37,7 @@ from tests.support.tenant_gateways import (
     make_remote_gateway,
     run_platform,
 )
+from tests.support.upstreams import Upstream, serve
 
 BUNDLES_DOC = REPO / "docs/features/remote-gateways.md"
 SHOP = f"shop.{BASE_DOMAIN}"
@@ -162,6 +165,24 @@ def test_only_a_new_token_can_replace_the_pinned_key(platform: Platform) -> None
     assert pinned_after(old, other) == own
     assert [pinned_after(new, key) for key in (other, own)] == [other] * 2
     platform.call_ok("DELETE", "gateways/robbed")
+
+
+def test_a_pinned_host_serves_both_kinds_of_gateway(platform: Platform, edge: Gateway) -> None:
+    cluster = platform.cluster
+    platform.call_ok("PUT", "apps/pinned?wait=30", {"tenant": "acme"})
+    remote_key = platform.call_ok("GET", "gateways/edge-1")["public_key"]
+    options = ("--pin", SIGNER.public_key.text, "--remote-pin", remote_key)
+    with (
+        closing(Upstream(serve)) as app,
+        Sidecar(
+            cluster, cluster.new_host_id(), ["pinned"], app.port, raw=False, options=options
+        ) as sidecar,
+    ):
+        for gateway in (platform.gateway, edge):
+            assert gateway.request(f"pinned.{BASE_DOMAIN}").status == 200
+        with Downstream(("127.0.0.1", sidecar.port)) as stranger:
+            stranger.send(b"GET / HTTP/1.1\r\nHost: pinned\r\n\r\n")
+            assert stranger.read_response().status == 403
 
 
 def test_token_rotation_needs_no_restart(platform: Platform, edge: Gateway) -> None:

@@ -25,8 +25,11 @@ from smartgw.state.kinds import Record, encode, key_of
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw_hosts.servers import stop_listening
 from tests.support.gateway import identity_of
+from tests.support.hosts.challenges import without_challenges as without_challenges
 from tests.support.local_plane import data_plane, register_apps
 from tests.support.servers import WAIT_TIMEOUT, free_port
+
+pytestmark = pytest.mark.usefixtures("without_challenges")
 
 if TYPE_CHECKING:
     from smartgw.proxy.worker.channel import Channel
@@ -123,7 +126,7 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
             "base_domains": ["apps.test"],
             "host_networks": ["127.0.0.0/8"],
             "nats": {"servers": ["nats://127.0.0.1:1"]},
-            "upstream": {"verify": "periodic", "restart_timeout": 0},
+            "upstream": {"restart_timeout": 0},
             "limits": {"connections_per_address": 2},
             "log": {"access": "off"},
         }

@@ -24,14 +24,16 @@ from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.ownership.clusters import Gateway, parse
 from smartgw_hosts.servers import stop_listening
 from tests.support.gateway import identity_of
+from tests.support.hosts.challenges import without_challenges as without_challenges
 from tests.support.raw_peer import cluster_key, entry, list_text
 from tests.support.servers import WAIT_TIMEOUT, free_port
+
+pytestmark = pytest.mark.usefixtures("without_challenges")
 
 SETTINGS = {
     "cluster": "c1",
     "base_domains": ["smart-app.example"],
     "host_networks": ["127.0.0.0/8"],
-    "upstream": {"verify": "periodic"},
 }
 
 
@@ -84,7 +86,7 @@ class PoolHarness:
 
     async def _dial_gateway(self, gateway: Gateway, *_: object) -> UpstreamConnection:
         address, key = f"http://{gateway.host}:{gateway.port}", identity_of("gateway").public_key
-        return await self.pools.dialer.dial("gateway", address, key, prove=False)
+        return await self.pools.dialer.dial("gateway", address, key)
 
     def host(self, name: str, port: int | None = None) -> ExchangePool:
         address = f"http://127.0.0.1:{port or self.port}"
@@ -218,7 +220,7 @@ async def test_a_reload_applies_to_existing_hosts() -> None:
         await harness.hold(host)
         waiting = []
         for limit in (1, 2):
-            upstream = {"verify": "periodic", "max_connections_per_host": limit}
+            upstream = {"max_connections_per_host": limit}
             harness.pools.configure(Settings.model_validate(SETTINGS | {"upstream": upstream}))
             waiting.append(harness.enqueue(host))
             assert bool(host.endpoints[0].dialing) is (limit == 2)
