@@ -14,6 +14,8 @@ START_PATH: Final = "/sign-in"
 """On the API hostname."""
 CALLBACK_PATH: Final = "/.smartgw/callback"
 SIGN_OUT_PATH: Final = "/.smartgw/sign-out"
+_MAX_SECONDS_LEFT: Final = 13 * 3600
+"""A session's lifetime, plus an hour for clock differences. No gateway issues a longer ticket."""
 ATTEMPT_SECONDS: Final = 900
 CODE_SECONDS: Final = 60
 
@@ -86,7 +88,7 @@ class Tickets:
             ticket = Ticket(**json.loads(self._encryptor.open(self._record(purpose), text)))
         except DecryptionError:
             return None
-        return ticket if now < ticket.expires else None
+        return ticket if now < ticket.expires <= now + _MAX_SECONDS_LEFT else None
 
     def _record(self, purpose: Purpose) -> str:
         return f"sign-in {purpose} {self._provider}"

@@ -23,6 +23,7 @@ def test_invalid_tickets() -> None:
     sealed = own.seal(Purpose.CODE, TICKET)
     assert own.open(Purpose.CODE, sealed, now=99) == TICKET
     assert own.open(Purpose.CODE, sealed, now=100) is None
+    assert own.open(Purpose.CODE, sealed, now=-86_400) is None
     assert own.open(Purpose.SESSION, sealed, now=0) is None
     assert tickets("key", issuer="https://other.example").open(Purpose.CODE, sealed, now=0) is None
     for length in range(len(sealed)):
