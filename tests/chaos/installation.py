@@ -77,8 +77,8 @@ def find_processes(machine: LinuxMachine) -> Iterator[tuple[str, int]]:
 def _signal_all(pids: list[int], number: signal.Signals) -> None:
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
-            # nsenter stops itself along with its child, and must be continued with it.
-            os.killpg(os.getpgid(pid), number)
+            # Not the process group: a stopped nsenter would stop itself again when it continues.
+            os.kill(pid, number)
 
 
 class Installation:
