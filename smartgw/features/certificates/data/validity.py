@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
+from smartgw_certs.schedule import CLOCK_TOLERANCE
 
 EXPIRY_WARNING_SECONDS: Final = 14 * 86_400
 """Seconds before expiry at which a certificate is reported as a problem."""
@@ -40,8 +41,12 @@ class Validity:
         return self.not_after - min(margin, EXPIRY_WARNING_SECONDS)
 
     def is_valid(self, now: float, *, seconds: float = 0.0) -> bool:
-        """Return whether clients accept the certificate now and for that many more seconds."""
-        return not self.key_error and self.not_before <= now < self.not_after - seconds
+        """Return whether clients accept the certificate now and for that many more seconds.
+
+        Clients use their own clocks, so a new certificate is valid even if ours is a little behind.
+        """
+        start = self.not_before - CLOCK_TOLERANCE
+        return not self.key_error and start <= now < self.not_after - seconds
 
     def is_current(self, now: float) -> bool:
         """Return whether clients accept the certificate, and its renewal is not overdue."""
@@ -53,7 +58,7 @@ class Validity:
             return "certificate_unreadable", "The certificate's private key cannot be decrypted"
         if not self.not_after:
             return "certificate_missing", "The name has no certificate"
-        if now < self.not_before:
+        if now < self.not_before - CLOCK_TOLERANCE:
             start = format_time(self.not_before)
             return "certificate_not_yet_valid", f"The certificate is not valid until {start}"
         end = format_time(self.not_after)

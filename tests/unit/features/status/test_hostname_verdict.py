@@ -71,7 +71,9 @@ def test_the_life_of_a_certificate() -> None:
     assert summary(Routing(), none, day=0) == "pending certificate_pending"
     assert summary(Routing(), none) == "pending certificate_missing"
     assert summary(Routing(), replace(none, error="caa"), day=0) == "pending certificate_missing"
-    assert summary(Routing(), day=0) == "down certificate_not_yet_valid"
+    assert summary(Routing(), replace(ISSUED, not_before=90), day=0) == "live None"
+    from_the_future = replace(ISSUED, not_before=DAY)
+    assert summary(Routing(), from_the_future, day=0) == "down certificate_not_yet_valid"
     assert summary(Routing(), replace(ISSUED, key_error="corrupt")) == "down certificate_unreadable"
     assert summary(Routing(), day=80) == "degraded certificate_expiring"
     assert summary(Routing(), day=91) == "down certificate_expired"
