@@ -40,7 +40,7 @@ DOES_IO = _patterns("""
     smartgw.features.apps: monitor
     smartgw.features.certificates: acme bucket bucket_file
     smartgw.features.certificates.probes: addresses client monitor schedule
-    smartgw.features.certificates.remote: pins receiver source
+    smartgw.features.certificates.remote: receiver source
     smartgw.features.certificates.supplied: checks
     smartgw.features.changes: backup history
     smartgw.features.credentials: join_tokens
