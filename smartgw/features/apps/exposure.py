@@ -89,6 +89,13 @@ class _Route:
 
 
 _UNREADABLE: Final = _Route("", (_Step(_Action.ANYTHING, "this gateway cannot read the rules"),))
+_FIXED_ERROR: Final = _Step(_Action.REFUSES_ALL, "a fixed error")
+_CREDENTIALS: Final = {
+    "basic_auth": "a password",
+    "require_caller": "an API key or a JWT",
+    "sign_in": "single sign-on",
+}
+"""What a request needs in order to pass each plugin."""
 
 
 def is_guard(name: str, settings: Mapping[str, Any]) -> bool:
@@ -103,7 +110,7 @@ def access_view(context: Context, state: ConfigState, app: App) -> dict[str, str
         for other in (context.applier.active_state, *context.applier.staged_states):
             version = None if other is state else get_app(other, app.app_id)
             if version is not None and app_access(other, version).is_open:
-                message = "A staged rollout or a rejected change leaves some requests unguarded."
+                message = "Some requests are unguarded until a change or its rollout is complete."
                 access = Access(AccessLevel.PARTLY_PUBLIC, message)
     return {"level": access.level.value, "message": access.message}
 
@@ -143,11 +150,18 @@ def direct_access(state: ConfigState, app_id: str) -> Access:
     """Return who can reach an app under its own hostnames."""
     if is_internal_app(state, app_id):
         return Access(AccessLevel.INTERNAL, "Its hostnames are not reachable from outside.")
-    if is_closed_app(state, app_id):
-        return Access(AccessLevel.PRIVATE, "Only the allowed callers can reach it.")
+    app = get_app(state, app_id)
+    if app is not None and app.access is not None and not app.access.anyone:
+        accepts_jwts = app.access.sessions or app.access.issuers
+        accepted = {"an API key": app.access.keys, "a JWT": accepts_jwts}
+        return _private(name for name, is_accepted in accepted.items() if is_accepted)
     routes = list(_route_levels(state, app_id))
     if not routes:
         return Access(AccessLevel.PRIVATE, "It is not served, because a policy is unusable.")
+    # A route that only sends an error is neither a way in nor a guard of the other routes.
+    routes = [(route, level, text) for route, level, text in routes if text != _FIXED_ERROR.text]
+    if not routes:
+        return Access(AccessLevel.PRIVATE, "Every request gets a fixed error.")
     unguarded = {route.name for route, level, _ in routes if level is AccessLevel.PUBLIC}
     if len(unguarded) == len(routes):
         return Access(AccessLevel.PUBLIC, "Anyone can reach it.")
@@ -157,8 +171,12 @@ def direct_access(state: ConfigState, app_id: str) -> Access:
     if gaps:
         message = "; ".join(gaps)
         return Access(AccessLevel.PARTLY_PUBLIC, f"{message[0].upper()}{message[1:]}.")
-    guards = name_some({text for _, _, text in routes})
-    return Access(AccessLevel.PRIVATE, f"Every request is guarded by {guards}.")
+    return _private(text for _, _, text in routes)
+
+
+def _private(credentials: Iterable[str]) -> Access:
+    needed = " or ".join(dict.fromkeys(credentials))
+    return Access(AccessLevel.PRIVATE, f"Every request needs {needed}.")
 
 
 def _route_levels(state: ConfigState, app_id: str) -> Iterator[tuple[_Route, AccessLevel, str]]:
@@ -196,7 +214,10 @@ def _read_routes(document: bytes | None) -> tuple[_Route, ...]:
             to = route.get("to") or ()
             names = [to] if isinstance(to, str) else to
             apps = frozenset(filter(None, (upstreams.get(name, {}).get("app") for name in names)))
-            routes.append(_Route(str(route.get("name")), shared + _steps(route), apps))
+            steps = shared + _steps(route)
+            if names and all("status" in upstreams.get(name, {}) for name in names):
+                steps += (_FIXED_ERROR,)
+            routes.append(_Route(str(route.get("name")), steps, apps))
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return (_UNREADABLE,)
     return tuple(routes)
@@ -221,8 +242,10 @@ def _step(name: str, settings: Mapping[str, Any]) -> _Step | None:
             return _network_step(name, settings.get("allow") or [])
         case "sign_in" if settings.get("exempt"):
             return _Step(_Action.REFUSES_SOME, "anyone can reach the paths that sign_in exempts")
-        case "basic_auth" | "require_caller" | "respond" | "sign_in":
-            return _Step(_Action.REFUSES_ALL, name)
+        case "respond":
+            return _FIXED_ERROR
+        case "basic_auth" | "require_caller" | "sign_in":
+            return _Step(_Action.REFUSES_ALL, _CREDENTIALS[name])
         case "forward_auth":
             return _Step(_Action.REFUSES_SOME, "the forward_auth service decides who gets in")
         case "python":

@@ -17,6 +17,7 @@ KEY = {"require_caller": {"any": True}}
 PASSWORD = {"basic_auth": {"users": {"anna": bcrypt.hashpw(b"x", bcrypt.gensalt(4)).decode()}}}
 PAGE = {"respond": {"status": 200}}
 BOTH = ["/", "/hook"]
+GONE = {"upstreams": {"gone": {"status": 404}}}
 
 
 @pytest.fixture(scope="module")
@@ -65,6 +66,20 @@ def routes(hook: dict[str, Any], rest: dict[str, Any]) -> dict[str, Any]:
         ([{"respond": {"status": 403, "except": ["127.0.0.1"]}}], "partly_public", BOTH),
         (routes({}, {"plugins": [KEY]}), "partly_public", ["/hook"]),
         (routes({"plugins": [{"respond": {"status": 404}}]}, {"plugins": [KEY]}), "private", []),
+        (routes({"plugins": [{"respond": {"status": 404}}]}, {}), "public", ["/"]),
+        (GONE | routes({"plugins": [PASSWORD]}, {"to": "gone"}), "private", []),
+        (GONE | routes({}, {"to": "gone"}), "public", ["/hook"]),
+        (GONE | routes({"to": "gone"}, {"to": "gone"}), "private", []),
+        (
+            GONE | routes({"plugins": [KEY]}, {"to": "gone", "plugins": [PAGE]}),
+            "partly_public",
+            ["/"],
+        ),
+        (
+            GONE | routes({"plugins": [KEY]}, {"to": {"gone": 0, "hosts": 1}}),
+            "partly_public",
+            ["/"],
+        ),
     ],
 )
 def test_guards(plugged: PluginGateway, rules: Any, level: str, served: list[str]) -> None:

@@ -116,7 +116,7 @@ async def test_opening_an_app_needs_confirmation(platform: Platform, chromium: C
         assert settings_of(platform, "apps/private")["callers"] == ["keys"]
         await dashboard.fill("Accept these effects", True)
         await submit(dashboard)
-        await dashboard.wait_text("anyone", "main")
+        await dashboard.wait_text("Anyone can reach it", "main")
 
 
 async def test_picking_a_policy_makes_an_app_private(
@@ -134,7 +134,8 @@ async def test_picking_a_policy_makes_an_app_private(
         await dashboard.fill("Policy", "staff")
         assert "foreign" not in await dashboard.text("dialog")
         await submit(dashboard)
-        await dashboard.wait_text("guarded by require_caller", "main")
+        await dashboard.wait_text("Every request needs an API key or a JWT", "main")
+        assert "anyone" not in (await dashboard.text("main")).lower()
         await dashboard.go("apps")
         await dashboard.wait_text("Private", "main")
 

@@ -67,7 +67,7 @@ async def test_protect_an_app_with_a_key(
         await dashboard.click("Require a key")
         await dashboard.wait_text(f"smartgw apps set {app} --callers keys")
         await dashboard.click("Require a key")
-        await dashboard.wait_no_text("Anyone can call this app")
+        await dashboard.wait_no_text("does not require a key")
         wait_until(lambda: status(platform, app) == 401)
         assert status(platform, app, first) == 200
         assert platform.call_ok("GET", f"apps/{app}")["limit"] == 5000
@@ -148,6 +148,6 @@ async def test_a_read_only_token_sees_no_write_controls(
     token = tenant_token(platform, "reader", permissions=["read"])
     async with open_dashboard(chromium, platform.gateway, token, route="apps/wiki/keys") as page:
         await page.wait_text(key_id)
-        await page.wait_text("Anyone can call this app")
+        await page.wait_text("does not require a key")
         for name in ("Create key", "Rotate", "Revoke", "Require a key"):
             assert not await page.can_click(name)

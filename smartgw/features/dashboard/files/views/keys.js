@@ -134,7 +134,7 @@ function callersNotice(app) {
   const level = app.access?.level;
   if (isOpen && (level === "private" || (app.policy && level === "partly_public"))) return nothing;
   const text = isOpen
-    ? "Anyone can call this app, even without a key."
+    ? `This app does not require a key. ${app.access.message}`
     : "This app does not accept API keys.";
   const fix = button({
     label: isOpen ? "Require a key" : "Accept keys",

@@ -16,7 +16,7 @@ export const APP_SETTINGS = [
     label: "Policy",
     placeholder: "None",
     unset: "",
-    help: "Applies to every request. Create policies with smartgw policies set.",
+    help: "Applies to every request. For passwords, run smartgw policies set POLICY --user NAME.",
   },
   {
     name: "exposure",
@@ -32,7 +32,7 @@ export const APP_SETTINGS = [
     addFlag: "add-callers",
     format: callerArgument,
     parse: parseCaller,
-    help: "One per line: anyone, keys, sessions or role:ROLE@ISSUER.",
+    help: "One per line: anyone, keys, sessions or role:ROLE@ISSUER. The policy and rules also apply.",
   },
   {
     ...LIST,

@@ -69,13 +69,16 @@ function generalCard(app) {
     right: "write",
     onClick: () => editApp(app),
   });
+  // With "anyone", the policy and the rules decide, and the access row has the result.
+  const isOpen = app.callers.includes("anyone");
+  const settings = APP_SETTINGS.filter(({ name }) => name !== "callers" || !isOpen);
   return card(
     { title: "General", actions },
     details([
       ["State", state],
       ["Access", html`${accessBadge(app.access)} ${app.access.message}`],
       ["Served at", app.served.join(", ") || "None"],
-      ...APP_SETTINGS.map((setting) => [setting.label, settingText(setting, app)]),
+      ...settings.map((setting) => [setting.label, settingText(setting, app)]),
       ["Updated", time(app.updated_at)],
     ]),
   );
