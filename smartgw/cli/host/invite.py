@@ -2,7 +2,6 @@
 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -13,6 +12,13 @@ from smartgw.client.durations import expires_option
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error, print_result
 from smartgw.client.parser import Command, Parser, address, argument, argument_type, int_in_range
+from smartgw.features.apps.cli.access import (
+    POLICY_HELP,
+    access_lines,
+    check_policy_option,
+    prepare_policy,
+    user_of,
+)
 from smartgw.features.hosts.tokens import (
     FLEET_OPTIONS,
     JOIN_TOKENS_PATH,
@@ -21,17 +27,20 @@ from smartgw.features.hosts.tokens import (
 )
 from smartgw.machine.cli import invite
 from smartgw_hosts.joining.token import JoinToken
-from smartgw_hosts.protocol.ids import check_id
 
 EXAMPLES = """\
 Creates a join token, and prints the command to run on the new machine. The token is shown only
 once. Use `smartgw tokens` to list and revoke tokens.
+
+An app is public unless you restrict it. --policy user:anna prompts for a password or reads it from
+stdin, and saves it in a new policy with the app's name.
 
 With several clusters, a host joins the cluster that owns its app. If you choose another one with
 --cluster and the app has no hosts yet, the app is pinned to that cluster.
 
 examples:
   smartgw invite host --app shop
+  smartgw invite host --app shop --policy user:anna
   smartgw invite host --app wiki --policy staff
   smartgw invite host --docker --app '*'
   smartgw invite host --kubernetes --app '*--prod' --hostname '*.shop.example'
@@ -71,6 +80,8 @@ def _create(api: ApiClient, args: argparse.Namespace) -> Any:
             "--hostname applies to container labels, so it needs --docker or --kubernetes; for "
             "other hosts, run: smartgw apps set APP --hostnames NAME"
         )
+    if args.policy and user_of(args.policy):
+        args.policy = _password_policy(api, args)
     options = {
         "uses": args.uses,
         "ttl_seconds": args.expires and args.expires.seconds,
@@ -93,6 +104,18 @@ def _create(api: ApiClient, args: argparse.Namespace) -> Any:
     return result
 
 
+def _password_policy(api: ApiClient, args: argparse.Namespace) -> str:
+    """Return the policy for `--policy user:NAME`, which has the name of the token's only app."""
+    if len(args.apps) > 1:
+        raise CommandError(
+            "several apps need a shared policy; create one, and pass its name to --policy: "
+            "smartgw policies set POLICY --user NAME"
+        )
+    response = api.request("GET", f"/api/v3/apps/{segment(args.apps[0])}")
+    tenant = response.body["tenant"] if response.status == 200 else None
+    return prepare_policy(api, args.policy, args.apps[0], tenant=tenant)
+
+
 def _token(args: argparse.Namespace) -> int:
     """Create a join token and print the command that uses it."""
     api = connect(args, exact=not args.cluster)
@@ -112,21 +135,19 @@ def _token(args: argparse.Namespace) -> int:
         "New hosts also cannot use it after the cluster key has been rotated.",
         f"The host will join cluster {result['cluster']}.",
     ]
-    return print_result(args, result, chain(lines, _access_notes(api, args)))
-
-
-def _access_notes(api: ApiClient, args: argparse.Namespace) -> Iterator[str]:
-    """Say who can reach the apps, because a mistyped private app is a new public one."""
     if args.policy:
-        yield f"Policy {args.policy} guards every app of the host."
-        return
-    if args.agent:
-        return  # a container's labels can still attach a policy
-    for app in (app for app in args.apps if "*" not in app):
+        lines.append(f"Policy {args.policy} guards every app of the host.")
+    elif args.agent:
+        return print_result(args, result, lines)  # a container's labels can still attach a policy
+    return print_result(args, result, chain(lines, access_notes(api, args.apps)))
+
+
+def access_notes(api: ApiClient, apps: Sequence[str]) -> Iterator[str]:
+    """Say who can reach the apps, because a mistyped private app is a new public one."""
+    for app in (app for app in apps if "*" not in app):
         response = api.request("GET", f"/api/v3/apps/{segment(app)}")
-        if response.status == 200 and response.body["access"]["level"] == "public":
-            yield f'App "{app}" is public. To require an API key, first run:'
-            yield f"  smartgw apps set {app} --callers keys"
+        if response.status == 200:
+            yield from access_lines(response.body)
 
 
 def host_token(
@@ -218,9 +239,9 @@ _INVITE_HOST = action(
     APPS_OPTION,
     argument(
         "--policy",
-        metavar="NAME",
-        type=argument_type(partial(check_id, "policy")),
-        help="policy that guards every app of the host",
+        metavar="POLICY",
+        type=argument_type(check_policy_option),
+        help=f"guard the host's apps with {POLICY_HELP}",
     ),
     argument(
         "--docker",

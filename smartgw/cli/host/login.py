@@ -56,6 +56,7 @@ def fill_options(args: argparse.Namespace) -> None:
                 key.unlink(missing_ok=True)
                 keyfile.generate(key)
             write_atomic(path, args.join.encode())
+            report(invite.access_notes(ApiClient(endpoint), args.join.apps), sys.stderr)
     except OSError as error:
         raise CommandError(f"cannot keep the join token in {path} ({error.strerror})") from None
     except keyfile.KeyFileError as error:
@@ -68,9 +69,6 @@ def fill_options(args: argparse.Namespace) -> None:
         args.key = key
     if args.rejoin and args.install:
         service.remove_replaced(args.id, previous)
-    for app in args.join.apps:
-        notice = f"{app} is public: anyone can open its URL, unless you restrict access to the app."
-        report([notice], sys.stderr)
 
 
 def _select_installation(args: argparse.Namespace) -> ApiEndpoint | None:

@@ -242,6 +242,8 @@ def _step(name: str, settings: Mapping[str, Any]) -> _Step | None:
             return _network_step(name, settings.get("allow") or [])
         case "sign_in" if settings.get("exempt"):
             return _Step(_Action.REFUSES_SOME, "anyone can reach the paths that sign_in exempts")
+        case "sign_in" if settings.get("key_groups"):
+            return _Step(_Action.REFUSES_ALL, "single sign-on or an API key")
         case "respond":
             return _FIXED_ERROR
         case "basic_auth" | "require_caller" | "sign_in":

@@ -2,17 +2,20 @@
 
 import os
 import secrets
+import shlex
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.client.client import ApiClient
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
+from smartgw.features.apps.cli.access import access_lines, prepare_policy, user_of
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.records import Machine
@@ -36,12 +39,13 @@ _CONNECT_SECONDS: Final = 5.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Site:
-    """One of the hostnames at which an app is served."""
+    """One of the hostnames at which an app is served. `access` says who can reach the app."""
 
     app: AppOption
     host_id: str
     hostname: str
     url: str
+    access: str
 
 
 def https_url(hostname: str, machine: Machine) -> str:
@@ -50,7 +54,13 @@ def https_url(hostname: str, machine: Machine) -> str:
 
 
 def connect_app(
-    api: ApiClient, directory: MachineDirectory, machine: Machine, app: AppOption
+    api: ApiClient,
+    directory: MachineDirectory,
+    machine: Machine,
+    app: AppOption,
+    *,
+    policy: str | None,
+    read_hash: Callable[[str], str],
 ) -> list[Site]:
     """Register an app unless it exists, and have the supervisor run a host for it.
 
@@ -59,15 +69,21 @@ def connect_app(
     because it would return without its guards. A revoked host stays revoked if this process is the
     supervisor, because a container repeats its command at every start.
 
+    `policy` is the value of `--policy`, and `read_hash` returns the hash of a new user's password.
+    The app has its policy before it has a host.
+
     Raises:
-        CommandError: The gateway rejected the app or its host.
+        CommandError: The gateway rejected the app, its policy or its host.
         OSError: The host's files cannot be written.
     """
     path = f"/api/v3/apps/{app.name}"
     host = LocalHost.load_all(directory).get(app.name)
+    exists = api.request("GET", path).status != 404
+    is_guarded = False
+    prepare = partial(prepare_policy, api, read_hash=read_hash)
     if host is not None and host.token_id in join_token_ids(api):
         host = replace(host, url=str(app.address))
-    elif host is not None and api.request("GET", path).status == 404:
+    elif host is not None and not exists:
         _warn(
             f"{app.name} was deleted and is not served; undo that with `smartgw rollback`, or "
             f"create it again, open to everyone, with `smartgw apps set {app.name}`; then repeat "
@@ -81,29 +97,60 @@ def connect_app(
         )
         return []
     else:
-        response = api.create(path, {"hostnames": app.hostnames, "owner": machine.cluster})
+        body = {"hostnames": app.hostnames, "owner": machine.cluster}
+        if policy and not exists:
+            body["policy"] = prepare(policy, app.name)
+        response = api.create(path, body)
         if response.status != 412:
             api.result(response)
+            is_guarded = "policy" in body
         elif (tenant := api.get(path)["tenant"]) not in (None, DEFAULT_TENANT):
             _warn(
                 f"{app.name} was not connected, because it belongs to tenant {tenant}; choose "
                 f"another name, or connect it with `smartgw invite host --app {app.name}`"
             )
             return []
-        host = _create_host(api, directory, machine, app)
+        host = None
+    if policy and not is_guarded:
+        try:
+            _attach_policy(api, app.name, policy, prepare)
+        except CommandError as error:
+            # A container repeats its command at every start, and must still serve its other apps.
+            if not _is_in_foreground(directory):
+                raise
+            _warn(f"--policy was not applied to {app.name}: {error}")
+            return []
+    host = host or _create_host(api, directory, machine, app)
     host.save(directory)
 
-    served = api.get(path)["served"]
+    record = api.get(path)
+    served = record["served"]
+    access = "\n".join(access_lines(record))
     if missing := [name for name in app.hostnames if name not in served]:
         _warn(
             f"{app.name} was set up earlier, so {', '.join(missing)} was not added; change its "
             f"hostnames with `smartgw apps set {app.name} --hostnames`"
         )
     return [
-        Site(app=app, host_id=host.id, hostname=name, url=https_url(name, machine))
+        Site(app=app, host_id=host.id, hostname=name, url=https_url(name, machine), access=access)
         for name in served
         if not name.startswith("*")
     ]
+
+
+def _attach_policy(api: ApiClient, app_id: str, policy: str, prepare: Callable[..., str]) -> None:
+    """Give an existing app the policy of `--policy`. Raises CommandError if it has another one."""
+    path = f"/api/v3/apps/{app_id}"
+    current = api.request("GET", path)
+    app = api.result(current)
+    if app["policy"] not in (None, app_id if user_of(policy) else policy):
+        raise CommandError(
+            f"{app_id} has policy {app['policy']}; pass --policy {app['policy']}, or first run: "
+            f"smartgw apps set {app_id} --policy {shlex.quote(policy)}"
+        )
+    name = prepare(policy, app_id, tenant=app["tenant"])
+    if app["policy"] is None:
+        api.result(api.request("PATCH", path, {"policy": name}, {"If-Match": str(current.etag)}))
 
 
 def _create_host(

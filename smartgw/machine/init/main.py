@@ -6,6 +6,7 @@ from pathlib import Path
 
 from smartgw.base.hostnames import canonical_hostname
 from smartgw.client.parser import JSON, Command, argument, argument_type, check_cluster
+from smartgw.features.apps.cli.access import POLICY_HELP, check_policy_option
 from smartgw.features.hosts.tokens import canonical_hostname_pattern
 from smartgw.machine.cli.options import ACME_OPTIONS, FOREGROUND, MACHINE_OPTIONS
 from smartgw.machine.init.app_option import AppOption, check_apps
@@ -17,13 +18,15 @@ Valkey servers. As root on a machine with systemd, it installs smartgw.service; 
 running in the foreground. Running it again with the same options is harmless.
 
 With --app, it also serves an app that runs on this machine at https://NAME.DOMAIN. Run the command
-again to add an app or to change an app's URL. The settings of an existing app are never changed.
+again to add an app or to change an app's URL. An app is public unless you add --policy. That
+option also guards an existing app that has no policy, whose other settings are never changed.
 
 Certificates come from Let's Encrypt by default, and by running this command you accept its terms
 of service.
 
 examples:
   smartgw init --domain apps.example.com --app shop=http://127.0.0.1:3000
+  smartgw init --domain apps.example.com --app wiki=3000 --policy user:anna
   smartgw init --domain apps.example.com \\
     --app shop,example.com,www.example.com=http://127.0.0.1:3000
   smartgw init --domain apps.example.com --email ops@example.com
@@ -50,6 +53,8 @@ def run(args: argparse.Namespace) -> int:
         args.usage_error("--peer-service and --join-file need --auto-join")
     if args.auto_join and args.restore is not None:
         args.usage_error("--auto-join cannot be used with --restore")
+    if args.policy and not args.app:
+        args.usage_error("--policy needs --app")
     if args.app:
         if args.domain is None:
             args.usage_error("--app needs --domain")
@@ -85,6 +90,12 @@ COMMAND = Command(
             type=argument_type(AppOption.parse),
             help="serve the app at this http:// URL; write NAME,HOSTNAME=URL to also serve it at "
             "a hostname outside the base domain (repeatable)",
+        ),
+        argument(
+            "--policy",
+            metavar="POLICY",
+            type=argument_type(check_policy_option),
+            help=f"guard each --app with {POLICY_HELP}",
         ),
         argument(
             "--cluster",

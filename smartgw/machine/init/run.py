@@ -8,6 +8,7 @@ import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
+from functools import cache
 from typing import Any, Final
 
 from smartgw.base.encryption import Encryptor
@@ -15,6 +16,7 @@ from smartgw.client.client import ApiClient, ApiEndpoint
 from smartgw.client.errors import CommandError
 from smartgw.client.local_gateway import machine_directory
 from smartgw.client.output import print_error, print_result
+from smartgw.features.apps.cli.access import read_password_hash, user_of
 from smartgw.features.certificates.acme.accounts import LOCAL, candidate_cas
 from smartgw.features.certificates.cli import read_dns_credentials, set_dns_provider
 from smartgw.features.changes.backup.revived import Revived
@@ -64,8 +66,12 @@ def initialize(args: argparse.Namespace) -> int:
     provider = _read_dns_provider(args)
     sharing = container.sharing_from(args)
     set_options = parse_set_options(args)
+    read_hash = cache(read_password_hash)
     with reporting_write_errors(directory):
         is_new = directory.load() is None
+        if is_new and args.policy and source is None and not args.auto_join:
+            # Asked first, so that a mistake leaves nothing behind and no log hides the prompt.
+            read_hash(_first_user(args.policy))
         adds_cluster = False
         if is_new and sharing is not None and sharing.auto_join:
             adds_cluster = container.join_unless_first(args, directory, sharing.store)
@@ -135,7 +141,9 @@ def initialize(args: argparse.Namespace) -> int:
             if provider is not None:
                 _store_dns_provider(api, domain, provider)
             for app in args.app or ():
-                sites += apps.connect_app(client, directory, machine, app)
+                sites += apps.connect_app(
+                    client, directory, machine, app, policy=args.policy, read_hash=read_hash
+                )
         if systemd.is_installed(directory):
             wait_for_discovery(api)  # the command returns, and `smartgw status` is likely next
         settings = _current_settings(api) if source is None else source.settings.values
@@ -147,6 +155,16 @@ def initialize(args: argparse.Namespace) -> int:
     timeout = START_SECONDS if sharing is None else math.inf
     start(directory, on_ready, foreground=args.foreground, timeout=timeout)
     return 0
+
+
+def _first_user(policy: str) -> str:
+    """Return the person that `--policy` names for a new installation. Raises CommandError."""
+    if (user := user_of(policy)) is None:
+        raise CommandError(
+            f"a new installation has no policy {policy}; pass --policy user:NAME for a password, "
+            "or omit --app, create the policy, and then repeat this command"
+        )
+    return user
 
 
 def _read_dns_provider(args: argparse.Namespace) -> DnsProvider | None:
@@ -307,6 +325,7 @@ def _print_summary(
             print(f"  {sudo}smartgw invite host --docker --app NAME{option}")
             print(f"Or add a gateway:\n  {sudo}smartgw invite gateway{option}")
         if sites:
+            print("", *dict.fromkeys(site.access for site in sites), sep="\n")
             print("\nWaiting for your apps and their certificates ...")
     sys.stdout.flush()
 

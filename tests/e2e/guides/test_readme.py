@@ -1,6 +1,13 @@
 """Follows the README's way to production."""
 
-from tests.support.guides import MARKS, Operator, follow
+import re
+from dataclasses import replace
+
+import pytest
+
+from tests.support.dashboard import Dashboard
+from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.visitors import browse, visit
 
 pytestmark = MARKS
 
@@ -16,3 +23,27 @@ def test_three_commands_serve_an_app_over_https(operator: Operator) -> None:
         operator.run(guide.next("smartgw invite host"))
         operator.run(guide.next("smartgw host"))
     operator.wait_until_served({"shop.apps.example.com": "shop-1"})
+
+
+@pytest.mark.needs("chromium")
+def test_one_more_option_requires_a_password(operator: Operator) -> None:
+    app = operator.start_app("shop-1")
+    guide = Guide("README.md")
+    init, invite, host = guide.remaining[-3:]
+    (option,) = re.findall(r"`(--policy \S+)` to the second command", guide.text)
+    operator.run(init)
+    operator.type("gw-1", "smartgw invite gateway")
+    operator.type("gw-2", "smartgw join TOKEN")
+    operator.run(replace(invite, line=f"{invite.line} {option}"), "sesame\n")
+    operator.run(host)
+    hostname = "shop.apps.example.com"
+
+    async def steps(tab: Dashboard) -> None:
+        await visit(tab, f"https://anna:sesame@{hostname}/", "shop-1")
+
+    for name in ("gw-1", "gw-2"):
+        curl = f"curl -si --resolve {hostname}:443:{operator[name].address} https://{hostname}/"
+        operator.repeat(Command(f"{curl}?anonymous", "laptop"), "HTTP/2 401")
+        operator.repeat(Command(f"{curl} -u anna:sesame", "laptop"), "HTTP/2 200")
+        browse(operator["laptop"], {hostname: operator[name]}, steps)
+    assert "anonymous" not in app.output

@@ -1,5 +1,6 @@
 """`smartgw init --app` sets up an HTTPS site from scratch, using Pebble."""
 
+import base64
 import contextlib
 import json
 import signal
@@ -211,6 +212,51 @@ def test_a_local_trial_grows_and_keeps_changes(machine: Machine, tmp_path: Path)
         with machine.run(join, second) as joiner:
             assert joiner.stdout.readline(), joiner.errors
             wait_until(lambda: is_served(port))
+
+
+def test_a_policy_guards_an_app_from_the_start(machine: Machine, tmp_path: Path) -> None:
+    """A repeated command guards further apps, and never replaces a password or a policy."""
+    folder = tmp_path / "m"
+    port = free_port()
+    init = ["init", "--domain=apps.localhost", *_machine_options(folder, https=port)]
+
+    def start(app: str, policy: str, stdin: str = "") -> Program:
+        command = [*SMARTGW, *init, f"--app={app}={machine.app.address}", f"--policy={policy}"]
+        (tmp_path / "stdin").write_text(stdin)
+        return Program(["sh", "-c", 'exec "$@" < stdin', "sh", *command], cwd=tmp_path)
+
+    def finish(app: str, policy: str, stdin: str = "", code: int = 0) -> str:
+        process = start(app, policy, stdin)
+        output = "".join(process.communicate(timeout=WAIT_TIMEOUT))
+        assert process.returncode == code, output
+        return output
+
+    def status(app: str, login: bytes = b"") -> int:
+        name = f"{app}.apps.localhost"
+        root = _succeed(folder, "certs", "root", name)
+        context = ssl.create_default_context(cadata=root)
+        header = b"Authorization: Basic %b\r\n" % base64.b64encode(login) if login else b""
+        with TlsDownstream(("127.0.0.1", port), name, context=context) as client:
+            client.send(b"GET / HTTP/1.1\r\nHost: %b\r\n%b\r\n" % (name.encode(), header))
+            return client.read_response().status
+
+    assert "no password for anna" in finish("shop", "user:anna", code=1)
+    assert "has no policy staff" in finish("shop", "staff", code=1)
+    assert not folder.exists()
+    with contextlib.ExitStack() as stack:
+        process = start("shop", "user:anna", "sesame\n")
+        stack.callback(process.communicate)
+        stack.callback(process.kill)
+        _next_url(process)
+        assert "passwords are unchanged" in finish("shop", "user:anna", "other\n")
+        assert (status("shop"), status("shop", b"anna:sesame")) == (401, 200)
+        assert "shop has policy shop" in finish("shop", "staff", code=1)
+
+        assert "policy typo does not exist" in finish("wiki", "typo", code=1)
+        _succeed(folder, "apps", "create", "wiki", "--wait")
+        finish("wiki", "shop")
+        assert (status("wiki"), status("wiki", b"anna:sesame")) == (401, 200)
+        _interrupt(process)
 
 
 def _host_pids(folder: Path) -> set[int]:

@@ -12,6 +12,7 @@ from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
 from smartgw.client.tables import status_cell
 from smartgw.client.wait import WAIT_OPTIONS, print_write_result
+from smartgw.features.apps.cli.access import access_level, prepare_policy
 from smartgw.features.apps.cli.move import MOVE
 from smartgw.features.apps.cli.options import DEFAULTS, OPTIONS, STATES
 
@@ -27,7 +28,8 @@ Open streams are closed. `smartgw rollback` restores a deleted app with its sett
 examples:
   smartgw apps create shop
   smartgw apps show shop
-  smartgw apps set shop --callers keys     require an API key
+  smartgw apps set shop --policy user:anna   require a password
+  smartgw apps set shop --callers keys       require an API key
   smartgw apps set shop --origins https://www.example.com --limit 1200
   smartgw apps set shop --hostnames shop.example.com www.shop.example.com
   smartgw apps set previews --hostnames '*.preview.example.com'
@@ -45,10 +47,6 @@ _STATES = {"suspend": "suspended", "resume": "active", "retire": "retired"}
 def _owner_text(app: Item) -> str | None:
     owner: str | None = app["owner"]
     return f"{owner or '-'} (moving to {app['moving_to']})" if app["moving_to"] else owner
-
-
-def _access_level(app: Item) -> str:
-    return str(app["access"]["level"]).replace("_", " ")
 
 
 def _callers(app: Item) -> list[str]:
@@ -70,7 +68,7 @@ APPS = Resource(
         "APP": "app_id",
         "TENANT": "tenant",
         "STATUS": lambda app: status_cell(app["status"]),
-        "ACCESS": _access_level,
+        "ACCESS": access_level,
         "PINNED TO": _owner_text,
         "SERVED AS": "served",
         "LISTENER": "listener",
@@ -105,7 +103,7 @@ def _show(args: argparse.Namespace) -> int:
         "since": status["since"],
         "next": status["next_step"],
         "hosts": hosts["total"] and f"{hosts['healthy']} of {hosts['total']} healthy",
-        "access": f"{_access_level(app)}: {app['access']['message']}",
+        "access": f"{access_level(app)}: {app['access']['message']}",
         "callers": _callers(app),
         "hostnames": app["served"],
         "owner": live["owner"] or app["owner"],
@@ -137,6 +135,9 @@ def _write(args: argparse.Namespace) -> int:
     def change(before: Item) -> Item:
         if args.action not in _STATES:
             fields = changed_fields(OPTIONS, args, before or {"callers": []})
+            if option := fields.get("policy"):
+                tenant = {**before, **fields}.get("tenant")
+                fields["policy"] = prepare_policy(api, option, args.name, tenant=tenant)
             return fields | ({"llm": None} if fields.get("protocol") in ("http", "v2") else {})
         return {"state": _STATES[args.action]}
 

@@ -12,6 +12,7 @@ from typing import Final
 from smartgw.client.durations import parse_duration
 from smartgw.client.edits import Option, or_unset
 from smartgw.client.parser import argument_type, int_in_range, key_value
+from smartgw.features.apps.cli.access import POLICY_HELP, check_policy_option
 from smartgw.routing.access_policy import (
     BUDGET_SCOPES,
     CALLER_KINDS,
@@ -83,7 +84,12 @@ BUDGET: Final = Option(
 )
 OPTIONS: Final = (
     CALLERS,
-    Option("policy", "NAME", 'policy for every request (see `smartgw policies`), or "" for none'),
+    Option(
+        "policy",
+        "POLICY",
+        f'guard every request with {POLICY_HELP}; "" for none',
+        lambda text: text and check_policy_option(text),
+    ),
     Option("label", "LABEL", 'subdomain under the base domains, or "" for the default'),
     Option(
         "hostnames",

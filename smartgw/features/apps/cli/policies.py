@@ -10,15 +10,19 @@ from smartgw.client.edits import diff_lines, without
 from smartgw.client.errors import CommandError
 from smartgw.client.files import read_source
 from smartgw.client.output import field_lines, print_result
-from smartgw.client.parser import Command, argument
+from smartgw.client.parser import Command, argument, argument_type
 from smartgw.client.resource import Resource, already_exists, query_parameters
 from smartgw.client.wait import WAIT_OPTIONS, connect_for_write, print_write_result
+from smartgw.features.apps.cli.access import check_username, password_plugins, read_password_hash
 
 EXAMPLES = """\
-A policy is a named list of plugins. The --allow, --exempt and --remove options edit the lists of
-its sign_in plugin, and keep everything else. A file replaces the whole policy.
+A policy is a named list of plugins. --user adds a person or changes their password, which it
+prompts for or reads from stdin. The --allow and --exempt options are for single sign-on. Options
+keep everything else in the policy, but a file replaces it.
 
 examples:
+  smartgw policies set shop --user anna
+  smartgw policies set shop --remove-user bo
   smartgw policies set staff --allow-domain example.com
   smartgw policies set family --allow-email ana@example.org bo@example.org --exempt /webhooks
   smartgw policies set family --remove-email bo@example.org
@@ -37,7 +41,7 @@ POLICIES: Final = Resource(
         "PLUGINS": lambda policy: [name for entry in policy["plugins"] for name in entry],
         "CHANGED": "updated_at",
     },
-    create_hint="smartgw policies create NAME --allow-domain DOMAIN",
+    create_hint="smartgw policies create POLICY --user NAME",
 )
 _TENANT: Final = argument("--tenant", metavar="ID", help="owning tenant (default: `default`)")
 _SIGN_IN: Final = {
@@ -86,19 +90,52 @@ def _edited_sign_in(settings: dict[str, list[str]], args: argparse.Namespace) ->
     return edited
 
 
-def _sign_in_of(plugins: list[Any]) -> dict[str, list[str]]:
-    """Return the `sign_in` settings, or {}. Raises CommandError if there are several entries."""
-    found = [entry["sign_in"] for entry in plugins if "sign_in" in entry]
+def _settings_of(plugins: list[Any], name: str) -> dict[str, Any]:
+    """Return a plugin's settings, or {}. Raises CommandError if there are several entries."""
+    found = [entry[name] for entry in plugins if name in entry]
     if len(found) > 1:
-        raise CommandError("the policy has several sign_in plugins; replace it with --file")
+        raise CommandError(f"the policy has several {name} plugins; replace it with --file")
     return found[0] if found else {}
 
 
-def _with_sign_in(plugins: list[Any], args: argparse.Namespace) -> list[Any]:
-    """Edit or append the `sign_in` entry. Raises CommandError."""
-    old = _sign_in_of(plugins)
-    new = {"sign_in": _edited_sign_in(old, args)}
-    return [new if "sign_in" in entry else entry for entry in plugins] if old else [*plugins, new]
+def _edit_sign_in(plugins: list[Any], args: argparse.Namespace) -> tuple[list[Any], list[str]]:
+    """Return the edited plugins, and lines that describe the edit. Raises CommandError."""
+    old = _settings_of(plugins, "sign_in")
+    new = _edited_sign_in(old, args)
+    lines = [*diff_lines("", old, new), _admitted(new)]
+    if not old:
+        return [*plugins, {"sign_in": new}], lines
+    return [{"sign_in": new} if "sign_in" in entry else entry for entry in plugins], lines
+
+
+def _edit_users(plugins: list[Any], args: argparse.Namespace) -> tuple[list[Any], list[str]]:
+    """Like `_edit_sign_in`, for the users of `basic_auth`."""
+    old = _settings_of(plugins, "basic_auth")
+    hashes = old.get("users", {})
+    kept = without("users", hashes, vars(args).get("remove_users") or ())
+    users = {name: hashes[name] for name in kept}
+    lines = []
+    for name in args.user or ():
+        users[name] = read_password_hash(name)
+        lines.append(f"{'Changed' if name in hashes else 'Set'} the password of {name}.")
+    if not users:
+        raise CommandError(f"nobody could sign in with policy {args.name}; also pass --user")
+    lines.append(f"Who can sign in: {', '.join(users)}")
+    if not old:
+        # First, because another plugin may answer the request or replace its Authorization header.
+        return [*password_plugins(users), *plugins], lines
+    new = {"basic_auth": {**old, "users": users}}
+    return [new if "basic_auth" in entry else entry for entry in plugins], lines
+
+
+def _check_one_method(policy: str, plugins: list[Any], edited: str) -> None:
+    """Raise CommandError if an edit would make visitors need both a password and a sign-in."""
+    methods = {name for entry in plugins for name in entry} & {"basic_auth", "sign_in"}
+    if methods and edited not in methods:
+        raise CommandError(
+            f"policy {policy} uses {methods.pop()}, and with {edited} every visitor would have to "
+            "pass both; use another policy, or replace this one with --file"
+        )
 
 
 def _admitted(settings: dict[str, list[str]]) -> str:
@@ -113,11 +150,15 @@ def _admitted(settings: dict[str, list[str]]) -> str:
 
 
 def _set(args: argparse.Namespace) -> int:
-    has_edits = any(getattr(args, field) or vars(args).get(f"remove_{field}") for field in _SIGN_IN)
-    if args.file and has_edits:
-        raise CommandError("--file replaces the whole policy; omit the options that edit it")
-    if not args.file and not has_edits:
-        raise CommandError("pass --allow-email, --allow-domain or --allow-group, or else --file")
+    edits_sign_in = any(
+        vars(args).get(f"{verb}{field}") for verb in ("", "remove_") for field in _SIGN_IN
+    )
+    edits_users = bool(args.user or vars(args).get("remove_users"))
+    if [bool(args.file), edits_sign_in, edits_users].count(True) != 1:
+        raise CommandError(
+            "pass one of: --user for a password, an --allow option for single sign-on, or --file "
+            "to replace the whole policy"
+        )
     api, query = connect_for_write(args)
     current = api.request("GET", _path(args))
     old = [] if current.status == 404 else api.result(current)["plugins"]
@@ -127,29 +168,35 @@ def _set(args: argparse.Namespace) -> int:
     if args.file:
         # The gateway gets the original text, so that its errors have line numbers.
         document, text = read_source(args.file)
+        changes: list[str] = []
     else:
-        document = {"plugins": _with_sign_in(old, args)}
+        _check_one_method(args.name, old, "basic_auth" if edits_users else "sign_in")
+        plugins, changes = (_edit_users if edits_users else _edit_sign_in)(old, args)
+        document = {"plugins": plugins}
         text = json.dumps(document)
     is_toml = args.file and args.file.endswith(".toml")
     headers["Content-Type"] = "application/toml" if is_toml else "application/json"
     result = api.result(api.request("PUT", _path(args, query), text.encode(), headers))
     if not old:
         hint = f"To use it, run: smartgw apps set APP --policy {args.name}"
-        lines = [f"Created policy {args.name}. {hint}"]
+        lines = [f"Created policy {args.name}. {hint}", *changes[-1:]]
     elif old == document["plugins"]:
-        lines = [f"Policy {args.name} is unchanged."]
-    elif args.file:
-        lines = [f"Changed policy {args.name}.", *diff_lines("plugins", old, document["plugins"])]
+        lines = [f"Policy {args.name} is unchanged.", *changes]
     else:
-        changes = diff_lines("", _sign_in_of(old), _sign_in_of(document["plugins"]))
+        changes = changes or [*diff_lines("plugins", old, document["plugins"])]
         lines = [f"Changed policy {args.name}.", *changes]
-    if has_edits:
-        lines.append(_admitted(_sign_in_of(document["plugins"])))
     return print_write_result(args, result, lines)
 
 
 _SET_ARGUMENTS: Final = (
     POLICIES.name,
+    argument(
+        "--user",
+        metavar="NAME",
+        action="append",
+        type=argument_type(check_username),
+        help="add a person or change their password, from a prompt or a line of stdin (repeatable)",
+    ),
     *(
         argument(flag, dest=field, metavar=metavar, nargs="+", action="extend", help=text)
         for field, (flag, metavar, text) in _SIGN_IN.items()
@@ -167,7 +214,7 @@ _REMOVE_ARGUMENTS: Final = tuple(
         action="extend",
         help=f"undo {flag} for these items",
     )
-    for field, (flag, metavar, _) in _SIGN_IN.items()
+    for field, (flag, metavar, _) in {"users": ("--user", "NAME", ""), **_SIGN_IN}.items()
 )
 COMMAND = Command(
     epilog=EXAMPLES,

@@ -2,7 +2,6 @@
 
 import argparse
 import getpass
-import os
 import sys
 from typing import Final
 from urllib.parse import urlencode
@@ -12,6 +11,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result
 from smartgw.client.parser import JSON, Command, argument
 from smartgw.client.resource import Resource, already_exists, query_parameters
+from smartgw.features.apps.cli.access import read_password_hash
 
 EXAMPLES = """\
 `create` and `set` prompt for the value, or read it from stdin. It cannot be displayed later. The
@@ -70,17 +70,7 @@ def _set(args: argparse.Namespace) -> int:
 
 
 def _hash_password(args: argparse.Namespace) -> int:
-    from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password
-
-    if sys.stdin.isatty():
-        password = getpass.getpass("password: ")
-        if getpass.getpass("confirm password: ") != password:
-            raise CommandError("the passwords do not match")
-    else:
-        password = sys.stdin.readline().rstrip("\r\n")
-    if not password:
-        raise CommandError("the password is empty")
-    hashed = hash_password(password.encode(), os.urandom(SALT_BYTES))
+    hashed = read_password_hash("basic_auth")
     return print_result(args, {"hash": hashed}, [hashed])
 
 

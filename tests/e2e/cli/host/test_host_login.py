@@ -79,7 +79,7 @@ def test_a_port_keeps_its_url_and_a_revoked_host_rejoins_only_on_request(
     log_in(platform, **claims)
     with published(platform, port) as first:
         app = first["app_id"]
-    assert f"{app} is public" in capsys.readouterr().err
+    assert f'App "{app}" is public' in capsys.readouterr().err
     with published(platform, port) as second:
         assert second == first
         assert enrolled(platform, app) == [[first["host_id"]]]

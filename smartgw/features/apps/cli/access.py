@@ -1,0 +1,122 @@
+"""What several commands share to put a password on an app, and to say who can reach it."""
+
+import getpass
+import os
+import shlex
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+from urllib.parse import urlencode
+
+from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.client.client import ApiClient
+from smartgw.client.errors import CommandError
+from smartgw.client.output import report
+from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password
+from smartgw.routing.rules.plugin_entry import check_policy_name
+
+USER_PREFIX: Final = "user:"
+POLICY_HELP: Final = "an existing policy, or user:NAME to require that person's password"
+_MAX_USERNAME: Final = 200
+
+
+def check_username(text: str) -> str:
+    """Return a valid username. The ValueError omits the text, which may contain a password."""
+    if ":" in text or not text.isprintable() or not 0 < len(text) <= _MAX_USERNAME:
+        raise ValueError(
+            "expected a username without colons; the password is read from a prompt or from stdin"
+        )
+    return text
+
+
+def check_policy_option(text: str) -> str:
+    """Return a value of `--policy`, which is a policy's name or `user:NAME`. Raises ValueError."""
+    if (user := user_of(text)) is None:
+        return check_policy_name(text)
+    return USER_PREFIX + check_username(user)
+
+
+def user_of(option: str) -> str | None:
+    """Return the person that a value of `--policy` names, or None if it names a policy."""
+    return option.removeprefix(USER_PREFIX) if option.startswith(USER_PREFIX) else None
+
+
+def read_password_hash(user: str) -> str:
+    """Hash a password from the terminal, or else the first line of stdin. Raises CommandError."""
+    try:
+        if sys.stdin.isatty():
+            password = getpass.getpass(f"New password for {user}: ")
+            if password and getpass.getpass("Repeat the password: ") != password:
+                raise CommandError("the passwords do not match")
+        else:
+            password = sys.stdin.readline().rstrip("\r\n")
+    except EOFError:
+        password = ""
+    if not password:
+        raise CommandError(f"no password for {user}; enter it at the prompt or pipe it to stdin")
+    return hash_password(password.encode(errors="surrogateescape"), os.urandom(SALT_BYTES))
+
+
+def password_plugins(users: Mapping[str, str]) -> list[Any]:
+    """Return plugins that admit these users, by password hash, and hide passwords from the app."""
+    return [
+        {"basic_auth": {"users": dict(users)}},
+        {"headers": {"request": {"remove": ["Authorization"]}}},
+    ]
+
+
+def prepare_policy(
+    api: ApiClient,
+    option: str,
+    app_id: str,
+    *,
+    tenant: str | None = None,
+    read_hash: Callable[[str], str] = read_password_hash,
+) -> str:
+    """Return the name of the policy that a value of `--policy` selects for an app.
+
+    For `user:NAME`, that is a policy with the app's name, which is created if necessary. An
+    existing policy is never changed, so that a repeated command cannot bring back a password.
+
+    Raises:
+        CommandError: There is no password, or the existing policy does not admit the user.
+    """
+    if (user := user_of(option)) is None:
+        return option
+    tenant_option = "" if tenant in (None, DEFAULT_TENANT) else f" --tenant {tenant}"
+    try:
+        path = f"/api/v3/policies/{check_policy_name(app_id)}"
+    except ValueError:
+        raise CommandError(
+            f"a policy cannot be named after {app_id}; create one, and pass its name to --policy: "
+            f"smartgw policies set POLICY{tenant_option} --user {shlex.quote(user)}"
+        ) from None
+    path += f"?{urlencode({'tenant': tenant})}" if tenant else ""
+    command = f"smartgw policies set {app_id}{tenant_option} --user NAME"
+    current = api.request("GET", path)
+    if current.status == 404:
+        api.result(api.create(path, {"plugins": password_plugins({user: read_hash(user)})}))
+        outcome = f"Created policy {app_id}, which admits {user}."
+    else:
+        guards = (entry.get("basic_auth", {}) for entry in api.result(current)["plugins"])
+        if not any(user in guard.get("users", ()) for guard in guards):
+            raise CommandError(
+                f"policy {app_id} already exists, and has no user {user}; pass --policy {app_id} "
+                f"to use it as it is, or first run: {command}"
+            )
+        outcome = f"Policy {app_id} already exists, so its users and passwords are unchanged."
+    report([outcome, f"To add a person or change a password, run: {command}"], sys.stderr)
+    return app_id
+
+
+def access_level(app: Mapping[str, Any]) -> str:
+    """Return the level of an app's `access` in words."""
+    return str(app["access"]["level"]).replace("_", " ")
+
+
+def access_lines(app: Mapping[str, Any]) -> Iterator[str]:
+    """Say who can reach an app from the API, and how to restrict it if it is public."""
+    yield f'App "{app["app_id"]}" is {access_level(app)}. {app["access"]["message"]}'
+    if app["access"]["level"] == "public":
+        yield "To require a password, run:"
+        yield f"  smartgw apps set {shlex.quote(app['app_id'])} --policy user:NAME"

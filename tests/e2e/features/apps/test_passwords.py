@@ -1,0 +1,142 @@
+"""One option puts an app behind a password, and one command manages its users."""
+
+import base64
+import io
+import json
+import os
+import shlex
+from collections.abc import Callable, Iterator
+from contextlib import closing
+
+import pytest
+
+from smartgw.cli.main import main
+from smartgw_hosts.joining.token import JoinToken
+from tests.support.container_agent import container, scripted_agent
+from tests.support.federation import Federation
+from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.guides import documented_commands
+from tests.support.upstreams import Upstream, serve
+from tests.support.walkthroughs import read
+
+Cli = Callable[..., str]
+
+
+@pytest.fixture(scope="module")
+def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    with Federation(tmp_path_factory.mktemp("passwords"), ("c1", "c2")) as both:
+        yield both
+
+
+@pytest.fixture
+def cli(
+    clusters: Federation, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> Cli:
+    """Run a command and return its output. A command that succeeds must read all of `stdin`."""
+
+    def run(command: str, stdin: str = "", code: int = 0) -> str:
+        stream = io.StringIO(stdin)
+        monkeypatch.setattr("sys.stdin", stream)
+        endpoint = f"--endpoint=127.0.0.1:{clusters.gateways['c1'].internal_port}"
+        assert main([*shlex.split(command), endpoint]) == code, capsys.readouterr()
+        assert code or not stream.read()
+        output = " ".join("".join(reversed(capsys.readouterr())).split())
+        assert "$scrypt$" not in output or "show" in command
+        return output
+
+    return run
+
+
+def status(gateway: Gateway, app: str, login: str = "") -> int:
+    headers = [f"Authorization: Basic {base64.b64encode(login.encode()).decode()}"] if login else []
+    return gateway.request(f"{app}.{BASE_DOMAIN}", "/", "GET", *headers).status
+
+
+def test_the_documented_commands_manage_who_gets_in(clusters: Federation, cli: Cli) -> None:
+    def expect(login: str, expected: int) -> None:
+        gateways = clusters.gateways.values()
+        wait_until(lambda: {status(entry, "shop", login) for entry in gateways} == {expected})
+
+    invitation = cli("invite host --app shop --cluster c1 --policy user:anna", "sésame: 1\n")
+    assert 'App "shop" is private. Every request needs a password.' in invitation
+    token = JoinToken.parse(invitation.split("--join ")[1].split()[0])
+    with (
+        closing(Upstream(serve)) as server,
+        scripted_agent("shop-1", clusters.gateways["c1"], token=token.secret) as agent,
+    ):
+        agent.publish(container("a", "shop", server))
+        expect("anna:sésame: 1", 200)
+        expect("", 401)
+        expect("anna:wrong", 401)
+
+        commands = documented_commands(read("features/policies.md"))
+        attach, add, remove = (next(commands).line.removeprefix("smartgw ") for _ in range(3))
+        assert "passwords are unchanged" in cli(attach)
+        assert "Who can sign in: anna, bo" in cli(add, "first\n")
+        expect("bo:first", 200)
+        assert "Changed the password of bo" in cli(add, "second\n")
+        expect("bo:first", 401)
+        expect("anna:sésame: 1", 200)
+        cli(remove)
+        expect("anna:sésame: 1", 401)
+        assert "has no user anna" in cli(attach, "again\n", code=1)
+        assert "nobody could sign in" in cli("policies set shop --remove-user bo", code=1)
+        expect("bo:second", 200)
+        assert {request.header("authorization") for request in server.requests} == {""}
+
+
+def test_the_advice_for_a_public_app_works(cli: Cli) -> None:
+    cli("apps create blog --tenant acme")
+    advice = cli("invite host --app blog").rpartition("smartgw ")[2]
+    assert "policies set blog --tenant acme --user NAME" in cli(f"{advice} --wait", "secret\n")
+    assert "access private: Every request needs a password." in cli("apps show blog")
+    assert "is private" in cli("invite host --app blog --policy user:NAME")
+
+
+@pytest.mark.parametrize(
+    ("options", "stdin", "error"),
+    [
+        ("--app none --policy user:anna", "", "no password for anna"),
+        ("--app none --policy anna", "secret\n", "policy anna does not exist"),
+        ("--app none --app other --policy user:anna", "secret\n", "policies set POLICY --user"),
+        ("--app 'none*' --policy user:anna", "secret\n", "policies set POLICY --user"),
+    ],
+)
+def test_a_mistake_creates_nothing(cli: Cli, options: str, stdin: str, error: str) -> None:
+    assert error in cli(f"invite host {options}", stdin, code=1)
+    assert "none" not in cli("apps --json") + cli("policies")
+
+
+@pytest.mark.parametrize(
+    "command", ["policies set a --user anna:hunter2", "apps set a --policy user:anna:hunter2"]
+)
+def test_a_password_in_an_argument_is_rejected(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main(command.split())
+    errors = capsys.readouterr().err
+    assert "prompt" in errors
+    assert "hunter2" not in errors
+
+
+def test_users_are_added_in_front_of_other_plugins(cli: Cli) -> None:
+    page = {"respond": {"status": 200}}
+    cli("policies set page -f -", json.dumps({"plugins": [page]}))
+    cli("policies set page --user anna --user bo", "one\ntwo\n")
+    plugins = json.loads(cli("policies show page --json"))["plugins"]
+    assert (list(plugins[0]["basic_auth"]["users"]), plugins[-1]) == (["anna", "bo"], page)
+    assert "pass both" in cli("policies set page --allow-domain example.com", code=1)
+    assert "does not contain" in cli("policies set page --remove-user typo", code=1)
+
+
+@pytest.mark.parametrize(("repeated", "code"), [("secret", 0), ("typo", 1)])
+def test_a_terminal_prompts_twice(
+    monkeypatch: pytest.MonkeyPatch, repeated: str, code: int
+) -> None:
+    answers = iter(["secret", repeated])
+    monkeypatch.setattr("getpass.getpass", lambda prompt: next(answers))
+    controller, terminal = os.openpty()
+    with open(controller), open(terminal) as stdin:
+        monkeypatch.setattr("sys.stdin", stdin)
+        assert main(["secrets", "hash-password"]) == code
