@@ -2,11 +2,15 @@
 
 import argparse
 import asyncio
+import base64
 import signal
 import sys
 import time
 from collections.abc import Callable
 from typing import Final
+
+from nacl.exceptions import CryptoError
+from nacl.public import PrivateKey, SealedBox
 
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
@@ -16,7 +20,7 @@ from smartgw.features.gateways.records import NO_DOMAIN
 from smartgw.machine.cli.join import join_installation
 from smartgw.machine.cli.setup import plan_machine
 from smartgw.machine.supervisor.token_store import (
-    REQUESTED,
+    REQUEST,
     TokenSharing,
     TokenStore,
     check_location,
@@ -26,6 +30,8 @@ from smartgw.machine.supervisor.token_store import (
 _POLL_SECONDS: Final = 2.0
 _ATTEMPTS_PER_TOKEN: Final = 5
 """Fewer than the invalid tokens after which a gateway blocks an address."""
+_POLLS_PER_ANSWER: Final = 3
+"""How often a machine sees another's token before it assumes that the other has stopped."""
 
 
 def sharing_from(args: argparse.Namespace) -> TokenSharing | None:
@@ -62,31 +68,42 @@ def join_unless_first(
             "waiting for a running gateway to provide a token; if every gateway has lost its data, "
             "delete the agents' token from the store to start a new installation",
         )
-        _join(args, directory, _stored_invitations(store))
-        asyncio.run(store.write("gateway", ""))
+        _join(args, directory, TokenRequester(store).poll)
     elif args.join_file is not None:
         _join(args, directory, lambda: _read_invitation(args))
         return True
     return False
 
 
-def _stored_invitations(store: TokenStore) -> Callable[[], Invitation | None]:
-    """Return a function that reads the store's gateway token, or else requests a token."""
-    attempts = 0
+class TokenRequester:
+    """Gets gateway tokens through the store's slot, which all waiting machines take turns to use.
 
-    def read() -> Invitation | None:
-        nonlocal attempts
-        text = asyncio.run(store.read("gateway"))
-        if text == REQUESTED:
+    Tokens are encrypted to a key that exists only in this process.
+    """
+
+    def __init__(self, store: TokenStore) -> None:
+        self._store = store
+        self._key = PrivateKey.generate()
+        self._attempts: list[Invitation] = []
+        self._waited = 0
+
+    def poll(self) -> Invitation | None:
+        """Return a token to try, or None while waiting for one. Raises CommandError."""
+        if self._attempts:
+            return self._attempts.pop()
+        text = asyncio.run(self._store.read("gateway"))
+        try:
+            token = SealedBox(self._key).decrypt(base64.b64decode(text)).decode()
+        except (CryptoError, ValueError):
+            self._waited = 0 if REQUEST.fullmatch(text) else self._waited + 1
+            if not text or self._waited > _POLLS_PER_ANSWER:
+                self._waited = 0
+                key = base64.b64encode(bytes(self._key.public_key)).decode()
+                asyncio.run(self._store.write("gateway", f"requested {key}"))
             return None
-        if text and attempts < _ATTEMPTS_PER_TOKEN:
-            attempts += 1
-            return Invitation.find(text)
-        attempts = 0
-        asyncio.run(store.write("gateway", REQUESTED))
-        return None
-
-    return read
+        asyncio.run(self._store.write("gateway", ""))
+        self._attempts = [Invitation.find(token)] * _ATTEMPTS_PER_TOKEN
+        return self._attempts.pop()
 
 
 def _read_invitation(args: argparse.Namespace) -> Invitation:

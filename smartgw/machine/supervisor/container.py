@@ -16,6 +16,7 @@ from smartgw.features.apps.holders import SERVED_LABEL
 from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.membership import MEMBERSHIP_PATH
+from smartgw.features.gateways.sealing import seal
 from smartgw.features.hosts.tokens import (
     FLEET_OPTIONS,
     JOIN_TOKENS_PATH,
@@ -26,7 +27,7 @@ from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import controller_token
 from smartgw.machine.supervisor.services import GATEWAY
 from smartgw.machine.supervisor.steps import LocalMachine
-from smartgw.machine.supervisor.token_store import REQUESTED, TokenSharing, load_balancer_address
+from smartgw.machine.supervisor.token_store import REQUEST, TokenSharing, load_balancer_address
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import format_authority, parse_address
 from smartgw_hosts.protocol.identity import PublicKey
@@ -104,13 +105,13 @@ class TokenStoreStep(_BackgroundStep):
         current = await asyncio.to_thread(_ensure_agent_token, machine, sharing, stored)
         if current != stored:
             await store.write("agent", current)
-        if sharing.auto_join and await store.read("gateway") == REQUESTED:
+        if sharing.auto_join and (request := REQUEST.fullmatch(await store.read("gateway"))):
             body = {"role": "gateway", "ttl_seconds": GATEWAY_TOKEN_SECONDS}
             created = await asyncio.to_thread(ApiClient(machine.api).post, JOIN_TOKENS_PATH, body)
             # A pod often cannot reach the load balancers of its own cluster.
             url = parse_address(f"https://{format_authority(record.address, record.ports.peers)}")
             invitation = replace(Invitation.find(created["join"]), url=url)
-            await store.write("gateway", invitation.encode())
+            await store.write("gateway", seal(request[1], invitation.encode().encode()))
         api_token = await store.read("controller") if sharing.controller else None
         renewed = await asyncio.to_thread(_renew_controller_token, machine, sharing, api_token)
         if renewed is not None:

@@ -3,6 +3,7 @@
 import base64
 import json
 import os
+import re
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -20,8 +21,12 @@ Slot = Literal["agent", "gateway", "controller"]
 Agents must be able to read only theirs.
 """
 
-REQUESTED: Final = "requested"
-"""What a machine that wants to join writes into the `gateway` slot."""
+REQUEST: Final = re.compile(r"requested ([A-Za-z0-9+/]{43}=)")
+"""What a machine that wants to join writes into the `gateway` slot, with an X25519 key.
+
+The answer is a token encrypted to that key, so only those who can write the slot can join. The
+Kubernetes controller can read it, like every Secret.
+"""
 
 _SECRET_PREFIX: Final = "secret:"
 

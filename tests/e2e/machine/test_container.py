@@ -41,7 +41,8 @@ def test_the_agent_token_stays_valid(tmp_path: Path) -> None:
         assert listed() == [(first.token_id, ["*"], [])]
 
         machine.stop()
-        (store / "gateway").write_text("requested")
+        request = f"requested {'A' * 43}="
+        (store / "gateway").write_text(request)
         patterns = ("--agent-app", "shop-*", "--agent-hostname", "*.shop.example")
         machine.init("--token-store", str(store), *patterns)
         wait_until(lambda: read_token(store).apps == ("shop-*",))
@@ -56,7 +57,7 @@ def test_the_agent_token_stays_valid(tmp_path: Path) -> None:
         machine.api.delete(f"/api/v3/join-tokens/{first.token_id}")
         wait_until(lambda: read_token(store).secret != first.secret)
         assert [entry[0] for entry in listed()] == [read_token(store).token_id]
-        assert (store / "gateway").read_text() == "requested", "only --auto-join issues tokens"
+        assert (store / "gateway").read_text() == request, "only --auto-join issues tokens"
 
 
 def test_a_first_machine_that_lost_its_disk_joins_again(tmp_path: Path) -> None:
