@@ -126,9 +126,7 @@ class Resource:
                 raise already_exists(self.noun, args.name)
             return change(before)
 
-        api, query = connect_for_write(args)
-        if getattr(args, "force", False):
-            query += "&force=true" if query else "?force=true"
+        api, query = connect_for_write(args, forces=True)
         path = self.item_path(api, args.name)
         return api.update(path, checked_change, create=create, query=query, name=args.name)
 

@@ -29,15 +29,21 @@ WAIT_OPTIONS = (
         ),
     ),
 )
+GUARD_FORCE: Final = argument("--force", action="store_true", help="confirm the removal of a guard")
 
 
-def connect_for_write(args: argparse.Namespace) -> tuple[ApiClient, str]:
-    """Return a client whose timeout covers the wait, and the query string for the write."""
+def connect_for_write(args: argparse.Namespace, *, forces: bool = False) -> tuple[ApiClient, str]:
+    """Return a client whose timeout covers the wait, and the query string for the write.
+
+    With `forces`, the query string also passes on `--force`.
+    """
+    force = "?force=true" if forces and getattr(args, "force", False) else ""
     if "wait" not in args:
-        return connect(args), ""
+        return connect(args), force
     seconds = args.wait_timeout or (_DEFAULT_WAIT_SECONDS if args.wait else 0)
     seconds = min(seconds, _MAX_WAIT_SECONDS)
-    return connect(args).with_timeout(TIMEOUT + seconds), f"?wait={seconds}" if seconds else ""
+    query = f"{force}{'&' if force else '?'}wait={seconds}" if seconds else force
+    return connect(args).with_timeout(TIMEOUT + seconds), query
 
 
 def print_write_result(

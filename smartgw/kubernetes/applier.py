@@ -493,6 +493,8 @@ class Applier:
             change["apps"][app_id] = app_body(action, app, stored, self._holder, guards=guards)
             if action is Action.WRITE and app is not None and app.rules is not None:
                 change["rules"][app_id] = app.rules
+        # The objects decide which guards a site has. A forced deletion would also delete domains.
+        change["force"] = not change["delete"]
         return change | {"note": f"Kubernetes controller {self._holder}"}
 
     async def _remember(

@@ -1,5 +1,7 @@
 """Describes which requests lose a guard when rules change.
 
+Losing a guard needs `force`. Admitting more callers, such as a new colleague, is only a warning.
+
 This runs on the event loop, so it compares the JSON documents instead of compiling them.
 """
 
@@ -44,15 +46,20 @@ _MAX_DEPTH: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class _Guard:
-    """A guard's settings as text: the callers that it lists, those it denies, and all the rest."""
+    """A guard's settings as text: the callers that it lists, those it denies, and all the rest.
+
+    With `is_open`, the settings let callers in from anywhere without a credential.
+    """
 
     name: str
     allowed: frozenset[str]
     denied: frozenset[str]
     other: str
+    is_open: bool
 
     def is_as_strict_as(self, old: "_Guard") -> bool:
         is_comparable = (self.name, self.other) == (old.name, old.other)
+        is_comparable &= old.is_open or not self.is_open
         return is_comparable and self.allowed <= old.allowed and self.denied >= old.denied
 
 
@@ -104,7 +111,7 @@ def guard_effects(
     elif problem := policy_problem(before, app_id):
         is_dropped = len(policy_keys_of(after, app_id)) < len(policy_keys_of(before, app_id))
         message = f"{subject} is served again; it was closed because {problem}"
-        yield Effect(key, "exposed" if is_dropped else "notice", message)
+        yield Effect(key, "exposed" if is_dropped else "notice", message, needs_force=is_dropped)
     elif (old := effective_rules(before, app_id)) is not None:
         yield from _exposures(key, subject, old, effective_rules(after, app_id))
 
@@ -124,18 +131,20 @@ def policy_effects(before: ConfigState, after: ConfigState, key: str) -> Iterato
 
 def _exposures(key: str, subject: str, old: bytes, new: bytes | None) -> list[Effect]:
     try:
-        messages = [*lost_guards(subject, json.loads(old), json.loads(new or "{}"))]
+        losses = [*lost_guards(subject, json.loads(old), json.loads(new or "{}"))]
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
-        messages = [f"{subject} had unreadable rules, which may have had guards"]
-    return [Effect(key, "exposed", message) for message in messages]
+        losses = [(f"{subject} had unreadable rules, which may have had guards", True)]
+    return [Effect(key, "exposed", message, needs_force=is_lost) for message, is_lost in losses]
 
 
-def lost_guards(subject: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a message for each guard of the old rules that covers less in the new rules."""
+def lost_guards(
+    subject: str, old: Mapping[str, Any], new: Mapping[str, Any]
+) -> Iterator[tuple[str, bool]]:
+    """Yield a message for each guard that covers less in the new rules, and whether it is lost."""
     old_routes, new_routes = _routes(old), _routes(new)
     everywhere = frozenset.intersection(*(route.guards for route in new_routes))
     if lost := frozenset(guard.name for guard in _guards(old)) - everywhere:
-        yield f"{subject} loses the guard {name_some(lost)}"
+        yield f"{subject} loses the guard {name_some(lost)}", True
     settled = lost | everywhere
     by_match = {match: route for route in new_routes for match in route.matches}
     for route in old_routes:
@@ -145,22 +154,27 @@ def lost_guards(subject: str, old: Mapping[str, Any], new: Mapping[str, Any]) ->
         )
         if lost := route.guards - settled - kept:
             verb = "lose" if all(successors) else "may lose"
-            yield f"requests for route {route.name} of {subject} {verb} the guard {name_some(lost)}"
-    for name, routes in sorted(_loosened(old_routes, by_match).items()):
+            requests = f"requests for route {route.name} of {subject}"
+            yield f"{requests} {verb} the guard {name_some(lost)}", True
+    for (name, opens), routes in sorted(_loosened(old_routes, by_match).items()):
         where = "" if routes == {_DEFAULT_ROUTE} else f" to route {name_some(routes)}"
-        yield f"the changed guard {name} of {subject} may admit more callers{where}"
+        callers = "anyone" if opens else "more callers"
+        yield f"the changed guard {name} of {subject} may admit {callers}{where}", opens
     known = {(match, route.priority) for route in old_routes for match in route.matches}
     for route, other in _overlaps(old_routes, new_routes):
         is_new = any((match, other.priority) not in known for match in other.matches)
         if is_new and (lost := route.guards - settled - other.guards):
-            yield (
+            message = (
                 f"route {other.name} of {subject} may take requests from route {route.name} "
                 f"without the guard {name_some(lost)}"
             )
+            yield message, True
 
 
-def _loosened(old: list[_Route], by_match: Mapping[str, _Route]) -> dict[str, set[str]]:
-    """Return the names of the old routes whose guard remains but may be looser, by guard."""
+def _loosened(
+    old: list[_Route], by_match: Mapping[str, _Route]
+) -> dict[tuple[str, bool], set[str]]:
+    """Return the old routes whose guard may be looser, by guard and by whether it becomes open."""
     shared = frozenset.intersection(*(route.settings for route in by_match.values()))
     is_as_strict = cache(_Guard.is_as_strict_as)  # the app's guards recur in every route
     routes = defaultdict(set)
@@ -169,9 +183,10 @@ def _loosened(old: list[_Route], by_match: Mapping[str, _Route]) -> dict[str, se
             by_match[match].settings if match in by_match else shared for match in route.matches
         }:
             for guard in route.settings:
-                verdicts = [is_as_strict(other, guard) for other in new if other.name == guard.name]
-                if verdicts and not any(verdicts):
-                    routes[guard.name].add(route.name)
+                others = [other for other in new if other.name == guard.name]
+                if others and not any(is_as_strict(other, guard) for other in others):
+                    opens = not guard.is_open and all(other.is_open for other in others)
+                    routes[guard.name, opens].add(route.name)
     return routes
 
 
@@ -227,7 +242,15 @@ def _guard(name: str, settings: Mapping[str, Any]) -> _Guard:
     if other.pop("any", False) or not allowed:
         allowed.add("anyone")
     denied = frozenset(other.pop("deny", None) or ())
-    return _Guard(name, frozenset(allowed), denied, json.dumps(other, sort_keys=True))
+    rest = json.dumps(other, sort_keys=True)
+    return _Guard(name, frozenset(allowed), denied, rest, _is_open(name, settings))
+
+
+def _is_open(name: str, settings: Mapping[str, Any]) -> bool:
+    networks = settings.get("allow") or settings.get("except") or ()
+    if not networks:
+        return name == "ip_filter" or "/" in (settings.get("exempt") or ())
+    return any(network.endswith("/0") for network in networks)
 
 
 def _guards(owner: Mapping[str, Any]) -> frozenset[_Guard]:

@@ -359,7 +359,7 @@ def test_compose_services_share_a_hostname(compose_engine: Engine) -> None:
 
     def set_office(**plugin: object) -> None:
         policy = json.dumps({"plugins": [plugin]})
-        engine.run(f"echo '{policy}' | {smartgw} policies set office -f -")
+        engine.run(f"echo '{policy}' | {smartgw} policies set office -f - --force")
 
     expect("/", "web")
     expect("/api/", "api")
@@ -380,6 +380,6 @@ def test_compose_services_share_a_hostname(compose_engine: Engine) -> None:
     expect("/v2/", "api")
     expect("/api/", "error: GET 404")
 
-    engine.run(f"{compose} rm --stop --force api && {smartgw} apps rules delete shop")
+    engine.run(f"{compose} rm --stop --force api && {smartgw} apps rules delete shop --force")
     expect("/vault/hostname", "vault")
     expect("/v2/", "error: GET 404")

@@ -71,7 +71,7 @@ def _put(gateway: Gateway, desired: DesiredApp) -> None:
     for suffix, body in (("", desired.app), ("/rules", desired.rules)):
         if body is not None:
             status, response = gateway.internal(
-                f"/api/v3/apps/{desired.app_id}{suffix}", "PUT", body
+                f"/api/v3/apps/{desired.app_id}{suffix}?force=true", "PUT", body
             )
             assert status in (200, 201), response
 

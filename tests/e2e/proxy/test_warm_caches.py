@@ -76,7 +76,9 @@ def test_forward_auth_is_consulted_again_after_a_logout(plugged: PluginGateway) 
 def test_an_admitted_address_is_refused_once_it_is_denied(plugged: PluginGateway) -> None:
     host = plugged.app([{"ip_filter": {"allow": ["127.0.0.0/8"]}}])
     warm(plugged, host.hostname)
-    plugged.put(host.app, "/rules", {"plugins": [{"ip_filter": {"deny": ["127.0.0.0/8"]}}]})
+    plugged.put(
+        host.app, "/rules?force=true", {"plugins": [{"ip_filter": {"deny": ["127.0.0.0/8"]}}]}
+    )
     assert status(plugged, host.hostname) == 403
 
 

@@ -375,7 +375,7 @@ class Lifecycle(RuleBasedStateMachine):
                 change = self._update_app(token, app, callers)
             else:
                 rules = {"routes": [{"name": "app"}]} | ({"plugins": [_LOGIN]} if is_on else {})
-                change = self._write(tenant, "PUT", f"apps/{app}/rules", rules, token)
+                change = self._write(tenant, "PUT", f"apps/{app}/rules?force=true", rules, token)
         if change is not None:
             guards = self.guards[app]
             self._set_guards(change, app, guards | {guard} if is_on else guards - {guard})

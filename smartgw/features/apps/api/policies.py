@@ -121,6 +121,7 @@ class PoliciesApi(Endpoints, tag="apps"):
         scope=OperationScope.TENANTS,
         takes=("application/json", "application/toml"),
         takes_model=PolicyWrite,
+        previews=True,
     )
     async def put_policy(self, call: ApiRequest) -> Reply:
         """Create or replace a policy.

@@ -51,6 +51,7 @@ from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.routing.rules.table import RouteTable
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
+from smartgw.state.kinds import key_of
 from smartgw.state.parts import ID_BYTES, ORPHAN_AGE_SECONDS, part_name, split_content
 from smartgw.state.tenant_queue import TenantExecutor
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -255,6 +256,7 @@ class RulesApi(Endpoints, tag="apps"):
         takes=(_JSON, _TOML),
         most=MAX_BYTES,
         takes_model=AppRules,
+        previews=True,
     )
     async def put_rules(self, call: ApiRequest) -> Reply:
         """Replace an app's rules.
@@ -281,6 +283,7 @@ class RulesApi(Endpoints, tag="apps"):
         takes=(_JSON, _TOML),
         most=MAX_BYTES,
         takes_model=GlobalPlugins,
+        previews=True,
     )
     async def put_plugins(self, call: ApiRequest) -> Reply:
         """Replace the global plugins.
@@ -312,12 +315,16 @@ class RulesApi(Endpoints, tag="apps"):
         parts = [
             RulesPart(app_id, part_name(secrets.token_bytes(ID_BYTES)), piece) for piece in pieces
         ]
+        head = RulesHead(app_id, content, tuple(part.name for part in parts))
         try:
+            if parts:
+                # Check and review the whole document, because a dry run ends at its first write.
+                change = {key_of(record): record for record in (*parts, head)}
+                await durable.commit(lambda _: change, dry_run=True)
             for part in parts:
                 await durable.write(part, 0)
         except (Conflict, StateUnavailable) as error:
             raise not_stored(StateUnavailable(str(error))) from None
-        head = RulesHead(app_id, content, tuple(part.name for part in parts))
         try:
             reply = await self._records.put(call, head, subject)
         except (ApiError, ChangeRefused) as refused:

@@ -11,7 +11,7 @@ from smartgw.client.output import cell_text, field_lines, plural, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
 from smartgw.client.tables import status_cell
-from smartgw.client.wait import WAIT_OPTIONS, print_write_result
+from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, print_write_result
 from smartgw.features.apps.cli.access import access_level, prepare_policy
 from smartgw.features.apps.cli.move import MOVE
 from smartgw.features.apps.cli.options import DEFAULTS, OPTIONS, STATES
@@ -176,7 +176,10 @@ COMMAND = Command(
         "show": action("show an app's URL, status, access and errors", APPS.name, run=_show),
         "create": action("add an app", *option_arguments(OPTIONS, edits=False), *_WRITE),
         "set": action(
-            "change an app's settings, or create it", *option_arguments(OPTIONS), *_WRITE
+            "change an app's settings, or create it",
+            *option_arguments(OPTIONS),
+            GUARD_FORCE,
+            *_WRITE,
         ),
         "delete": APPS.delete_action(
             "stop serving an app, and delete its settings, rules and domains",

@@ -12,7 +12,7 @@ from smartgw.client.files import read_source
 from smartgw.client.output import field_lines, print_result
 from smartgw.client.parser import Command, argument, argument_type
 from smartgw.client.resource import Resource, already_exists, query_parameters
-from smartgw.client.wait import WAIT_OPTIONS, connect_for_write, print_write_result
+from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, connect_for_write, print_write_result
 from smartgw.features.apps.cli.access import check_username, password_plugins, read_password_hash
 
 EXAMPLES = """\
@@ -159,7 +159,7 @@ def _set(args: argparse.Namespace) -> int:
             "pass one of: --user for a password, an --allow option for single sign-on, or --file "
             "to replace the whole policy"
         )
-    api, query = connect_for_write(args)
+    api, query = connect_for_write(args, forces=True)
     current = api.request("GET", _path(args))
     old = [] if current.status == 404 else api.result(current)["plugins"]
     if old and args.action == "create":
@@ -223,7 +223,11 @@ COMMAND = Command(
         "show": action("show a policy's plugins and uses", POLICIES.name, _TENANT, run=_show),
         "create": action("add a policy", *_SET_ARGUMENTS, run=_set),
         "set": action(
-            "change a policy, or create it", *_SET_ARGUMENTS, *_REMOVE_ARGUMENTS, run=_set
+            "change a policy, or create it",
+            *_SET_ARGUMENTS,
+            *_REMOVE_ARGUMENTS,
+            GUARD_FORCE,
+            run=_set,
         ),
         "delete": POLICIES.delete_action("delete an unused policy", _TENANT, *WAIT_OPTIONS),
     },

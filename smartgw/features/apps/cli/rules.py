@@ -15,7 +15,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.files import read_source
 from smartgw.client.output import listing, plural, print_result
 from smartgw.client.parser import Command, argument
-from smartgw.client.wait import WAIT_OPTIONS, connect_for_write, print_write_result
+from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, connect_for_write, print_write_result
 
 if TYPE_CHECKING:
     from smartgw.routing.rules.table import RouteTable
@@ -62,7 +62,7 @@ _MAX_ROWS: Final = 50
 def run(args: argparse.Namespace) -> int:
     if args.action == "test":
         return _dry_run(args, _table(args.app, _RulesFile(args.file, args.app)))
-    api, query = connect_for_write(args)
+    api, query = connect_for_write(args, forces=True)
     path = f"/api/v3/apps/{segment(args.app)}/rules"
     if args.action == "delete":
         response = api.request("DELETE", path + query)
@@ -87,7 +87,7 @@ def run(args: argparse.Namespace) -> int:
         if file.unused:
             advice.append(f"note: only rules.{args.app} was used; for the rest, run smartgw apply")
         changes = diff_lines("", current.body, json.loads(body)) if current.status == 200 else ()
-        outcome = "stored" if query else "applied"
+        outcome = "stored" if "wait" in query else "applied"
         return print_write_result(
             args, written, [f"the rules for {args.app} were {outcome}", *changes, *advice]
         )
@@ -251,7 +251,7 @@ COMMAND = Command(
     run=run,
     actions={
         "show": action("show an app's rules in evaluation order", _APP),
-        "set": action("replace an app's rules", _APP, _FILE, *WAIT_OPTIONS),
+        "set": action("replace an app's rules", _APP, _FILE, GUARD_FORCE, *WAIT_OPTIONS),
         "test": action(
             "validate a rules file and preview its effect",
             _APP,
@@ -260,6 +260,6 @@ COMMAND = Command(
                 "--log", metavar="FILE", type=Path, help="access log to replay against the rules"
             ),
         ),
-        "delete": action("delete all of an app's rules", _APP, *WAIT_OPTIONS),
+        "delete": action("delete all of an app's rules", _APP, GUARD_FORCE, *WAIT_OPTIONS),
     },
 )

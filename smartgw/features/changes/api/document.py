@@ -135,7 +135,7 @@ class ChangeWrite(Model):
     )
     force: bool = Field(
         default=False,
-        description="Confirm a destructive change, such as pruning most of the manager's records.",
+        description="Confirm a change such as removing a guard, or pruning most records.",
     )
     delete: list[str] = Field(default=[], examples=[["rules/blog", "apps/blog"]])
     if_match: dict[str, str | None] = Field(
@@ -159,7 +159,7 @@ class RollbackWrite(Model):
     )
     force: bool = Field(
         default=False,
-        description="Roll back even if the records have been modified since, or domains are lost.",
+        description="Roll back even if records have changed since, or guards or domains are lost.",
     )
     note: Note = ""
     dry_run: DryRun = False

@@ -193,7 +193,9 @@ ROLLBACK = Command(
             help="generation number of the change to undo",
         ),
         argument(
-            "--force", action="store_true", help="roll back even if the records have changed since"
+            "--force",
+            action="store_true",
+            help="roll back even if that undoes later changes or a guard",
         ),
         argument(
             "--dry-run",

@@ -98,7 +98,7 @@ def test_callers_and_platform_plugins(plugged: PluginGateway) -> None:
     try:
         expect(plugged, host, "private", [])
     finally:
-        call(plugged, "PUT", "plugins", {})
+        call(plugged, "PUT", "plugins?force=true", {})
 
 
 def test_a_login_service_may_admit_anyone(plugged: PluginGateway) -> None:
@@ -129,9 +129,9 @@ def test_a_route_from_another_app(plugged: PluginGateway, padding: int) -> None:
     }
     front = plugged.app(shared | routes({"to": "back", "plugins": [KEY]}, {}))
     expect(plugged, host, "private", ["/"], via=front)
-    plugged.put(front.app, "/rules", shared | routes({"to": "back"}, {"plugins": [KEY]}))
+    plugged.put(front.app, "/rules?force=true", shared | routes({"to": "back"}, {"plugins": [KEY]}))
     expect(plugged, host, "partly_public", ["/hook"], via=front)
-    plugged.put(front.app, "/rules", {})
+    plugged.put(front.app, "/rules?force=true", {})
     expect(plugged, host, "private", [])
 
 
@@ -146,7 +146,7 @@ def test_a_catalog(plugged: PluginGateway) -> None:
 
 def test_a_rollout_that_removes_a_guard(plugged: PluginGateway) -> None:
     host = plugged.app([KEY])
-    change = {"rules": {host.app: routes({}, {})}, "rollout": "canary"}
+    change = {"rules": {host.app: routes({}, {})}, "rollout": "canary", "force": True}
     path = f"rollouts/{call(plugged, 'POST', 'changes', change)['rollout']['id']}"
     expect(plugged, host, "private", [])
     call(plugged, "POST", f"{path}/start")

@@ -94,7 +94,9 @@ def test_an_app_follows_its_policy(platform: Platform) -> None:
     expect(gateway, "wiki", 403)
 
     assert platform.call("DELETE", "policies/staff").outcome == (409, "in_use")
-    assert "app wiki loses the guard ip_filter" in put(platform, "apps/wiki", {"policy": None})
+    assert "app wiki loses the guard ip_filter" in put(
+        platform, "apps/wiki?force=true", {"policy": None}
+    )
     platform.call_ok("DELETE", "policies/staff")
     assert "192.0.2.0" not in (platform.folder / "audit.jsonl").read_text()
 
@@ -285,6 +287,6 @@ def test_a_policy_that_the_gateway_rejects_closes_the_app(platform: Platform) ->
     put(platform, "apps/held", {"policy": "script"})
     expect(platform.gateway, "held", 503)
     expect_reason(platform, "held", "policy_rejected")
-    put(platform, "policies/script", OFFICE)
+    put(platform, "policies/script?force=true", OFFICE)
     expect(platform.gateway, "held", 403)
     expect_reason(platform, "held", "policy_rejected", present=False)

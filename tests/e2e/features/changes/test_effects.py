@@ -92,14 +92,68 @@ def test_omitting_a_protection_needs_force(
         assert api.get(path)[field] == value
     assert api.post(f"{V3}/changes", {**change, "dry_run": True})["warnings"][0]["needs_force"]
 
-    for deliberate in ({**change, "force": True}, {"apps": {field: {field: default}}}):
+    is_guard = field == "policy"
+    for deliberate in (
+        {**change, "force": True},
+        {"apps": {field: {field: default}}, "force": is_guard},
+    ):
         api.put(path, {field: value})
         api.post(f"{V3}/changes", deliberate)
         assert api.get(path)[field] == default
     api.put(path, {field: value})
     assert api.put(f"{path}?force=true", {})[field] == default
     api.put(path, {field: value})
-    assert patch(api, f"apps/{field}", {field: None}).body[field] == default
+    assert (
+        patch(api, f"apps/{field}?force={json.dumps(is_guard)}", {field: None}).body[field]
+        == default
+    )
+
+
+def test_removing_a_guard_needs_force_in_every_form(api: ApiClient, cli: Cli) -> None:
+    guarded = {"plugins": [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]}
+    wider = {"plugins": [{"ip_filter": {"allow": ["10.0.0.0/8", "192.0.2.0/24"]}}]}
+    opened = {"plugins": [{"ip_filter": {"allow": ["0.0.0.0/0"]}}]}
+    harmless: dict[str, Any] = {"plugins": [{"compress": {}}]}
+    large = {"routes": [{"name": f"r{n}", "match": [{"prefix": f"/{n:0200}"}]} for n in range(300)]}
+    api.put(f"{V3}/policies/lan", guarded)
+    api.put(f"{V3}/apps/by-policy", {"policy": "lan"})
+    api.put(f"{V3}/apps/by-rules", {})
+    generation = api.post(f"{V3}/changes", {"rules": {"by-rules": guarded}})["generation"]
+    writes: list[tuple[str, str, dict[str, Any] | None]] = [
+        ("POST", "rollbacks", {"generation": generation}),
+        ("PUT", "apps/by-rules/rules", harmless),
+        ("PUT", "apps/by-rules/rules", opened),
+        ("PUT", "apps/by-rules/rules", large),
+        ("DELETE", "apps/by-rules/rules", None),
+        ("POST", "changes", {"rules": {"by-rules": harmless}}),
+        ("POST", "changes", {"delete": ["rules/by-rules"]}),
+        ("PUT", "apps/by-policy", {"policy": None}),
+        ("PUT", "policies/lan", harmless),
+        ("POST", "changes", {"policies": {"lan": opened}}),
+        ("PUT", "plugins", {"plugins": []}),
+    ]
+    for method, path, body in writes:
+        restored = {"apps": {"by-policy": {"policy": "lan"}}, "policies": {"lan": guarded}}
+        api.post(f"{V3}/changes", {**restored, "rules": {"by-rules": guarded}})
+        if path == "plugins":
+            api.put(f"{V3}/plugins", guarded)
+
+        def send(
+            flag: str, method: str = method, path: str = path, body: Any = body
+        ) -> ApiResponse:
+            if method == "POST":
+                return api.request(method, f"{V3}/{path}", {**body, flag: True})
+            return api.request(method, f"{V3}/{path}?{flag}=true", body)
+
+        assert send("dry_run").body["warnings"][0]["needs_force"], path
+        assert api.request(method, f"{V3}/{path}", body).detail("reason") == "needs_force", path
+        assert api.get(f"{V3}/apps/by-rules/rules") == guarded
+        assert send("force").status in (200, 204), path
+
+    api.put(f"{V3}/policies/lan", guarded)
+    assert "may admit more callers" in str(api.put(f"{V3}/policies/lan", wider)["warnings"])
+    assert "add --force" in cli("apps set by-policy --policy ''", 1)
+    cli("apps set by-policy --policy '' --force --wait")
 
 
 def test_a_catalog_that_spends_a_provider_key_must_name_its_callers(api: ApiClient) -> None:
@@ -156,7 +210,8 @@ def test_losing_a_guard_is_reported_without_a_body(api: ApiClient, cli: Cli) -> 
     ]
     api.put(f"{V3}/apps/panel", {"exposure": "internal"})
     api.put(f"{V3}/apps/panel/rules", {"routes": routes})
-    output = cli("apps rules delete panel")
+    assert "add --force" in cli("apps rules delete panel", 1)
+    output = cli("apps rules delete panel --force")
     assert "warning: requests for route r0 of app panel may lose the guard ip_filter" in output
     assert "more not shown" in output
     assert "is no longer internal, so anyone" in cli("apps set panel --exposure auto")

@@ -388,6 +388,8 @@ async def test_the_review_warns_about_a_lost_guard(app: App) -> None:
     async with app.open("tenant", "rules") as dashboard:
         await review_rules(dashboard, marked_rules("new"))
         await dashboard.wait_text(f"app {app.id} loses the guard ip_filter", DIALOG)
+        await dashboard.click("Apply")
+        await dashboard.wait_text(f"Applied the rules of {app.id}")
 
 
 async def test_controls_follow_permissions(app: App) -> None:

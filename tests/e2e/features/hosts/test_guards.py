@@ -82,7 +82,7 @@ def test_omitting_the_server_name_does_not_avoid_a_guard(machine: InstalledMachi
     machine.api.put("/api/v3/apps/staff", {"plain_http": True})
     for name, expected in (("staff", 421), ("other", 404)):
         rules = guarded_rules({"sni": [f"{name}.{DOMAIN}"]})
-        machine.api.put("/api/v3/apps/staff/rules?wait=30", rules)
+        machine.api.put("/api/v3/apps/staff/rules?wait=30&force=true", rules)
         assert status(machine, "staff") == expected
         assert "misdirected" not in str(machine.api.get(f"/api/v3/explain?host=staff.{DOMAIN}"))
 

@@ -307,7 +307,7 @@ def test_a_catalog_cannot_be_broken_in_either_order(site: Site) -> None:
         ("/rules", TO_URL),
     ):
         assert site.outcome(f"apps/used{path}", body) == refused
-        site.put("apps/unused", {"policy": None})
+        site.put("apps/unused?force=true", {"policy": None})
         site.put(f"apps/unused{path}", body)
         assert site.outcome("apps/invalid", catalog({"app": "unused"})) == refused
     assert site.outcome(f"apps/{app}/rules", TO_URL) == refused

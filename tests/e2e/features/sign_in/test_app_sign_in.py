@@ -62,7 +62,7 @@ class Site:
         return App(app_id, self.platform.cluster.host(script, app_id).hostname)
 
     def put(self, path: str, body: object) -> None:
-        self.platform.call_ok("PUT", f"{path}?wait=30", body)
+        self.platform.call_ok("PUT", f"{path}?wait=30&force=true", body)
 
     def key(self, app: App, **fields: object) -> str:
         body = {"apps": [app.id], "groups": ["scripts"], **fields}

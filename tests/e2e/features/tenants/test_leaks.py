@@ -89,7 +89,7 @@ def test_the_platform_still_gets_tokens(platform: Platform, server: Upstream) ->
     try:
         answer = platform.gateway.request(host.hostname, "/", "GET", header)
     finally:
-        platform.call_ok("POST", "changes?wait=30", {"plugins": []})
+        platform.call_ok("POST", "changes?wait=30", {"plugins": [], "force": True})
     assert answer.status == 200
     assert b'"a=1"' in answer.body
     assert server.requests[-1].raw_target == b"/login"

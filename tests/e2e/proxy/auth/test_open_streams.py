@@ -89,6 +89,6 @@ def test_a_route_ends_with_the_app_behind_it(platform: Platform) -> None:
 def test_a_platform_guard_ends_streams(platform: Platform) -> None:
     with ExitStack() as stack:
         streams = open_streams(platform, new_app(platform)[1], stack)
-        stack.callback(platform.call_ok, "PUT", "plugins?wait=30", {})
+        stack.callback(platform.call_ok, "PUT", "plugins?wait=30&force=true", {})
         platform.call_ok("PUT", "plugins", DENY)
         assert all(stream.closed() for stream in streams)

@@ -22,8 +22,9 @@ REST = {"name": "rest"}
     ],
 )
 def test_a_lost_guard_is_reported(routes: list[Any], expected: str) -> None:
-    (message,) = lost_guards("shop", {"routes": [ADMIN, REST]}, {"routes": routes})
+    ((message, is_lost),) = lost_guards("shop", {"routes": [ADMIN, REST]}, {"routes": routes})
     assert expected in message
+    assert is_lost
 
 
 @pytest.mark.parametrize(
@@ -40,13 +41,13 @@ def test_a_harmless_change_is_not_reported(rules: dict[str, Any]) -> None:
 
 def test_a_guard_of_the_whole_app_is_reported_once() -> None:
     messages = lost_guards("shop", {"plugins": GUARD}, {"routes": [ADMIN, REST]})
-    assert [*messages] == ["shop loses the guard ip_filter"]
+    assert [*messages] == [("shop loses the guard ip_filter", True)]
 
 
 @pytest.mark.parametrize(
     ("name", "strict", "loose"),
     [
-        ("ip_filter", {"allow": ["::1"]}, {"allow": ["::1", "::/0"]}),
+        ("ip_filter", {"allow": ["::1"]}, {"allow": ["::1", "::2"]}),
         ("ip_filter", {"deny": ["::1", "::2"]}, {"deny": ["::1"]}),
         ("basic_auth", {"users": {"a": "x"}}, {"users": {"a": "x", "b": "y"}, "realm": "new"}),
         ("require_caller", {"ids": ["a"]}, {"ids": ["a"], "any": True}),
@@ -55,7 +56,7 @@ def test_a_guard_of_the_whole_app_is_reported_once() -> None:
 def test_only_loosening_a_guard_is_reported(name: str, strict: Any, loose: Any) -> None:
     old, new = ({"routes": [{**ADMIN, "plugins": [{name: each}]}]} for each in (strict, loose))
     assert [*lost_guards("shop", old, new)] == [
-        f"the changed guard {name} of shop may admit more callers to route admin"
+        (f"the changed guard {name} of shop may admit more callers to route admin", False)
     ]
     assert not [*lost_guards("shop", new, old)]
 
@@ -70,3 +71,17 @@ def test_only_loosening_a_guard_is_reported(name: str, strict: Any, loose: Any) 
 )
 def test_loosening_a_guard_of_the_whole_app_is_reported(name: str, old: Any, new: Any) -> None:
     assert [*lost_guards("shop", {"plugins": [{name: old}]}, {"plugins": [{name: new}]})]
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        ("ip_filter", {"allow": ["::1"]}, {"allow": ["::1", "::/0"]}),
+        ("ip_filter", {"allow": ["::1"]}, {"deny": ["::2"]}),
+        ("respond", {"status": 403}, {"status": 403, "except": ["0.0.0.0/0"]}),
+        ("sign_in", {"groups": ["a"]}, {"groups": ["a"], "exempt": ["/"]}),
+    ],
+)
+def test_opening_a_guard_to_everyone_counts_as_losing_it(name: str, old: Any, new: Any) -> None:
+    losses = lost_guards("shop", {"plugins": [{name: old}]}, {"plugins": [{name: new}]})
+    assert [*losses] == [(f"the changed guard {name} of shop may admit anyone", True)]

@@ -35,6 +35,8 @@ export async function previewRules(stored, source) {
  * @param {() => void} [onApplied]
  */
 export function reviewRules(edit, preview, onApplied) {
+  const force = preview.warnings.some((warning) => warning.needs_force);
+  const flags = force ? ["--force"] : [];
   dialog({
     title: `Review the rules of ${edit.app}`,
     wide: true,
@@ -44,11 +46,12 @@ export function reviewRules(edit, preview, onApplied) {
       const options = reviewOptions(values);
       const { name } = fileFor(edit, values);
       return options.length
-        ? command("apply", name, ...options)
-        : command("apps", "rules", "set", edit.app, name);
+        ? command("apply", name, ...options, ...flags)
+        : command("apps", "rules", "set", edit.app, name, ...flags);
     },
     async onSubmit(values) {
-      await applyChange("changes", changeOf(edit), values, `Applied the rules of ${edit.app}.`);
+      const change = { ...changeOf(edit), force };
+      await applyChange("changes", change, values, `Applied the rules of ${edit.app}.`);
       onApplied?.();
     },
   });

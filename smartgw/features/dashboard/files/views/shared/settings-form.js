@@ -129,6 +129,7 @@ export function editSettings({ title, settings, record, words, reload, save, dry
       command(
         ...words,
         ...changed(values).flatMap((item) => commandOptions(item, record, values[item.name])),
+        ...(warnings.some((warning) => warning.needs_force) ? ["--force"] : []),
       ),
     success: "The settings were saved.",
     async onReload() {
