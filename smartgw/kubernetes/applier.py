@@ -5,7 +5,7 @@ and is no longer wanted gets removed. Deletions during downtime thus need no spe
 """
 
 import logging
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from http import HTTPStatus
@@ -59,7 +59,6 @@ _log = logging.getLogger(__name__)
 _BATCH_SIZE: Final = 100
 _ATTEMPTS: Final = 3
 """How often a batch is sent in one pass while other writers keep changing its apps."""
-_RULES_CHECKED_PER_REFRESH: Final = 20
 _EMPTIED: Final = "emptied"
 """The served digest of an unwanted site whose app cannot be deleted yet."""
 
@@ -87,7 +86,6 @@ class Applier:
         """The digest and the error of each refused write, which waits for the next refresh."""
         self._compiled: dict[Site, DesiredApp] = {}
         self._base_domains: tuple[str, ...] = ()
-        self._unchecked: deque[str] = deque()
         self._published: set[str] | None = None
         """The backends in the previous outcome, or None before the first one."""
         self._prepared: set[tuple[str, str]] = set()
@@ -102,7 +100,6 @@ class Applier:
             if app["app_id"].startswith((SITE_PREFIX, BACKEND_PREFIX))
         }
         self._refusals.clear()
-        await self._check_some_rules()
         await self._listeners.refresh()
 
     def site_tenants(self) -> dict[str, str]:
@@ -360,21 +357,6 @@ class Applier:
         if stored is None:
             return f"the app {wanted.app_id} is not stored yet; the controller will try again"
         return conflict_cause(wanted, stored, self._holder)
-
-    async def _check_some_rules(self) -> None:
-        """Look for rules that were edited by hand, which does not show in the list of apps."""
-        wanted = {app.app_id: app for app in self._compiled.values()}
-        if not self._unchecked:
-            self._unchecked.extend(wanted)
-        for _ in range(min(_RULES_CHECKED_PER_REFRESH, len(self._unchecked))):
-            app_id = self._unchecked.popleft()
-            app = wanted.get(app_id)
-            stored = self._stored.get(app_id)
-            if app is None or stored is None or stored.served != app.digest:
-                continue
-            if await self._read_rules(app_id) != app.rules:
-                _log.warning("restoring the rules of %s, which were edited by hand", app_id)
-                self._stored[app_id] = replace(stored, rules_edited=True)
 
     async def _read_rules(self, app_id: str) -> Json:
         return await self._api.find(f"/api/v3/apps/{segment(app_id)}/rules") or {}

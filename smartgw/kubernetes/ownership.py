@@ -58,7 +58,6 @@ class StoredApp:
     Attributes:
         fields: the writable fields, including those that an operator has set by hand.
         owns_hostname: False if another app has taken it over, such as by verifying a domain.
-        rules_edited: whether the rules are known to differ from what `served` stands for.
     """
 
     etag: str
@@ -66,7 +65,6 @@ class StoredApp:
     served: str | None
     holders: Mapping[str, str]
     owns_hostname: bool = True
-    rules_edited: bool = False
 
     @property
     def tenant(self) -> str:
@@ -111,7 +109,7 @@ def decide(wanted: DesiredApp | None, stored: StoredApp | None, holder: str) -> 
             return Action.NOTHING
         return Action.RELEASE if others else Action.DELETE
     if stored.served == wanted.digest:
-        if stored.rules_edited or changed_fields(wanted, stored):
+        if changed_fields(wanted, stored):
             return Action.WRITE
     elif all(digest == wanted.digest for digest in others):
         return Action.WRITE

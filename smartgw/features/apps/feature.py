@@ -15,7 +15,7 @@ from smartgw.features.apps.catalog_checks import check_catalogs
 from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.monitor import BypassMonitor, RegisteredApps
 from smartgw.features.apps.placement import check_placement
-from smartgw.features.apps.policies import check_policies
+from smartgw.features.apps.policies import check_controller_apps, check_policies
 from smartgw.features.apps.problems import (
     APP_NOT_SERVED,
     CATALOG_BYPASSED,
@@ -60,6 +60,7 @@ class AppsFeature(Feature):
     async def load(self) -> None:
         context = self.context
         if context.store is not None:
+            context.store.checks.append(check_controller_apps)
             context.store.checks.append(
                 lambda state, change: check_placement(context.view, state, change)
             )

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from smartgw.features.apps.expansion import LeakingPolicy, MissingPolicy, policy_names
-from smartgw.features.apps.holders import SITE_PREFIX
+from smartgw.features.apps.holders import SERVED_LABEL, SITE_PREFIX, is_controller_app
 from smartgw.features.apps.queries import (
     apps_to_validate,
     apps_with_policies,
@@ -13,12 +13,23 @@ from smartgw.features.apps.queries import (
     policy_keys_of,
     policy_problem,
 )
-from smartgw.features.apps.records import POLICIES, Policy, policy_key
+from smartgw.features.apps.records import (
+    POLICIES,
+    App,
+    Policy,
+    app_key,
+    app_of_key,
+    app_of_rules_key,
+    policy_key,
+    rules_key,
+)
+from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.credentials import credentials_in
 from smartgw.state.effects import name_some
-from smartgw.state.interface import ChangeRefused
+from smartgw.state.interface import ChangeRefused, authorship
 from smartgw.state.kinds import describe_key, kind_of
+from smartgw_hosts.containers.labels import POLICY_LABEL
 
 
 def require_policy(state: ConfigState, tenant: str, name: str, *, prefix: str = "") -> None:
@@ -56,6 +67,31 @@ def check_policies(state: ConfigState, change: StateChange, now: float) -> None:
         elif problem is not None:
             message = f"app {app_id}: {problem}; shorten the rules or the policy"
             raise ChangeRefused("unusable_policy", message)
+
+
+def check_controller_apps(state: ConfigState, change: StateChange) -> None:
+    """Raise ChangeRefused if a caller sets the rules or the protection of a controller's app.
+
+    The controller may create the app again at any time, with only what its objects say.
+    """
+    if (call := authorship()) is None or call.permissions.is_controller:
+        return
+    for key in change:
+        app_id = app_of_key(key) or app_of_rules_key(key) or ""
+        old = get_app(state, app_id)
+        new = change.get(app_key(app_id), old)
+        if not (isinstance(new, App) and is_controller_app(app_id)):
+            continue
+        if old is None or SERVED_LABEL not in dict(old.labels).keys() & dict(new.labels).keys():
+            continue
+        before, after = old.access or OPEN_ACCESS, new.access or OPEN_ACCESS
+        closes = (before.anyone and not after.anyone) or (after.internal and not before.internal)
+        if key == rules_key(app_id) or closes or new.policy not in (None, old.policy):
+            message = (
+                f"app {app_id} takes its rules and protection from Kubernetes; to guard it, set "
+                f"the annotation {POLICY_LABEL}: {new.policy or 'POLICY'} on its Ingress or route"
+            )
+            raise ChangeRefused("conflict", message)
 
 
 def _require_added_policies(before: ConfigState, after: ConfigState, app_id: str) -> None:

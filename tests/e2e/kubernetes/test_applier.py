@@ -320,13 +320,35 @@ def test_edits_are_undone_but_other_settings_are_kept(sides: tuple[Side, Side]) 
     east.sync(ingress("shop", annotations=ALLOWLIST))
     stored = call(east.gateway, "GET", f"/api/v3/apps/{site}")
     edited = {"labels": stored["labels"] | {"team": "a"}, "limit": 9_999, "hostnames": []}
-    for change in ({"delete": [f"rules/{site}"]}, {"apps": {site: edited}}):
-        apply(east.gateway, 200, **change)
-        assert east.status("shop") != 403
-        east.sync(ingress("shop", annotations=ALLOWLIST))
-        assert east.status("shop") == 403
+    apply(east.gateway, apps={site: edited})
+    assert east.status("shop") != 403
+    east.sync(ingress("shop", annotations=ALLOWLIST))
+    assert east.status("shop") == 403
     stored = call(east.gateway, "GET", f"/api/v3/apps/{site}")
     assert (stored["limit"], stored["labels"]["team"]) == (9_999, "a")
+
+
+def test_only_the_objects_decide_who_can_reach_a_site(sides: tuple[Side, Side]) -> None:
+    """Anything else would be lost when the controller creates the site again."""
+    east, _ = sides
+    site = "site.shop.example"
+    east.sync(ingress("shop", annotations=ALLOWLIST))
+    stored = call(east.gateway, "GET", f"/api/v3/apps/{site}")
+    app = {"labels": stored["labels"], "hostnames": stored["hostnames"]}
+    guard = {"plugins": [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]}
+    changes: list[dict[str, Any]] = [
+        {"apps": {site: app | {"policy": "office"}}, "policies": {"office": guard}},
+        {"apps": {site: app | {"callers": ["keys"]}}},
+        {"apps": {site: app | {"exposure": "internal"}}},
+        {"rules": {site: guard}},
+        {"rules": {BACKEND: guard}},
+        {"delete": [f"rules/{site}"]},
+    ]
+    for change in changes:
+        assert "annotation smartgw.policy" in str(apply(east.gateway, 409, force=True, **change))
+    assert east.status("shop") == 403
+    assert not east.sync(ingress("shop")).failures
+    assert east.status("shop") != 403
 
 
 def test_a_site_that_cannot_be_deleted_loses_its_routes(sides: tuple[Side, Side]) -> None:
