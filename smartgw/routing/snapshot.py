@@ -275,6 +275,10 @@ def _remember(cache: dict[bytes, VirtualHost], key: bytes, found: VirtualHost | 
         cache[key] = found
 
 
+ORPHAN_PREFIX: Final = b"@"
+"""Precedes a deleted app's name in `Snapshot.hostnames`, where the value is the app's tenant."""
+
+
 @dataclass(frozen=True, eq=False)
 class Snapshot:
     """An immutable snapshot of the routing table.
@@ -324,7 +328,7 @@ class Snapshot:
         key = b"%b@%b" % (hostname, listener)
         found = self._listener_cache.get(key)
         if found is None:
-            found = self._app_at(key, False) or self._by_wildcard(hostname, b"@" + listener, False)
+            found = self._best_match(hostname, b"@" + listener, False)
             _remember(self._listener_cache, key, found)
         return found
 
@@ -343,12 +347,12 @@ class Snapshot:
     def lookup_wildcard(self, hostname: bytes, private: bool = False) -> VirtualHost | None:
         """Return the wildcard or default app of a normalized hostname on the shared listeners.
 
-        They never get the gateway's own hostnames, or a name at or below a base domain. Internal
-        apps match only if `private` is true.
+        They never get the gateway's own hostnames, a name at or below a base domain, or the names
+        of internal and deleted apps. Internal apps match only if `private` is true.
         """
         found = None if private else self._wildcard_cache.get(hostname)
         if found is None:
-            found = self._by_wildcard(hostname, b"", private)
+            found = self._best_match(hostname, b"", private)
             if found is None or self._is_reserved(hostname):
                 return None
             if not private:
@@ -360,23 +364,29 @@ class Snapshot:
         app_id = self._app_id_for(hostname)
         return None if app_id is None else self.app(app_id)
 
-    def _by_wildcard(self, hostname: bytes, suffix: bytes, private: bool) -> VirtualHost | None:
-        """Return the app with the longest matching wildcard, or else the default app."""
-        if not self.complete:
-            return None  # an app that is still unknown may have this hostname
-        position = hostname.find(b".")
-        while position >= 0:
-            found = self._app_at(hostname[position:] + suffix, private)
-            if found is not None:
-                return found
-            position = hostname.find(b".", position + 1)
-        return self._app_at(b"*" + suffix, private)
+    def _best_match(self, hostname: bytes, suffix: bytes, private: bool) -> VirtualHost | None:
+        """Return the app with the most specific name that matches a hostname.
 
-    def _app_at(self, key: bytes, private: bool) -> VirtualHost | None:
-        app_id = self.hostnames.get(key)
-        if app_id is None:
-            return None
-        return self.app(app_id) if private else self.public_app(app_id)
+        The result is None if that app is internal or deleted, because a wider wildcard could serve
+        the same backend without its protection.
+        """
+        keys = [hostname + suffix] if suffix else []
+        # An app that is still unknown may have this hostname.
+        if self.complete:
+            position = hostname.find(b".")
+            if not suffix:
+                keys += [hostname, b"*" + hostname[position:]] if position >= 0 else [hostname]
+            while position >= 0:
+                keys.append(hostname[position:] + suffix)
+                position = hostname.find(b".", position + 1)
+            keys.append(b"*" + suffix)
+        for key in keys:
+            app_id = self.hostnames.get(key)
+            if app_id is not None:
+                return self.app(app_id) if private else self.public_app(app_id)
+            if self.hostnames.get(ORPHAN_PREFIX + key) is not None:
+                return None
+        return None
 
     def _is_reserved(self, hostname: bytes) -> bool:
         if hostname in self.own or hostname in self.bases:
@@ -394,6 +404,12 @@ class Snapshot:
             app_id = self.hostnames.get(b"*." + base)
             if app_id is not None and hostname_of(hostname) != hostname:
                 return None
+            # A verified wildcard outranks what other tenants once claimed, except the platform.
+            former = None if app_id is None else self.hostnames.get(ORPHAN_PREFIX + hostname)
+            if app_id is not None and former is not None:
+                heir = self.app(app_id)
+                if heir is not None and former in (DEFAULT_TENANT, heir.tenant):
+                    return None
         return app_id
 
     def is_declared(self, app_id: str, hostname: bytes, listener: bytes) -> bool:

@@ -20,6 +20,7 @@ from smartgw.base.secrets import Secret
 from smartgw.routing.grants import EVERY_APP, HostGrant, host_grant
 from smartgw.routing.policy import AppPolicy, AppState
 from smartgw.routing.snapshot import (
+    ORPHAN_PREFIX,
     HostEntry,
     HostGroups,
     Placement,
@@ -108,7 +109,10 @@ class PlatformUpdate:
 
 @dataclass(frozen=True, slots=True)
 class DomainUpdate:
-    """A custom domain of an app. `*.` at the start matches one more label."""
+    """A custom domain of an app. `*.` at the start matches one more label.
+
+    If `domain` starts with `ORPHAN_PREFIX`, `app_id` is a tenant instead.
+    """
 
     domain: str
     app_id: str
@@ -446,6 +450,12 @@ class RoutingTable:
 
     def _map_domain(self, draft: _Draft, domain: str, app_id: str | None) -> None:
         hostname = domain.encode()
+        if hostname.startswith(ORPHAN_PREFIX):
+            if app_id is None:
+                draft.hostnames.drop(hostname)
+            else:
+                draft.hostnames.put(hostname, app_id)
+            return
         before = draft.domains.get(hostname)
         if before is not None:
             draft.domains.drop(hostname)

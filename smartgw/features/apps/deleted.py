@@ -15,9 +15,11 @@ from typing import Annotated, Final
 from smartgw.base.codec import OPTIONAL
 from smartgw.control.api.models import AppId, Id
 from smartgw.features.apps.holders import SITE_PREFIX
+from smartgw.features.apps.orphaned import ORPHANED_HOSTNAMES, OrphanedHostname, orphan_markers
 from smartgw.features.apps.queries import app_tenant, get_app
 from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
+from smartgw.state.kinds import key_of
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
@@ -101,26 +103,33 @@ def deletion_markers(state: ConfigState, change: StateChange) -> StateChange:
 
 
 def rollout_markers(state: ConfigState, change: StateChange) -> StateChange:
-    """Return markers for the apps that a rollout creates, because aborting it deletes them."""
+    """Return markers for the apps that a rollout creates, because aborting it deletes them.
+
+    The hostnames of the apps that it deletes need theirs too, from the first wave on.
+    """
     markers = (
         DeletedApp(app.app_id, app.effective_tenant)
         for key, app in change.items()
         if isinstance(app, App) and key not in state.records and not was_deleted(state, app.app_id)
     )
-    return {marker.key: marker for marker in markers}
+    orphans = filter(None, orphan_markers(state, change).values())
+    return {key_of(marker): marker for marker in (*markers, *orphans)}
 
 
 def evict_markers(state: ConfigState, *, count: int, limit: int = MAX_DELETED_APPS) -> StateChange:
-    """Return the deletions of up to `count` markers if there are more than `limit`.
+    """Return the deletions of up to `count` markers if a kind has more than `limit`.
 
     They are the oldest of the tenant with the most markers, so no tenant can flush another's.
     """
-    if len(state.listed(DELETED_APPS)) <= limit:
+    keys = max(state.listed(DELETED_APPS), state.listed(ORPHANED_HOSTNAMES), key=len)
+    if len(keys) <= limit:
         return {}
     by_tenant = defaultdict[str, list[tuple[bool, int, str]]](list)
-    for key in state.listed(DELETED_APPS):
-        if (stored := state.stored(key)) and isinstance(marker := stored.record, DeletedApp):
-            by_tenant[marker.tenant].append((marker.announced, stored.revision, key))
+    for key in keys:
+        stored = state.stored(key)
+        if stored and isinstance(marker := stored.record, DeletedApp | OrphanedHostname):
+            is_announced = isinstance(marker, DeletedApp) and marker.announced
+            by_tenant[marker.tenant].append((is_announced, stored.revision, key))
     largest = max(by_tenant.values(), key=len)
     return {key: None for _, _, key in sorted(largest)[:count]}
 

@@ -17,6 +17,7 @@ from smartgw.features.apps.effects import app_effects
 from smartgw.features.apps.expansion import may_name_policies
 from smartgw.features.apps.facts import with_facts, with_later_facts, with_narrower_facts
 from smartgw.features.apps.holders import disagreement_of
+from smartgw.features.apps.orphaned import ORPHANED_HOSTNAME_KIND
 from smartgw.features.apps.queries import (
     APP_POLICIES,
     DEPLOYED,
@@ -355,4 +356,5 @@ KINDS: Final = (
         path=_policy_path,
     ),
     DELETED_APP_KIND,
+    ORPHANED_HOSTNAME_KIND,
 )

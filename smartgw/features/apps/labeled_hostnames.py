@@ -49,7 +49,7 @@ def _index(draft: Draft, _key: str, old: Entry | None, new: Entry | None) -> Non
         draft.mark(ROUTING, domain_id(hostname))
 
 
-def _of_deleted_apps(state: ConfigState, change: StateChange) -> StateChange:
+def of_deleted_apps(state: ConfigState, change: StateChange) -> StateChange:
     """Delete an app's hostnames with it, so that the next app with its ID does not get them."""
     deleted = {app_of_key(key) for key, record in change.items() if record is None} - {None}
     held = state.listed_records(LABELED_HOSTNAMES, LabeledHostname) if deleted else ()
@@ -66,5 +66,5 @@ KIND: Final = LinkedKind(
     index=_index,
     claims=lambda record: (record.hostname,),
     claimant=app_of_claim,
-    implied=_of_deleted_apps,
+    implied=of_deleted_apps,
 )

@@ -35,6 +35,7 @@ from smartgw.features.apps.records import (
 )
 from smartgw.routing.model_catalog import Provider
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
+from smartgw.routing.snapshot import ORPHAN_PREFIX
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
 from smartgw.state.config_state import (
     ConfigState,
@@ -75,6 +76,8 @@ TENANT_POLICIES: Final = Index[TenantPolicy]()
 """Non-default tenant policies by tenant, maintained by the tenants feature."""
 APP_POLICIES: Final = Index[str]()
 """The `App.policy_key` of each app that has one."""
+ORPHANS: Final = Index[str]()
+"""The former tenant of each name that wildcard apps don't get, because its app was deleted."""
 _DEFAULT_POLICY: Final = TenantPolicy()
 _NO_APPS: Final[frozenset[str]] = frozenset()
 
@@ -473,6 +476,9 @@ def routing_update(
     if app_id == PLATFORM:
         return PlatformUpdate(get_rules(desired, PLATFORM), app_secrets(desired, PLATFORM))
     if (domain := domain_of(app_id)) is not None:
+        if domain.encode().startswith(ORPHAN_PREFIX):
+            tenant = desired.index(ORPHANS).get(domain[len(ORPHAN_PREFIX) :])
+            return None if tenant is None else DomainUpdate(domain, tenant)
         keys = desired.claimants(domain)
         is_custom = keys and desired.get(keys[0], App) is None
         return DomainUpdate(domain, app_of_claim(keys[0])) if is_custom else None

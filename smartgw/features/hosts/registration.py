@@ -32,6 +32,7 @@ from smartgw.features.apps.deleted import (
     was_deleted,
 )
 from smartgw.features.apps.labeled_paths import MAX_PATHS, LabeledPath, write_paths
+from smartgw.features.apps.orphaned import ORPHANED_HOSTNAMES
 from smartgw.features.apps.problems import APP_NOT_SERVED
 from smartgw.features.apps.queries import (
     DEPLOYED,
@@ -546,4 +547,5 @@ class Registrar:
         return {marker.key: marker for marker in islice(markers, _BATCH_SIZE)}
 
     def _has_excess_markers(self) -> bool:
-        return len(self._context.state.listed(DELETED_APPS)) > MAX_DELETED_APPS
+        kinds = map(self._context.state.listed, (DELETED_APPS, ORPHANED_HOSTNAMES))
+        return max(map(len, kinds)) > MAX_DELETED_APPS

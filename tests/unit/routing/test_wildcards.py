@@ -57,8 +57,8 @@ def snapshot_of(*apps: App, complete: bool = True) -> Snapshot:
         ("example.com", "", "default"),
         ("notexample.com", "", "default"),
         ("192.0.2.1", "", "default"),
-        ("db.example.com", "", "wide"),
-        ("a.corp.example.com", "", "wide"),
+        ("db.example.com", "", None),
+        ("a.corp.example.com", "", None),
         ("api.example.com", "", None),
         ("apps.example.com", "", None),
         ("wide.apps.example.com", "", "wide"),
@@ -84,7 +84,14 @@ def test_the_most_specific_app_of_the_listener_wins(
 
 @pytest.mark.parametrize(
     "authority",
-    [b"*", b".example.com", b"www.example.com@red", b"*@blue", b"A.proven.example.com"],
+    [
+        b"*",
+        b".example.com",
+        b"www.example.com@red",
+        b"*@blue",
+        b"@www.example.com",
+        b"A.proven.example.com",
+    ],
 )
 def test_a_raw_host_header_cannot_select_a_key(authority: bytes) -> None:
     snapshot = snapshot_of(*APPS)
@@ -95,7 +102,7 @@ def test_a_raw_host_header_cannot_select_a_key(authority: bytes) -> None:
 
 def test_an_internal_wildcard_matches_only_private_requests() -> None:
     snapshot = snapshot_of(*APPS)
-    for private, expected in ((True, "hidden"), (False, "wide"), (True, "hidden")):
+    for private, expected in ((True, "hidden"), (False, None), (True, "hidden")):
         found = snapshot.lookup_wildcard(b"a.corp.example.com", private)
         assert (found and found.app_id) == expected
 

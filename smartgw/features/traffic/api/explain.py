@@ -32,7 +32,7 @@ from smartgw.control.api.responses import ApiError, bad_parameter
 from smartgw.control.context import Context
 from smartgw.features.apps.api.apps import PolicyResource
 from smartgw.features.apps.deleted import get_marker
-from smartgw.features.apps.queries import get_app, name_holder, serving_app
+from smartgw.features.apps.queries import ORPHANS, get_app, name_holder, serving_app
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.status import HOST_BATCH_SIZE
 from smartgw.proxy.explain import ExplainRequest
@@ -328,8 +328,14 @@ class ExplainApi(Endpoints, tag="gateway"):
         return {**_without_hosts(result, is_own_host), "gateway": None}
 
     def _deleted(self, hostname: str, can_access: Callable[[str], bool]) -> list[dict[str, str]]:
-        """Return a step if this is the ID or the default hostname of a tenant's deleted app."""
+        """Return a step if this is the ID or a hostname of a tenant's deleted app."""
         state = self._gateway.state
+        tenant = state.index(ORPHANS).get(hostname)
+        if tenant is not None and can_access(tenant) and not state.claimants(hostname):
+            message = (
+                f"the app of {hostname} was deleted; to serve it, add it to an app's hostnames"
+            )
+            return [{"step": "deleted", "result": message}]
         app_id, _, parent = hostname.partition(".")
         if parent not in ("", *self._gateway.settings.base_domains) or get_app(state, app_id):
             return []

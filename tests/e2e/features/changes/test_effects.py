@@ -217,6 +217,23 @@ def test_losing_a_guard_is_reported_without_a_body(api: ApiClient, cli: Cli) -> 
     assert "is no longer internal, so anyone" in cli("apps set panel --exposure auto")
 
 
+def test_a_deleted_hostname_stays_unknown_until_an_app_claims_it(api: ApiClient, cli: Cli) -> None:
+    def explained() -> Any:
+        return api.get(f"{V3}/explain?host=db.corp.example")
+
+    cli("apps set catch-all --hostnames '*.corp.example'")
+    cli("apps set database --hostnames db.corp.example --callers keys")
+    deletion = api.post(f"{V3}/changes", {"delete": ["apps/database"]})
+    assert "add it to an app's hostnames" in str(explained()["steps"])
+    api.post(f"{V3}/rollbacks", {"generation": deletion["generation"]})
+    assert explained()["app_id"] == "database"
+    cli("apps delete database")
+    assert explained()["app_id"] is None
+    for option in ("--hostnames", "--remove-hostnames"):
+        cli(f"apps set catch-all {option} db.corp.example")
+        assert explained()["app_id"] == "catch-all"
+
+
 def test_likely_mistakes_get_a_warning(cli: Cli) -> None:
     assert "warning" not in cli("apps set shop")
     assert "warning: anyone can call app shop without a key" in cli("api-keys create --app shop")
