@@ -142,8 +142,9 @@ def _lines(
         if args.gateways:
             yield from ("", *gateway_details(status))
         if args.hosts:
+            heading = f"{status['gateway']['id']} of cluster {status['gateway']['cluster']}"
             total = status["hosts"]["total"]
-            yield from ("", *_heading(status), *hosts_table(gateway["hosts"], total))
+            yield from ("", heading, *hosts_table(gateway["hosts"], total))
 
 
 def fetch_status(endpoint: ApiEndpoint) -> dict[str, Any]:
@@ -162,12 +163,8 @@ def fetch_status(endpoint: ApiEndpoint) -> dict[str, Any]:
     return dict(client.response_body(response))
 
 
-def _heading(status: Mapping[str, Any]) -> Iterable[str]:
-    yield f"{status['gateway']['id']} of cluster {status['gateway']['cluster']}"
-
-
 def gateway_details(status: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the details of one gateway, omitting sections that it does not report."""
+    """Yield what no problem, metric or other command shows about a gateway."""
     if gateway := status.get("gateway"):
         values = [f"{gateway.get('id')} of cluster {gateway.get('cluster')}"]
         if version := gateway.get("version"):
@@ -186,55 +183,12 @@ def gateway_details(status: Mapping[str, Any]) -> Iterable[str]:
     yield from _labeled_line(
         "ready", ["yes" if readiness.get("ready") else f"no: {_unready_reasons(readiness)}"]
     )
-    if drained := status.get("gateway", {}).get("drained_hosts"):
-        undo = "smartgw hosts undrain ID"
-        more = f" and {len(drained) - 5} more" if len(drained) > 5 else ""
-        yield from _labeled_line(
-            "drained", [f"{', '.join(drained[:5])}{more}, by an operator", undo]
-        )
-    if bus := status.get("nats_client"):
-        values = ["connected" if bus.get("connected") else "disconnected"]
-        values += [
-            plural(bus[key], key) for key in ("servers", "reconnects", "drops") if bus.get(key)
-        ]
-        yield from _labeled_line("NATS", values)
     if shared := status.get("shared_state"):
         yield from _labeled_line("state", _state_summary(shared))
     if (peers := status.get("peers")) and peers["mode"] != "none":
         yield from _labeled_line("clusters", _cluster_summary(peers))
-    if (zones := status.get("dns")) and (zones["zones"] or zones["listen"]):
-        yield from _labeled_line("dns", _dns_summary(zones))
-    if (domains := status.get("domains")) and domains["claims"]:
-        yield from _labeled_line("domains", _domain_summary(domains))
-    if certificates := status.get("certificates"):
-        yield from _labeled_line("certs", _certificate_summary(certificates))
-    if traffic := status.get("traffic"):
-        labels = {
-            "requests": "requests",
-            "in_flight": "in flight",
-            "connections": "connections",
-            "upstream_connections": "upstream connections",
-        }
-        values = [plural(traffic[key], label) for key, label in labels.items() if key in traffic]
-        yield from _labeled_line("traffic", [*values, *_counts(traffic.get("by_status", {}))])
-        if errors := _counts(traffic.get("gateway_errors", {})):
-            yield from _labeled_line("errors", errors)
-    tunnels = status.get("tunnels", {})
-    if any(tunnels.values()):
-        values = [f"{tunnels['open']} open"]
-        for category in ("closed", "refused"):
-            values += [f"{category}: {reason}" for reason in _counts(tunnels.get(category, {}))]
-        yield from _labeled_line("tunnels", values)
-    if workers := status.get("workers"):
-        values = [f"{sum(worker['serving'] for worker in workers)} of {len(workers)} serving"]
-        restarts = sum(worker["restarts"] for worker in workers)
-        yield from _labeled_line(
-            "workers", [*values, *([plural(restarts, "restarts")] if restarts else [])]
-        )
     if refused := _counts(status.get("discovery", {}).get("refused", {})):
         yield from _labeled_line("refused", [f"NATS messages: {refused[0]}", *refused[1:]])
-    if dropped := status.get("access_log", {}).get("dropped"):
-        yield from _labeled_line("log", [f"{plural(dropped, 'lines')} dropped"])
 
 
 def machines_lines(machines: Mapping[str, Any]) -> Iterable[str]:
@@ -280,41 +234,6 @@ def _state_summary(shared: Mapping[str, Any]) -> Iterable[str]:
         yield f"{duration(shared['age_seconds'])} old"
 
 
-def _dns_summary(zones: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the summary of the DNS zones."""
-    if not zones["known"]:
-        yield "zones not loaded yet"
-    yield plural(zones["zones"], "zones")
-    yield plural(zones["records"], "records")
-    if zones["listen"]:
-        yield f"served at {', '.join(zones['listen'])}"
-        yield plural(zones["queries"], "queries")
-    if zones["limited"]:
-        yield f"{zones['limited']} limited"
-    if zones.get("errors"):
-        yield f"{len(zones['errors'])} with unapplied changes"
-
-
-def _certificate_summary(certificates: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the summary of the certificates."""
-    states = certificates["states"]
-    yield from (f"{count} {state}" for state, count in states.items() if count)
-    if (seconds_left := certificates["seconds_left"]) is not None:
-        yield f"next expiry in {seconds_left // 86_400} days"
-    if certificates["missing"]:
-        more = ", ..." if states["missing"] > len(certificates["missing"]) else ""
-        yield f"missing for: {', '.join(certificates['missing'])}{more}; see smartgw certs"
-
-
-def _domain_summary(domains: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the summary of the custom domains."""
-    yield f"{domains['claims']} claimed"
-    if domains.get("missing_names"):
-        more = ", ..." if domains["missing"] > len(domains["missing_names"]) else ""
-        names = ", ".join(domains["missing_names"])
-        yield f"not served: {domains['missing']} ({names}{more}); see smartgw domains"
-
-
 def _cluster_summary(peers: Mapping[str, Any]) -> Iterable[str]:
     """Yield the summary of the cluster directory."""
     states = Counter(cluster["state"] for cluster in peers["clusters"])
@@ -355,7 +274,7 @@ COMMAND = Command(
         argument(
             "--gateways",
             action="store_true",
-            help="also show each gateway, its components, and NATS",
+            help="also show each gateway and NATS",
         ),
         argument("--hosts", action="store_true", help="also show each host and its health"),
         argument("--apps", action="store_true", help="also show the status of each app"),

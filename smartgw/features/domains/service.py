@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import blake2b
-from itertools import islice
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -59,8 +58,6 @@ MAX_CONCURRENT_CHECKS: Final = 32
 MAX_REQUESTED: Final = 4
 """The maximum number of concurrent checks that one tenant may request through the API."""
 MAX_WRITE_ATTEMPTS: Final = 6
-MAX_DOMAINS_LISTED: Final = 3
-"""The maximum number of domains listed in the status."""
 STAGGER_SECONDS: Final = 2.0
 """Seconds over which a cluster's gateways stagger the start of a check."""
 BATCH_SIZE, BATCH_PAUSE_SECONDS = 50, 0.002
@@ -137,13 +134,9 @@ class DomainWatcher:
 
     def status(self) -> dict[str, Any]:
         """Return the domains section of the status. `missing` counts domains not yet served."""
-        names = {
-            self._watched[key].record.domain for key in islice(self._missing, MAX_DOMAINS_LISTED)
-        }
         return {
             "claims": len(self._watched),
             "missing": len(self._missing),
-            "missing_names": sorted(names),
             "checks": {verdict.value: count for verdict, count in self.verdict_counts.items()},
         }
 

@@ -13,8 +13,6 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from smartgw.cli.status import fetch_status, gateway_details
-from smartgw.client.client import ApiEndpoint
 from smartgw.client.tables import hosts_table
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.transport.websocket import GOING_AWAY
@@ -283,15 +281,10 @@ def test_draining_a_host(
         release.set()
         assert slow.read_response().body == b"done"
         assert gateway.state(host.host_id) == "drained"
-        report = fetch_status(ApiEndpoint(f"127.0.0.1:{gateway.internal_port}"))
         hosts = json.loads(gateway.internal("/api/v3/hosts")[1])["hosts"]
-        output_lines = [
-            *gateway_details(report),
-            *hosts_table(hosts, len(hosts)),
-        ]
+        output_lines = hosts_table(hosts, len(hosts))
         undo = f"smartgw hosts undrain {host.host_id}"
         assert any(line.endswith(f"by an operator; {undo}") for line in output_lines)
-        assert any(line.startswith(f"drained   {host.host_id}") for line in output_lines)
         wait_until(lambda: b"hosts_drained" in gateway.internal(f"/api/v3/apps/{host.app}")[1])
         assert drain(gateway, host.host_id, undo=True)[0] == 0
         wait_until(lambda: gateway.request(host.hostname).status == 200)

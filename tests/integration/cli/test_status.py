@@ -103,20 +103,18 @@ async def test_the_table_shows_problems_clusters_and_details(
         "",
     ]
     lines = lines[12:]
-    assert lines[:8] == [
+    assert lines[:6] == [
         "gateway   g1 of cluster east · version 0.1.0 · pid 7",
         "listens   127.0.0.1:8080 · internal 127.0.0.1:9080",
         "ready     yes",
-        "NATS      disconnected · 1 server · 2 reconnects",
-        "traffic   12 requests · 1 in flight · 2xx 11",
         "refused   NATS messages: stale 3",
         "",
         "g1 of cluster east",
     ]
-    assert lines[8].split() == ["HOST", "STATE", "FOR", "ADDRESS", "APPS", "REASON"]
-    assert lines[9].startswith("h2")
+    assert lines[6].split() == ["HOST", "STATE", "FOR", "ADDRESS", "APPS", "REASON"]
+    assert lines[7].startswith("h2")
     # A state's reason is shown, and a host cannot inject terminal escapes through it.
-    assert lines[9].endswith("  verification: ?[31mtimeout (2 s)")
+    assert lines[7].endswith("  verification: ?[31mtimeout (2 s)")
     assert max(map(len, lines)) <= 80
     assert "... and 1442 more (--json shows all)" in lines
     assert lines[-1].split()[:3] == ["shop", "pending", "(not_registered)"]
@@ -227,31 +225,3 @@ def test_the_shared_state_is_shown(shared: dict[str, Any] | None, line: str | No
         if text.startswith("state")
     ]
     assert matching_lines == ([] if line is None else [line])
-
-
-@pytest.mark.parametrize(
-    ("dns", "line"),
-    [
-        ({}, None),
-        ({"zones": 1, "records": 4}, "1 zone · 4 records"),
-        (
-            {"zones": 2, "records": 9, "listen": ["127.0.0.1 port 53"], "queries": 7, "limited": 3},
-            "2 zones · 9 records · served at 127.0.0.1 port 53 · 7 queries · 3 limited",
-        ),
-        (
-            {"listen": ["::1 port 53"], "known": False},
-            "zones not loaded yet · 0 zones · 0 records · served at ::1 port 53 · 0 queries",
-        ),
-        (
-            {"zones": 1, "records": 1, "errors": {"z.": "a part of it is not there"}},
-            "1 zone · 1 record · 1 with unapplied changes",
-        ),
-    ],
-)
-def test_zones_are_shown(dns: dict[str, Any], line: str | None) -> None:
-    """Status shows the number of zones, the listen addresses and any problems."""
-    facts = {"zones": 0, "records": 0, "listen": [], "known": True, "queries": 0, "limited": 0}
-    matching_lines = list(status.gateway_details({"dns": {**facts, "errors": {}, **dns}}))
-    # Long output continues on the next line.
-    dns_text = " ".join(text.removeprefix("dns").strip() for text in matching_lines[1:])
-    assert dns_text == (line or "")

@@ -1,12 +1,11 @@
 """Reports certificate states, counts and suggested fixes to operators."""
 
-import heapq
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from enum import StrEnum
-from typing import Any, Final
+from typing import Any
 
 from smartgw.base.hostnames import WILDCARD, wildcard_of
 from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateInventory
@@ -19,10 +18,6 @@ from smartgw.features.certificates.data.validity import certificate_finding
 from smartgw.telemetry.metrics import Family, gauge
 from smartgw.telemetry.problem import Finding
 from smartgw_certs.admission import Obstacle
-
-MAX_MISSING_LISTED: Final = 3
-"""The maximum number of missing certificates listed in the status."""
-_MAX_STALE: Final = 1_000
 
 
 class CertificateState(StrEnum):
@@ -47,47 +42,29 @@ class CertificateOverview:
     """Counts certificates by state and tracks the earliest expiry."""
 
     def __init__(self) -> None:
-        self._names: dict[str, tuple[CertificateState, int]] = {}
+        self._states: dict[str, CertificateState] = {}
         self._counts = Counter[CertificateState]()
-        self._missing: dict[str, None] = {}
-        self._expiries: list[tuple[int, str]] = []
+        self._expiries: dict[str, int] = {}
 
     def update(self, name: str, record: CertificateRecord | None, now: float) -> None:
         """Record a name's current state, or remove the name if `record` is None."""
-        previous = self._names.pop(name, None)
-        self._missing.pop(name, None)
-        if previous is not None:
-            self._counts[previous[0]] -= 1
-        if record is None:
-            return
-        state = state_of(record, now)
-        self._names[name] = state, record.not_after
-        self._counts[state] += 1
-        if not record.chain or record.not_after <= now:
-            self._missing[name] = None
-        elif previous is None or previous[1] != record.not_after:
-            heapq.heappush(self._expiries, (record.not_after, name))
-            if len(self._expiries) > 2 * len(self._names) + _MAX_STALE:
-                self._expiries = [
-                    (end, name) for name, (_, end) in self._names.items() if end > now
-                ]
-                heapq.heapify(self._expiries)
+        self._set_state(name, None if record is None else state_of(record, now))
+        if record is not None and record.chain and record.not_after > now:
+            self._expiries[name] = record.not_after
+
+    def _set_state(self, name: str, state: CertificateState | None) -> None:
+        self._expiries.pop(name, None)
+        if name in self._states:
+            self._counts[self._states.pop(name)] -= 1
+        if state is not None:
+            self._states[name] = state
+            self._counts[state] += 1
 
     def seconds_left(self, now: float) -> float | None:
         """Return the seconds until the earliest expiry, or None if no certificate is valid."""
-        while self._expiries:
-            end, name = self._expiries[0]
-            state, current_expiry = self._names.get(name, (None, 0))
-            if current_expiry == end and end > now:
-                return end - now
-            heapq.heappop(self._expiries)
-            if current_expiry == end and state is not None:
-                # The certificate expired without being renewed.
-                self._counts[state] -= 1
-                self._counts[CertificateState.MISSING] += 1
-                self._names[name] = CertificateState.MISSING, end
-                self._missing[name] = None
-        return None
+        for name in [name for name, end in self._expiries.items() if end <= now]:
+            self._set_state(name, CertificateState.MISSING)
+        return min(self._expiries.values()) - now if self._expiries else None
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the certificates section of the gateway status."""
@@ -95,9 +72,6 @@ class CertificateOverview:
         return {
             "states": {state.value: self._counts[state] for state in CertificateState},
             "seconds_left": None if remaining is None else int(remaining),
-            "missing": [
-                name for name, _ in zip(self._missing, range(MAX_MISSING_LISTED), strict=False)
-            ],
         }
 
     def families(self, now: float) -> Iterable[Family]:

@@ -446,7 +446,7 @@ def test_status_and_metrics_count_certificates(site: Site) -> None:
     assert shown["hint"].startswith("create an A, ALIAS or CNAME record")
     assert shown["next_order_at"] > shown["since"]
     status = json.loads(site.gateways[0].internal("/api/v3/status")[1])["certificates"]
-    assert "nowhere.example.com" in status["missing"]
+    assert status["states"]["missing"]
     assert 0 < status["seconds_left"] < 91 * 86_400
     metrics = site.gateways[0].internal("/metrics")[1].decode()
     assert f'smartgw_certificates{{state="valid"}} {status["states"]["valid"]}\n' in metrics

@@ -242,7 +242,7 @@ def test_domain_commands(
     assert main(["domains", "create", "example.com", "--app", "shop", "--no-wait"]) == 0
     target = call(cluster, path_of("shop", "example.com"))["target"]
     assert f"Name   @\n    Value  {target}.\n" in capsys.readouterr().out
-    assert main(["status", "--gateways"]) == 0
+    assert main(["domains"]) == 0
     assert domain in capsys.readouterr().out
     set_record(cluster, proof_record)
     assert main(["domains", "check", domain]) == 0

@@ -118,7 +118,7 @@ async def test_a_claim_stays_pending_if_its_proof_cannot_be_stored() -> None:
     outage = patch.object(harness.store, "write", side_effect=StateUnavailable("no leader"))
     with outage, pytest.raises(StateUnavailable):
         await harness.run_checks()
-    assert harness.watchers["eu"].status()["missing_names"] == [DOMAIN]
+    assert harness.watchers["eu"].status()["missing"] == 1
 
 
 async def test_single_cluster_cannot_change_a_claim() -> None:
