@@ -9,7 +9,7 @@ tests:
         values: 0 1x20 0x200
       - series: 'smartgw_problems{cluster="eu-1",instance="b",id="nats_down",severity="critical"}'
         values: 0 1x20 0x200
-      - series: 'smartgw_problems{cluster="eu-1",instance="a",id="host_failing",severity="warning"}'
+      - series: 'smartgw_problems{cluster="eu-1",instance="a",id="hosts_unreachable",severity="warning"}'
         values: 1x200
       - series: 'smartgw_problems{cluster="eu-1",instance="a",id="host_untrusted",severity="info"}'
         values: 1x200
@@ -32,10 +32,10 @@ tests:
       - eval_time: 31m
         alertname: SmartGatewayWarning
         exp_alerts:
-          - exp_labels: { cluster: eu-1, id: host_failing, severity: ticket }
+          - exp_labels: { cluster: eu-1, id: hosts_unreachable, severity: ticket }
             exp_annotations:
-              summary: "eu-1: host_failing. Another failure may cause client errors."
-              runbook: docs/reference/problems.md#host_failing
+              summary: "eu-1: hosts_unreachable. Another failure may cause client errors."
+              runbook: docs/reference/problems.md#hosts_unreachable
       - eval_time: 7m
         alertname: SmartGatewayDown
         exp_alerts:

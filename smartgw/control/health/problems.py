@@ -51,13 +51,6 @@ GATEWAY_NOT_REPORTING = ProblemType(
     caused_by=(NATS_DOWN,),
     symptom=True,
 )
-HOST_FAILING = ProblemType(
-    id="host_failing",
-    severity=Severity.WARNING,
-    message="{host} is failing every request for {app}: the last {failed:,} got {what}.",
-    effect="The host is throttled until it recovers. The requests that it still receives fail.",
-    next="Check the app on {host}. To take the host out now: smartgw hosts drain {host}",
-)
 ISSUER_DOWN = ProblemType(
     id="issuer_down",
     severity=Severity.WARNING,
@@ -156,7 +149,6 @@ CORE_PROBLEMS = (
     DISK_FULL,
     GATEWAY_OVERLOADED,
     GATEWAY_NOT_REPORTING,
-    HOST_FAILING,
     ISSUER_DOWN,
     REDIS_DOWN,
     LIMIT_REACHED,

@@ -11,6 +11,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.capacity import CounterWindow
+from smartgw.control.live_status import HOST_FAULTS, LiveState
 from smartgw.features.apps.queries import POLICY_CHANGED, REASSIGNED, changed_apps, is_closed_app
 from smartgw.features.apps.records import POLICIES
 from smartgw.features.hosts.api.drain import DrainApi
@@ -261,6 +262,7 @@ class HostsFeature(Feature):
                 *discovery.duplicates.confirmed(now),
                 *self.dialed.duplicates.confirmed(now),
             ],
+            is_down=self._is_down_without_hosts,
         )
         faults += outdated_findings(self.known.announced(), context.settings.cluster, own_release())
         refused = self._rejection_counts()
@@ -299,6 +301,12 @@ class HostsFeature(Feature):
         )
         if self.known.discovery is not None:
             yield from discovery_families(self.known.discovery, time.monotonic())
+
+    def _is_down_without_hosts(self, app_id: str) -> bool:
+        """Return whether `app_down` covers an app's unavailable hosts in this cluster."""
+        status = self.context.statuses.app(app_id)
+        is_ours = self.context.apps.owner(app_id) not in self.context.view.peers
+        return is_ours and status.state is LiveState.DOWN and status.reason in HOST_FAULTS
 
     def _is_app_closed(self, app_id: str) -> bool:
         store = self.context.store

@@ -16,7 +16,7 @@ from smartgw.features.hosts.problems import (
 )
 from smartgw.features.hosts.registry.anomalies import Duplicate
 from smartgw.features.hosts.registry.records import HostRecord, HostState
-from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
+from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind, render_finding
 from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.protocol.messages import (
     APP_UNHEALTHY,
@@ -108,13 +108,19 @@ class HostMonitor:
     # ---- findings ----
 
     def faults(
-        self, now: float, *, skewed: Sequence[HostRecord], duplicates: Iterable[Duplicate] = ()
+        self,
+        now: float,
+        *,
+        skewed: Sequence[HostRecord],
+        duplicates: Iterable[Duplicate] = (),
+        is_down: Callable[[str], bool] = lambda app_id: False,
     ) -> Iterator[Finding]:
         """Yield findings about hosts. The status feature reports what they mean for apps.
 
         Args:
             skewed: hosts whose messages are ignored because of clock skew.
             duplicates: hosts that run twice.
+            is_down: returns whether an app is reported as down because of this cluster's hosts.
         """
         for entry in duplicates:
             facts: dict[str, object] = {
@@ -123,21 +129,23 @@ class HostMonitor:
                 "waiting": entry.waiting,
             }
             yield Finding(HOST_DUPLICATE, facts, Subject(SubjectKind.HOST, entry.host_id))
-        by_reason: defaultdict[str, list[HostRecord]] = defaultdict(list)
-        skewed_ids = {record.host_id for record in skewed}
-        for record in self._unhealthy.values():
-            if record.host_id not in skewed_ids and not _is_retired(record, now):
-                by_reason[_reason_group(record.reason)].append(record)
         if skewed:
             facts = {"hosts": _names(skewed), "why": skewed[0].detail}
             yield Finding(HOST_CLOCK_SKEW, facts, self._subject)
-        for reason, records in sorted(by_reason.items()):
-            if reason in _BENIGN_REASONS:
+        untrusted: defaultdict[str, list[HostRecord]] = defaultdict(list)
+        lost = []
+        skewed_ids = {record.host_id for record in skewed}
+        for record in self._unhealthy.values():
+            if record.host_id in skewed_ids or _is_retired(record, now):
                 continue
-            if reason in _UNTRUSTED:
-                yield _untrusted_finding(reason, records, self._cluster)
-            elif lost := [record for record in records if record.verified_at is not None]:
-                yield self._unreachable_finding(lost)
+            if record.reason in _UNTRUSTED:
+                untrusted[record.reason].append(record)
+            elif _is_lost(record) and not (record.apps and all(map(is_down, record.apps))):
+                lost.append(record)
+        for reason, records in sorted(untrusted.items()):
+            yield _untrusted_finding(reason, records, self._cluster)
+        if lost:
+            yield self._unreachable_finding(lost)
 
     def forget_apps(self, expected: Callable[[str], bool]) -> Iterator[None]:
         """Forget the expired hosts of apps that are not `expected` to return, step by step."""
@@ -146,9 +154,17 @@ class HostMonitor:
                 self._last_lost.pop(app_id, None)
             yield
 
-    def restart_advice(self, app_id: str) -> tuple[str, str] | None:
-        """Return a sentence about an app's last host and how to start it, or None if unknown."""
-        if (last := self._last_lost.get(app_id)) is None:
+    def restart_advice(self, apps: Sequence[str]) -> tuple[str, str] | None:
+        """Return a sentence about the hosts that these apps have lost, and the next step."""
+        wanted = set(apps)
+        if lost := [
+            record
+            for record in self._unhealthy.values()
+            if _is_lost(record) and not wanted.isdisjoint(record.apps)
+        ]:
+            problem = render_finding(self._unreachable_finding(lost), self._subject)
+            return problem.message, problem.next
+        if (last := self._last_lost.get(apps[0])) is None:
             return None
         address = last.address.partition("://")[2]
         sentence = f"The last host was {last.host_id}{address and f' at {address}'}."
@@ -191,10 +207,10 @@ def _is_retired(record: HostRecord, now: float) -> bool:
     return revoked and now - record.since >= _REVOKED_SECONDS
 
 
-def _reason_group(reason: str) -> str:
-    """Group all unreachable hosts, because a cluster has only one `hosts_unreachable` problem."""
-    is_separate = reason in _BENIGN_REASONS or reason in _UNTRUSTED
-    return reason if is_separate else "unreachable"
+def _is_lost(record: HostRecord) -> bool:
+    """Return whether an unhealthy host used to work, and has neither left nor lost our trust."""
+    is_fault = record.reason not in _BENIGN_REASONS and record.reason not in _UNTRUSTED
+    return is_fault and record.verified_at is not None
 
 
 def _untrusted_finding(reason: str, records: Sequence[HostRecord], cluster: str) -> Finding:

@@ -2,12 +2,10 @@
 
 import time
 from collections.abc import Collection, Iterable, Sequence
-from itertools import filterfalse
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.control.health.problems import HOST_FAILING
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.traffic.api.answers import LocalAnswers
@@ -65,14 +63,7 @@ class TrafficFeature(Feature):
         await self._recording.stop()
 
     async def check(self, now: float) -> Sequence[Finding]:
-        return [*filterfalse(self._blames_disconnected_host, self._detector.findings(now))]
-
-    def _blames_disconnected_host(self, finding: Finding) -> bool:
-        """Return whether a finding blames an app for requests that were lost with its tunnels."""
-        if finding.type is not HOST_FAILING:
-            return False
-        host = self._hosts.dialed.record(str(finding.facts["host"]))
-        return host is not None and host.reason == "tunnels_lost"
+        return self._detector.findings(now)
 
     def _on_traffic(self, traffic: TrafficCounts) -> None:
         self._counts.add(traffic, lambda app_id: get_app(self.context.state, app_id) is not None)

@@ -41,8 +41,6 @@ class Table(StrEnum):
     """All requests, for baselines. They are not timed, and routing errors are failures."""
     HOSTS = auto()
     """The requests that local hosts served, by host."""
-    ABANDONED = auto()
-    """The part of `HOSTS` for which the client did not wait."""
     UNANSWERED = auto()
     """The requests to which a host did not respond, by host."""
     ERRORS = auto()
@@ -210,8 +208,6 @@ class Recorder:
                     yield Row(Table.TOTAL, key), entered
             if host_id:
                 yield Row(Table.HOSTS, app, host_id), handled
-                if abandoned := host.statuses[0]:
-                    yield Row(Table.ABANDONED, app, host_id), Tally(abandoned)
         for (app_id, host_id), count in counts.unanswered.items():
             yield Row(Table.UNANSWERED, key_of(app_id), host_id), Tally(count, failed=count)
         for (app_id, reason), count in counts.errors.items():
@@ -256,11 +252,6 @@ class Recorder:
             yield
 
     # ---- reading ----
-
-    def recent(self, row: Row) -> list[Tally]:
-        """Return a row's tally in each step of the last minute, newest first."""
-        numbers = sorted(self._steps, reverse=True)
-        return [self._steps[number].rows.get(row) or Tally() for number in numbers]
 
     def baseline(self, key: SeriesKey, since: float = 0.0) -> Tally:
         """Return the sum of `Table.HEALTH` over up to an hour before the last minute."""

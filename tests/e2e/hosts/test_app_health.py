@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
-from typing import Any
+from contextlib import closing
 
 import pytest
 
 from tests.support.federation import Federation
-from tests.support.gateway import Gateway, Sidecar, wait_until
+from tests.support.gateway import Sidecar, wait_until
 from tests.support.servers import Server
 from tests.support.tunnel_hosts import TunnelHostProcess
 from tests.support.upstreams import Connection, Request, Upstream, per_request
@@ -67,7 +64,8 @@ def test_frozen_or_failing_app_is_removed_and_restored(clusters: Federation, kin
     def wait_for_reason(reason: str) -> None:
         wait_until(lambda: gateway.reason(host_id) == reason, WAIT_SECONDS, description=reason)
         wait_until(
-            lambda: any(reason in problem["message"] for problem in problems(gateway)),
+            lambda: any(reason in problem["message"] for problem in gateway.problems().values()),
+            WAIT_SECONDS,
             description=f"a problem that names {reason}",
         )
 
@@ -100,54 +98,3 @@ def test_frozen_or_failing_app_is_removed_and_restored(clusters: Federation, kin
 
             app.status = "200 OK"
             wait_until(lambda: gateway.request(hostname).body == b"owner", WAIT_SECONDS)
-
-
-def test_a_frozen_app_without_a_check_is_reported(clusters: Federation) -> None:
-    """One of two hosts is reported even if its clients give up before the gateway's timeout."""
-    gateway = clusters.gateways["c1"]
-    host = clusters.host("c1", clusters.app("c1"), per_request(lambda connection, request: None))
-    with ExitStack() as stack:
-        for _ in range(5):
-            client = stack.enter_context(gateway.downstream())
-            client.send(f"GET / HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
-        wait_until(lambda: len(host.upstream.requests) == 5)
-        clusters.host("c1", host.app)
-        assert gateway.request(host.hostname).status == 200
-        time.sleep(10.1)  # how long the clients wait; any longer has the same result
-    expected = (
-        f"{host.host_id} is failing every request for {host.app}: the last 5 got no response."
-    )
-    wait_until(lambda: expected in (problem["message"] for problem in problems(gateway)))
-
-
-def problems(gateway: Gateway) -> list[dict[str, Any]]:
-    listed: list[dict[str, Any]] = json.loads(gateway.internal("/api/v3/problems")[1])["problems"]
-    return [problem for problem in listed if problem["resolved_at"] is None]
-
-
-def hang_up(connection: Connection, request: Request) -> None:
-    raise EOFError
-
-
-def fail(connection: Connection, request: Request) -> None:
-    connection.reply(b"", "500 Broken")
-
-
-@pytest.mark.parametrize("failure", ["a 5xx status", "no response"])
-def test_a_throttled_host_is_a_problem(clusters: Federation, failure: str) -> None:
-    gateway = clusters.gateways["c1"]
-    good = clusters.host("c1", clusters.app("c1"))
-    bad = clusters.host("c1", good.app, per_request(hang_up if failure == "no response" else fail))
-
-    def reported() -> bool:
-        for _ in range(10):
-            gateway.request(good.hostname, "/", "POST")
-        return any(
-            problem["id"] == "host_failing"
-            and problem["message"].startswith(f"{bad.host_id} is failing every request")
-            and failure in problem["message"]
-            and "throttled" in problem["effect"]
-            for problem in problems(gateway)
-        )
-
-    wait_until(reported, WAIT_SECONDS)

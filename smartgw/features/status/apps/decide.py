@@ -35,6 +35,7 @@ from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 HEALTHY: Final = "healthy"
 REQUESTS_FAILING: Final = "requests_failing"
+URL_FAILING: Final = "url_failing"
 WINDOW_SECONDS: Final = 60.0
 """How long the outcome of a request counts."""
 DEGRADED_RATE: Final = 0.05
@@ -157,6 +158,10 @@ _TEXTS: Final = {
         'Requests to "{app}" are failing{detail}.',
         "For details: smartgw explain {example}",
     ),
+    URL_FAILING: (
+        'Requests to one URL of "{app}" are failing{detail}.',
+        "For details: smartgw explain {example}",
+    ),
 }
 """The message and the next step for each reason."""
 
@@ -239,7 +244,8 @@ def with_outcomes(
         failed.add(requests)
     if serving.live and failed.newest > routable_seconds - _COUNTING_SECONDS:
         return None
-    if (state := _state_of(served, failed, by_reason.keys())) is LiveState.LIVE:
+    state, cause = _verdict(served, failed, by_reason.keys())
+    if state is LiveState.LIVE:
         return None
     if not serving.live:
         return replace(serving, state=LiveState.DOWN)
@@ -249,29 +255,30 @@ def with_outcomes(
     total = failed.count + served.count
     detail = f": {failed.count:,} of {total:,} in the last minute, mostly because {why}"
     example = _printable(by_reason[reason].request_id)
-    return fault(REQUESTS_FAILING, app_id, state, detail=detail, example=example)
+    return fault(cause, app_id, state, detail=detail, example=example)
 
 
-def _state_of(served: Requests, failed: Requests, reasons: Collection[str]) -> LiveState:
+def _verdict(served: Requests, failed: Requests, reasons: Collection[str]) -> tuple[LiveState, str]:
+    """Return an app's state, and the reason unless it is live."""
     rate = failed.count / max(1, failed.count + served.count)
     is_sustained = failed.oldest - failed.newest >= SUSTAINED_SECONDS
     has_recovered = served.newest < failed.newest and failed.newest >= SUSTAINED_SECONDS
     if failed.count < MIN_FAILURES or rate < DEGRADED_RATE or has_recovered or not is_sustained:
-        return LiveState.LIVE
+        return LiveState.LIVE, ""
     is_silent = served.newest - failed.newest >= _SILENT_SECONDS
     other_urls_work = not served.paths <= failed.paths
     if len(failed.paths) == 1 and _CAUSED_BY_URL.issuperset(reasons):
         is_same_url = failed.paths <= served.paths
         if set(reasons) == {ABANDONED} and is_same_url and failed.seconds < served.seconds:
-            return LiveState.LIVE  # the clients did not wait as long as a response takes
+            return LiveState.LIVE, ""  # the clients did not wait as long as a response takes
         # While its home page fails, nobody gets to an app's other URLs.
         if other_urls_work and not (is_silent and _HOME_PAGE in failed.paths):
             # A URL that also succeeds is in real use, and may be all that an API has.
             matters = (rate >= _DOWN_RATE or is_same_url) and ABANDONED not in reasons
-            return LiveState.DEGRADED if matters else LiveState.LIVE
+            return (LiveState.DEGRADED, URL_FAILING) if matters else (LiveState.LIVE, "")
     if is_silent or (rate >= _DOWN_RATE and not other_urls_work):
-        return LiveState.DOWN
-    return LiveState.DEGRADED
+        return LiveState.DOWN, REQUESTS_FAILING
+    return LiveState.DEGRADED, REQUESTS_FAILING
 
 
 def _printable(text: str) -> str:

@@ -7,9 +7,9 @@ from typing import Final
 from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
-from smartgw.control.live_status import Status
+from smartgw.control.live_status import HOST_FAULTS, Status
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.status.apps.decide import REQUESTS_FAILING, SUSTAINED_SECONDS
+from smartgw.features.status.apps.decide import REQUESTS_FAILING, SUSTAINED_SECONDS, URL_FAILING
 from smartgw.telemetry.problem import (
     Finding,
     ProblemType,
@@ -74,12 +74,13 @@ async def app_findings(
     statuses = {**down, **failing}
     findings = []
     by_reason: dict[str, list[str]] = {}
-    unexplained: dict[ProblemType, list[str]] = {APP_DOWN: [], APP_FAILING: []}
+    unexplained: dict[tuple[ProblemType, str], list[str]] = {}
     async for app_id, status in slices.sliced(statuses.items()):
-        if status.reason == REQUESTS_FAILING:
+        if status.reason in (REQUESTS_FAILING, URL_FAILING):
             # An app is degraded while it recovers from being down, which must not page again.
             if not status.live or now - status.since >= SUSTAINED_SECONDS:
-                unexplained[APP_FAILING if status.live else APP_DOWN].append(app_id)
+                kind = APP_FAILING if status.live else APP_DOWN
+                unexplained.setdefault((kind, status.reason), []).append(app_id)
         elif status.reason not in _NOT_REPORTED and (
             app_id in failing or _is_outage(context, app_id, status, now)
         ):
@@ -87,26 +88,28 @@ async def app_findings(
             owner = context.apps.owner(app_id)
             if owner not in context.view.peers or status.reason == "owner_unreachable":
                 by_reason.setdefault(str(status.reason), []).append(app_id)
-    for kind, unsorted in unexplained.items():
+    for (kind, reason), unsorted in unexplained.items():
+        # Anyone can request a broken URL over and over, which must not page the operator.
+        severity = Severity.WARNING if reason == URL_FAILING else None
         effect = "The app is down." if kind is APP_DOWN else "Its other requests succeed."
         apps = await slices.sort(unsorted, key=str)
         for app_id in apps[:_MAX_SEPARATE]:
             status = statuses[app_id]
             facts = {"why": status.message, "effect": effect, "next": status.next_step}
-            findings.append(Finding(kind, facts, Subject(SubjectKind.APP, app_id)))
+            findings.append(Finding(kind, facts, Subject(SubjectKind.APP, app_id), severity))
         if rest := apps[_MAX_SEPARATE:]:
             facts = {
                 "why": f"Requests to more apps are failing: {summarize_names(rest)}.",
                 "effect": "Their clients get errors.",
                 "next": "To list them: smartgw apps",
             }
-            subject = Subject("cause", REQUESTS_FAILING)
-            findings.append(Finding(kind, facts, subject, tenant_apps=rest))
+            subject = Subject("cause", reason)
+            findings.append(Finding(kind, facts, subject, severity, tenant_apps=rest))
     for reason, unsorted in by_reason.items():
         apps = await slices.sort(unsorted, key=str)
         first = apps[0]
         facts = {"why": statuses[first].message, "next": statuses[first].next_step}
-        if reason.startswith("no_hosts") and (advice := _host_advice(hosts, first)):
+        if reason.startswith(("no_hosts", *HOST_FAULTS)) and (advice := _host_advice(hosts, apps)):
             facts = {"why": f"{facts['why']} {advice[0]}", "next": advice[1]}
         effect = f"Requests to {summarize_names(apps)} fail."
         if all(map(context.apps.is_catalog_only, apps)):
@@ -121,13 +124,14 @@ async def app_findings(
     return findings
 
 
-def _host_advice(hosts: HostsFeature, app_id: str) -> tuple[str, str] | None:
-    """Return why an app has no host, and the next step. Starting a refused host would not help."""
+def _host_advice(hosts: HostsFeature, apps: list[str]) -> tuple[str, str] | None:
+    """Return why apps have no hosts, and the next step. Starting a refused host would not help."""
+    app_id = apps[0]
     for host_id, refusals in hosts.registrar.all_refusals().items():
         if (refusal := refusals.get(app_id)) is not None:
             why = f"Host {host_id} is refused: {refusal.message(app_id)}"
             return why, f"Remove the cause, and then check the host: smartgw hosts show {host_id}"
-    return hosts.monitor.restart_advice(app_id)
+    return hosts.monitor.restart_advice(apps)
 
 
 def _is_outage(context: Context, app_id: str, status: Status, now: float) -> bool:

@@ -36,13 +36,14 @@ def test_a_host_that_fails_its_challenge_is_reported(gateway: Gateway, make_host
 
     def is_reported() -> bool:
         gateway.request(host.hostname)  # each new connection is challenged
-        return "hosts_unreachable" in gateway.problems()
+        return host.host_id in gateway.problems().get("app_down", {}).get("message", "")
 
     host = make_host(serve_once)
     host.upstream.responder = None
-    wait_until(is_reported)
+    wait_until(is_reported, timeout=30)
+    assert "hosts_unreachable" not in gateway.problems()
     host.upstream.responder = host.responder
-    wait_until(lambda: "hosts_unreachable" not in gateway.problems())
+    wait_until(lambda: host.host_id not in str(gateway.problems()))
 
 
 def test_forged_messages_are_reported(gateway: Gateway, make_host: MakeHost) -> None:

@@ -228,7 +228,9 @@ def test_every_view_reports_broken_apps_until_they_are_repaired(site: Site) -> N
     with ExitStack() as repairs:
         for name, fault in FAULTS.items():
             repairs.enter_context(fault(site, apps[name]))
-        print(wait_for_agreement(site, apps.values(), broken=FAULTS).output)
+        views = wait_for_agreement(site, apps.values(), broken=FAULTS)
+        print(views.output)
+        assert "#hosts_unreachable" not in views.output
 
     print(wait_for_agreement(site, apps.values()).output)
 

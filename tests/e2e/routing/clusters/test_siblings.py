@@ -215,7 +215,6 @@ def test_a_blackholed_link_and_then_a_dead_sibling(new_site: Site) -> None:
         assert {write.result().status for write in lost} == {502}
         assert all(request.raw_target != b"/lost" for request in host.upstream.requests)
         wait_until(lambda: "hosts_unreachable" in site.entry.problems())
-        wait_until(lambda: "host_failing" not in site.entry.problems(), timeout=30)
         assert app not in str(site.entry.problems().get("app_down"))
         doomed.kill()
         site.cluster.gateways.remove(doomed)

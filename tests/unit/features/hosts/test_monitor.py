@@ -67,15 +67,15 @@ def test_the_last_host_of_an_app_is_remembered_after_it_expires() -> None:
     monitor.apply_changes([host("h0")], [])
     monitor.apply_changes([], ["h0"])
     list(monitor.forget_apps(expected=lambda app: True))
-    assert monitor.restart_advice("shop") == (
+    assert monitor.restart_advice(["shop"]) == (
         "The last host was h0 at 10.0.0.6:9000.",
         "On 10.0.0.6: start smartgw host again. With systemd: systemctl start smartgw-host@h0",
     )
     monitor.apply_changes([host("h0")], [])
-    assert monitor.restart_advice("shop") is None
+    assert monitor.restart_advice(["shop"]) is None
     monitor.apply_changes([], ["h0"])
     list(monitor.forget_apps(expected=lambda app: False))
-    assert monitor.restart_advice("shop") is None
+    assert monitor.restart_advice(["shop"]) is None
 
 
 @pytest.mark.parametrize(
@@ -154,3 +154,15 @@ def test_hosts_that_are_lost_for_different_reasons_are_all_named() -> None:
     (problem,) = problems(monitor)
     assert "3 of 3 hosts in east are unavailable: a, b, c" in problem.message
     assert "smartgw hosts" in problem.next
+
+
+def test_the_hosts_of_an_app_that_is_down_explain_it_instead_of_being_a_problem() -> None:
+    monitor = HostMonitor("east", EventLog())
+    shared = replace(host("b", "lease_expired"), apps=("shop", "blog"))
+    monitor.apply_changes([host("a", "app_unreachable"), shared], ())
+    (finding,) = monitor.faults(0.0, skewed=(), is_down=lambda app_id: app_id == "shop")
+    assert finding.facts["hosts"] == "b"
+    assert not list(monitor.faults(0.0, skewed=(), is_down=lambda app_id: True))
+    assert "unavailable: a, b (app_unreachable, lease_expired)" in str(
+        monitor.restart_advice(["shop"])
+    )

@@ -227,3 +227,11 @@ async def test_a_recovering_app_raises_no_new_problem(seconds: int, problems: in
     failing = {"shop": fault(REQUESTS_FAILING, "shop", LiveState.DEGRADED, detail="", example="id")}
     findings = await app_findings(cast(Any, None), cast(Any, None), {}, failing, now=seconds)
     assert len(findings) == problems
+
+
+@pytest.mark.parametrize(("paths", "severity"), [("/a", "warning"), ("/a /b", "critical")])
+async def test_a_single_failing_url_pages_nobody(paths: str, severity: str) -> None:
+    (gateway, _), _ = await simulate(ERRORS._replace(paths=paths, per_second=20), WORKS)
+    failing = {"shop": gateway.status()}
+    (finding,) = await app_findings(cast(Any, None), cast(Any, None), {}, failing, now=END)
+    assert (finding.severity or finding.type.severity) == severity

@@ -1,4 +1,4 @@
-"""Tests detecting failing hosts and rate-limited clients from traffic counts."""
+"""Tests detecting rate-limited clients from traffic counts."""
 
 import pickle
 
@@ -76,29 +76,6 @@ def test_the_median() -> None:
         counts = TrafficCounts()
         counts.count("a", "h", 200, ms / 1000)
         assert 0.7 < quantile_ms(counts.hosts["a", "h"].times, 0.5) / ms < 1.5
-
-
-def test_a_throttled_host_is_reported_below_the_error_rate_of_the_app() -> None:
-    """A host is reported from five consecutive failures until its next success."""
-    traffic = Traffic()
-
-    def step(now: float, *statuses: int) -> list[Problem]:
-        counts = TrafficCounts()
-        for _ in range(200):
-            counts.count("shop", "shop-1", 200, 0.01)
-        for status in statuses:
-            counts.count("shop", "shop-2", status, 0.01)
-        traffic.now = now
-        return traffic.add(counts)
-
-    assert step(0.0, 200, 200) == []
-    assert step(STEP_SECONDS, 500, 500, 500) == []
-    (problem,) = step(2 * STEP_SECONDS, 500, 0, 500)  # an abandoned request is no success
-    assert (
-        problem.message == "shop-2 is failing every request for shop: the last 5 got a 5xx status."
-    )
-    assert "throttled" in problem.effect
-    assert step(3 * STEP_SECONDS, 404) == []
 
 
 @pytest.mark.parametrize(

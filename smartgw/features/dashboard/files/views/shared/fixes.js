@@ -2,7 +2,6 @@
 
 import { href } from "../../core/router.js";
 import { button, nothing } from "../../ui/index.js";
-import { openDrain } from "../hosts/drain.js";
 import { confirmRollback } from "./rollback.js";
 
 /** @import { ButtonOptions } from "../../ui/button.js" */
@@ -21,14 +20,6 @@ function rollBack({ next_step }) {
 function addHost({ subject, next_step }) {
   if (subject.kind !== "app" || !next_step.includes("invite host")) return null;
   return { label: "Add host", right: "write", href: href("apps", subject.name, "connect") };
-}
-
-/** @type {Fix} */
-function drain({ subject, gateways }) {
-  const cluster = gateways[0]?.split("/")[0];
-  if (subject.kind !== "host" || !cluster) return null;
-  const onClick = () => openDrain({ host_id: subject.name, cluster });
-  return { label: "Drain host", right: "write", onClick };
 }
 
 /** @type {Fix} */
@@ -65,7 +56,6 @@ const FIXES = {
   app_failing: viewFailures,
   certificate_needed: reviewCertificate,
   change_not_applied: rollBack,
-  host_failing: drain,
   hostname_misconfigured: reviewDomain,
   move_unfinished: reviewMove,
   rollout_stuck: reviewRollout,
