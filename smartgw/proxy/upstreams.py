@@ -221,7 +221,7 @@ def build_upstream_request(
             target = url.path.encode() + target
         if not preserve_host:
             host = (cast("HostPool", exchange.pool).host_header or url.authority).encode()
-        if target_vhost.policy.networks is not None:
+        if target_vhost.policy.networks_for((url,)) is not None:
             lines = [*request.lines, cast("HostPool", exchange.pool).pools.dialer.tenant_via]
             request = request.copy(request.method, request.target, request.authority, lines)
     elif preserve_host is False:

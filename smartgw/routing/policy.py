@@ -1,12 +1,13 @@
 """An app's routing policy: state, origins, limits, timeouts and sticky sessions."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
 from smartgw.base.secrets import Secret
 from smartgw.routing.access_policy import AccessPolicy
+from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.table import RouteTable
 from smartgw_hosts.http.syntax import is_token
@@ -100,6 +101,7 @@ class AppPolicy:
         access: the app's access policy, None if it has none.
         networks: the non-public networks that the app's URL upstreams may reach. None for the
             platform's apps, which can also reach `host_networks`.
+        restricted: like `networks`, for the names and addresses in the rules' `restricted_urls`.
         catalog_only: the app serves a deployment, so other apps' routes cannot reach it.
         owner: the cluster that the app is pinned to, "any", or None for the formula.
             `ClusterView.owner` gives the effective owner.
@@ -130,6 +132,15 @@ class AppPolicy:
     named_policy: str | None = None
     wide_cookies: bool = False
     provider_secrets: dict[str, Secret] | None = None
+    restricted: dict[str, Networks] | None = None
+
+    def networks_for(self, urls: Iterable[UpstreamUrl]) -> Networks | None:
+        """Return the `networks` that apply to the URLs of an upstream or a login service."""
+        if self.restricted is not None:
+            for url in urls:
+                if (networks := self.restricted.get(url.host.rstrip("."))) is not None:
+                    return networks
+        return self.networks
 
     @property
     def placement(self) -> Placement | None:

@@ -166,7 +166,7 @@ class VirtualHost:
         if found is None:
             drained: tuple[HostEntry, ...] = ()
             if isinstance(upstream, UrlUpstream):
-                hosts = entries_of(upstream, self.tenant, self.policy.networks)
+                hosts = entries_of(upstream, self.tenant, self.policy.networks_for(upstream.urls))
             else:
                 pool = (self.deployments or {}).get(upstream.group) if upstream.group else self
                 hosts = () if pool is None else _select_hosts(pool.hosts, upstream)

@@ -33,6 +33,7 @@ from smartgw.features.apps.records import (
     salvage_names,
     tenant_of_policy_key,
 )
+from smartgw.features.apps.restricted_urls import restricted_hosts
 from smartgw.routing.model_catalog import Provider
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.snapshot import ORPHAN_PREFIX
@@ -497,8 +498,11 @@ def routing_update(
         policy = replace(policy, provider_secrets={secret.name: secret for secret in secrets})
     # A site's URLs come from a Kubernetes namespace, even in the platform's own tenant.
     is_restricted = app.effective_tenant != DEFAULT_TENANT or app_id.startswith(SITE_PREFIX)
+    networks = tuple(map(ip_network, tenant_policy.networks)) if rules or has_providers else ()
     if is_restricted and (rules or has_providers):
-        policy = replace(policy, networks=tuple(map(ip_network, tenant_policy.networks)))
+        policy = replace(policy, networks=networks)
+    if hosts := restricted_hosts(rules):
+        policy = replace(policy, restricted=dict.fromkeys(hosts, networks))
     return AppUpdate(
         app_id,
         label=None if label is None else label.encode(),

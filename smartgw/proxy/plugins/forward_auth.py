@@ -150,9 +150,11 @@ class ForwardAuthPlugin(Plugin):
         if not self._headers.is_empty:
             lines = self._headers.changes(exchange, routed, lines).apply(lines)
         assert exchange.vhost is not None
-        networks = None if self.is_platform else exchange.vhost.policy.networks
+        policy = exchange.vhost.policy
+        networks = None if self.is_platform else policy.networks_for((self._url,))
         tenant = "" if self.is_platform else exchange.vhost.tenant
-        if self._is_service and tenant in ("", DEFAULT_TENANT):
+        is_restricted = self._url.host.rstrip(".") in (policy.restricted or ())
+        if self._is_service and tenant in ("", DEFAULT_TENANT) and not is_restricted:
             networks = None  # the controller has checked that the Service is the tenant's own
         return AuthRequest(self._url, tuple(lines), networks, tenant, self._method)
 

@@ -78,7 +78,7 @@ class UrlUpstreams:
             return
         upstreams = app.policy.rules.upstreams.values()
         checked = [
-            upstream
+            (upstream, app.policy.networks_for(upstream.urls))
             for upstream in upstreams
             if isinstance(upstream, UrlUpstream) and upstream.check
         ]
@@ -87,7 +87,7 @@ class UrlUpstreams:
 
             self._checks = UrlChecks(self._host_pools, self.pools())
         if self._checks is not None:
-            self._checks.watch(watcher, app.tenant, app.policy.networks, checked)
+            self._checks.watch(watcher, app.tenant, checked)
 
     def _is_served(self, app: AppUpdate) -> bool:
         return app.policy.state is AppState.ACTIVE and not self._table.is_suspended(app.app_id)

@@ -239,6 +239,9 @@ def read_rules(value: object, readers: Readers) -> Rules:
     routes = [reader.route(FieldReader(entry, pointer, faults)) for pointer, entry in entries]
     plugins = read_plugins(form, readers.plugin)
     literal = form.flag("literal_paths")
+    for pointer, text in form.texts("restricted_urls", MAX_ROWS):
+        if not text.startswith(("http://", "https://")):
+            form.add_error(pointer, "must be the URL of an upstream or of forward_auth")
     form.end()
     if not faults:
         # Skipped after errors, because an invalid pattern could look like a duplicate.

@@ -65,11 +65,11 @@ class UrlChecks:
         self._next_start = 0.0
 
     def watch(
-        self, watcher: str, tenant: str, networks: Networks | None, upstreams: Iterable[UrlUpstream]
+        self, watcher: str, tenant: str, upstreams: Iterable[tuple[UrlUpstream, Networks | None]]
     ) -> None:
         """Replace the upstreams that are checked for a watcher, such as an app."""
         old_tenant, old = self._watched.pop(watcher, ("", ()))
-        if new := tuple(_Upstream(urls, networks) for urls in upstreams):
+        if new := tuple(_Upstream(urls, networks) for urls, networks in upstreams):
             self._watched[watcher] = tenant, new
             checks = self._tenants.get(tenant)
             if checks is None:
@@ -85,7 +85,7 @@ class UrlChecks:
 
     def unwatch(self, watcher: str) -> None:
         """Stop the checks of a watcher."""
-        self.watch(watcher, tenant="", networks=None, upstreams=())
+        self.watch(watcher, tenant="", upstreams=())
 
     def close(self) -> None:
         """Start no more checks. `Pools.close` cancels the running ones."""

@@ -1,7 +1,7 @@
 """API endpoints for app rules: routes, upstreams and plugins.
 
-A rules document is stored as submitted. The audit log records only its digest, because plugin
-settings can contain secrets.
+A rules document is stored as submitted, except for `restricted_urls`. The audit log records only
+its digest, because plugin settings can contain secrets.
 """
 
 import json
@@ -41,6 +41,7 @@ from smartgw.features.apps.records import (
     rules_key,
     rules_part_key,
 )
+from smartgw.features.apps.restricted_urls import FIELD, added_urls
 from smartgw.features.apps.route_analysis import RouteAdvice, route_warnings
 from smartgw.features.apps.rules_toml import format_rules
 from smartgw.proxy import app_rules
@@ -264,8 +265,13 @@ class RulesApi(Endpoints, tag="apps"):
         The rules take effect on every gateway within two seconds, and no request sees a mix of old
         and new rules. `advice` lists unreachable routes.
         """
+        app_id = call.path["app_id"]
         value, rules = await self._read_app_rules(call)
-        return await self._put(call, call.path["app_id"], value, rules)
+        if call.service.permissions.apps is not None:
+            assert isinstance(value, dict)
+            if added := added_urls(get_rules(store_of(self._context).state, app_id), value):
+                value[FIELD] = sorted(added.union(value.get(FIELD) or ()))
+        return await self._put(call, app_id, value, rules)
 
     @endpoint("GET", _PLUGINS_PATH, GlobalPlugins, versioned=True)
     async def read_plugins(self, call: ApiRequest) -> Reply:

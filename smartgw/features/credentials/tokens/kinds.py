@@ -1,10 +1,12 @@
 """How the shared state stores API tokens, and the checks that they add to every write."""
 
+import json
 from collections.abc import Iterator
 from dataclasses import replace
 from operator import attrgetter
 from typing import Final
 
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import find_secret_references
 from smartgw.features.apps.queries import (
     app_tenant,
@@ -17,6 +19,7 @@ from smartgw.features.apps.queries import (
     secret_keys_of,
 )
 from smartgw.features.apps.records import App
+from smartgw.features.apps.restricted_urls import added_urls
 from smartgw.features.credentials.tokens.records import (
     API_TOKENS,
     ApiToken,
@@ -67,7 +70,7 @@ def _index_id(draft: Draft, _: str, old: Entry | None, new: Entry | None) -> Non
 
 
 def check_app_limit(state: ConfigState, change: StateChange) -> None:
-    """Keep a token for given apps from reaching other apps or secrets through its own apps."""
+    """Keep a token for given apps from reaching other apps, secrets or private networks."""
     author = authorship()
     if author is None or (allowed := author.permissions.apps) is None:
         return
@@ -84,11 +87,25 @@ def check_app_limit(state: ConfigState, change: StateChange) -> None:
             names |= new - old
         if names:
             raise TokenRefused(f"your token cannot give an app the secret {min(names)}; {fix}")
+        if urls := _unrestricted_urls(state, after, app_id):
+            raise TokenRefused(f"your token cannot give an app the URL {min(urls)}; {fix}")
         if _may_redirect_provider_key(state, after, app_id):
             raise TokenRefused(
                 "your token cannot change the URLs, llm.paths or rules that decide where app "
                 f"{app_id} sends a provider's key; {fix}"
             )
+
+
+def _unrestricted_urls(before: ConfigState, after: ConfigState, app_id: str) -> set[str]:
+    """Return the new URLs of an app that the gateway would dial in the platform's networks."""
+    app = get_app(after, app_id)
+    if app is None or app.effective_tenant != DEFAULT_TENANT:
+        return set()
+    urls = {provider.url for provider in providers_of(app)}
+    urls -= {provider.url for provider in providers_of(get_app(before, app_id))}
+    return urls | added_urls(
+        get_rules(before, app_id), json.loads(get_rules(after, app_id) or b"{}")
+    )
 
 
 def _may_redirect_provider_key(before: ConfigState, after: ConfigState, app_id: str) -> bool:

@@ -266,6 +266,7 @@ def test_a_token_for_one_app_cannot_redirect_the_key(site: Site) -> None:
     for body in (
         catalog(site.hosted(url="https://thief.example")),
         catalog(site.hosted("/echo")),
+        catalog(site.hosted(), {"url": f"{site.url}/private"}),
         catalog(site.hosted(), llm={"paths": {"GET /echo": 1}}),
         {"policy": "inject"},
     ):
