@@ -158,6 +158,11 @@ def providers_of(record: Record | None) -> set[Provider]:
     return {entry.provider for _, entry in deployments if entry.provider is not None}
 
 
+def keyed_providers(record: Record | None) -> set[Provider]:
+    """Return those of `providers_of` that are called with a secret."""
+    return {provider for provider in providers_of(record) if provider.secret}
+
+
 def stored_deployments(key: str, entry: Entry | None) -> frozenset[str]:
     """Return the apps that a stored catalog deploys, even if the record is unreadable."""
     if isinstance(entry, Skipped) and (app_id := app_of_key(key)) is not None:

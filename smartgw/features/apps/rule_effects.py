@@ -7,12 +7,12 @@ This runs on the event loop, so it compares the JSON documents instead of compil
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, Final
 
-from smartgw.features.apps.exposure import direct_access, is_guard
+from smartgw.features.apps.exposure import AccessLevel, direct_access, is_guard
 from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.queries import (
     apps_with_policies,
@@ -20,10 +20,19 @@ from smartgw.features.apps.queries import (
     effective_rules,
     get_app,
     get_rules,
+    keyed_providers,
     policy_keys_of,
     policy_problem,
 )
-from smartgw.features.apps.records import PLATFORM, Policy, app_key, app_of_rules_key, upstream_apps
+from smartgw.features.apps.records import (
+    APPS,
+    PLATFORM,
+    App,
+    Policy,
+    app_key,
+    app_of_rules_key,
+    upstream_apps,
+)
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.kinds import describe_key
@@ -84,6 +93,8 @@ def rule_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[
     old, new = get_rules(before, app_id), get_rules(after, app_id)
     subject = "every app" if app_id == PLATFORM else f"app {app_id}"
     yield from guard_effects(before, after, key, app_id)
+    listed = (app.app_id for app in after.listed_records(APPS, App))
+    yield from spending_effects(before, after, listed if app_id == PLATFORM else [app_id])
     for target in sorted({*upstream_apps(new).values()} - {*upstream_apps(old).values()}):
         # A Kubernetes backend is internal only so that its site is the one way to reach it.
         if app_id.startswith(SITE_PREFIX) and target.startswith(BACKEND_PREFIX):
@@ -93,6 +104,24 @@ def rule_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[
         elif not direct_access(after, target).is_open and direct_access(after, app_id).is_open:
             message = f"the public {subject} sends requests to the protected app {target}"
             yield Effect(app_key(target), "exposed", message)
+
+
+def spending_effects(
+    before: ConfigState, after: ConfigState, app_ids: Iterable[str]
+) -> Iterator[Effect]:
+    """Require `force` if callers without a credential can newly spend a provider's key."""
+    for app_id in app_ids:
+        if not (providers := keyed_providers(get_app(after, app_id))):
+            continue
+        access = direct_access(after, app_id)
+        if direct_access(before, app_id).level in (access.level, AccessLevel.PUBLIC):
+            providers -= keyed_providers(get_app(before, app_id))
+        if providers and access.is_open:
+            message = (
+                f"callers without a credential may spend a provider's key through app {app_id}; "
+                "to prevent that, set its callers to keys"
+            )
+            yield Effect(app_key(app_id), "exposed", message, needs_force=True)
 
 
 def bypass_effect(source: str, target: str) -> Effect:
@@ -119,8 +148,10 @@ def guard_effects(
 def policy_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
     """Yield the effects of creating or changing a policy that apps use."""
     old, new = before.get(key, Policy), after.get(key, Policy)
-    if new is None or not (apps := name_some(apps_with_policies(before, {key}))):
+    if new is None or not (users := apps_with_policies(before, {key})):
         return
+    yield from spending_effects(before, after, users)
+    apps = name_some(users)
     if old is None:
         yield Effect(key, "notice", f"{describe_key(key)} now applies to {apps}")
     else:

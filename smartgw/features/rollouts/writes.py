@@ -17,6 +17,7 @@ from smartgw.features.apps.queries import (
     apps_of_keys,
     effective_rules,
     get_app,
+    keyed_providers,
     policies_using,
     policy_keys_of,
     referenced_apps,
@@ -104,6 +105,8 @@ def check_order(desired: ConfigState, facts: StateChange, rest: StateChange) -> 
 def _changes_guards(desired: ConfigState, app: App, change: StateChange) -> bool:
     keys = {rules_key(app.app_id), rules_key(PLATFORM), *policy_keys_of(desired, app.app_id)}
     new = change.get(app_key(app.app_id))
+    if isinstance(new, App) and keyed_providers(app) - keyed_providers(new):
+        return True  # the new callers could spend a key that the change removes
     return not keys.isdisjoint(change) or (isinstance(new, App) and new.policy != app.policy)
 
 

@@ -34,7 +34,7 @@ from smartgw.features.apps.deleted import with_former_owner
 from smartgw.features.apps.effects import likely_typos, warn_about_omissions
 from smartgw.features.apps.exposure import AccessView, access_view
 from smartgw.features.apps.placement import keep_placement
-from smartgw.features.apps.queries import app_names, is_internal_app, providers_of
+from smartgw.features.apps.queries import app_names, is_internal_app
 from smartgw.features.apps.records import (
     APP_CODEC,
     APPS,
@@ -257,9 +257,6 @@ def app_of(app_id: str, body: AppWrite) -> App:
     except ValueError as error:
         field_name, _, text = str(error).partition(": ")
         raise BadBody((f"/{field_name}", text)) from None
-    app = register(app_id=app_id, access=access, **body.model_dump(exclude={*ACCESS_POLICY_FIELDS}))
-    spends_key = any(provider.secret for provider in providers_of(app))
-    if spends_key and "callers" not in body.model_fields_set:
-        text = 'is required when a deployment has a secret; use ["keys"] to require API keys'
-        raise BadBody(("/callers", text))
-    return app
+    return register(
+        app_id=app_id, access=access, **body.model_dump(exclude={*ACCESS_POLICY_FIELDS})
+    )

@@ -14,6 +14,7 @@ from smartgw.features.apps.queries import (
     effective_rules,
     get_app,
     get_rules,
+    keyed_providers,
     providers_of,
     referenced_apps,
     secret_keys_of,
@@ -112,7 +113,7 @@ def _may_redirect_provider_key(before: ConfigState, after: ConfigState, app_id: 
     """Return whether a change could send a catalog's secret to another server or path."""
     old = get_app(before, app_id)
     new = get_app(after, app_id)
-    providers = {provider for provider in providers_of(new) if provider.secret}
+    providers = keyed_providers(new)
     if not providers:
         return False
     return (

@@ -88,10 +88,11 @@ def _changes(args: argparse.Namespace, app: Item) -> dict[str, Any]:
 def _write(args: argparse.Namespace) -> int:
     api = connect(args)
     path = f"/api/v3/apps/{segment(args.app)}"
+    query = "?force=true" if getattr(args, "force", False) else ""
     if args.model is None:
-        response = api.update(path, partial(_app_changes, args), name=args.app)
+        response = api.update(path, partial(_app_changes, args), query=query, name=args.app)
         return print_result(args, api.result(response), response.changes)
-    response = api.update(path, partial(_changes, args), create=True)
+    response = api.update(path, partial(_changes, args), create=True, query=query)
     app = api.result(response)
     text = "was removed from" if args.action == "delete" else "is in"
     names = ", ".join(app["served"]) or "no hostname"
@@ -329,6 +330,7 @@ _MODEL_OPTIONS = (
         type=argument_type(_named_number),
         help="price per million input, cached and output tokens; omit the values to clear",
     ),
+    argument("--force", action="store_true", help="let anyone spend a provider's key"),
 )
 
 COMMAND = Command(

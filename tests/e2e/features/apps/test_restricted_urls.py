@@ -100,7 +100,7 @@ def test_a_rollback_restores_the_restriction_too(site: Site) -> None:
     site.put(upstream(site.url), site.token)
     site.platform.call_ok("DELETE", "apps/store/rules", None, site.token)
     generation = site.platform.call_ok("GET", "changes")["changes"][0]["generation"]
-    site.platform.call_ok("POST", f"changes/{generation}/rollback?wait=30", {})
+    site.platform.call_ok("POST", "rollbacks?wait=30", {"generation": generation})
     assert site.platform.call_ok("GET", "apps/store/rules")["upstreams"]
     assert not site.reaches_server()
 

@@ -156,17 +156,46 @@ def test_removing_a_guard_needs_force_in_every_form(api: ApiClient, cli: Cli) ->
     cli("apps set by-policy --policy '' --force --wait")
 
 
-def test_a_catalog_that_spends_a_provider_key_must_name_its_callers(api: ApiClient) -> None:
+def test_letting_anyone_spend_a_provider_key_needs_force(api: ApiClient) -> None:
     api.put(f"{V3}/secrets/paid?tenant=default", {"value": "hidden"})
     deployment = {"id": "one", "url": "https://ai.example", "secret": "paid"}
-    app = {"catalog": {"models": {"m": [deployment]}}}
-    for response in (
-        api.request("PUT", f"{V3}/apps/paid", app),
-        api.request("POST", f"{V3}/changes", {"apps": {"paid": app}}),
-    ):
-        assert response.status == 400
-        assert "/callers" in str(response.body)
-    api.put(f"{V3}/apps/paid", {**app, "callers": ["anyone"]})
+    app = {"catalog": {"models": {"m": [deployment]}}, "protocol": "llm"}
+    guard = {"plugins": [{"require_caller": {"any": True}}]}
+    path = f"{V3}/apps/paid"
+
+    def assert_refused(*responses: ApiResponse) -> None:
+        for response in responses:
+            assert response.detail("reason") == "needs_force", response.body
+            assert "spend a provider's key" in str(response.body)
+
+    for _ in ("new", "public"):
+        assert_refused(
+            api.request("PUT", path, {**app, "callers": ["anyone", "keys"]}),
+            api.request("POST", f"{V3}/changes", {"apps": {"paid": app}}),
+        )
+        api.put(path, {})
+    assert_refused(patch(api, "apps/paid", app))
+    api.put(f"{path}?force=true", app)
+    api.put(path, {**app, "limit": 5})
+    api.put(path, {**app, "callers": ["keys"]})
+    generation = api.get(f"{V3}/changes")["changes"][0]["generation"]
+    assert_refused(
+        patch(api, "apps/paid", {"callers": ["anyone"]}),
+        api.request("POST", f"{V3}/rollbacks", {"generation": generation}),
+    )
+    staged = {"apps": {"paid": {"callers": ["anyone"]}}, "rollout": "canary"}
+    assert api.request("POST", f"{V3}/changes", staged).detail("reason") == "would_expose_app"
+
+    api.put(f"{V3}/policies/paying", guard)
+    api.put(path, {**app, "callers": ["anyone"], "policy": "paying"})
+    harmless = {"plugins": [{"timeout": {"seconds": 5}}]}
+    assert_refused(api.request("PUT", f"{V3}/policies/paying", harmless))
+    api.put(f"{path}/rules", guard)
+    api.put(f"{path}?force=true", app)
+    assert_refused(
+        api.request("PUT", f"{path}/rules", harmless),
+        api.request("DELETE", f"{path}/rules"),
+    )
 
 
 def test_reusing_the_name_of_a_deleted_tenant_needs_force(api: ApiClient, cli: Cli) -> None:

@@ -80,7 +80,7 @@ class Site:
 
     def create(self, *deployments: dict[str, Any], **fields: Any) -> str:
         app = f"catalog-{next(self._numbers)}"
-        self.put(f"apps/{app}", catalog(*deployments, **fields))
+        self.put(f"apps/{app}?force=true", catalog(*deployments, **fields))
         return app
 
     def call(self, app: str, *headers: str, path: str = CHAT) -> RawResponse:
@@ -120,7 +120,9 @@ def test_one_command_adds_a_fallback(
     monkeypatch.setenv("SMARTGW_ENDPOINT", site.platform.url)
     monkeypatch.setenv("SMARTGW_TOKEN", token())
     spare = f"spare={site.url}{options},secret=key,priority=1,model=big"
-    assert main(["models", "set", app, "m", "gpu=gpu", spare]) == 0
+    command = ["models", "set", app, "m", "gpu=gpu", spare]
+    assert main(command) == 1, "the catalog is public"
+    assert main([*command, "--force"]) == 0
     private = [f"{name}: mine" for name in ("Authorization", "X-Api-Key", "Cookie", "X-Token")]
     wait_until(lambda: site.call(app).status == 200)
     answer = site.call(app, *private, "OpenAI-Project: mine", "Anthropic-Version: 1")
@@ -304,7 +306,7 @@ def test_a_catalog_cannot_be_broken_in_either_order(site: Site) -> None:
     app = site.create({"app": "used"})
     for path, body in (
         ("", {"policy": "office"}),
-        ("", catalog(site.hosted())),
+        ("", catalog({"url": site.url})),
         ("/rules", TO_URL),
     ):
         assert site.outcome(f"apps/used{path}", body) == refused
