@@ -140,10 +140,14 @@ def _is_gone(directory: MachineDirectory, membership: Membership, machine: Machi
         for other in latest.active
         if other.id != machine.id
     ]
+    states: set[str] = set()
     for gateway in others:
         with suppress(CommandError):
             if state := gateway.state_of(machine):
-                return state in ("absent", "removed")
+                states.add(state)
+    if states:
+        # All must agree, because a gateway with an old disk may never have heard of this machine.
+        return states <= {"absent", "removed"}
     if any(gateway.is_up() for gateway in others):
         return False  # the shared state is being moved
     # The others may have rotated their key since they deleted this machine's record.
