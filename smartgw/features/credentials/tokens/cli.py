@@ -145,8 +145,13 @@ def _revoke(args: argparse.Namespace) -> int:
     # People and unreadable records are not listed, but can be revoked.
     kind, token = _find(api, args)
     api.delete(kind.item_path(api, token.get("name", args.name)))
-    what = "all sessions of" if args.name.startswith("user:") else "token"
-    return print_result(args, {"revoked": args.name}, [f"Revoked {what} {args.name}."])
+    outcome = (
+        f"Revoked all sessions of {args.name}. They can sign in again until you disable their "
+        "account at the provider, or no policy or grant admits them."
+        if args.name.startswith("user:")
+        else f"Revoked token {args.name}."
+    )
+    return print_result(args, {"revoked": args.name}, [outcome])
 
 
 def _token_name(text: str) -> str:
