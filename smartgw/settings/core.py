@@ -61,6 +61,7 @@ from smartgw.settings.values import (
     split_host_port,
     unique,
 )
+from smartgw_hosts import keyfile
 from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id
@@ -1478,6 +1479,25 @@ class Settings(Section):
                     "remove listen.peers"
                 ),
             )
+        return value
+
+    @field_validator("identity")
+    @classmethod
+    def _check_seed_is_not_remote(
+        cls, value: IdentityConfig, info: ValidationInfo
+    ) -> IdentityConfig:
+        state = info.data.get("state")
+        if state and state.sources and value.seed_file is not None:
+            # An unreadable file is reported by its own rule.
+            with suppress(keyfile.KeyFileError):
+                if keyfile.load(value.seed_file).public_key.text in state.public_keys:
+                    refuse(
+                        "is the cluster's private key, with which a remote gateway could act for "
+                        "every tenant",
+                        "remove this setting, delete the file from this machine, and rotate the "
+                        "cluster key and the encryption key",
+                        "seed_file",
+                    )
         return value
 
     @field_validator("peers")

@@ -10,7 +10,7 @@ from smartgw.base.encryption import DecryptionError, Encryptor, RemoteEncryptor
 from smartgw.settings.core import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.gateway import seed_file
+from tests.support.gateway import identity_of, seed_file
 
 OLD, NEW = (Identity.from_seed(bytes([number]) * 32) for number in (1, 2))
 
@@ -106,3 +106,17 @@ def test_a_remote_gateway_has_only_its_own_key(setting: str, tmp_path: Path) -> 
     assert isinstance(load_encryptor(Settings.model_validate(tables)), RemoteEncryptor)
     with pytest.raises(ValueError, match="not allowed on a remote gateway"):
         Settings.model_validate(tables | {"encryption": {setting: key_file}})
+
+
+def test_a_remote_gateway_rejects_the_key_of_its_cluster(tmp_path: Path) -> None:
+    own, cluster = (str(seed_file(tmp_path / name, name)) for name in ("own", "cluster"))
+    state = {
+        "dir": str(tmp_path / "state"),
+        "sources": ["https://api.example.com"],
+        "public_keys": [OLD.public_key.text, identity_of("cluster").public_key.text],
+        "token_file": own,
+    }
+    tables = {"cluster": "c1", "host_networks": ["10.0.0.0/8"], "state": state}
+    Settings.model_validate(tables | {"identity": {"seed_file": own}})
+    with pytest.raises(ValueError, match="the cluster's private key"):
+        Settings.model_validate(tables | {"identity": {"seed_file": cluster}})
