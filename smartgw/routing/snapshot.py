@@ -413,7 +413,7 @@ class Snapshot:
         return app_id
 
     def is_declared(self, app_id: str, hostname: bytes, listener: bytes) -> bool:
-        """Return whether a hostname is below a base domain, or in the app's own `hostnames`.
+        """Return whether a hostname is below a base domain, or in the app's `hostnames` or labels.
 
         This excludes the names whose DNS a stranger may control: custom domains, and whatever
         matches only `*`.

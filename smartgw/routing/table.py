@@ -111,11 +111,13 @@ class PlatformUpdate:
 class DomainUpdate:
     """A custom domain of an app. `*.` at the start matches one more label.
 
-    If `domain` starts with `ORPHAN_PREFIX`, `app_id` is a tenant instead.
+    If `domain` starts with `ORPHAN_PREFIX`, `app_id` is a tenant instead. With `is_labeled`, it is
+    a hostname from a container label, which a join token has allowed and no customer controls.
     """
 
     domain: str
     app_id: str
+    is_labeled: bool = False
 
 
 _DOMAIN = "\n"
@@ -176,6 +178,7 @@ class RoutingTable:
         self._tenant_hosts: set[str] = set()  # hosts with a wildcard for one tenant
         self._registered: dict[str, AppUpdate] = {}
         self._forced_suspended: set[str] = set()
+        self._domains: dict[bytes, str] = {}
         self._domains_of: dict[str, set[bytes]] = {}
         self._label_holders: dict[bytes, str] = {}
         self._apps_of_tenant: dict[str, set[str]] = {}
@@ -266,7 +269,7 @@ class RoutingTable:
                 self._register(self._draft, app_id, update=None)
         for update in updates:
             if isinstance(update, DomainUpdate):
-                self._map_domain(self._draft, update.domain, update.app_id)
+                self._map_domain(self._draft, update.domain, update.app_id, update.is_labeled)
             else:
                 self._register(self._draft, update.app_id, update)
 
@@ -448,7 +451,9 @@ class RoutingTable:
             if not apps:
                 del self._apps_of_tenant[changed]
 
-    def _map_domain(self, draft: _Draft, domain: str, app_id: str | None) -> None:
+    def _map_domain(
+        self, draft: _Draft, domain: str, app_id: str | None, is_labeled: bool = False
+    ) -> None:
         hostname = domain.encode()
         if hostname.startswith(ORPHAN_PREFIX):
             if app_id is None:
@@ -456,9 +461,10 @@ class RoutingTable:
             else:
                 draft.hostnames.put(hostname, app_id)
             return
-        before = draft.domains.get(hostname)
-        if before is not None:
+        if draft.domains.get(hostname) is not None:
             draft.domains.drop(hostname)
+        before = self._domains.pop(hostname, None)
+        if before is not None:
             self.snapshot.parents.remove(self._tenant_of(before), (hostname,))
             self._domains_of[before].remove(hostname)
             if not self._domains_of[before]:
@@ -466,7 +472,9 @@ class RoutingTable:
         if app_id is not None:
             self.snapshot.parents.add(self._tenant_of(app_id), (hostname,))
             self._domains_of.setdefault(app_id, set()).add(hostname)
-            draft.domains.put(hostname, app_id)
+            self._domains[hostname] = app_id
+            if not is_labeled:
+                draft.domains.put(hostname, app_id)
             draft.hostnames.put(hostname, app_id)
         elif before is not None and draft.hostnames.get(hostname) == before:
             draft.hostnames.drop(hostname)

@@ -12,12 +12,10 @@ from pydantic import AfterValidator, Field
 from smartgw.base.hostnames import MAX_HOSTNAME, canonical_hostname
 from smartgw.control.api.models import AppId, Id
 from smartgw.features.apps.queries import ROUTING, app_of_claim
-from smartgw.features.apps.records import APPS, app_of_key
+from smartgw.features.apps.records import APPS, LABELED_HOSTNAMES, app_of_key
 from smartgw.routing.table import domain_id
 from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
 from smartgw.state.kinds import claims_of
-
-LABELED_HOSTNAMES: Final = "hostnames"
 
 
 @dataclass(frozen=True, slots=True)

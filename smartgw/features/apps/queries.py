@@ -14,6 +14,7 @@ from smartgw.features.apps.holders import SITE_PREFIX, Disagreement
 from smartgw.features.apps.labeled_paths import read_paths
 from smartgw.features.apps.records import (
     APPS,
+    LABELED_HOSTNAMES,
     LABELED_POLICY,
     PLATFORM,
     POLICIES,
@@ -486,8 +487,10 @@ def routing_update(
             tenant = desired.index(ORPHANS).get(domain[len(ORPHAN_PREFIX) :])
             return None if tenant is None else DomainUpdate(domain, tenant)
         keys = desired.claimants(domain)
-        is_custom = keys and desired.get(keys[0], App) is None
-        return DomainUpdate(domain, app_of_claim(keys[0])) if is_custom else None
+        if not keys or desired.get(keys[0], App) is not None:
+            return None
+        is_labeled = keys[0].startswith(f"{LABELED_HOSTNAMES}.")
+        return DomainUpdate(domain, app_of_claim(keys[0]), is_labeled)
     app = get_app(desired, app_id)
     if app is None:
         return _closed_update(desired, app_id)

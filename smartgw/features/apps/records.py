@@ -59,6 +59,7 @@ from smartgw.state.parts import PartContent, PartName, PartNames
 from smartgw_hosts.protocol.ids import check_app_id, namespace_of
 from smartgw_hosts.protocol.strict_json import parse_object
 
+LABELED_HOSTNAMES: Final = "hostnames"
 APPS: Final = "apps"
 REGISTERED_BY: Final = "smartgw/registered-by"
 """The app label that names the join token, or else the host, that registered the app."""

@@ -18,7 +18,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status, Transition
 from smartgw.features.apps.domain_keys import DOMAINS
-from smartgw.features.apps.labeled_hostnames import LABELED_HOSTNAMES, hostname_key
+from smartgw.features.apps.labeled_hostnames import hostname_key
 from smartgw.features.apps.queries import (
     app_names,
     apps_of_keys,
@@ -28,7 +28,7 @@ from smartgw.features.apps.queries import (
     name_holder,
     serving_app,
 )
-from smartgw.features.apps.records import app_key
+from smartgw.features.apps.records import LABELED_HOSTNAMES, app_key
 from smartgw.features.certificates.advice import failure_code
 from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.feature import CertificatesFeature

@@ -621,6 +621,7 @@ def test_a_dedicated_host_leaves_its_deployment_before_the_table_is_rebuilt() ->
     [
         (b"shop.apps.test", b"", True),
         (b"own.test", b"", True),
+        (b"labeled.test", b"", True),
         (b"a.b.wild.test", b"", True),
         (b"office.test", b"lan", True),
         (b"own.test", b"lan", False),
@@ -641,6 +642,7 @@ def test_custom_domains_and_catch_all_names_are_not_declared(
         AppUpdate("other", b"other", (b"other.test",), DEFAULT_POLICY),
         DomainUpdate("customer.test", "shop"),
         DomainUpdate("*.customers.test", "shop"),
+        DomainUpdate("labeled.test", "shop", is_labeled=True),
     ]
     table.register(updates, ())
     assert table.publish().is_declared("shop", hostname, listener) is expected

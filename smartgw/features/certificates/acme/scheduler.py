@@ -18,9 +18,8 @@ from smartgw.base.encryption import DecryptionError
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.domain_keys import DOMAINS
-from smartgw.features.apps.labeled_hostnames import LABELED_HOSTNAMES
 from smartgw.features.apps.queries import changed_apps
-from smartgw.features.apps.records import App
+from smartgw.features.apps.records import LABELED_HOSTNAMES, App
 from smartgw.features.certificates.acme.accounts import LOCAL, CaAccounts
 from smartgw.features.certificates.acme.dns_challenge import PROPAGATION_SECONDS
 from smartgw.features.certificates.acme.inventory import (

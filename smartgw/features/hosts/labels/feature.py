@@ -18,8 +18,8 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.health.heartbeat import MAX_UNUSED_HOSTNAMES
-from smartgw.features.apps.labeled_hostnames import KIND, LABELED_HOSTNAMES, LabeledHostname
-from smartgw.features.apps.records import app_key
+from smartgw.features.apps.labeled_hostnames import KIND, LabeledHostname
+from smartgw.features.apps.records import LABELED_HOSTNAMES, app_key
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.labels.paths import PathPlanner, RulesUpdate
 from smartgw.features.hosts.labels.plan import (

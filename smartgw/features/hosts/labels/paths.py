@@ -13,10 +13,11 @@ from functools import cache, partial
 from smartgw.features.apps.deleted import CONTROLLER_PREFIXES
 from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.expansion import host_selectors
-from smartgw.features.apps.labeled_hostnames import LABELED_HOSTNAMES, LabeledHostname
+from smartgw.features.apps.labeled_hostnames import LabeledHostname
 from smartgw.features.apps.labeled_paths import MAX_PATHS, LabeledPath, read_paths, write_paths
 from smartgw.features.apps.queries import app_of_claim, create_policy_command, get_app, get_rules
 from smartgw.features.apps.records import (
+    LABELED_HOSTNAMES,
     App,
     Policy,
     RulesHead,

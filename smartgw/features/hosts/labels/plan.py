@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from smartgw.base.hostnames import canonical_hostname, wildcard_of
 from smartgw.base.reserved_names import Reserved, default_label
-from smartgw.features.apps.labeled_hostnames import LABELED_HOSTNAMES, LabeledHostname, hostname_key
+from smartgw.features.apps.labeled_hostnames import LabeledHostname, hostname_key
 from smartgw.features.apps.queries import (
     app_names,
     app_tenant,
@@ -20,7 +20,7 @@ from smartgw.features.apps.queries import (
     name_holder,
     wildcard_holder,
 )
-from smartgw.features.apps.records import APPS, App, app_key
+from smartgw.features.apps.records import APPS, LABELED_HOSTNAMES, App, app_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused

@@ -114,7 +114,7 @@ def test_a_claim_is_routed_and_certified_until_the_last_cluster_releases_it() ->
         )
         state, diff = state.with_change(change)
     (routed,) = changed_apps(diff)
-    assert routing_update(state, routed) == DomainUpdate(HELD.hostname, "shop")
+    assert routing_update(state, routed) == DomainUpdate(HELD.hostname, "shop", is_labeled=True)
     assert not plan_for(state, HELD.hostname).to_claim
     sites = TenantSites()
     assert sites.apply_domain(state, HELD.key, "apps.test") == {HELD.hostname}
