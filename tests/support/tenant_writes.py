@@ -46,7 +46,6 @@ from smartgw.routing.table import AppUpdate, DomainUpdate, RoutingTable
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 from smartgw.state.kinds import Record
-from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.in_process_proxy import InProcessProxy
 from tests.support.state_stores import GatewayStore
 
@@ -230,7 +229,7 @@ class TenantWrites:
             [app_id for app_id, update in updates.items() if update is None],
         )
         self._table.publish()
-        self._trust.enroll(state.all_of(Enrollment))
+        self._trust.apply(state, diff)
 
 
 def _permissions(author: str) -> Permissions:

@@ -49,10 +49,10 @@ from smartgw.features.hosts.policies import attach_invited
 from smartgw.features.hosts.records import (
     TOKENS,
     HostnamePatterns,
-    app_tokens,
     reserved_hosts,
     token_key,
     token_tenant,
+    unfilled_tokens,
 )
 from smartgw.features.hosts.tokens import (
     DEFAULT_TTL,
@@ -455,7 +455,7 @@ def _plan_creation(
     cutoff = now if tenant else now - DEFAULT_TTL
     unused = [
         token_key(other.token_id)
-        for other in state.listed_records(TOKENS, EnrollmentToken)
+        for other in unfilled_tokens(state)
         if other.expires <= cutoff and not other.hosts and token_tenant(state, other) == tenant
     ]
     return {
@@ -470,13 +470,15 @@ def _check_limits(
 ) -> None:
     """Check that an app and its tenant have room for another token."""
     app_id = token.app_id
-    others = (other for other in app_tokens(state) if other.app_id == app_id)
+    others = (other for other in unfilled_tokens(state) if other.app_id == app_id)
     if sum(not other.is_exhausted(now) for other in others) >= MAX_OPEN_TOKENS:
         message = f"app {app_id} already has {MAX_OPEN_TOKENS} unused join tokens; revoke one"
         raise ApiError(409, "conflict", message)
     limits = tenant_in(state, tenant)
+    if Quota.HOSTS not in enforced_quotas(limits):
+        return
     usage = reserved_hosts(state, tenant, now) + containers
-    if Quota.HOSTS in enforced_quotas(limits) and usage + token.uses > limits.limit(Quota.HOSTS):
+    if usage + token.uses > limits.limit(Quota.HOSTS):
         raise QuotaExceeded(limits, Quota.HOSTS, usage=usage, needed=usage + token.uses)
 
 

@@ -24,6 +24,7 @@ from smartgw.features.gateways.records import (
     CLUSTERS,
     INSTALLATION_KEY,
     MACHINES,
+    NATS_USERS,
     FormerMachine,
     Machine,
 )
@@ -105,10 +106,15 @@ class MachineLifecycle:
             self._warn(logging.WARNING, "retry", f"a machine's state cannot change yet: {error}")
 
     async def _revoke_nats_users(self, store: JetStreamStore) -> None:
-        now = time.time()
-        version = (store.state.revision, now // _EXPIRY_CHECK_SECONDS)
-        if version != self._users_checked and nats_users.revocation(store.state, now):
-            await store.commit(lambda state: nats_users.revocation(state, now))
+        now, checked = time.time(), store.state
+        version = (checked.revision, now // _EXPIRY_CHECK_SECONDS)
+        if version != self._users_checked and checked.listed(NATS_USERS.prefix):
+            # This reads every token and user, which would hold up requests.
+            change = await asyncio.to_thread(nats_users.revocation, checked, now)
+            if change:
+                await store.commit(
+                    lambda state: change if state is checked else nats_users.revocation(state, now)
+                )
         self._users_checked = version
 
     async def _advance_others(self, store: JetStreamStore, membership: Membership) -> None:

@@ -4,6 +4,8 @@ Enrollments apply to tunneled hosts as they do to any other host. The containers
 listed as tunneled hosts too. Times are monotonic seconds.
 """
 
+import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import count
@@ -16,6 +18,7 @@ from smartgw.features.hosts.registry.anomalies import Duplicates
 from smartgw.features.hosts.registry.grants import Grant, partition_apps
 from smartgw.features.hosts.registry.precedence import RESTART_SECONDS, outranked
 from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
+from smartgw.features.hosts.registry.timers import Timers
 from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, MessageKind, RejectionReason
@@ -48,9 +51,11 @@ class _Host:
     lost_at: float = 0.0
     expected_until: float = 0.0
     last_end: str = ""
-    grant: Grant | None = None
     client: str = "an unknown address"
     takeover: int = 0
+
+    def is_connected_to(self, replica: str) -> bool:
+        return any(other == replica for other, _ in self.tunnels)
 
 
 class TunneledHosts:
@@ -75,6 +80,9 @@ class TunneledHosts:
         self._retention = retention
         self._hosts: dict[str, _Host] = {}
         self._tunnels: dict[TunnelId, str] = {}
+        self._hosts_per_replica = Counter[str]()
+        self._due = Timers()
+        """When each host is evaluated next. A host with tunnels waits for `invalidate`."""
         self._changed: dict[str, None] = {}
         self.boots: dict[str, int] = {}
         """For each host that has tunnels, the boot number of the process that gets its requests."""
@@ -83,6 +91,9 @@ class TunneledHosts:
 
     def configure(self, retention: float, max_containers: int) -> None:
         """Change the limits that the constructor set."""
+        if retention != self._retention:
+            for host_id in self._hosts.keys() - self.boots.keys():
+                self.invalidate(host_id)
         self._retention = retention
         self.table.capacity = max_containers
         for agent in self.agents.values():
@@ -164,6 +175,7 @@ class TunneledHosts:
         host = self._get_or_create_host(handshake, now)
         host.lost_at = now
         host.expected_until = now + timeout
+        self.invalidate(host_id)
         self._evaluate(host, grant, now)
 
     def is_expected(self, host_id: str) -> bool:
@@ -238,6 +250,8 @@ class TunneledHosts:
             host.handshake = handshake
         host.client = client
         host.expected_until = 0.0
+        if not host.is_connected_to(tunnel[0]):
+            self._hosts_per_replica[tunnel[0]] += 1
         host.tunnels[tunnel] = Tunnel(claims.host_id, now, boot=claims.boot)
         self._tunnels[tunnel] = claims.host_id
         self.boots[claims.host_id] = claims.boot
@@ -256,10 +270,13 @@ class TunneledHosts:
             return None
         host = self._hosts[host_id]
         removed = host.tunnels.pop(tunnel)
+        if not host.is_connected_to(tunnel[0]):
+            self._hosts_per_replica -= Counter([tunnel[0]])
         host.last_end = reason
         if not host.tunnels:
             host.lost_at = now
             del self.boots[host_id]
+            self._due.set(host_id, min(now, self._due.when(host_id, now)))
         elif host.record.state is HostState.HEALTHY:
             self._change(host, detail=self._describe(host))
         return removed
@@ -277,6 +294,8 @@ class TunneledHosts:
             return False
         for tunnel in host.tunnels:
             del self._tunnels[tunnel]
+        self._hosts_per_replica -= Counter({replica for replica, _ in host.tunnels})
+        self._due.cancel(announced.host_id)
         self.boots.pop(announced.host_id, None)
         del self._hosts[announced.host_id]
         self._remove_containers(announced.host_id)
@@ -291,33 +310,38 @@ class TunneledHosts:
 
     def count_by_replica(self, replicas: Iterable[str]) -> dict[str, int]:
         """Return the number of hosts that have tunnels to each of the given replicas."""
-        counts = {replica: 0 for replica in replicas}
-        for replica, _ in {(replica, host_id) for (replica, _), host_id in self._tunnels.items()}:
-            if replica in counts:
-                counts[replica] += 1
-        return counts
+        return {replica: self._hosts_per_replica[replica] for replica in replicas}
 
     def remove_replica(self, replica: str, now: float) -> None:
         """Remove all tunnels of a replica that has exited."""
         for tunnel in [tunnel for tunnel in self._tunnels if tunnel[0] == replica]:
             self.remove_tunnel(tunnel, "lost", now)
 
-    def tick(self, grant_of: GrantOf, now: float) -> None:
-        """Apply enrollment changes and timeouts. Call this every half second."""
-        for host_id, host in list(self._hosts.items()):
+    def invalidate(self, host_id: str) -> None:
+        """Have the next `tick` evaluate a host first, because its grant may have changed."""
+        if host_id in self._hosts:
+            self._due.set(host_id, -math.inf)
+
+    def tick(self, grant_of: GrantOf, now: float, limit: float = math.inf) -> bool:
+        """Apply changed grants and timeouts to `limit` hosts. Return whether more are due."""
+        while (host_id := self._due.first(now)) is not None and limit > 0:
+            limit -= 1
+            host = self._hosts[host_id]
             if now >= host.expected_until:
                 host.expected_until = 0.0
-            grant = grant_of(host_id)
-            if not host.tunnels or grant is not host.grant:
-                # Skip unchanged hosts with tunnels: they cannot time out, and there may be
-                # thousands.
-                self._evaluate(host, grant, now)
-            if not (host.tunnels or host.expected_until) and now >= host.lost_at + self._retention:
+            self._evaluate(host, grant_of(host_id), now)
+            self._due.cancel(host_id)  # not earlier, so that a revocation is retried after an error
+            if host.tunnels:
+                continue
+            removed_at = host.lost_at + self._retention
+            if host.expected_until or now < removed_at:
+                times = host.expected_until, host.lost_at + self._reconnect_timeout, removed_at
+                self._due.set(host_id, min(at for at in times if at > now))
+            else:
                 del self._hosts[host_id]
                 self._changed[host_id] = None
                 self._remove_containers(host_id)
-        for agent_id in self.agents:
-            self.update_containers(agent_id, now)
+        return host_id is not None
 
     def changes(self) -> tuple[list[HostRecord], list[str]]:
         """Return the changed records since the last call, and the ids of removed hosts."""
@@ -332,6 +356,13 @@ class TunneledHosts:
         """Return the containers that an agent lists and may serve, by host ID."""
         agent = self.agents.get(agent_id)
         return {} if agent is None else agent.entries
+
+    def with_containers(self, host_ids: Iterable[str]) -> Iterator[str]:
+        """Yield these IDs, and the IDs of the containers of those that are agents."""
+        for host_id in host_ids:
+            yield host_id
+            if (agent := self.agents.get(host_id)) is not None:
+                yield from agent.records
 
     def tenant_of(self, agent_id: str) -> str:
         """Return the tenant of all apps that an agent may serve, or else the default tenant."""
@@ -369,7 +400,6 @@ class TunneledHosts:
 
     def _evaluate(self, host: _Host, grant: Grant, now: float) -> None:
         """Recompute the state of a host."""
-        host.grant = grant
         claims, description = host.handshake.claims, host.handshake.description
         if isinstance(grant, Enrollment) and grant.key != description.key:
             grant = RejectionReason.KEY_CHANGED

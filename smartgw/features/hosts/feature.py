@@ -112,9 +112,10 @@ class HostsFeature(Feature):
         self._pins = PinApi(context, self.known, self.dialed, self.trust)
         self.registrar = Registrar(context, self._pins, self.dialed, self.trust)
         self.known.with_served_apps = self.registrar.for_display
+        self.known.unsettled = self.registrar.unsettled
         self._expiry = AppExpiry(context, self._pins, self.known)
         self._cached: Iterable[KnownHost] = ()
-        self.monitor = HostMonitor(settings.cluster, context.changes.events)
+        self.monitor = HostMonitor(settings.cluster, context.changes.events, own_release())
         self.siblings = SiblingRoutes(context, self.known, self.dialed)
         self._forged = CounterWindow()
         self._awaiting_notice: set[str] = set()
@@ -243,7 +244,7 @@ class HostsFeature(Feature):
         discovery = self.known.discovery
         assert discovery is not None, "not loaded"
         self.registrar.tick(now)
-        self.siblings.tick()
+        await self.siblings.tick()
         self._expiry.tick(context.app_deletions, now)
         keys = context.view.own_keys
         if keys != self._cluster_keys and self._cluster_keys:
@@ -264,7 +265,9 @@ class HostsFeature(Feature):
             ],
             is_down=self._is_down_without_hosts,
         )
-        faults += outdated_findings(self.known.announced(), context.settings.cluster, own_release())
+        faults += outdated_findings(
+            self.monitor.outdated.values(), context.settings.cluster, own_release()
+        )
         refused = self._rejection_counts()
         if forged := self._forged.increase(
             sum(refused.get(reason, 0) for reason in _FORGERY_REASONS), now

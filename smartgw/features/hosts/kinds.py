@@ -21,6 +21,7 @@ from smartgw.features.hosts.records import (
     ENROLLMENT_FIELDS,
     ENROLLMENTS,
     TOKENS,
+    UNFILLED_TOKENS,
     HostDrain,
     HostnamePatterns,
     StoredPublicKey,
@@ -32,7 +33,7 @@ from smartgw.features.hosts.tokens import (
     MAX_USES,
     EnrollmentToken,
 )
-from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
+from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
 from smartgw.state.credentials import Digest, StoredCreator
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.kinds import Credential, Kind
@@ -53,6 +54,14 @@ def _credential(token: EnrollmentToken) -> Credential:
 
 def _implied(state: ConfigState, change: StateChange) -> StateChange:
     return {**revoke_former_hosts(state, change), **revoke_orphaned_tokens(state, change)}
+
+
+def _index(draft: Draft, key: str, _old: Entry | None, new: Entry | None) -> None:
+    token = record_of(new)
+    if isinstance(token, EnrollmentToken) and (token.used < token.uses or not token.hosts):
+        draft.index(UNFILLED_TOKENS).put(key, None)
+    else:
+        draft.index(UNFILLED_TOKENS).drop(key)
 
 
 def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
@@ -115,6 +124,7 @@ TOKEN_KIND: Final = LinkedKind(
     credential=_credential,
     effects=_effects,
     implied=_implied,
+    index=_index,
     references=token_policy_keys,
     is_restored=lambda key: not key.startswith(token_key(ID_PREFIXES["gateway"])),
     listed=lambda _: True,

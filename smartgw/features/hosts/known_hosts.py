@@ -1,8 +1,10 @@
 """Combines the hosts discovered through NATS and the hosts connected by tunnels into one table."""
 
+import asyncio
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence, Set
 from dataclasses import replace
+from typing import Final
 
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
@@ -16,6 +18,9 @@ from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE, RejectionReason
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tunnel.inventory import split_host_id
 
+_BATCH_SIZE: Final = 128
+"""Changed hosts to pass to a follower before yielding to the event loop."""
+
 
 class KnownHosts:
     """Tracks all hosts of a gateway and passes changes to the routing table.
@@ -27,6 +32,7 @@ class KnownHosts:
         drained: IDs of the hosts that an operator has drained.
         discovery: the discovery service, or None until it has been loaded.
         with_served_apps: moves the apps that a host does not serve to its `refused_apps`.
+        unsettled: IDs of the hosts for which `with_served_apps` may change at any time.
     """
 
     def __init__(
@@ -40,6 +46,8 @@ class KnownHosts:
         self._shared_drains: set[str] = set()
         self.discovery: Discovery | None = None
         self.with_served_apps: Callable[[HostRecord], HostRecord] = lambda host: host
+        self.unsettled: Set[str] = frozenset()
+        self._followers: list[set[str]] = []
         self._state = state
         self._pool = state.pool
         self._dialed = dialed
@@ -57,6 +65,31 @@ class KnownHosts:
             ids = {entry.host_id for entry in dialed}
             records = [*[entry for entry in records if entry.host_id not in ids], *dialed]
         return records
+
+    def follow(self) -> set[str]:
+        """Return a set that collects the IDs of changed hosts. Empty it with `take_changed`."""
+        self._followers.append(set())
+        return self._followers[-1]
+
+    async def take_changed(self, changed: set[str]) -> AsyncIterator[tuple[str, HostRecord | None]]:
+        """Yield the ID and the announced record of each changed host, or None if it is gone."""
+        changed.update(self.unsettled)
+        for number, host_id in enumerate(list(changed), 1):
+            if host_id not in self.unsettled:
+                changed.discard(host_id)
+            yield host_id, self._dialed.record(host_id) or self._pool.record(host_id)
+            if number % _BATCH_SIZE == 0:
+                await asyncio.sleep(0)
+
+    def _publish(
+        self, records: Sequence[HostRecord], updates: Sequence[HostUpdate], removed: Sequence[str]
+    ) -> None:
+        for changed in self._followers:
+            changed.update((record.host_id for record in records), removed)
+        self._route(records, updates, removed)
+        self.drained.difference_update(
+            entry for entry in removed if entry not in self._shared_drains
+        )
 
     def find(self, host_id: str) -> HostRecord | None:
         """Return a host, or None if it is unknown."""
@@ -97,11 +130,6 @@ class KnownHosts:
         elif (record := self._pool.record(host_id)) is not None:
             self.apply_announced([record], [])
 
-    def _forget_drains(self, removed: Sequence[str]) -> None:
-        self.drained.difference_update(
-            entry for entry in removed if entry not in self._shared_drains
-        )
-
     def apply_announced(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Apply host changes and removals reported through NATS."""
         left_pool = removed
@@ -109,8 +137,7 @@ class KnownHosts:
             # A host ID is either announced or tunneled. Tunneled hosts are reported separately.
             updates = [entry for entry in updates if dialed.yield_to(entry)]
             removed = [host_id for host_id in removed if host_id not in dialed]
-        self._route(updates, [*map(self._update, updates)], removed)
-        self._forget_drains(removed)
+        self._publish(updates, [*map(self._update, updates)], removed)
         self._state.changed(updates, left_pool)
 
     def apply_tunneled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
@@ -120,8 +147,7 @@ class KnownHosts:
         routing_updates = [
             replace(self._update(entry), address=TUNNEL, resolved=()) for entry in updates
         ]
-        self._route([replace(entry, address="") for entry in updates], routing_updates, removed)
-        self._forget_drains(removed)
+        self._publish([replace(entry, address="") for entry in updates], routing_updates, removed)
         if announced := [entry for entry in map(self._pool.record, removed) if entry is not None]:
             self.apply_announced(announced, [])
 

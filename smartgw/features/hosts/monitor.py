@@ -24,6 +24,7 @@ from smartgw_hosts.protocol.messages import (
     APP_UNRESPONSIVE,
     RejectionReason,
 )
+from smartgw_hosts.protocol.release import is_outdated
 from smartgw_hosts.tunnel.inventory import split_host_id
 
 _REVOKED_SECONDS: Final = 60.0
@@ -59,16 +60,19 @@ _MIXED_FIX: Final = "check the host process and the app. For each host's reason:
 class HostMonitor:
     """Tracks unhealthy hosts and the last host that each app has lost.
 
-    `cluster` is the local cluster. Tunneled hosts are recorded without an address.
+    `cluster` and `release` are those of this gateway. Tunneled hosts have no address here.
 
     Attributes:
         changes: The number of host changes so far.
+        outdated: The hosts that have an older version or whose Python has changed, by ID.
     """
 
-    def __init__(self, cluster: str, events: EventLog) -> None:
+    def __init__(self, cluster: str, events: EventLog, release: str = "") -> None:
         self.changes = 0
+        self.outdated: dict[str, HostRecord] = {}
         self._cluster = cluster
         self._events = events
+        self._release = release
         self._hosts: dict[str, HostRecord] = {}
         self._unhealthy: dict[str, HostRecord] = {}
         self._last_lost: dict[str, HostRecord] = {}
@@ -98,10 +102,13 @@ class HostMonitor:
         elif before is not None and before.state is HostState.HEALTHY:
             self._last_lost.update(dict.fromkeys(before.apps, before))
         self._unhealthy.pop(host_id, None)
+        self.outdated.pop(host_id, None)
         if after is None:
             del self._hosts[host_id]
             return
         self._hosts[host_id] = after
+        if after.python_changed or is_outdated(after.release, self._release):
+            self.outdated[host_id] = after
         if after.state is not HostState.HEALTHY:
             self._unhealthy[host_id] = after
 

@@ -24,12 +24,14 @@ from smartgw.features.hosts.tokens import (
     EnrollmentToken,
     canonical_hostname_pattern,
 )
-from smartgw.state.config_state import ConfigState
+from smartgw.state.config_state import ConfigState, Index
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tunnel.inventory import HOST_ID_PATTERN
 
 TOKENS: Final = "tokens"
 """The key prefix of stored join tokens."""
+UNFILLED_TOKENS: Final[Index[None]] = Index()
+"""The keys of the join tokens that have uses left or no hosts."""
 
 HostId = Annotated[str, Field(pattern=f"^{HOST_ID_PATTERN}$")]
 HostnamePatterns = list[
@@ -41,6 +43,11 @@ StoredPublicKey = Annotated[PublicKey, stored_as(str, load=PublicKey.parse, dump
 def token_key(token_id: str) -> str:
     """Return the key of a token."""
     return f"{TOKENS}.{token_id}"
+
+
+def unfilled_tokens(state: ConfigState) -> Iterator[EnrollmentToken]:
+    """Yield the join tokens that have uses left or no hosts, in arbitrary order."""
+    return filter(None, (state.get(key, EnrollmentToken) for key in state.index(UNFILLED_TOKENS)))
 
 
 def app_tokens(state: ConfigState) -> Iterator[EnrollmentToken]:

@@ -289,6 +289,11 @@ class Registrar:
         """Return the `refusals` of the hosts that may have any, by host ID."""
         return {host_id: self.refusals(host_id) for host_id in self._unserved}
 
+    @property
+    def unsettled(self) -> Set[str]:
+        """A live view of the IDs of the hosts that `for_display` may change."""
+        return self._unserved.keys()
+
     def for_display(self, host: HostRecord) -> HostRecord:
         """Return a host's record with only the apps that it really serves."""
         unserved = self._unserved.get(host.host_id)
@@ -515,7 +520,7 @@ class Registrar:
         new = [app for app in apps if self._is_new(state, app.app_id)]
         check_limits(state, new)
         for_tenants = [app for app in new if app.effective_tenant != DEFAULT_TENANT]
-        enrolled = set(self._trust.enrolled_apps() if for_tenants else ())
+        enrolled = self._trust.enrolled_apps()
         for app in for_tenants:
             if is_tenant_suspended(state, app.effective_tenant):
                 raise ChangeRefused("not_allowed", f"tenant {app.tenant} is suspended")

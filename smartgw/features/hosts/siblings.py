@@ -1,5 +1,6 @@
 """Tells the gateways of a cluster which apps they can reach through each other's tunnels."""
 
+import asyncio
 import time
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -11,14 +12,21 @@ from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts, with_drain_state
 from smartgw.features.hosts.problems import TUNNELS_MISSING
-from smartgw.features.hosts.registry.records import HostState
+from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.proxy.worker import topics
-from smartgw.routing.clusters.siblings import LabeledApps, SiblingTable, TunneledApps, summarize
+from smartgw.routing.clusters.siblings import (
+    LabeledApps,
+    SiblingTable,
+    Summary,
+    TunneledApps,
+    summarize,
+)
 from smartgw.settings.core import Settings
 from smartgw.settings.values import split_host_port
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw_hosts.ownership.clusters import Cluster
+from smartgw_hosts.tunnel.inventory import split_host_id
 
 
 def own_url(settings: Settings, cluster: Cluster) -> str:
@@ -41,25 +49,31 @@ class SiblingRoutes:
         self._context = context
         self._known = known
         self._tunneled = tunneled
+        self._changed = known.follow()
+        self._connected: set[str] = set()
+        self._served: dict[str, LabeledApps] = {}
+        self._is_stale = False
+        self._generation = 0
         self._url = ""
         self._apps: tuple[TunneledApps, ...] = ()
         self._omitted: frozenset[str] = frozenset()
         context.heartbeat.reporters.append(self._report)
         context.heartbeat.on_report.append(self._on_report)
 
-    def tick(self) -> None:
+    async def tick(self) -> None:
         """Report any change to this gateway's tunneled apps, and forget silent siblings."""
         cluster = self._context.view.own_cluster
         url = ""
         if cluster is not None and len(cluster.gateways) > 1:
             access = self._context.host_access
             url = (access and access.peer_url()) or own_url(self._context.settings, cluster)
-        hosts = self._serving_hosts() if url else ()
-        apps, self._omitted = summarize(hosts, self._context.apps.tenant_of)
-        if (url, apps) != (self._url, self._apps):
-            self._url = url
-            self._apps = apps
-            self._context.heartbeat.report_soon()
+        await self._update_served()
+        generation = self._context.state.generation
+        # The tenants of apps decide only which ones are omitted.
+        if self._is_stale or url != self._url or (self._omitted and generation != self._generation):
+            self._is_stale = False
+            self._generation = generation
+            await self._summarize(url)
         self._publish()
 
     def findings(self) -> Iterator[Finding]:
@@ -70,11 +84,36 @@ class SiblingRoutes:
             )
             yield Finding(TUNNELS_MISSING, {"why": why}, severity=Severity.INFO)
 
-    def _serving_hosts(self) -> Iterator[LabeledApps]:
-        for record in self._tunneled.records():
-            host = with_drain_state(self._known.with_served_apps(record), self._known.drained)
-            if host.state is HostState.HEALTHY and self._tunneled.tunnels(host.host_id):
-                yield (host.version, host.region, host.deployment), host.apps
+    async def _update_served(self) -> None:
+        # The record of a host does not change as soon as its last tunnel closes.
+        connected = set(self._tunneled.boots)
+        self._changed.update(self._tunneled.with_containers(connected ^ self._connected))
+        self._connected = connected
+        async for host_id, record in self._known.take_changed(self._changed):
+            before = self._served.get(host_id)
+            after = None if record is None else self._served_by(record)
+            if after is None:
+                self._served.pop(host_id, None)
+            else:
+                self._served[host_id] = after
+            self._is_stale |= before != after
+
+    def _served_by(self, record: HostRecord) -> LabeledApps | None:
+        host = with_drain_state(self._known.with_served_apps(record), self._known.drained)
+        is_connected = split_host_id(host.host_id)[0] in self._connected
+        if host.state is HostState.HEALTHY and is_connected:
+            return (host.version, host.region, host.deployment), host.apps
+        return None
+
+    async def _summarize(self, url: str) -> None:
+        summary = Summary((), frozenset())
+        if url and (hosts := list(self._served.values())):
+            summary = await asyncio.to_thread(summarize, hosts, self._context.apps.tenant_of)
+        self._omitted = summary.omitted
+        if (url, summary.groups) != (self._url, self._apps):
+            self._url = url
+            self._apps = summary.groups
+            self._context.heartbeat.report_soon()
 
     def _report(self) -> Mapping[str, Any]:
         return {"peer_url": self._url, "tunneled_apps": self._apps}

@@ -3,7 +3,7 @@
 import asyncio
 import heapq
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 from smartgw.control.health.events import summarize_names
@@ -40,7 +40,9 @@ async def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:
     }
 
 
-def outdated_findings(hosts: Sequence[HostRecord], cluster: str, release: str) -> Iterator[Finding]:
+def outdated_findings(
+    hosts: Collection[HostRecord], cluster: str, release: str
+) -> Iterator[Finding]:
     """Yield a finding for the hosts with a version before `release`, and one for a new Python."""
     if changed := sorted(host.host_id for host in hosts if host.python_changed):
         machines = f"{'host' if len(changed) == 1 else 'hosts'} {summarize_names(changed)}"

@@ -2,28 +2,39 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
 
+from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, token_key
+from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw_hosts.protocol.enrollment import Enrollment
 
 _log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 0.5
 
-EnrollmentsCallback = Callable[[tuple[Enrollment, ...]], None]
+EnrollmentsCallback = Callable[[Sequence[Enrollment], Sequence[str]], None]
 
 
 class EnrollmentRegistry:
-    """An `EnrollmentSource` for discovery.
+    """An `EnrollmentSource` for discovery. A change touches only the hosts of its records.
 
-    Args:
-        cluster: this gateway's cluster.
+    Attributes:
+        tokens: the join tokens for hosts of `cluster`, by ID.
+        ephemeral: the ephemeral ones among them.
     """
 
     def __init__(self, cluster: str) -> None:
+        self.tokens: dict[str, EnrollmentToken] = {}
+        self.ephemeral: dict[str, EnrollmentToken] = {}
         self._cluster = cluster
         self._stored: dict[str, Enrollment] = {}
-        self._all_stored: list[Enrollment] = []
+        self._by_record: dict[str, dict[str, Enrollment]] = {}
+        self._by_host: dict[str, dict[str, Enrollment]] = {}
+        """Every enrollment of each host, by the key of its record."""
+        self._apps = Counter[str]()
+        self._unpublished: set[str] = set()
         self._changed: EnrollmentsCallback | None = None
         self._publish_pending = asyncio.Event()
 
@@ -32,39 +43,99 @@ class EnrollmentRegistry:
         """The active enrollments."""
         return tuple(self._stored.values())
 
-    def enrolled_apps(self) -> Iterator[str]:
-        """Yield the apps of all enrollments, even those overridden by another for the same host."""
-        for enrollment in self._all_stored:
-            yield from enrollment.exact_apps
+    def enrolled_apps(self) -> Collection[str]:
+        """Return the apps of all enrollments, even those overridden by another for their host."""
+        return self._apps.keys()
+
+    def token_of(self, host_id: str) -> EnrollmentToken | None:
+        """Return the token that enrolled a host, unless another enrollment has replaced its key."""
+        for key, enrollment in sorted(self._by_host.get(host_id, {}).items(), reverse=True):
+            token = self.tokens.get(_token_id(key))
+            if token is not None and enrollment.key == self._stored[host_id].key:
+                return token
+        return None
 
     async def watch(self, changed: EnrollmentsCallback) -> None:
-        """Call `changed` on the event loop whenever the enrollments change. Runs until canceled."""
+        """Pass changed enrollments and the IDs of removed hosts to `changed`, until canceled."""
         self._changed = changed
         while True:
+            self._publish()
             await self._publish_pending.wait()
             await asyncio.sleep(RETRY_SECONDS)
-            if self._publish_pending.is_set():
-                self._publish()
 
-    def enroll(self, stored: Iterable[Enrollment]) -> None:
-        """Replace the enrollments of all clusters."""
-        # The local cluster's enrollment wins. Another cluster's is kept only to explain why a host
-        # with that ID is not trusted.
-        local_last = sorted(stored, key=lambda e: (e.cluster == self._cluster, e.cluster))
-        self._all_stored = local_last
-        self._stored = {enrollment.host_id: enrollment for enrollment in local_last}
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        """Apply the changed enrollments of all clusters, and the changed tokens of this cluster."""
+        for key in changed.of(ENROLLMENTS):
+            enrollment = state.get(key, Enrollment)
+            self._replace(key, () if enrollment is None else (enrollment,))
+        for key in changed.of(TOKENS):
+            token = state.get(key, EnrollmentToken)
+            self.tokens.pop(_token_id(key), None)
+            self.ephemeral.pop(_token_id(key), None)
+            if token is None or token.cluster != self._cluster or token.role == "gateway":
+                self._replace(key, ())
+                continue
+            self.tokens[token.token_id] = token
+            if token.ephemeral:
+                self.ephemeral[token.token_id] = token
+            self._replace(key, token.enrollments)
         self._publish()
 
-    def _publish(self) -> None:
-        """Publish the active enrollments, and retry shortly if a subscriber fails.
+    def _replace(self, key: str, enrollments: Iterable[Enrollment]) -> None:
+        """Replace the enrollments that one record provides."""
+        before = self._by_record.pop(key, {})
+        after = {enrollment.host_id: enrollment for enrollment in enrollments}
+        for host_id in before.keys() | after.keys():
+            old, new = before.get(host_id), after.get(host_id)
+            if old is not None and old == new:
+                after[host_id] = old  # share the object with the other tables
+                continue
+            sources = self._by_host.setdefault(host_id, {})
+            if old is not None:
+                del sources[key]
+                for app_id in old.exact_apps:
+                    self._apps[app_id] -= 1
+                    if not self._apps[app_id]:
+                        del self._apps[app_id]
+            if new is not None:
+                sources[key] = new
+                self._apps.update(new.exact_apps)
+            if sources:
+                self._stored[host_id] = max(sources.items(), key=self._precedence)[1]
+            else:
+                del self._by_host[host_id], self._stored[host_id]
+            self._unpublished.add(host_id)
+        if after:
+            self._by_record[key] = after
 
-        Without the retry, a removed host could stay trusted until the list changes again.
+    def _precedence(self, source: tuple[str, Enrollment]) -> tuple[bool, bool, str]:
+        """Prefer the local cluster, and within it a manual enrollment to a token's.
+
+        Another cluster's enrollment is kept only to explain why a host with that ID is not trusted.
         """
+        key, enrollment = source
+        return enrollment.cluster == self._cluster, key.startswith(ENROLLMENTS), key
+
+    def _publish(self) -> None:
+        """Publish the changes, and retry shortly if the subscriber fails.
+
+        Without the retry, a removed host could stay trusted until the next change.
+        """
+        if self._changed is None or not self._unpublished:
+            return
+        hosts, stored = self._unpublished, self._stored
         try:
-            if self._changed is not None:
-                self._changed(self.current)
+            self._changed(
+                [stored[host_id] for host_id in hosts if host_id in stored],
+                [host_id for host_id in hosts if host_id not in stored],
+            )
         except Exception:
             _log.exception("failed to apply the enrollments; retrying shortly")
             self._publish_pending.set()
         else:
+            self._unpublished = set()
             self._publish_pending.clear()
+
+
+def _token_id(key: str) -> str:
+    return key.removeprefix(token_key(""))

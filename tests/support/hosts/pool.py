@@ -57,7 +57,9 @@ class PoolDriver:
         return self.receive(host.signed(kind, now), now)
 
     def enroll(self, *enrollments: Enrollment, now: float = 0.0) -> list[Action]:
-        return self.pool.enroll(enrollments, now, self.wall + now)
+        """Replace all enrollments."""
+        removed = self.pool.enrollments.keys() - {entry.host_id for entry in enrollments}
+        return self.pool.enroll(enrollments, now, self.wall + now, removed=removed)
 
     def tick(self, now: float) -> list[Action]:
         return self.pool.tick(now, self.wall + now)

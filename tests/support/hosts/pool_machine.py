@@ -348,7 +348,10 @@ class PoolMachine(RuleBasedStateMachine):
     def enroll(self, entries: list[Enrollment]) -> None:
         self.list = {entry.host_id: entry for entry in entries}
         now = self.now
-        self.apply_event(lambda pool: pool.enroll(entries, now, WALL_CLOCK_START + now))
+        removed = sorted(self.pool.enrollments.keys() - self.list.keys())
+        self.apply_event(
+            lambda pool: pool.enroll(entries, now, WALL_CLOCK_START + now, removed=removed)
+        )
 
     @rule(host_id=hosts)
     def suspect(self, host_id: str) -> None:

@@ -77,12 +77,14 @@ class Prober(Protocol):
 
 
 class EnrollmentSource(Protocol):
-    """Provides the current enrollments, and calls back on the event loop when they change."""
+    """Provides the current enrollments, and later the changed ones and the removed host IDs."""
 
     @property
     def current(self) -> tuple[Enrollment, ...]: ...
 
-    async def watch(self, changed: Callable[[tuple[Enrollment, ...]], None]) -> None: ...
+    async def watch(
+        self, changed: Callable[[Sequence[Enrollment], Sequence[str]], None]
+    ) -> None: ...
 
 
 @dataclass(slots=True)
@@ -253,8 +255,8 @@ class Discovery:
             self._probes.add(task)
             task.add_done_callback(self._on_probe_done)
 
-    def _enroll(self, enrollments: tuple[Enrollment, ...]) -> None:
-        self._execute(self._pool.enroll(enrollments, self._now(), time.time()))
+    def _enroll(self, enrollments: Sequence[Enrollment], removed: Sequence[str] = ()) -> None:
+        self._execute(self._pool.enroll(enrollments, self._now(), time.time(), removed=removed))
 
     async def _watch(self, trust: EnrollmentSource) -> None:
         while True:

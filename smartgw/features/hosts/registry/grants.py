@@ -68,18 +68,15 @@ class Grants:
         self._enrollments: dict[str, Enrollment] = {}
         self._expiries = Timers()
 
-    def replace(self, enrollments: Iterable[Enrollment]) -> list[str]:
-        """Replace the list. Return the hosts whose entry has changed."""
-        before, self._enrollments = self._enrollments, {}
+    def update(self, enrollments: Iterable[Enrollment], removed: Iterable[str]) -> list[str]:
+        """Add, replace and remove entries. Return the hosts whose entry has changed."""
+        changed = [host_id for host_id in removed if self._enrollments.pop(host_id, None)]
         for enrollment in enrollments:
-            # A host may be listed for several clusters; prefer the entry for this cluster.
-            if enrollment.cluster == self._cluster or enrollment.host_id not in self._enrollments:
+            if self._enrollments.get(enrollment.host_id) != enrollment:
                 self._enrollments[enrollment.host_id] = enrollment
-        changed: list[str] = []
-        for host_id in dict.fromkeys((*before, *self._enrollments)):
-            if before.get(host_id) != self._enrollments.get(host_id):
-                changed.append(host_id)
-                self.watch(host_id)
+                changed.append(enrollment.host_id)
+        for host_id in changed:
+            self.watch(host_id)
         return changed
 
     @property

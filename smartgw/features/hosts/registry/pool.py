@@ -4,7 +4,7 @@ The pool is a deterministic state machine without I/O. Its inputs are messages, 
 enrollments and times. It returns actions.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from smartgw.features.hosts.registry.clock import WallClock
@@ -60,13 +60,15 @@ class Pool:
     """The hosts of one cluster. Methods that change the state return actions.
 
     `now` is monotonic time. `wall_ms` and `wall_s` are Unix time. `counters` counts refused
-    messages by reason, and refused apps.
+    messages by reason, and refused apps. The callbacks in `on_grant_change` get the ID of each host
+    whose enrollment has changed or expired, even if the host is not in the pool.
     """
 
     def __init__(self, cluster: str, settings: PoolSettings | None = None) -> None:
         self.cluster = cluster
         self.settings = settings or PoolSettings()
         self.counters: dict[str, int] = dict.fromkeys(RejectionReason, 0)
+        self.on_grant_change: list[Callable[[str], None]] = []
         self._hosts: dict[str, Host] = {}
         self._grants = Grants(cluster)
         self._clock = WallClock(self.settings.skew)
@@ -175,10 +177,17 @@ class Pool:
             (self._check_move if host.record.pending_address else self._check)(host, now)
         return self._flush()
 
-    def enroll(self, enrollments: Iterable[Enrollment], now: float, wall_s: float) -> list[Action]:
-        """Replace the enrollment list. Revocations take effect immediately."""
+    def enroll(
+        self,
+        enrollments: Iterable[Enrollment],
+        now: float,
+        wall_s: float,
+        *,
+        removed: Iterable[str] = (),
+    ) -> list[Action]:
+        """Add or replace enrollments, and revoke those of the `removed` hosts immediately."""
         wall = self._clock.estimate(now, wall_s)
-        for host_id in self._grants.replace(enrollments):
+        for host_id in self._grants.update(enrollments, removed):
             self._apply_enrollment_change(host_id, now, wall)
         return self._flush()
 
@@ -516,6 +525,8 @@ class Pool:
 
     def _apply_enrollment_change(self, host_id: str, now: float, wall: float) -> None:
         """Apply a changed or expired enrollment."""
+        for callback in self.on_grant_change:
+            callback(host_id)
         host = self._hosts.get(host_id)
         if host is None:
             return

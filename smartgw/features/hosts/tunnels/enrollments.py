@@ -3,7 +3,7 @@
 import contextlib
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from smartgw.control.context import Context
@@ -17,6 +17,7 @@ from smartgw.features.hosts.registry.grants import Grant
 from smartgw.features.hosts.registry.pool import Pool
 from smartgw.features.hosts.registry.records import KnownHost
 from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.hosts.tunnels.joining import (
     HostVerifier,
     app_url,
@@ -43,37 +44,15 @@ class JoinTokens:
     """The cluster's join tokens for hosts, and the enrollments that they have created."""
 
     def __init__(
-        self, gateway: Context, pool: Pool, hosts: TunneledHosts, siblings: Siblings
+        self, gateway: Context, trust: EnrollmentRegistry, hosts: TunneledHosts, siblings: Siblings
     ) -> None:
         self._gateway = gateway
-        self._pool = pool
         self._hosts = hosts
         self._siblings = siblings
-        self.by_id: Mapping[str, EnrollmentToken] = {}
-        self._token_of: Mapping[str, EnrollmentToken] = {}
+        self.by_id = trust.tokens
+        self.token_of = trust.token_of
+        self._ephemeral = trust.ephemeral
         self._idle: dict[str, float] = {}
-
-    def apply_state(self, desired: ConfigState) -> list[Enrollment]:
-        """Load the current tokens and return all enrollments, token-based enrollments first."""
-        local, tokens = self._gateway.settings.cluster, desired.all_of(EnrollmentToken)
-        self.by_id = {
-            token.token_id: token
-            for token in tokens
-            if token.cluster == local and token.role != "gateway"
-        }
-        self._token_of = {
-            host_id: token for token in self.by_id.values() for host_id, _ in token.hosts
-        }
-        by_token = (enrollment for token in self.by_id.values() for enrollment in token.enrollments)
-        return [*by_token, *desired.all_of(Enrollment)]
-
-    def token_of(self, host_id: str) -> EnrollmentToken | None:
-        """Return the token that enrolled a host, unless another enrollment has replaced its key."""
-        token = self._token_of.get(host_id)
-        enrollment = self._pool.enrollments.get(host_id)
-        if token is None or enrollment is None or (host_id, enrollment.key) not in token.hosts:
-            return None
-        return token
 
     def open_tokens(self) -> list[str]:
         """Return the IDs of the tokens that can still enroll new hosts."""
@@ -116,8 +95,8 @@ class JoinTokens:
 
     def idle(self) -> list[str]:
         """Return the ephemeral hosts that have had no tunnel to this gateway for five minutes."""
-        now, tokens = time.monotonic(), self.by_id.values()
-        enrolled = (host_id for entry in tokens if entry.ephemeral for host_id, _ in entry.hosts)
+        now, tokens = time.monotonic(), self._ephemeral.values()
+        enrolled = (host_id for entry in tokens for host_id, _ in entry.hosts)
         disconnected = (host_id for host_id in enrolled if host_id not in self._hosts.boots)
         self._idle = {host_id: self._idle.get(host_id, now) for host_id in disconnected}
         ended = [entry for entry, since in self._idle.items() if now >= since + EPHEMERAL_SECONDS]
@@ -132,9 +111,9 @@ class JoinTokens:
         expired = {
             entry for entry in self.idle() if all(entry in report.idle for report in reports)
         }
-        for token in list(self.by_id.values()) if expired else ():
+        for token in list(self._ephemeral.values()) if expired else ():
             remaining = token.without_hosts(expired)
-            if token.ephemeral and remaining != token:
+            if remaining != token:
                 with contextlib.suppress(Conflict, StateUnavailable):  # retried in ten seconds
                     await self._replace(token, remaining)
                     ended = (host_id for host_id, _ in token.hosts if host_id in expired)
@@ -164,7 +143,10 @@ class HostGrants:
         self._pool = pool
         self._hosts = hosts
         self._registrar = registrar
-        self.verifier = HostVerifier(lambda: gateway.settings, lambda: gateway.state)
+        self.verifier = HostVerifier(
+            lambda: gateway.settings, lambda: gateway.state, hosts.invalidate
+        )
+        pool.on_grant_change.append(hosts.invalidate)
         self._inherited: dict[str, Enrollment] = {}
 
     def grant_of(self, host_id: str) -> Grant:

@@ -12,7 +12,7 @@ from smartgw.control.handover import Takeover
 from smartgw.features.apps.queries import REASSIGNED
 from smartgw.features.hosts.data.extension import HANDOVER_BEGAN
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
+from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tunnels.api import ClusterKeysApi
 from smartgw.features.hosts.tunnels.replicas import own_replicas
 from smartgw.features.hosts.tunnels.service import HostTunnels
@@ -36,6 +36,7 @@ class TunnelsFeature(Feature):
         self.service = HostTunnels(
             context,
             hosts.state,
+            hosts.trust,
             hosts.dialed,
             hosts.registrar,
             on_hosts=hosts.known.apply_tunneled,
@@ -61,8 +62,7 @@ class TunnelsFeature(Feature):
         self.service.readiness.start()
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        if changed.of(ENROLLMENTS) or changed.of(TOKENS):
-            self._hosts.trust.enroll(self.service.apply_state(state))
+        self.service.apply_state(state, changed)
         if changed.of(REASSIGNED) or any(key not in state.records for key in changed.of(TOKENS)):
             # A former owner's hosts must not get the next owner's requests until the next poll.
             self.service.check_grants()
@@ -70,7 +70,7 @@ class TunnelsFeature(Feature):
             self.service.send_notices(placed)
 
     def configure(self) -> None:
-        self.service.admission.configure()
+        self.service.configure()
 
     async def stop(self) -> None:
         await self.service.stop()

@@ -12,7 +12,7 @@ import contextlib
 import logging
 import random
 import time
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Final
@@ -24,6 +24,7 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import default_label
 from smartgw.features.apps.queries import app_names, app_tenant, get_app, is_internal_app
 from smartgw.features.hosts.records import token_key
+from smartgw.features.hosts.registry.timers import Timers
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.tunnels.admission import host_revoked, not_enrolled, token_exhausted
@@ -68,7 +69,7 @@ class HostClaim:
 
 
 class _Verified:
-    __slots__ = ("approved", "claim", "confirmed", "due", "enrollment", "generation", "tenant")
+    __slots__ = ("approved", "claim", "confirmed", "enrollment", "generation", "tenant")
 
     def __init__(self, claim: HostClaim, enrollment: Enrollment, tenant: str, now: float) -> None:
         self.claim = claim
@@ -77,7 +78,6 @@ class _Verified:
         self.generation: int | None = None
         self.enrollment = enrollment
         self.confirmed = now
-        self.due = now + FRESH_APPROVAL_SECONDS
 
     def enrollment_in(self, state: ConfigState) -> Enrollment:
         """Return the approval without other tenants' apps, as the same object until it changes."""
@@ -94,10 +94,16 @@ class _Verified:
 
 
 class VerifiedHosts:
-    """Approved hosts by ID. A host without tunnels is evicted after an hour."""
+    """Approved hosts by ID. A host without tunnels is evicted after an hour.
 
-    def __init__(self) -> None:
+    `on_change` gets the ID of each host whose enrollment may have changed.
+    """
+
+    def __init__(self, on_change: Callable[[str], None]) -> None:
+        self._on_change = on_change
         self._hosts: dict[str, _Verified] = {}
+        self._by_app: dict[str, set[str]] = {}
+        self._due = Timers()
 
     def __len__(self) -> int:
         return len(self._hosts)
@@ -109,13 +115,33 @@ class VerifiedHosts:
 
     def confirm(self, claim: HostClaim, enrollment: Enrollment, tenant: str, now: float) -> None:
         """Record an approval, whose exact app IDs count only while `tenant` owns them."""
+        self._remove(claim.host_id)
         self._hosts[claim.host_id] = _Verified(claim, enrollment, tenant, now)
+        for app_id in enrollment.apps:
+            self._by_app.setdefault(app_id, set()).add(claim.host_id)
+        self._due.set(claim.host_id, now + FRESH_APPROVAL_SECONDS)
+
+    def invalidate(self, app_ids: Iterable[str] | None = None) -> None:
+        """Report the hosts of apps that may have another tenant, or by default all hosts."""
+        groups = [self._hosts] if app_ids is None else map(self._by_app.get, app_ids)
+        for host_ids in groups:
+            for host_id in host_ids or ():
+                self._on_change(host_id)
+
+    def _remove(self, host_id: str) -> None:
+        if (host := self._hosts.pop(host_id, None)) is not None:
+            for app_id in set(host.approved):
+                self._by_app[app_id].remove(host_id)
+                if not self._by_app[app_id]:
+                    del self._by_app[app_id]
+        self._due.cancel(host_id)
+        self._on_change(host_id)
 
     def deny(self, claim: HostClaim) -> None:
         """Record a denial. An approval for a different key or token is not affected."""
         found = self._hosts.get(claim.host_id)
         if found is not None and found.claim == claim:
-            del self._hosts[claim.host_id]
+            self._remove(claim.host_id)
 
     def is_approved(self, claim: HostClaim, now: float, *, unavailable: bool = False) -> bool:
         """Return whether a cached approval is enough to open a new tunnel.
@@ -135,14 +161,16 @@ class VerifiedHosts:
         `connected` contains the IDs of the hosts that have tunnels.
         """
         found: list[HostClaim] = []
-        for host_id, host in list(self._hosts.items()):
-            if now < host.due or len(found) == _RENEWAL_BATCH_SIZE:
-                continue
+        while len(found) < _RENEWAL_BATCH_SIZE and (host_id := self._due.pop(now)) is not None:
+            host = self._hosts[host_id]
+            stale_at = host.confirmed + STALE_APPROVAL_SECONDS
             if host_id in connected:
-                host.due = now + _RETRY_SECONDS
+                self._due.set(host_id, now + _RETRY_SECONDS)
                 found.append(host.claim)
-            elif now >= host.confirmed + STALE_APPROVAL_SECONDS:
-                del self._hosts[host_id]
+            elif now < stale_at:
+                self._due.set(host_id, min(stale_at, now + _RETRY_SECONDS))
+            else:
+                self._remove(host_id)
         return found
 
 
@@ -303,12 +331,18 @@ class _VerifierUnavailable(Exception):
 
 
 class HostVerifier:
-    """Client for the platform's host verifier. The arguments return the current values."""
+    """Client for the platform's host verifier. See `VerifiedHosts` for `on_change`."""
 
-    def __init__(self, settings: Callable[[], Settings], state: Callable[[], ConfigState]) -> None:
+    def __init__(
+        self,
+        settings: Callable[[], Settings],
+        state: Callable[[], ConfigState],
+        on_change: Callable[[str], None],
+    ) -> None:
         self._state = state
         self._settings = settings
-        self._hosts = VerifiedHosts()
+        self._hosts = VerifiedHosts(on_change)
+        self.invalidate = self._hosts.invalidate
         self._resolver = CachingResolver()
         self._renewals: set[asyncio.Task[None]] = set()
         self._warn = RateLimitedLogger(60.0, _log)

@@ -12,6 +12,7 @@ from typing import Final
 
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import REPORT_SECONDS
+from smartgw.features.apps.queries import changed_apps
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.data.extension import (
     ADMIT,
@@ -28,6 +29,7 @@ from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.notices import hosts_of, notice_for
 from smartgw.features.hosts.registration import Registrar
 from smartgw.features.hosts.registry.records import HostRecord
+from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.hosts.tunnels.addresses import ClusterAddresses
 from smartgw.features.hosts.tunnels.enrollments import HostGrants, JoinTokens
 from smartgw.features.hosts.tunnels.handover import TunnelHandover
@@ -45,9 +47,8 @@ from smartgw.routing.tunnels import (
     RefusedTunnel,
     TunnelReplica,
 )
-from smartgw.state.config_state import ConfigState
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.problem import Finding
-from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.placement import MAX_TUNNEL_NOTICE_BYTES
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
@@ -58,6 +59,8 @@ from smartgw_hosts.tunnel.inventory import (
 
 POLL_INTERVAL: Final = 0.5
 """Polling interval for enrollments and replicas, so that changes apply within a second."""
+_BATCH_SIZE: Final = 64
+"""Hosts to update before yielding to the event loop, which takes about ten milliseconds."""
 
 _log = logging.getLogger(__name__)
 
@@ -67,6 +70,7 @@ class HostTunnels:
 
     Args:
         state: the discovery state, whose pool holds the enrollments.
+        trust: the enrollments and tokens in the shared state, which this object maintains.
         hosts: the table of tunneled hosts, which this object maintains.
         registrar: knows why an app is not served.
         on_hosts: called with the changed hosts and the IDs of removed hosts.
@@ -76,15 +80,17 @@ class HostTunnels:
         self,
         gateway: Context,
         state: DiscoveryState,
+        trust: EnrollmentRegistry,
         hosts: TunneledHosts,
         registrar: Registrar,
         on_hosts: Callable[[Sequence[HostRecord], Sequence[str]], None],
     ) -> None:
         self._gateway = gateway
+        self._trust = trust
         self.hosts = hosts
         self._on_hosts = on_hosts
         self.siblings = Siblings(gateway)
-        self.tokens = JoinTokens(gateway, state.pool, hosts, self.siblings)
+        self.tokens = JoinTokens(gateway, trust, hosts, self.siblings)
         self._grants = HostGrants(gateway, state.pool, hosts, registrar)
         self.keys = KeyTracker(gateway, state.pool, hosts)
         self.addresses = ClusterAddresses(gateway, self.siblings, self.keys)
@@ -126,12 +132,17 @@ class HostTunnels:
         await cancel_and_wait(self._poll_task)
         await self._grants.verifier.stop()
 
-    def apply_state(self, desired: ConfigState) -> list[Enrollment]:
-        """Load the current tokens and return all enrollments, token-based enrollments first."""
-        enrollments = self.tokens.apply_state(desired)
-        if any(token.ephemeral for token in self.tokens.by_id.values()):
+    def configure(self) -> None:
+        """Apply the current settings."""
+        self.admission.configure()
+        self._grants.verifier.invalidate()
+
+    def apply_state(self, desired: ConfigState, changed: StateDiff) -> None:
+        """Apply changed tokens and enrollments, and changed owners of verified hosts' apps."""
+        self._trust.apply(desired, changed)
+        self._grants.verifier.invalidate(changed_apps(changed))
+        if self._trust.ephemeral:
             self._start()
-        return enrollments
 
     def check_grants(self) -> None:
         """Stop routing to revoked hosts without waiting for the next poll."""
@@ -255,6 +266,16 @@ class HostTunnels:
         if self._poll_task is None:
             self._poll_task = asyncio.create_task(self._poll_loop(), name="tunnels")
 
+    async def _update_agents(self) -> None:
+        """Apply quotas and the passage of time to the containers of all agents."""
+        for number, agent_id in enumerate(list(self.hosts.agents), 1):
+            if agent_id in self.hosts.agents:
+                self.hosts.update_containers(agent_id, time.monotonic())
+                self._send_agent_notices([agent_id])
+            if number % _BATCH_SIZE == 0:
+                self._publish()
+                await asyncio.sleep(0)
+
     async def _poll_loop(self) -> None:
         due = 0.0
         while True:
@@ -262,8 +283,10 @@ class HostTunnels:
             try:
                 now = time.monotonic()
                 self._grants.verifier.renew(self.hosts.boots)
-                self.hosts.tick(self._grants.grant_of, now)
-                self._send_agent_notices(self.hosts.agents)
+                while self.hosts.tick(self._grants.grant_of, now, _BATCH_SIZE):
+                    self._publish()
+                    await asyncio.sleep(0)
+                await self._update_agents()
                 self._publish()
                 self._inventories.poll_all()
                 if now >= due:

@@ -6,11 +6,8 @@ fetched when their digest changes, unless this gateway's own list has the same d
 
 import asyncio
 import contextlib
-import hashlib
 import json
-import zlib
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from pydantic import Field, ValidationError
@@ -25,12 +22,14 @@ from smartgw.control.health.heartbeat import GatewayReport, UpstreamGroup, Upstr
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.features.status.apps.decide import HEALTHY
+from smartgw.features.status.apps.groups import GroupList
 from smartgw.features.status.apps.routes import url_key
 from smartgw.proxy.worker import topics
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, APP_UNRESPONSIVE
 from smartgw_hosts.tunnel.inventory import split_host_id
 
-_NAMES_PER_GROUP: Final = 16
+_URLS: Final = ""
+"""The source of the failing URLs in a `GroupList`, whose other sources are host IDs."""
 _REPORTED_BYTES: Final = 8_000
 _PAGE_BYTES: Final = 50_000
 _FETCH_SECONDS: Final = 5.0
@@ -80,7 +79,9 @@ class Upstreams:
         self._context = context
         self._on_change = on_change
         self._hosts = hosts
-        self._inputs: object = None
+        self._changed = hosts.known.follow()
+        self._disconnected: set[str] = set()
+        self._list = GroupList()
         self._own: tuple[UpstreamGroup, ...] = ()
         self._first_page = UpstreamsPage()
         self._complete: dict[str, UpstreamsPage] = {}
@@ -137,16 +138,17 @@ class Upstreams:
         answers = await context.data_plane.call_all(topics.FAILING_URLS, None) if has_urls else ()
         urls = {url_key(tenant, url) for answer in answers for tenant, url in answer or ()}
         disconnected = await self._disconnected_hosts()
-        refusals = self._hosts.registrar.all_refusals()
-        inputs = self._hosts.monitor.changes, refusals, urls, disconnected
-        if inputs == self._inputs:
-            return
-        self._inputs = inputs
-        hosts = map(self._hosts.known.as_served, self._hosts.known.announced())
-        groups, digest = await _summarize(hosts, disconnected, urls)
-        if digest != self._first_page.digest:
-            self._own = groups
-            self._first_page = _page(groups, digest, 0, _REPORTED_BYTES)
+        self._changed.update(self._hosts.dialed.with_containers(disconnected ^ self._disconnected))
+        self._disconnected = disconnected
+        known = self._hosts.known
+        async for host_id, host in known.take_changed(self._changed):
+            group = None if host is None else _group(known.as_served(host), disconnected)
+            await slices.run(self._list.replace(host_id, group))
+        failing = UpstreamGroup("upstream_unreachable", names=tuple(sorted(urls)))
+        await slices.run(self._list.replace(_URLS, failing))
+        if self._list.digest != self._first_page.digest:
+            self._own = tuple(self._list.groups)
+            self._first_page = _page(self._own, self._list.digest, 0, _REPORTED_BYTES)
             context.heartbeat.report_soon()
 
     async def _disconnected_hosts(self) -> set[str]:
@@ -206,36 +208,10 @@ def _condition(host: HostRecord, disconnected: set[str]) -> str | None:
     return _CONDITIONS.get(host.reason, None if host.verified_at is None else "hosts_unreachable")
 
 
-async def _summarize(
-    hosts: Iterable[HostRecord], disconnected: set[str], urls: set[str]
-) -> tuple[tuple[UpstreamGroup, ...], str]:
-    """Return the groups of these hosts and failing URLs in a stable order, and their digest."""
-    names: defaultdict[UpstreamGroup, set[str]] = defaultdict(set)
-    names[UpstreamGroup("upstream_unreachable")] = urls
-    async for host in slices.sliced(hosts):
-        if condition := _condition(host, disconnected):
-            kind = UpstreamGroup(condition, host.version, host.region, host.deployment)
-            names[kind].update(host.apps)
-    groups = []
-    digest = hashlib.blake2b(digest_size=12)
-    for kind in sorted(names):
-        ordered = await slices.sort(names[kind], key=str)
-        async for chunk in slices.sliced(_chunks(ordered)):
-            groups.append(kind._replace(names=chunk))
-            digest.update(json.dumps(groups[-1]).encode())
-    return tuple(groups), digest.hexdigest()
-
-
-def _chunks(names: Iterable[str]) -> Iterator[tuple[str, ...]]:
-    """Split names at boundaries that depend on the names, so that a new one shifts few others."""
-    chunk: list[str] = []
-    for name in names:
-        chunk.append(name)
-        if len(chunk) == _NAMES_PER_GROUP or not zlib.crc32(name.encode()) % _NAMES_PER_GROUP:
-            yield tuple(chunk)
-            chunk = []
-    if chunk:
-        yield tuple(chunk)
+def _group(host: HostRecord, disconnected: set[str]) -> UpstreamGroup | None:
+    if (condition := _condition(host, disconnected)) is None:
+        return None
+    return UpstreamGroup(condition, host.version, host.region, host.deployment, host.apps)
 
 
 def _page(

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
 import pytest
@@ -10,6 +10,7 @@ import pytest
 from smartgw.features.hosts.trust import RETRY_SECONDS, EnrollmentRegistry
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
+from tests.support.hosts.enrollments import StoredRecords
 from tests.support.servers import WAIT_TIMEOUT
 
 KEY = Identity.from_seed(b"o" * 32).public_key
@@ -30,10 +31,12 @@ async def watching(
 ) -> AsyncIterator[UpdateQueue]:
     updates: UpdateQueue = asyncio.Queue()
 
-    def changed(enrollments: tuple[Enrollment, ...]) -> None:
+    def changed(enrollments: Sequence[Enrollment], removed: Sequence[str]) -> None:
         if fails():
             raise RuntimeError("receiver failed")
-        updates.put_nowait([enrollment.host_id for enrollment in enrollments])
+        updates.put_nowait(
+            [*(item.host_id for item in enrollments), *(f"-{name}" for name in removed)]
+        )
 
     task = asyncio.create_task(registry.watch(changed))
     await asyncio.sleep(0)
@@ -54,9 +57,11 @@ async def test_removed_enrollment_propagates_in_time() -> None:
     """Routing ends within 2 s."""
     registry = EnrollmentRegistry("eu")
     async with watching(registry) as updates:
-        for ids in (["h2"], []):
-            registry.enroll(map(enrollment, ids))
-            assert await next_update(updates) == ids
+        records = StoredRecords(registry.apply)
+        records.replace(enrollment("h1"), enrollment("h2"))
+        assert sorted(await next_update(updates)) == ["h1", "h2"]
+        records.replace(enrollment("h1"))
+        assert await next_update(updates) == ["-h2"]
 
 
 async def test_revocation_is_retried_until_delivered() -> None:
@@ -70,7 +75,7 @@ async def test_revocation_is_retried_until_delivered() -> None:
 
     registry = EnrollmentRegistry("eu")
     async with watching(registry, fails) as updates:
-        registry.enroll([enrollment("h2")])
+        StoredRecords(registry.apply).write(enrollment("h2"))
         assert await next_update(updates) == ["h2"]
         await asyncio.sleep(5 * RETRY_INTERVAL)
         assert updates.empty(), "once it was heard, never again"
@@ -81,13 +86,11 @@ def enrollment(host_id: str, cluster: str = "eu", *apps: str) -> Enrollment:
     return Enrollment(host_id, KEY, cluster, apps or (f"app-{host_id}",))
 
 
-async def test_the_local_clusters_enrollment_wins() -> None:
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_local_clusters_enrollment_wins(order: int) -> None:
     """A local host wins over one with the same ID."""
-    enrolled = EnrollmentRegistry("eu")
-    async with watching(enrolled) as updates:
-        for order in (1, -1):
-            enrolled.enroll(
-                [enrollment("h1"), enrollment("h1", "us"), enrollment("h1", "aa")][::order]
-            )
-            assert updates.get_nowait() == ["h1"]
-            assert enrolled.current[0].cluster == "eu"
+    registry = EnrollmentRegistry("eu")
+    records = StoredRecords(registry.apply)
+    for cluster in ("aa", "eu", "us")[::order]:
+        records.write(enrollment("h1", cluster))
+    assert registry.current == (enrollment("h1"),)

@@ -23,7 +23,7 @@ from smartgw.features.hosts.registry.discovery import (
 )
 from smartgw.features.hosts.registry.pool import Pool
 from smartgw.features.hosts.registry.records import HostRecord, HostState, PoolSettings, Update
-from smartgw.features.hosts.trust import EnrollmentRegistry
+from smartgw.features.hosts.trust import EnrollmentRegistry, EnrollmentsCallback
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof, Verdict
@@ -31,6 +31,7 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.hosts.bus_messages import CLUSTER, SimulatedHost, identity_of
+from tests.support.hosts.enrollments import StoredRecords
 from tests.support.paths import REPO
 from tests.support.servers import WAIT_TIMEOUT, Nats
 
@@ -75,7 +76,7 @@ class FixedTrust:
             Enrollment(host, identity_of(host).public_key, CLUSTER, apps) for host in hosts
         )
 
-    async def watch(self, changed: Callable[[tuple[Enrollment, ...]], None]) -> None:
+    async def watch(self, changed: EnrollmentsCallback) -> None:
         await asyncio.Event().wait()
 
 
@@ -418,9 +419,10 @@ async def test_a_suspended_gateway_demotes_no_host() -> None:
 async def test_a_removed_enrollment_ends_routing() -> None:
     """Removing an enrollment stops routing within 2 s, and adding one starts it."""
     registry = EnrollmentRegistry(CLUSTER)
+    records = StoredRecords(registry.apply)
 
     def enroll(host: str) -> None:
-        registry.enroll([Enrollment(host, identity_of(host).public_key, CLUSTER, ("*",))])
+        records.replace(Enrollment(host, identity_of(host).public_key, CLUSTER, ("*",)))
 
     enroll("h1")
     async with (
@@ -571,7 +573,7 @@ async def test_hosts_with_many_apps_are_applied_one_at_a_time() -> None:
         await harness.until(lambda: all(harness.state(name) == HostState.HEALTHY for name in names))
         harness.history.clear()
         renewed = FixedTrust(*names[:-1], apps=("app-*",))
-        harness.listener._enroll(renewed.current)
+        harness.listener._enroll(renewed.current, removed=names[-1:])
         await harness.until(lambda: len(harness.history) == len(names))
         assert harness.history[0] == (names[-1], HostState.UNHEALTHY, "not_enrolled")
         assert set(harness.batches) == {1}

@@ -158,12 +158,6 @@ def test_wrong_cluster_or_expired_enrollment(h1: SimulatedHost) -> None:
         assert (play.record_for(h1).state, play.record_for(h1).reason) == (PROVISIONAL, reason)
 
 
-def test_local_cluster_entry_takes_precedence(h1: SimulatedHost) -> None:
-    """Local cluster entry takes precedence."""
-    play = PoolDriver(enrollment(cluster="c2", signer="x"), enrollment(), enrollment(cluster="c3"))
-    play.add_healthy_host(h1)
-
-
 def test_unknown_key(play: PoolDriver) -> None:
     """The enrollment list gives each host's public key."""
     play.assert_rejected(

@@ -59,6 +59,8 @@ class Table:
         self.hosts.update_containers(agent_id, now)
 
     def tick(self, now: float, grant: Grant = GRANT) -> None:
+        for agent_id in self.hosts.agents:
+            self.hosts.invalidate(agent_id)
         self.hosts.tick(lambda *_: grant, now)
 
     def changes(self) -> dict[str, str]:

@@ -21,6 +21,7 @@ from smartgw.features.hosts.known_hosts import pool_settings
 from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken, digest_of
+from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.hosts.tunnels import enrollments, service
 from smartgw.features.hosts.tunnels.joining import HostClaim, HostVerifier, app_url
 from smartgw.features.hosts.tunnels.service import HostTunnels
@@ -82,15 +83,19 @@ class Gateway:
         self.broken = False
         self.discovery = DiscoveryState(self.settings, pool_settings(self.settings))
         hosts = TunneledHosts(RECONNECT_SECONDS, self.settings.discovery.unhealthy_ttl)
+        self.trust = EnrollmentRegistry(CLUSTER)
         self.tunnels = HostTunnels(
-            cast(Context, self), self.discovery, hosts, registrar, self.dialed
+            cast(Context, self), self.discovery, self.trust, hosts, registrar, self.dialed
         )
         self.store.on_write.append(self.apply_state)
 
     def apply_state(self) -> None:
         """Trust the stored enrollments, as a real gateway does before a write returns."""
-        enrolled = self.tunnels.apply_state(self.state)
-        self.discovery.pool.enroll(enrolled, time.monotonic(), time.time())
+        before = {entry.host_id for entry in self.trust.current}
+        self.tunnels.apply_state(self.state, self.state.full_diff())
+        enrolled = self.trust.current
+        removed = before - {entry.host_id for entry in enrolled}
+        self.discovery.pool.enroll(enrolled, time.monotonic(), time.time(), removed=removed)
 
     @property
     def state(self) -> ConfigState:
@@ -201,7 +206,7 @@ async def test_a_check_in_keeps_an_ephemeral_enrollment(
     gateway = Gateway(tmp_path)
     token = EnrollmentToken("join-1", digest_of("s"), ("shop",), 1, time.time() + 60, "", CLUSTER)
     await gateway.store.write(replace(token, ephemeral=True))
-    gateway.tunnels.apply_state(gateway.store.state)
+    gateway.apply_state()
     assert isinstance(await gateway.open(token="join-1.s", check_in=True), bytes)
     gateway.apply_state()
     monkeypatch.setattr(enrollments, "EPHEMERAL_SECONDS", 1.0)
@@ -261,7 +266,7 @@ async def test_unconfirmed_client_learns_nothing_about_a_host(
     # A token cannot claim the ID either.
     token = EnrollmentToken("join-1", digest_of("a"), ("*",), 1, time.time() + 600, "", CLUSTER)
     await gateway.store.write(token, 0)
-    gateway.tunnels.apply_state(gateway.store.state)
+    gateway.apply_state()
     assert await gateway.open("another", "join-1.a") is HandshakeReason.NOT_ENROLLED
     assert await gateway.open("another") is HandshakeReason.NOT_ENROLLED
     await gateway.tunnels.stop()
@@ -279,11 +284,11 @@ async def test_an_ephemeral_enrollment_ends(
     token = EnrollmentToken("join-1", digest_of("secret"), ("shop",), 1, expires_at, "", CLUSTER)
     token = replace(token, ephemeral=True)
     await gateway.store.write(token)
-    gateway.tunnels.apply_state(gateway.store.state)
+    gateway.apply_state()
     assert isinstance(await gateway.open(token="join-1.secret"), AdmittedTunnel)
 
     def hosts() -> list[str]:
-        gateway.tunnels.apply_state(gateway.store.state)
+        gateway.apply_state()
         (found,) = gateway.store.state.all_of(EnrollmentToken)
         return [host_id for host_id, _ in found.hosts]
 
@@ -365,7 +370,7 @@ async def with_token(folder: Path, *, uses: int, ephemeral: bool = False) -> Gat
         ephemeral=ephemeral,
     )
     await gateway.store.write(token)
-    gateway.tunnels.apply_state(gateway.store.state)
+    gateway.apply_state()
     return gateway
 
 
@@ -381,7 +386,7 @@ async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Pa
     second = Gateway(tmp_path / "b")
     second.store = first.store
     first.store.on_write.append(second.apply_state)
-    second.tunnels.apply_state(first.store.state)
+    second.apply_state()
     names = [f"h{number}" for number in range(104)]
     answers = await asyncio.gather(
         *(join(target, name) for name in names for target in (first, second))

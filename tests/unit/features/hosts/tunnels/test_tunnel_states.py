@@ -84,6 +84,7 @@ def test_enrollment_changes_apply_to_tunnel_hosts() -> None:
         def find_grant(host_id: str, grant: Grant = grant) -> Grant:
             return grant
 
+        hosts.invalidate("gpu-7")
         hosts.tick(find_grant, 2.0)
         assert [entry.reason for entry in hosts.records()] == [reason]
 

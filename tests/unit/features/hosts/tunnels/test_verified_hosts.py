@@ -18,7 +18,7 @@ ENROLLMENT = Enrollment("pod-1", KEY, "eu-1", ("shop",))
 
 
 def confirmed() -> VerifiedHosts:
-    hosts = VerifiedHosts()
+    hosts = VerifiedHosts(on_change=lambda _: None)
     hosts.confirm(CLAIM, ENROLLMENT, "default", 0.0)
     return hosts
 
@@ -47,6 +47,19 @@ def test_connected_host_is_reverified() -> None:
     assert hosts.enrollment("pod-1", ConfigState()) == ENROLLMENT
     hosts.deny(CLAIM)
     assert hosts.enrollment("pod-1", ConfigState()) is None
+
+
+def test_every_possible_change_of_an_enrollment_is_reported() -> None:
+    changed: list[str] = []
+    hosts = VerifiedHosts(changed.append)
+    hosts.confirm(CLAIM, ENROLLMENT, "default", 0.0)
+    hosts.invalidate(["unrelated"])
+    assert changed == ["pod-1"]
+    hosts.invalidate(ENROLLMENT.apps[:1])
+    hosts.invalidate()
+    hosts.deny(CLAIM)
+    hosts.invalidate(ENROLLMENT.apps)
+    assert changed == ["pod-1"] * 4
 
 
 def test_disconnected_host_is_forgotten() -> None:
