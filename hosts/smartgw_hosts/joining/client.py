@@ -22,12 +22,14 @@ from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRe
 from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.pins import PinnedKeys
-from smartgw_hosts.tunnel.race import HEAD_START_SECONDS
+from smartgw_hosts.tunnel.race import HEAD_START_SECONDS, STALL_SECONDS
 
 CONNECT_TIMEOUT: Final = 3.0
 """Short, so that a host finds another gateway before its lease expires."""
 RESPONSE_TIMEOUT: Final = 10.0
 """Allows for storing the enrollment of a new host."""
+_MAX_STALLS: Final = 3
+"""The number of stalled addresses that one attempt to connect has time to pass."""
 _REUSE_SECONDS: Final = 8.0
 """How long a connection may be idle, because its nonce expires after 10 s."""
 
@@ -181,10 +183,14 @@ class CheckInClient:
         addresses = list(map(parse_address, urls))
         failures: dict[Address, OSError] = {}
         self._dial_count += 1
+        others = len(urls) - 1
+        delays = HEAD_START_SECONDS * others + STALL_SECONDS * min(others, _MAX_STALLS)
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT + HEAD_START_SECONDS * (len(urls) - 1)):
+            async with asyncio.timeout(CONNECT_TIMEOUT + delays):
                 return await self._dialer.connect(addresses, self._dial_count, failures)
-        except OSError:
+        except OSError as error:
+            if isinstance(error, TimeoutError):
+                self._failed_at[urls[0]] = time.monotonic()  # the last URLs may have had no turn
             errors.update({str(url): str(failures.get(url, "timed out")) for url in addresses})
             return None
 

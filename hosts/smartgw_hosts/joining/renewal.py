@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import random
 import ssl
 import time
 from collections.abc import Callable
@@ -16,12 +17,24 @@ from smartgw_hosts.ownership.source import FetchedList, NoListReason
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.dial import TunnelRefused
-from smartgw_hosts.write_guard import WriteGuard
+from smartgw_hosts.write_guard import POLL_INTERVAL, WriteGuard
 
 _SWITCH_GATEWAY_SECONDS: Final = 8.0
 """Time without NATS after which the host requests its credentials from another gateway."""
+_RESTART_SECONDS: Final = 15.0
+"""How long an ordinary restart of a gateway may take."""
+_MAX_BACKOFF_SECONDS: Final = 5.0
+"""With the poll interval, this equals the longest pause of a tunnel host."""
 
 _log = logging.getLogger(__name__)
+
+
+def extra_pause(failing_for: float, spread: float) -> float:
+    """Return the seconds to add to the poll interval after `failing_for` seconds of failures.
+
+    `spread` is a random number from 0 to 1.
+    """
+    return spread * min(max(0.0, failing_for - _RESTART_SECONDS), _MAX_BACKOFF_SECONDS)
 
 
 class Renewal:
@@ -100,14 +113,18 @@ class Renewal:
         return FetchedList(self._clusters[1], response.clusters_age)
 
     async def _run(self) -> None:
+        succeeded_at = time.monotonic()
         while True:
             try:
                 await self.check_in()
+                succeeded_at = time.monotonic()
             except (OSError, TunnelRefused) as error:
                 self._guard.update(None)
                 text = describe_failure(error)
                 self._log(logging.WARNING, text, f"cannot check in: {text}")
-                await asyncio.sleep(error.wait if isinstance(error, TunnelRefused) else 0)
+                wait = error.wait if isinstance(error, TunnelRefused) else 0.0
+                failing_for = time.monotonic() - succeeded_at - POLL_INTERVAL
+                await asyncio.sleep(wait + extra_pause(failing_for, random.random()))
             except Exception as error:  # keep trying, or the credentials would expire
                 self._guard.update(None)
                 self._log(logging.ERROR, "fault", "failed to check in; retrying", error=error)

@@ -36,7 +36,7 @@ from smartgw_hosts.tunnel.handshake import (
 )
 from smartgw_hosts.tunnel.headers import header_pairs
 from smartgw_hosts.tunnel.pins import PinnedKeys
-from smartgw_hosts.tunnel.race import race
+from smartgw_hosts.tunnel.race import HandshakeTurns, race
 
 _BOUNDS: Final = HeadLimits(head=16_384)
 _MAX_BODY_BYTES: Final = 1 << 20
@@ -198,40 +198,46 @@ class GatewayDialer:
             attempt: rotates the IP addresses of each name.
             errors: see `race`.
         """
+        turns = HandshakeTurns()
         return await race(
             list(dict.fromkeys(urls)),
-            lambda url: self._connect_url(url, attempt),
+            lambda url: self._connect_url(url, attempt, turns),
             GatewayConnection.abort,
             errors,
         )
 
-    async def _connect_url(self, url: Address, attempt: int) -> GatewayConnection:
+    async def _connect_url(
+        self, url: Address, attempt: int, turns: HandshakeTurns
+    ) -> GatewayConnection:
         proxy = _proxy_for(url)
         addresses = await self._resolver.resolve((proxy or url).host)
         first = attempt % len(addresses)
         return await race(
             addresses[first:] + addresses[:first],
-            lambda ip: self._connect_ip(url, proxy, ip),
+            lambda ip: self._connect_ip(url, proxy, ip, turns),
             GatewayConnection.abort,
             errors={},
         )
 
     async def _connect_ip(
-        self, url: Address, proxy: "_ForwardProxy | None", ip: str
+        self, url: Address, proxy: "_ForwardProxy | None", ip: str, turns: HandshakeTurns
     ) -> GatewayConnection:
         if url.scheme == "http" and not self._insecure and not ip.startswith(_LOOPBACK):
             raise OSError("connections without TLS are allowed only to this machine; use https://")
         loop = asyncio.get_running_loop()
-        _, connection = await loop.create_connection(GatewayConnection, ip, (proxy or url).port)
-        connection.url = url
-        try:
-            if proxy is not None:
-                await _connect_through_proxy(connection, url, proxy)
-            if url.scheme == "https":
-                await self._secure(connection, url)
-        except BaseException:
-            connection.transport.abort()
-            raise
+        # A forward proxy resolves the name itself, and may have several addresses of its own.
+        async with turns.connecting(ip if proxy is None else f"{url.host} via {ip}", url.port):
+            _, connection = await loop.create_connection(GatewayConnection, ip, (proxy or url).port)
+            connection.url = url
+            try:
+                if proxy is not None:
+                    await _connect_through_proxy(connection, url, proxy)
+                if url.scheme == "https":
+                    async with turns.turn():
+                        await self._secure(connection, url)
+            except BaseException:
+                connection.transport.abort()
+                raise
         return connection
 
     async def _secure(self, connection: GatewayConnection, url: Address) -> None:

@@ -1,7 +1,10 @@
 """Connects to the first of several addresses that answers, as in Happy Eyeballs (RFC 8305)."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from typing import Final, TypeVar
 
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
@@ -12,6 +15,49 @@ C = TypeVar("C")
 HEAD_START_SECONDS: Final = 0.25
 """How long an address is tried alone before the next one is tried too (RFC 8305 5)."""
 RETRY_SECONDS: Final = 1.0
+STALL_SECONDS: Final = 2.0
+"""How long a TLS handshake runs alone before the next address may start one too."""
+
+
+class HandshakeTurns:
+    """Lets the connections of a race shake hands one at a time.
+
+    A gateway has several addresses, and a handshake at each would add to the load of a slow one.
+    The turn passes on when a handshake fails or stalls. A stalled handshake can still win.
+    """
+
+    def __init__(self) -> None:
+        self._endpoints = defaultdict[tuple[str, int], asyncio.Lock](asyncio.Lock)
+        self._queue = asyncio.Lock()
+        self._failed = asyncio.Event()
+        self._taken_until = 0.0
+
+    @asynccontextmanager
+    async def connecting(self, host: str, port: int) -> AsyncIterator[None]:
+        """Wait until another connection is needed, and keep others away from this endpoint."""
+        async with self._endpoints[host, port]:
+            await self._wait()
+            yield
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Wait for the turn to shake hands."""
+        await self._wait()
+        until = self._taken_until = time.monotonic() + STALL_SECONDS
+        try:
+            yield
+        except OSError:
+            if self._taken_until == until:
+                self._taken_until = 0.0
+                self._failed.set()
+            raise
+        self._taken_until = time.monotonic() + STALL_SECONDS  # the race is about to end
+
+    async def _wait(self) -> None:
+        async with self._queue:  # keeps the order of preference
+            while (remaining := self._taken_until - time.monotonic()) > 0:
+                self._failed.clear()
+                await wait_at_most(self._failed, remaining)
 
 
 async def race(
@@ -41,7 +87,8 @@ async def race(
                 connections.append(await connect(address))
             except OSError as error:
                 errors[address] = error
-            changed.set()
+            finally:
+                changed.set()
             await asyncio.sleep(RETRY_SECONDS)
 
     tasks: list[asyncio.Task[None]] = []
@@ -53,7 +100,9 @@ async def race(
                 if len(tasks) < len(addresses):
                     tasks.append(asyncio.create_task(keep_trying(addresses[len(tasks)])))
                 changed.clear()
-                await wait_at_most(changed, HEAD_START_SECONDS)
+                # Polling while a gateway is silent would cost more than the handshake.
+                all_started = len(tasks) == len(addresses)
+                await wait_at_most(changed, None if all_started else HEAD_START_SECONDS)
                 for task in filter(asyncio.Task.done, tasks):
                     task.result()  # raises an unexpected error
         finally:

@@ -127,6 +127,12 @@ async def test_credentials_are_renewed_at_half_life_and_after_a_disconnect(
     assert nats.reconfigure.call_count == 5, "a new machine has a new NATS server"
 
 
+def test_check_ins_back_off_only_when_an_outage_outlasts_a_restart() -> None:
+    pauses = [renewal.extra_pause(seconds, 1.0) for seconds in (0, 15, 17, 20, 3_600)]
+    assert pauses == [0, 0, 2, 5, 5]
+    assert renewal.extra_pause(3_600, 0.5) == 2.5
+
+
 @pytest.mark.parametrize("version", [{}, {"v": 2}])
 def test_a_token_of_another_version_is_refused(version: dict[str, int]) -> None:
     fields = json.loads(decode64(TOKEN.encode().partition(":")[2]))

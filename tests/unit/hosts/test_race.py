@@ -22,6 +22,8 @@ class Network:
         self.dialed.append(address)
         if address == "silent":
             await asyncio.Event().wait()
+        if address == "bug":
+            raise KeyError(address)
         if address.startswith("tied"):
             await self._both_dialed.wait()
         if address.startswith("down") or self.dialed == ["restarting"]:
@@ -48,6 +50,11 @@ async def test_the_loser_of_a_tie_is_closed() -> None:
     network = Network()
     winner = await network.race("tied-1", "tied-2")
     assert sorted([winner, *network.closed]) == ["tied-1", "tied-2"]
+
+
+async def test_an_unexpected_error_ends_the_race() -> None:
+    with pytest.raises(KeyError):
+        await Network().race("silent", "bug")
 
 
 async def test_every_failure_is_reported() -> None:
