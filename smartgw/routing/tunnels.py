@@ -19,7 +19,8 @@ HANDOVER_SECONDS: Final = 15.0
 """How long requests wait for tunnel hosts to reconnect after a handover. A host has to reach every
 worker of the new generation, which can take many connection attempts.
 """
-PING_SECONDS: Final = 5.0
+PING_SECONDS: Final = 7.0
+"""How long a tunnel may be silent in either direction before the gateway sends a PING."""
 NONCE_SECONDS: Final = 10.0
 
 

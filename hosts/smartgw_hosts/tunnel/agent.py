@@ -108,7 +108,7 @@ class TunnelOptions(TypedDict, total=False):
         on_serving: called once, when a gateway first accepts a tunnel while the app is up. The
             argument is the URL of the first app, or "" if the gateway does not know it.
         insecure: allow plaintext connections to other machines, for development.
-        tunnels: the number of tunnels to each gateway process.
+        tunnels: the number of tunnels to each gateway process. The default is 1.
         boot_file: stores the last boot number, so that it increases even if the clock steps back.
         gateways_file: stores learned gateway URLs, which are needed to restart while NATS is down.
         guard: rejects writes for apps owned by other clusters. Without it, only the writes of
@@ -184,7 +184,7 @@ class TunnelClient(ABC):
         self._known = KnownGateways(
             options.get("gateways_file"), [str(url) for url in self._gateways]
         )
-        self._plan = TunnelPlan(options.get("tunnels", 2), self._known.urls)
+        self._plan = TunnelPlan(options.get("tunnels", 1), self._known.urls)
         self._configured_dial_count = 0
         self._alternates: dict[str, list[Address]] = {}
         self._working_urls: dict[str, str] = {}
@@ -610,6 +610,13 @@ class TunnelClient(ABC):
             keys = frozenset(self._proven_keys.values()).union(*self._listed_keys.values())
             if self._pins.replace(keys):
                 self._replace_tunnels()
+
+    def draining(self, tunnel: TunnelConnection) -> None:
+        if tunnel.version == self._version:
+            tunnel.version = -1  # outdated, so that it does not count
+            served = tunnel in self._listed_tunnels
+            self._plan.ended(tunnel.replica, time.monotonic(), random.random(), served=served)
+            self._wake.set()
 
     def lost(self, tunnel: TunnelConnection) -> None:
         proven = self._proven_keys.pop(tunnel, None)

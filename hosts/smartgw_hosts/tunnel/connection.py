@@ -68,11 +68,11 @@ from smartgw_hosts.tunnel.windows import (
 from smartgw_hosts.write_guard import Accept, NotOwner, WriteGuard, is_write
 
 _REQUESTS: Final = RequestConverter(SIDECAR_HEADERS, BOUNDS)
-_MIN_STREAMS: Final = 250
+_MIN_STREAMS: Final = 500
 _RESERVE_FILES: Final = 64
-PING_SECONDS: Final = 5.0
-_MAX_MISSED: Final = 3
-"""Consecutive unanswered PINGs after which a tunnel is closed."""
+PING_SECONDS: Final = 10.0
+"""Silence after which the host sends a PING. The gateway's own PING normally comes sooner."""
+REPLY_SECONDS: Final = 5.0
 
 _log_limited = RateLimitedLogger(60.0, logging.getLogger(__name__))
 
@@ -81,10 +81,10 @@ def _stream_limit() -> int:
     """Return the maximum number of concurrent streams per tunnel.
 
     The limit depends on the file descriptor limit, because each stream may need a connection to the
-    app and a host opens two tunnels per gateway process.
+    app.
     """
     files = system.open_file_limit()
-    return max(_MIN_STREAMS, min(MAX_STREAMS, (files - _RESERVE_FILES) // 2))
+    return max(_MIN_STREAMS, min(MAX_STREAMS, files - _RESERVE_FILES))
 
 
 class ContainerTarget(Protocol):
@@ -129,6 +129,9 @@ class TunnelOwner(Protocol):
     def placements_listed(self, cluster: str, notice: str) -> None:
         """Handle the notice of placements from a gateway of `cluster`."""
 
+    def draining(self, tunnel: "TunnelConnection") -> None:
+        """Open a successor for a tunnel on which the gateway starts no more requests."""
+
     def lost(self, tunnel: "TunnelConnection") -> None:
         """Forget a tunnel that has ended."""
 
@@ -144,8 +147,9 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
     """
 
     __slots__ = (
-        "_missed",
+        "_last_received",
         "_owner",
+        "_pinged",
         "_poll_stream",
         "_timer",
         "poll",
@@ -169,7 +173,8 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         self.poll: Poll | None = None
         self.ready: list[tuple[TunneledRequest, AppPool | Http2AppPool]] = []
         self._poll_stream: TunneledRequest | None = None
-        self._missed = 0
+        self._last_received = 0.0
+        self._pinged = False
         self._owner = owner
         self._timer: asyncio.TimerHandle | None = None
 
@@ -185,7 +190,8 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
     # ---- asyncio.Protocol ----
 
     def data_received(self, data: bytes) -> None:
-        self._missed = 0
+        self._last_received = self.loop.time()
+        self._pinged = False
         super().data_received(data)
         # Waking the app is the most expensive part of a write. When requests follow each other
         # closely, the app is still awake.
@@ -193,6 +199,8 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         for stream, pool in ready:
             if self.is_stream_open(stream):
                 stream.forward(pool)
+        if self._close_reason_known and not self._closing:  # the gateway has sent GOAWAY
+            self._owner.draining(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end()
@@ -201,14 +209,17 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         self._owner.lost(self)
 
     def _tick(self) -> None:
-        """Send a PING, or close the tunnel if it is unresponsive."""
-        if self._missed >= _MAX_MISSED or self._closing:
+        """Ping a silent gateway, or close the tunnel if that had no effect."""
+        if self._pinged or self._closing:
             self.transport.abort()
             return
-        self._missed += 1
-        self._h2.ping()
-        self.flush_soon()
-        self._timer = self.loop.call_later(PING_SECONDS, self._tick)
+        delay = self._last_received + PING_SECONDS - self.loop.time()
+        if delay <= 0:
+            delay = REPLY_SECONDS
+            self._pinged = True
+            self._h2.ping()
+            self.flush_soon()
+        self._timer = self.loop.call_later(delay, self._tick)
 
     # ---- closing ----
 

@@ -331,11 +331,14 @@ class TunnelPlan:
     def _needed(self) -> Iterable[str | None]:
         """Return the targets that lead to missing replicas."""
         needed = set(self.missing().values())
-        if not any(self._replica_lists.values()):
+        # A new tunnel is about to deliver a list, which may make further dials unnecessary.
+        list_due = not self._tunnel_counts.keys() <= self._replica_lists.keys()
+        knows_none = not (list_due or any(self._replica_lists.values()))
+        if knows_none:
             # Also dial the configured URLs while the only gateway is draining, because a
             # replacement may start at the same address.
             needed.add(None)
-        if self.searching or (self._common_failed and not any(self._replica_lists.values())):
+        if self.searching or (self._common_failed and knows_none):
             # A connected gateway names all of its own processes, so its URL needs no search.
             connected = {replicas.get(sender) for sender, replicas in self._replica_lists.items()}
             needed.add(None)

@@ -63,7 +63,7 @@ class TunnelsConfig(FeatureSection):
         ),
     )
     max_streams: Count = Field(
-        default=250,
+        default=500,
         description="Maximum number of concurrent requests on one tunnel, for a host or for each "
         "container of an agent. Additional requests are queued fairly across apps. WebSockets and "
         "other long-lived streams do not count. A host may allow fewer.",

@@ -33,10 +33,14 @@ from smartgw_hosts.tunnel.windows import (
     WindowBudget,
 )
 
-_MAX_MISSED_PINGS: Final = 3
+_REPLY_SECONDS: Final = 4.0
+"""Seconds after which an unanswered PING is repeated."""
+_MAX_MISSED_PINGS: Final = 2
 """Consecutive unanswered PINGs after which a tunnel is closed. PINGs are counted instead of
 seconds, because a stalled process could not have received the replies.
 """
+_TIMER_SLACK: Final = 0.01
+"""Timers may fire slightly early."""
 _HANDSHAKE_TIMEOUT: Final = 10.0
 """Seconds to wait for the host's SETTINGS and its response to the list of replicas."""
 _RESET_RETRY_SECONDS: Final = 0.1
@@ -75,6 +79,7 @@ class TunnelClient(Http2Client):
         "_deferred_resets",
         "_holder",
         "_inventory",
+        "_last_sent",
         "_missed",
         "_next_ping",
         "_pinged",
@@ -115,6 +120,7 @@ class TunnelClient(Http2Client):
         self.round_trip = 0.0
         self._any_resets = admitted.resets == 0
         self._check_started = 0.0
+        self._last_sent = 0.0
         self._next_ping = 0.0
         self._holder = admitted.holder
         self._deferred_resets: dict[SessionStream, int] = {}
@@ -205,6 +211,9 @@ class TunnelClient(Http2Client):
         if not self._draining:
             # Waiting requests may have no tunnel left. The caller may be serving one of them.
             self.loop.call_soon(self._tunnel_owner.stream_available)
+            if self.streams and not (self._closing or self._h2.can_send_request):
+                self._h2.send_goaway()  # stream IDs are exhausted, so the host must open another
+                self.flush_soon()
         super().leave()
         self._report_draining()
         if self._inventory is not None:
@@ -256,25 +265,38 @@ class TunnelClient(Http2Client):
             self._report_draining()
             self._tunnel_owner.stream_available()  # waiting requests may have no tunnel left
 
+    def begin(self, stream: ClientStream, fields: OutgoingFields, done: bool) -> int:
+        self._last_sent = stream.sent_at
+        return super().begin(stream, fields, done)
+
+    def _on_streams_closed(self) -> None:
+        self._tunnel_owner.stream_available()  # without postponing the next PING
+
     def expire(self, now: float) -> None:
-        if self._closing or not self.ready or self._missed >= _MAX_MISSED_PINGS:
+        if self._pinged and not self._missed:  # the first PING always measures the round trip
+            # During a download, only the host would notice silence.
+            self._next_ping = min(self.last_received, self._last_sent) + PING_SECONDS
+        due = now + _TIMER_SLACK >= self._next_ping
+        if self._closing or not self.ready or (due and self._missed >= _MAX_MISSED_PINGS):
             self.transport.abort()
             return
-        if now >= self._next_ping:
+        if due:
             self._missed += 1
-            self._next_ping = now + PING_SECONDS
+            self._next_ping = max(now, self.last_received + PING_SECONDS) + _REPLY_SECONDS
             self._ping(now)
         self._check_slow_streams(now)
         self.deadline = min(self.deadline, self._next_ping)
         self.checker.schedule_if_near(self)
 
     def _ping(self, now: float) -> None:
-        self._pinged = now
+        self._pinged = self._last_sent = now
         self._h2.ping()
         self.flush_soon()
 
     def on_ping_ack(self) -> None:
         self.round_trip = self.loop.time() - self._pinged
+        if len(self.streams) <= self.own_streams and not self._closing:
+            self.deadline = self._pinged + PING_SECONDS  # saves waking up to look for the reply
 
     def check_liveness(self, now: float, timeout: float) -> None:
         """Ping a slow host. Any data received within `timeout` seconds counts as a reply."""

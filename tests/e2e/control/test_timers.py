@@ -1,10 +1,12 @@
 """Timers of a real gateway process, which have to fire without any request or reload."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.generations import metric
+from tests.support.raw_tunnel_host import PING, WINDOW_UPDATE, RawHost, frame
 from tests.support.tunnel_hosts import MakeAnyHost, TunnelHostProcess
 from tests.support.upstreams import Upstream, serve
 
@@ -35,6 +37,18 @@ def test_the_gateway_drops_a_tunnel_whose_pings_go_unanswered(
         host.freeze()
         wait_until(lambda: not gateway.host_record(host_id).get("tunnels"))
         wait_until(lambda: gateway.state(host_id) != "healthy")
+
+
+def test_the_gateway_keeps_pinging_a_host_that_only_sends(
+    cluster: Cluster, gateway: Gateway
+) -> None:
+    """Otherwise, the host would hear nothing during a slow download."""
+    host = RawHost(cluster, gateway)
+    with host.tunnel, ThreadPoolExecutor(1) as reader:
+        pings = reader.submit(lambda: [host.next_frame(PING) for _ in range(2)])
+        while not wait([pings], timeout=0.5).done:
+            host.tunnel.send(frame(WINDOW_UPDATE, 0, 0, (1).to_bytes(4, "big")))
+        assert pings.result() == [0, 0]
 
 
 def test_idle_callers_are_removed_from_the_rate_limit_table(cluster: Cluster) -> None:

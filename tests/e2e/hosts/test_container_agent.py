@@ -81,8 +81,8 @@ def write(gateway: Gateway, app: str, *headers: str) -> int:
 
 
 def wait_served(gateway: Gateway, app: str, agent: ScriptedAgent) -> None:
-    """Wait until the agent has its two tunnels to each worker, and the app responds."""
-    wait_until(lambda: agent.agent.tunnels == 4 and write(gateway, app) == 200)
+    """Wait until the agent has a tunnel to each worker, and the app responds."""
+    wait_until(lambda: agent.agent.tunnels == 2 and write(gateway, app) == 200)
 
 
 @contextmanager
@@ -339,7 +339,7 @@ def test_a_new_process_takes_over_only_after_its_source_has_listed(
         wait_until(lambda: len(statuses) > 10)
         assert new.agent.tunnels == 0
         new.publish(shop)
-        wait_until(lambda: new.agent.tunnels == 4)
+        wait_until(lambda: new.agent.tunnels == 2)
         assert agent.superseded.wait(WAIT_TIMEOUT)
         agent.stop()
         count = len(statuses)

@@ -279,7 +279,7 @@ class TestAgent:
         tunnels = connections("( dport = :443 or dport = :8443 )")
         memory = engine.run("grep VmRSS /proc/$(cat agent.pid)/status")
         print(f"{tunnels} tunnels, {connections('dport = :80')} other connections, {memory}")
-        assert tunnels == 2 * WORKERS
+        assert tunnels == WORKERS
 
         site.kill_agent()
         site.agent = site.start_agent()

@@ -9,6 +9,7 @@ import pytest
 from smartgw_hosts.tunnel.headers import METHOD_HEADER
 from tests.support.hosts.tunnels import APP, AcceptedConnection, FakeTunnelGateway, run_tunnel_host
 from tests.support.http2 import Http2Client
+from tests.support.http2_frames import GOAWAY, frame
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection, Upstream, accept_websocket
 
@@ -61,6 +62,19 @@ def test_requests_reach_the_app(tunnel: Http2Client, upstream: Upstream) -> None
     assert tunnel.read_response(tunnel.request("/", "POST", body=big)).body == b"POST 1000000"
     sized = tunnel.request("/", "PUT", ("content-length", "5"), body=b"hello")
     assert tunnel.read_response(sized).body == b"PUT 5"
+
+
+def test_a_tunnel_that_the_gateway_drains_is_replaced_while_it_has_streams(
+    upstream: Upstream,
+) -> None:
+    gateway = FakeTunnelGateway()
+    with run_tunnel_host(gateway, upstream.port), gateway.tunnel() as old:
+        upload = old.request("/", "POST", end=False)
+        gateway.downstream().send(frame(GOAWAY, 0, 0, bytes(8)))
+        with gateway.tunnel() as new:
+            assert new.read_response(new.request("/")).status == 200
+            old.send(upload, b"late")
+            assert old.read_response(upload).body == b"POST 4"
 
 
 def test_interim_responses_and_trailers_are_relayed(tunnel: Http2Client) -> None:

@@ -130,7 +130,6 @@ def run_tunnel_host(
             apps=[APP],
             host_id=HOST,
             identity=IDENTITY,
-            tunnels=1,
         )
         async with agent:
             started.set()

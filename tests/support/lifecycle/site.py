@@ -161,7 +161,6 @@ class Host:
             pin=self.token.pins,
             pin_file=self._site.folder / f"{self.id}.pins",
             token=self.token.secret,
-            tunnels=1,
             shutdown_timeout=1,
         )
         if self.app is None:

@@ -38,6 +38,17 @@ def test_each_replica_gets_its_tunnels() -> None:
     assert plan.pause(1.0) is None
 
 
+def test_a_host_waits_for_the_first_list_before_it_dials_again() -> None:
+    plan = TunnelPlan(1, [URL])
+    assert set(plan.start(0.0)) == {None, URL}
+    plan.opened("a")
+    plan.dialed(None, 0.0, 0.5, useful=True)
+    plan.dialed(URL, 0.0, 0.5, useful=False)
+    assert plan.pause(0.0) is None
+    plan.record_replicas("a", {"a": URL, "b": None})
+    assert plan.start(0.0) == [None]
+
+
 def test_a_dial_has_a_connection_for_each_replica_at_its_url() -> None:
     """Replicas that have their tunnels count too, because they also accept connections."""
     plan = TunnelPlan(1)

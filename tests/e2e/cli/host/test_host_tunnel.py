@@ -260,7 +260,7 @@ def test_a_hundred_hosts_join_with_one_token_without_a_rejection(
         async with AsyncExitStack() as stack:
             await asyncio.gather(*map(stack.enter_async_context, agents))
             await asyncio.to_thread(
-                wait_until, lambda: all(enrolled_id.tunnels >= 2 for enrolled_id in agents)
+                wait_until, lambda: all(enrolled_id.tunnels >= 1 for enrolled_id in agents)
             )
 
     before = rejections()

@@ -19,7 +19,7 @@ from tests.support.upstreams import Connection, Request, Script, Upstream, per_r
 pytestmark = pytest.mark.smoke
 
 NewUpstream = Callable[[Script], Upstream]
-MAX_STREAMS = 90
+MAX_STREAMS = 180
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +75,7 @@ def held_until(release: threading.Event) -> Script:
 
 @pytest.mark.parametrize(
     ("open_files", "allowed"),
-    [(100_000, 2 * MAX_STREAMS), (500, 167)],
+    [(100_000, MAX_STREAMS), (500, 167)],
     ids=["its own limit", "a third of the agent's 500 streams"],
 )
 def test_a_slow_container_leaves_streams_for_the_others(
@@ -92,7 +92,7 @@ def test_a_slow_container_leaves_streams_for_the_others(
     with scripted_agent(cluster.new_host_id(), gateway) as agent, ExitStack() as stack:
         stack.callback(release.set)
         agent.serve(container("slow", slow_app, slow), container("fast", fast_app, upstream(serve)))
-        wait_until(lambda: agent.agent.tunnels == 2 and write(gateway, slow_app) == 200)
+        wait_until(lambda: agent.agent.tunnels == 1 and write(gateway, slow_app) == 200)
         gateway.wait_for_routing_table()
         before = len(slow.requests)
         clients = [stack.enter_context(gateway.downstream()) for _ in range(allowed)]
@@ -133,7 +133,7 @@ def test_a_broken_container_does_not_disturb_the_tunnels(
     release = threading.Event()
     good, good_app, bad_app = upstream(held_until(release)), cluster.new_app(), cluster.new_app()
     agent.serve(container("good", good_app, good), container("bad", bad_app, upstream(misbehave)))
-    wait_until(lambda: agent.agent.tunnels == 2)
+    wait_until(lambda: agent.agent.tunnels == 1)
     with ThreadPoolExecutor(4) as executor:
         held = [executor.submit(write, gateway, good_app, "/hold") for _ in range(4)]
         wait_until(lambda: len(good.requests) == 4)
@@ -201,7 +201,7 @@ def test_a_handover_loses_no_write_to_a_container(upstream: NewUpstream) -> None
     try:
         with scripted_agent(cluster.new_host_id(), before) as agent:
             agent.serve(container("old", app, server))
-            wait_until(lambda: agent.agent.tunnels == 4 and write(before, app) == 200)
+            wait_until(lambda: agent.agent.tunnels == 2 and write(before, app) == 200)
             after.spawn()
             with ThreadPoolExecutor(1) as executor:
                 exited = executor.submit(exit_code, before)

@@ -67,7 +67,7 @@ def wait_for_all_workers(internet: Internet, host_id: str) -> None:
         show = f"sleep 1; smartgw hosts show {host_id} --json 2>/dev/null || true"
         return internet.machines[gateway].run(show).count('"replica')
 
-    wait_until(lambda: count("gw-1") == count("gw-2") == 2 * WORKERS, timeout=COMMAND_TIMEOUT)
+    wait_until(lambda: count("gw-1") == count("gw-2") == WORKERS, timeout=COMMAND_TIMEOUT)
 
 
 @pytest.mark.parametrize(

@@ -200,7 +200,7 @@ def test_a_blackholed_link_and_then_a_dead_sibling(new_site: Site) -> None:
         stack.callback(link.close)
         gateways = site.cluster.gateways
         wait_until(lambda: all(gateway.state(host_id) == "healthy" for gateway in gateways))
-        wait_until(lambda: len(site.entry.host_record(host_id)["tunnels"]) >= 4)
+        wait_until(lambda: len(site.entry.host_record(host_id)["tunnels"]) >= 2)
         link.blackholed = True
         with ThreadPoolExecutor(12) as threads:
             lost = [

@@ -82,7 +82,7 @@ def running_host(cluster: Cluster, gateway: Gateway, kind: str, port: int) -> It
             yield f"{app}.{BASE_DOMAIN}"
     else:
         with TunnelHostProcess(cluster, app, host_id, port, f"http://127.0.0.1:{gateway.port}"):
-            wait_until(lambda: len(gateway.host_record(host_id)["tunnels"]) == 2)
+            wait_until(lambda: len(gateway.host_record(host_id)["tunnels"]) == 1)
             yield f"{app}.{BASE_DOMAIN}"
 
 
@@ -175,18 +175,18 @@ def test_full_tunnel_reports_its_limit(cluster: Cluster, gateway: Gateway) -> No
     ended = threading.Event()
     with tunneled_host(cluster, gateway, script=per_request(answer)) as host, ExitStack() as stack:
         stack.callback(release.set)
-        wait_until(lambda: len(gateway.host_record(host.host_id)["tunnels"]) == 2)
+        wait_until(lambda: len(gateway.host_record(host.host_id)["tunnels"]) == 1)
         for _ in range(LIMIT):
             assert open_stream(stack, gateway, get(host.hostname, "/events")) == 200
         ended.set()
         wait_until(lambda: b"\nsmartgw_requests_in_flight 0\n" in gateway.internal("/metrics")[1])
-        for _ in range(2 * LIMIT):
+        for _ in range(LIMIT):
             stack.enter_context(gateway.downstream()).send(get(host.hostname, "/"))
-        wait_until(lambda: len(host.upstream.requests) == 3 * LIMIT)
+        wait_until(lambda: len(host.upstream.requests) == 2 * LIMIT)
         delayed = capacity_counter(gateway, "delayed", "tunnels.max_streams")
         stack.enter_context(gateway.downstream()).send(get(host.hostname, "/"))
         wait_until(lambda: capacity_counter(gateway, "delayed", "tunnels.max_streams") > delayed)
-        assert len(host.upstream.requests) == 3 * LIMIT
+        assert len(host.upstream.requests) == 2 * LIMIT
 
 
 def test_a_timeout_in_the_queue_does_not_blame_the_app(cluster: Cluster) -> None:

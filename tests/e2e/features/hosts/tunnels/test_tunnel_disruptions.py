@@ -222,7 +222,7 @@ def test_stalled_clients_do_not_block_a_download_on_the_same_tunnel(cluster: Clu
 
     gateway = cluster.gateway({"timeouts": {"response_body_idle": 600}})
     with (
-        tunneled_host(cluster, gateway, script=send_body, tunnels=1) as host,
+        tunneled_host(cluster, gateway, script=send_body) as host,
         contextlib.ExitStack() as stack,
     ):
         for _ in range(10):

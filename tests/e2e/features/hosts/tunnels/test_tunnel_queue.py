@@ -16,7 +16,7 @@ from tests.support.tunnel_hosts import TunneledHost, invited_host, revoke
 from tests.support.upstreams import Connection, Request, Script, Upstream, per_request, serve
 
 CAPACITY = 2
-"""The requests that a host takes at once: one on each of its two tunnels."""
+"""The requests that a host takes at once."""
 DELAYED = b"smartgw_capacity_delayed_total"
 
 
@@ -27,7 +27,7 @@ def gateway() -> Iterator[Gateway]:
     try:
         yield cluster.gateway(
             {
-                "tunnels": {"max_streams": 1},
+                "tunnels": {"max_streams": CAPACITY},
                 "state": {"bucket": BUCKET},
                 "upstream": {"probe_after": 0.5, "challenge_timeout": 4.0},
             }
@@ -52,7 +52,7 @@ class FullHost:
         self.host = invited_host(gateway, per_request(self._respond), self.apps)
         stack.callback(self.host.stop)
         stack.callback(self.release.release, CAPACITY)
-        wait_until(lambda: len(gateway.host_record(self.host.host_id)["tunnels"]) == CAPACITY)
+        wait_until(lambda: len(gateway.host_record(self.host.host_id)["tunnels"]) == 1)
         self.await_in_flight(0)
         self.clients = [self.send("/hold", in_flight=n + 1) for n in range(CAPACITY)]
         wait_until(lambda: len(self.targets()) == CAPACITY)
@@ -172,7 +172,7 @@ def test_a_waiting_write_moves_when_its_container_leaves(gateway: Gateway, event
         stack.callback(slow.close)
         stack.callback(release.set)
         agent.serve(container("slow", app, slow))
-        wait_until(lambda: len(gateway.host_record(agent.agent_id)["tunnels"]) == CAPACITY)
+        wait_until(lambda: len(gateway.host_record(agent.agent_id)["tunnels"]) == 1)
         wait_until(lambda: in_flight(gateway) == 0)
         for count in range(1, CAPACITY + 2):
             waiting = stack.enter_context(gateway.downstream())

@@ -60,10 +60,10 @@ def platform() -> Iterator[Upstream]:
 
 @pytest.fixture(scope="module")
 def gateway(cluster: Cluster, platform: Upstream) -> Iterator[Gateway]:
-    """A gateway that allows four streams per tunnel and asks a platform to approve hosts."""
+    """A gateway that allows eight streams per tunnel and asks a platform to approve hosts."""
     token = SecretReference.to("verifier", "of the gateway")
     payload = {"verifier_url": platform.address, "verifier_token": token}
-    instance = cluster.gateway({"tunnels": {"max_streams": 4, **payload}})
+    instance = cluster.gateway({"tunnels": {"max_streams": 8, **payload}})
     yield instance
     instance.stop()
 
@@ -99,7 +99,7 @@ def test_unreachable_host_serves_through_a_tunnel(cluster: Cluster, gateway: Gat
             assert client.read_exactly(len(sent)) == sent
             sender.join()
         host_status = gateway.host_record(host.host_id)
-        assert len(host_status["tunnels"]) == 2
+        assert len(host_status["tunnels"]) == 1
         assert host_status["reason"] == "verified"
     # The host shut down gracefully, and the status shows that.
     wait_until(lambda: gateway.reason(host.host_id) == "left")
@@ -202,7 +202,7 @@ def test_unenrolling_a_host_closes_its_tunnels(cluster: Cluster, gateway: Gatewa
         wait_until(lambda: gateway.reason(host_id) == "not_enrolled")
         assert gateway.host_record(host_id)["last_tunnel_end"] == "revoked"
         metrics = gateway.internal("/metrics")[1]
-        assert b'smartgw_tunnels_closed_total{reason="revoked"} 2' in metrics
+        assert b'smartgw_tunnels_closed_total{reason="revoked"} 1' in metrics
         wait_until(
             lambda: (
                 b'smartgw_tunnel_handshakes_rejected_total{reason="not_enrolled"} 0'
@@ -253,7 +253,7 @@ def test_a_host_finds_every_gateway() -> None:
         first, second = gateways
         cluster.start(first)
         with tunneled_host(cluster, first) as host:
-            wait_until(lambda: len(first.host_record(host.host_id)["tunnels"]) == 4)
+            wait_until(lambda: len(first.host_record(host.host_id)["tunnels"]) == 2)
             cluster.start(second)
             # The gateway did not report ready until now.
             assert second.state(host.host_id) == "healthy"

@@ -226,7 +226,7 @@ def _await_hosts(gateway: Gateway) -> None:
         return Counter(tunnel["replica"] for host in hosts for tunnel in host["tunnels"])
 
     wait_until(
-        lambda: tunnels_by_replica().total() == 2 * HOSTS * WORKERS,
+        lambda: tunnels_by_replica().total() == HOSTS * WORKERS,
         description=lambda: tunnels_by_replica(),
     )
 
@@ -301,8 +301,7 @@ def test_distant_host_reaches_all_workers(
     async def delayed_connect(*args: Any) -> Any:
         nonlocal connections
         connections += 1
-        # The host's second dial is a single connection if it precedes the list of replicas.
-        while connections > 2 and not may_dial.is_set():  # noqa: ASYNC110 - another event loop
+        while connections > 1 and not may_dial.is_set():  # noqa: ASYNC110 - another event loop
             await asyncio.sleep(0.01)
         return await connect(*args)
 
@@ -320,4 +319,4 @@ def test_distant_host_reaches_all_workers(
             tunnels = gateway.host_record(host.host_id)["tunnels"]
             return list(Counter(tunnel["replica"] for tunnel in tunnels).values())
 
-        wait_until(lambda: tunnel_counts() == [2] * workers, description=tunnel_counts)
+        wait_until(lambda: tunnel_counts() == [1] * workers, description=tunnel_counts)
