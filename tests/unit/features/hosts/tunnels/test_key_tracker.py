@@ -37,7 +37,8 @@ def test_a_host_is_at_risk_until_it_reports_both_keys(tracker: KeyTracker) -> No
     assert states(tracker) == {"gpu-7": PinState.UNKNOWN}
     tracker.remember("gpu-7", ReportedPins(HOST_KEY, (OLD,), enrolled=True))
     assert states(tracker) == {"gpu-7": PinState.MISSING_KEY}
-    assert [finding.facts for finding in tracker.findings()] == [{"hosts": "gpu-7"}]
+    (finding,) = tracker.findings()
+    assert finding.facts["why"] == "these hosts have not confirmed both keys: gpu-7"
     tracker.remember("gpu-7", ReportedPins(HOST_KEY, (OLD, NEW), enrolled=True))
     assert states(tracker) == {"gpu-7": PinState.READY}
     assert not list(tracker.findings())

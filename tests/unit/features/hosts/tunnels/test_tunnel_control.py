@@ -449,7 +449,8 @@ async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
     gateway.tunnels.readiness.start()
     assert isinstance(await gateway.open(), AdmittedTunnel)
     gateway.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, 1, TunnelEnd.LOST))
-    for keys, expected in (([old.text], []), ([old.text, new.text], [{"hosts": HOST}])):
+    at_risk = f"these hosts have not confirmed both keys: {HOST}"
+    for keys, expected in (([old.text], []), ([old.text, new.text], [at_risk])):
         own_cluster = {
             "id": CLUSTER,
             "gateways": ["https://gw.test:8443"],
@@ -458,5 +459,5 @@ async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
         }
         directory = parse(json.dumps({"clusters": [own_cluster]}).encode(), strict=True)
         gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
-        assert [finding.facts for finding in gateway.tunnels.findings()] == expected
+        assert [finding.facts["why"] for finding in gateway.tunnels.findings()] == expected
     await gateway.tunnels.stop()

@@ -44,7 +44,7 @@ def test_waiting_for_hosts_turns_into_a_problem(clock: Mock) -> None:
     clock.return_value = START_SECONDS
     assert tunnels.wait_reasons() == ()
     (finding,) = tunnels.findings()
-    assert finding.facts == {"there": 0, "all": 3, "replica": "r1"}
+    assert "Only 0 of 3 tunnel hosts are connected to replica r1 " in str(finding.facts["why"])
 
 
 def test_the_hosts_of_the_last_run_are_eventually_forgotten(clock: Mock) -> None:
