@@ -5,12 +5,12 @@ the certificate.
 import hashlib
 import ssl
 
+from smartgw_hosts.key_exchange import offer_key_exchange
 from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
 
 HOST_PROTOCOL = "smartgw-host/1"
 """The ALPN protocol that makes a gateway's HTTPS port present the cluster's key."""
 
-_GROUP = "prime256v1"
 # RFC 8410 4: the prefix of an Ed25519 SubjectPublicKeyInfo, up to the key.
 _ED25519 = bytes.fromhex("302a300506032b6570032100")
 _SEQUENCE, _VERSION = 0x30, 0xA0
@@ -27,7 +27,7 @@ def pinned_client_context() -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    context.set_ecdh_curve(_GROUP)
+    offer_key_exchange(context)
     return context
 
 

@@ -6,12 +6,19 @@ The cluster directory lists the valid keys.
 import asyncio
 import datetime
 import ssl
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
 from smartgw.transport.downstream.certificates import ServerTls, load_pem
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.downstream.tls_server import PeerHandshakes, TlsTransport
+from smartgw_hosts.key_exchange import (
+    GROUPS,
+    SECP256R1,
+    read_hello,
+    restrict_key_exchange,
+)
 from smartgw_hosts.protocol.identity import Identity
 
 if TYPE_CHECKING:
@@ -20,20 +27,34 @@ if TYPE_CHECKING:
 
 # RFC 5280 4.1.2.5: the dates of a certificate that never expires. Peers check only the key.
 _NOT_BEFORE = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
-_GROUP = "prime256v1"
 _NOT_AFTER = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 
 
-def peer_server_context(identity: Identity, cluster: str) -> ssl.SSLContext:
-    """Return the TLS context for incoming peer connections: TLS 1.3 with this cluster's key."""
+def peer_server_context(identity: Identity, cluster: str, group: int = SECP256R1) -> ssl.SSLContext:
+    """Return a TLS 1.3 context with this cluster's key, for one key exchange group."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # A resumed session would present no certificate.
     context.num_tickets = 0
-    # Other groups can make a handshake 300 times as expensive, and anyone can start a handshake.
-    context.set_ecdh_curve(_GROUP)
+    restrict_key_exchange(context, group)
     load_pem(context, _pem(identity, cluster))
     return context
+
+
+class ClusterTls:
+    """Presents the cluster's key to peers or hosts, and selects from the ALPN `protocols`."""
+
+    def __init__(self, identity: Identity, cluster: str, protocols: Sequence[str] = ()) -> None:
+        self._contexts = {group: peer_server_context(identity, cluster, group) for group in GROUPS}
+        for context in self._contexts.values():
+            context.sslobject_class = ServerTls
+            context.set_alpn_protocols(protocols)
+
+    def accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
+        """Return the TLS state for a new client, given the first bytes that it sent."""
+        group, _ = read_hello(hello)
+        tls = self._contexts[group].wrap_bio(incoming, outgoing, server_side=True)
+        return cast("ServerTls", tls)
 
 
 def placeholder_pem() -> bytes:
@@ -78,18 +99,14 @@ def _self_signed(key: "Ed25519PrivateKey | EllipticCurvePrivateKey", common_name
 class PeerServer:
     """Accepts connections from peer gateways: TLS with the cluster's key, then HTTP/1.1."""
 
-    def __init__(self, listener: Listener, context: ssl.SSLContext) -> None:
-        context.sslobject_class = ServerTls
-        self._context = context
+    def __init__(self, listener: Listener, tls: ClusterTls) -> None:
+        self._tls = tls
         self._listener = listener
         self._handshakes = PeerHandshakes(listener)
 
     def protocol(self) -> asyncio.Protocol:
         """Return the protocol of a new connection."""
-        return TlsTransport(self._handshakes, self._accept, self._create_protocol, client=None)
-
-    def _accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
-        return cast("ServerTls", self._context.wrap_bio(incoming, outgoing, server_side=True))
+        return TlsTransport(self._handshakes, self._tls.accept, self._create_protocol, client=None)
 
     def _create_protocol(self, tls: ServerTls) -> asyncio.Protocol:
         connection = Http1Downstream(self._listener, b"https")

@@ -121,8 +121,8 @@ class ClientListeners:
         await server.listen(self._sockets_named(PRIVATE), self._private_protocol)
         peer_sockets = self._sockets_named(PEERS)
         if peer_sockets and self.identity is not None:
-            context = peer_tls.peer_server_context(self.identity, self._settings.cluster)
-            await server.listen(peer_sockets, peer_tls.PeerServer(server, context).protocol)
+            tls = peer_tls.ClusterTls(self.identity, self._settings.cluster)
+            await server.listen(peer_sockets, peer_tls.PeerServer(server, tls).protocol)
 
     async def run_drain_step(self, step: DrainStep) -> None:
         """Run one step of a drain."""

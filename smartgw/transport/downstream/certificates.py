@@ -1,14 +1,9 @@
-"""Client-facing TLS contexts, created on first use and limited to cheap key exchanges.
-
-The client chooses the key exchange group, and OpenSSL accepts groups that cost the server up to 300
-times as much as X25519. Python can only restrict a context to a single group, so the context is
-selected from the ClientHello. All clients support at least one of the cheap groups.
+"""Client-facing TLS contexts, created on first use.
 
 Each context takes 20 KiB and a millisecond to create. Creating them lazily keeps startup fast even
 with 10,000 certificates.
 """
 
-import contextlib
 import ctypes
 import os
 import ssl
@@ -16,98 +11,15 @@ import sys
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from struct import Struct
 from typing import Final
 
 from smartgw_certs.selection import Certificate, CertificateIndex, choose
-
-_SECP256R1, _X25519, _X25519MLKEM768 = 23, 29, 4588
-GROUPS: Final = {_SECP256R1: "prime256v1"}
-"""The key exchange groups that clients can use, by number. An empty name means that OpenSSL selects
-the group by default.
-"""
-# This requires OpenSSL 3 and a newer Python than Debian 12's 3.11.2.
-with contextlib.suppress(ssl.SSLError, ValueError):
-    ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ecdh_curve("X25519")
-    GROUPS[_X25519] = "X25519"
-if ssl.OPENSSL_VERSION_INFO >= (3, 5):
-    GROUPS[_X25519MLKEM768] = ""
-_HANDSHAKE, _CLIENT_HELLO = 22, 1
-_SERVER_NAME, _SUPPORTED_GROUPS, _KEY_SHARE = 0, 10, 51
-_RECORD_HEADER_BYTES: Final = 5
-_MAX_RECORD_BYTES: Final = 1 << 14
-"""Maximum size of a TLS record (RFC 8446 5.1). OpenSSL rejects a longer record by its header."""
-_SESSION_ID_OFFSET: Final = _RECORD_HEADER_BYTES + 4 + 2 + 32
-"""Size of the record header, the message header, the version and the random value."""
-_unpack_pair: Final = Struct(">HH").unpack_from
-
-
-def restrict_key_exchange(context: ssl.SSLContext, group: int) -> None:
-    """Restrict a context to one of `GROUPS`."""
-    if name := GROUPS[group]:
-        context.set_ecdh_curve(name)
-    else:
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-
-
-def has_hello(data: bytes) -> bool:
-    """Return whether the first TLS record is complete. Data that is not TLS counts as complete."""
-    if data[:1] != b"\x16":
-        return bool(data)
-    size = int.from_bytes(data[3:5])
-    return len(data) > _RECORD_HEADER_BYTES and (
-        size > _MAX_RECORD_BYTES or len(data) >= _RECORD_HEADER_BYTES + size
-    )
-
-
-def read_hello(hello: bytes) -> tuple[int, bytes]:
-    """Return the key exchange group for a client, and its SNI name or b"".
-
-    The first group with a key share is preferred, then the first group that the client supports.
-    """
-    shared, supported, name = _parse_hello(hello)
-    for group in shared:
-        if group in GROUPS:
-            return group, name
-    return _X25519 if _X25519 in supported and _X25519 in GROUPS else _SECP256R1, name
-
-
-def _parse_hello(hello: bytes) -> tuple[list[int], list[int], bytes]:
-    """Return the groups with a key share, all supported groups, and the server name.
-
-    All three are empty if the message is malformed or spans several records.
-    """
-    shared: list[int] = []
-    supported: list[int] = []
-    name = b""
-    end = _RECORD_HEADER_BYTES + int.from_bytes(hello[3:5])
-    complete = end == _RECORD_HEADER_BYTES + 4 + int.from_bytes(hello[6:9])
-    complete = complete and end <= min(len(hello), _RECORD_HEADER_BYTES + _MAX_RECORD_BYTES)
-    if not complete or hello[0] != _HANDSHAKE or hello[5] != _CLIENT_HELLO:
-        return shared, supported, name
-    offset = _SESSION_ID_OFFSET
-    for width in (1, 2, 1):  # the session id, the cipher suites and the compression methods
-        offset += width + int.from_bytes(hello[offset : offset + width])
-    offset += 2
-    while offset + 4 <= end:
-        kind, size = _unpack_pair(hello, offset)
-        offset += 4
-        last = min(offset + size, end) - 1
-        if kind == _SERVER_NAME:
-            name = hello[offset + 5 : offset + size]  # after two lengths and a type (RFC 6066 3)
-        elif kind == _SUPPORTED_GROUPS:
-            supported = [
-                int.from_bytes(hello[start : start + 2]) for start in range(offset + 2, last, 2)
-            ]
-        elif kind == _KEY_SHARE:
-            start = offset + 2
-            while start + 4 <= last:
-                group, length = _unpack_pair(hello, start)
-                shared.append(group)
-                start += 4 + length
-        offset += size
-    return shared, supported, name
-
+from smartgw_hosts.key_exchange import (
+    GROUPS,
+    SECP256R1,
+    read_hello,
+    restrict_key_exchange,
+)
 
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 """Python builds that target old systems, such as conda's, lack `os.memfd_create`."""
@@ -187,7 +99,7 @@ class ServerCertificates:
     def set_placeholder(self, pem: bytes, *, without_sni: bool) -> None:
         """Set the certificate of last resort, and whether clients without SNI may get it."""
         self._placeholder_without_sni = without_sni
-        self._placeholder = self._context(_SECP256R1)
+        self._placeholder = self._context(SECP256R1)
         load_pem(self._placeholder, pem)
 
     def set_ordered_names(self, names: Iterable[str]) -> None:
@@ -232,7 +144,7 @@ class ServerCertificates:
         """Choose the context for a server name. See `ssl.SSLContext.sni_callback`."""
         assert isinstance(tls, ServerTls)
         # The key exchange group of the initial context still applies.
-        found = self._find(name, next(iter(GROUPS)))
+        found = self._find(name, SECP256R1)
         if found is None and self._placeholder is not None:
             if name is None and self._placeholder_without_sni:
                 tls.context = self._placeholder

@@ -13,11 +13,12 @@ from smartgw.base.fair_share import FairShare, can_acquire_share, connection_key
 from smartgw.base.os import descriptors
 from smartgw.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import remote_address
-from smartgw.transport.downstream.certificates import ServerTls, has_hello
+from smartgw.transport.downstream.certificates import ServerTls
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.sockets import has_unread
 from smartgw.transport.timeouts import NEVER
 from smartgw_hosts.http.tls import BATCH_BYTES, TlsLayer
+from smartgw_hosts.key_exchange import has_hello
 
 MAX_HANDSHAKES: Final = 500
 """Maximum number of handshakes in progress on a listener. Each takes 50 KiB of TLS state."""

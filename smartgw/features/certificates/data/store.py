@@ -22,8 +22,9 @@ from smartgw.telemetry.problem import Finding
 from smartgw.transport.downstream.certificates import ServerCertificates, silence_invalid_names
 from smartgw.transport.downstream.https import ALPN_PROTOCOLS, HttpsServer
 from smartgw.transport.downstream.tls_server import Handshakes
-from smartgw.transport.peer_tls import peer_server_context, placeholder_pem
+from smartgw.transport.peer_tls import ClusterTls, placeholder_pem
 from smartgw_certs.pending import PendingOrder
+from smartgw_hosts.pinned_tls import HOST_PROTOCOL
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import next_tick
 
@@ -56,9 +57,9 @@ class Https(Extension):
         self._server = HttpsServer(
             Handshakes(self._listener),
             self._certificates,
-            host_context=None
+            host_tls=None
             if identity is None
-            else peer_server_context(identity, settings.cluster),
+            else ClusterTls(identity, settings.cluster, [HOST_PROTOCOL]),
         )
         if identity is not None:
             plane.listeners.host_protocol = self._server.host_protocol
