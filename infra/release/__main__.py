@@ -27,7 +27,7 @@ EXAMPLES = """\
 examples:
   ./run release build
   ./run release build --python python3.11 python3.12 python3.13
-  ./run release build --image debian:bookworm-slim
+  ./run release build --image debian:trixie-slim
   ./run release gate dist/0.1.0-unchecked-1 --database ~/osv
 
 exit codes: 0 passed, 1 refused, unchecked or failed, 2 wrong usage
@@ -146,7 +146,7 @@ def _parser() -> argparse.ArgumentParser:
         help="interpreters to build compiled wheels for (default: the current one)",
     )
     builds.add_argument(
-        "--image", metavar="BASE", help="also build the image on this Debian 12 base"
+        "--image", metavar="BASE", help="also build the image on this Debian 13 base"
     )
     builds.add_argument(
         "--out", type=Path, default=Path("dist"), help="output directory (default: dist)"

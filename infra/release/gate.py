@@ -40,7 +40,7 @@ class Package(NamedTuple):
 CONTROLS = {
     "PyPI": Package("PyPI", "pyyaml", "5.3.1"),  # CVE-2020-14343
     "npm": Package("npm", "lodash", "4.17.20"),  # CVE-2021-23337
-    "Debian:12": Package("Debian:12", "glibc", "2.36-9"),  # CVE-2023-4911
+    "Debian:13": Package("Debian:13", "glibc", "2.36-9"),  # CVE-2023-4911
     "Go": Package("Go", "github.com/nats-io/nats-server/v2", "2.10.26"),  # CVE-2025-30215
     "Bitnami": Package("Bitnami", "valkey", "8.0.1"),  # CVE-2025-49844
     DEBIAN_TESTING: Package(DEBIAN_TESTING, "nghttp2", "1.56.0-1"),  # CVE-2023-44487

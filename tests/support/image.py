@@ -1,7 +1,7 @@
 """Assembles the container image for tests, without a registry, a container engine or a compiler.
 
 The image has the system files, packages and runtime configuration of infra/docker/Dockerfile, but
-its data path is not compiled, and its NATS comes from the lock file.
+it is made of Debian 12, its data path is not compiled, and its NATS comes from the lock file.
 tests/e2e/release/test_image.py tests the Dockerfile itself.
 
 The system and the dependencies are cached layers, so a source change costs about two seconds.
@@ -51,7 +51,7 @@ sys.exit(main())
 def image_archive() -> Path:
     """Return an archive of the working tree's image for `docker load` or `ctr images import`.
 
-    Skips the calling test unless it runs as root on Debian 12, whose packages the image contains.
+    Skips the calling test unless it runs as root on Debian 12, whose packages it uses.
     """
     if os.geteuid() or platform.freedesktop_os_release().get("VERSION_CODENAME") != "bookworm":
         pytest.skip("assembling the image requires root on Debian 12")

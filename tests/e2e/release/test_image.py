@@ -39,7 +39,7 @@ pytestmark = [
 
 LoadedImage = tuple[Path, dict[str, Any]]
 """An image's root directory and its runtime configuration."""
-BASE = "localhost/debian:bookworm-slim"
+BASE = "localhost/debian:trixie-slim"
 MAX_IMAGE_MIB = 200
 """The maximum total size of the image."""
 NATS_MARKER = b"from the NATS image"
@@ -94,7 +94,7 @@ class Images:
     def make_base(self, name: str) -> None:
         """Build substitutes for the official Debian and NATS images."""
         system = self.folder / "base.tar"
-        mirror = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={PACKAGES}", "bookworm"]
+        mirror = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={PACKAGES}", "trixie"]
         subprocess.run([*mirror, str(system)], check=True)
         base_container = self("from", "scratch")
         self("add", "--quiet", base_container, str(system), "/")

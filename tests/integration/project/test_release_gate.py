@@ -20,7 +20,7 @@ needs_scanner = pytest.mark.needs("osv-scanner")
 ADVISORIES = [
     ("CVE-2020-14343", "PyPI", "pyyaml", "5.4", "AV:N/AC:L/PR:N"),
     ("CVE-2021-23337", "npm", "lodash", "4.17.21", "AV:N/AC:L/PR:H"),
-    ("CVE-2023-4911", "Debian:12", "glibc", "2.36-9+deb12u3", "AV:L/AC:L/PR:L"),
+    ("CVE-2023-4911", "Debian:13", "glibc", "2.37-12", "AV:L/AC:L/PR:L"),
     ("CVE-2025-30215", "Go", "github.com/nats-io/nats-server/v2", "2.10.27", "AV:N/AC:L/PR:L"),
     ("CVE-2023-39325", "Go", "stdlib", "1.21.3", "AV:N/AC:L/PR:N"),
     ("CVE-2025-49844", "Bitnami", "valkey", "8.0.6", "AV:N/AC:L/PR:L"),
@@ -46,10 +46,10 @@ def database(tmp_path: Path) -> Path:
     return tmp_path / "osv"
 
 
-def candidate(work: Path, pyyaml: str = "6.0.1", libc: str = "2.36-9+deb12u3") -> Path:
+def candidate(work: Path, pyyaml: str = "6.0.1", libc: str = "2.37-12") -> Path:
     """Return the folder of a candidate whose image has these two packages."""
     files = {
-        "etc/debian_version": "12.1\n",
+        "etc/debian_version": "13.1\n",
         "var/lib/dpkg/status.d/libc6": f"Package: libc6\nSource: glibc\nVersion: {libc}\n",
         "usr/share/doc/libc6/copyright": "",
         "site/PyYAML.dist-info/METADATA": f"Name: PyYAML\nVersion: {pyyaml}\n",
@@ -73,11 +73,11 @@ def test_a_known_vulnerability_blocks_a_release(tmp_path: Path, database: Path) 
     """The gate names the vulnerability and keeps the reports of both candidates."""
     local = f"--database={database}"
     assert main(["gate", str(candidate(tmp_path, pyyaml="5.3")), local]) == 1
-    assert main(["gate", str(candidate(tmp_path, libc="2.36-9+deb12u1")), local]) == 1
+    assert main(["gate", str(candidate(tmp_path, libc="2.37-11")), local]) == 1
     assert main(["gate", str(candidate(tmp_path)), local]) == 0
     reports = {path.parent.name: path.read_text() for path in tmp_path.glob(f"dist/*/{REPORT}")}
     assert "STOPS  pyyaml 5.3: CVE-2020-14343, score 9.8" in reports["1.2.3-refused-1"]
-    assert "STOPS  glibc 2.36-9+deb12u1: CVE-2023-4911, score 7.8" in reports["1.2.3-refused-2"]
+    assert "STOPS  glibc 2.37-11: CVE-2023-4911, score 7.8" in reports["1.2.3-refused-2"]
     assert "7 components, 0 of 0 findings" in reports["1.2.3"]
 
 
