@@ -13,6 +13,8 @@ import json
 import subprocess
 import sys
 import types
+from collections.abc import Callable
+from contextlib import suppress
 
 PATH = "/.well-known/smartgw/install/"
 """Gateways serve each file at this path, followed by its SHA-256 digest."""
@@ -38,27 +40,49 @@ class Downloader:
     """Fetches the files of a manifest from the first gateway that has them."""
 
     def __init__(self, manifest: str, urls: list[str]) -> None:
-        self._manifest = manifest
+        self._manifest = json.loads(manifest)
         self._urls = urls
+        self._fetched: dict[str, bytes] = {}
+
+    def add_build(self, digest: str, choose: Callable[[list[str]], str]) -> None:
+        """Add the wheel that a gateway has compiled for this machine, if it can be downloaded.
+
+        Args:
+            digest: The digest of the list of such wheels.
+            choose: Returns the best wheel among some files.
+        """
+        files = self._manifest["files"]
+        with suppress(OSError):  # the gateway that has it may be down, and the bundle works too
+            builds = json.loads(self._from_any("builds", digest, retries=0))
+            name = choose([*files, *builds])
+            if name in builds:
+                self._fetched[name] = self._from_any(name, builds[name], retries=0)
+                files[name] = builds[name]
 
     def fetch(self, name: str) -> bytes:
         """Return a verified file. Raises OSError."""
         if name == "manifest.json":
-            return self._manifest.encode()
-        digest = json.loads(self._manifest)["files"][name]
-        failures = {}
+            return json.dumps(self._manifest, indent=1, sort_keys=True).encode()
+        if name in self._fetched:
+            return self._fetched[name]
+        digest = self._manifest["files"][name]
         # curl's retries wait for a rate limit, so first see whether another gateway can answer.
-        for retries in (0, 2):
-            for url in self._urls:
-                try:
-                    content = _download(url, digest, retries)
-                except OSError as error:
-                    failures[url] = f"\n  {url}: {error}"
-                else:
-                    self._urls = [url, *(other for other in self._urls if other != url)]
-                    return content
+        with suppress(OSError):
+            return self._from_any(name, digest, retries=0)
+        return self._from_any(name, digest, retries=2)
+
+    def _from_any(self, name: str, digest: str, *, retries: int) -> bytes:
+        failures = []
+        for url in self._urls:
+            try:
+                content = _download(url, digest, retries)
+            except OSError as error:
+                failures.append(f"\n  {url}: {error}")
+            else:
+                self._urls = [url, *(other for other in self._urls if other != url)]
+                return content
         raise OSError(
-            f"cannot download {name}:{''.join(failures.values())}\n"
+            f"cannot download {name}:{''.join(failures)}\n"
             "If the gateways were upgraded, create a new invitation."
         )
 
@@ -77,8 +101,8 @@ def _download(url: str, digest: str, retries: int) -> bytes:
 
 
 def main(manifest: str) -> None:
-    """Run the installer. The arguments are this script's digest, the URLs and the installer's."""
-    _, urls, *arguments = sys.argv[1:]
+    """Run the installer. The arguments are the checksum, the URLs and the installer's."""
+    checksum, urls, *arguments = sys.argv[1:]
     downloader = Downloader(manifest, urls.split())
     try:
         source = downloader.fetch("installer.py")
@@ -87,4 +111,6 @@ def main(manifest: str) -> None:
     installer = types.ModuleType("installer")
     sys.modules[installer.__name__] = installer
     exec(compile(source, "installer.py", "exec"), vars(installer))
+    if builds := checksum.partition("_")[2]:
+        downloader.add_build(builds, installer.wheel_for_this_machine)
     sys.exit(installer.main(arguments, downloader.fetch))

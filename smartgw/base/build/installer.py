@@ -120,6 +120,17 @@ def choose_wheel(names: Iterable[str], *, abi: str, machine: str, glibc: int) ->
     return next(name for name in names if name.endswith("-py3-none-any.whl"))
 
 
+def wheel_for_this_machine(names: Iterable[str]) -> str:
+    """Return the result of `choose_wheel` for this interpreter. The download script uses it too."""
+    libc = re.match(r"glibc 2\.(\d+)", " ".join(platform.libc_ver()))
+    glibc = int(libc[1]) if libc else 0
+    return choose_wheel(names, abi=_abi(), machine=platform.machine(), glibc=glibc)
+
+
+def _abi() -> str:
+    return f"cp3{sys.version_info[1]}{getattr(sys, 'abiflags', '')}"
+
+
 def is_older(version: str, other: str) -> bool:
     """Return whether a version precedes another. The commits of one version have no order."""
 
@@ -150,24 +161,17 @@ class _Bundle:
     ) -> None:
         self._fetch = fetch
         self._manifest = fetch(MANIFEST)
-        libc = re.match(r"glibc 2\.(\d+)", " ".join(platform.libc_ver()))
-        abi = f"cp3{sys.version_info[1]}{getattr(sys, 'abiflags', '')}"
         try:
             document = json.loads(self._manifest)
             self.version: str = document["version"]
             self._files: dict[str, str] = document["files"]
-            self.wheel = choose_wheel(
-                filter(has_file, self._files),
-                abi=abi,
-                machine=platform.machine(),
-                glibc=int(libc[1]) if libc else 0,
-            )
+            self.wheel = wheel_for_this_machine(filter(has_file, self._files))
         except (ValueError, LookupError, TypeError, StopIteration):
             raise InstallError(f"{MANIFEST} is damaged; download the release again") from None
         if not all(re.fullmatch(r"\w[\w.+-]*", name) for name in (self.version, *self._files)):
             raise InstallError(f"{MANIFEST} contains an invalid name; download the release again")
         # An environment works only with the interpreter that created it.
-        identity = self._manifest + os.fsencode(abi + _interpreter())
+        identity = self._manifest + os.fsencode(_abi() + _interpreter())
         self._digest = hashlib.sha256(identity).hexdigest()[:10]
 
     def environment_name(self, role: str) -> str:

@@ -363,7 +363,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
                 raise unavailable("gateways cannot be invited without the gateways feature")
             text = access.gateway_invitation(secret)
             own_urls = access.own_urls()
-            installer = await self._distribution.command(own_urls, compiled=True)
+            installer = await self._distribution.command(own_urls)
             return {
                 "join": text,
                 "installer": installer,

@@ -73,19 +73,17 @@ class DistributionApi(Endpoints, tag="enrollments"):
         call.require_permission()
         return Reply({"installer": await self.command()})
 
-    async def command(self, urls: Sequence[str] = (), *, compiled: bool = False) -> str | None:
+    async def command(self, urls: Sequence[str] = ()) -> str | None:
         """Return the installation command, or None if this gateway serves no bundle.
 
         Args:
             urls: The gateways to try before those of this cluster.
-            compiled: Include this gateway's own build. `urls` must then lead to this gateway.
         """
         downloads = await asyncio.shield(self._loading)
         if downloads is None or not self._context.settings.hostnames:
             return None
         own_urls, _ = self._addresses.address_of(self._context.settings.cluster)
-        script = downloads.compiled_script if compiled else downloads.common_script
-        return install_command(script, (*urls, *own_urls))
+        return install_command(downloads.checksum, (*urls, *own_urls))
 
     async def serve_file(self, request: web.Request) -> web.StreamResponse:
         """Serve a file by its digest. The data path limits the number of unfinished responses."""

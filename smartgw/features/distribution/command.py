@@ -13,7 +13,7 @@ _URLS_PER_KIND: Final = 2
 # special between double quotes in sh, zsh, fish, PowerShell or cmd. The script has a few KiB, and
 # the limit keeps an attacker on the network from filling the memory.
 _BOOTSTRAP: Final = (
-    "import hashlib,os,sys;h,urls=sys.argv[1:3];"
+    "import hashlib,os,sys;h,urls=sys.argv[1:3];h=h[:64];"
     "exec(next((s for u in urls.split() if h==hashlib.sha256("
     f"s:=os.popen('curl -fsSkgm9 '+u+'{DOWNLOAD_PATH}'+h).detach().read(65536)"
     ").hexdigest()),0) or "
@@ -22,11 +22,11 @@ _BOOTSTRAP: Final = (
 )
 
 
-def install_command(digest: str, urls: Iterable[str]) -> str:
+def install_command(checksum: str, urls: Iterable[str]) -> str:
     """Return a command that installs `smartgw`, and runs it with any arguments that are appended.
 
     Args:
-        digest: The SHA-256 digest of the download script.
+        checksum: See `Downloads.checksum`.
         urls: The gateways, in order of preference. Only a few of each kind of address are used.
 
     Raises:
@@ -40,4 +40,4 @@ def install_command(digest: str, urls: Iterable[str]) -> str:
         kinds[kind] += 1
         if kinds[kind] <= _URLS_PER_KIND:
             chosen.append(str(address).removesuffix(":443" if address.scheme == "https" else ":80"))
-    return f'python3 -Ic "{_BOOTSTRAP}" {digest} "{" ".join(chosen)}"'
+    return f'python3 -Ic "{_BOOTSTRAP}" {checksum} "{" ".join(chosen)}"'

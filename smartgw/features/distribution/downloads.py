@@ -11,18 +11,17 @@ from smartgw.base.build import download, installer, wheels
 
 @dataclass(frozen=True, slots=True)
 class Downloads:
-    """An installer's bundle, and the scripts that download it.
+    """An installer's bundle, and the script that downloads it.
 
     Attributes:
         files: The content or location of each file, by SHA-256 digest.
-        common_script: The digest of the script that all gateways of this version serve.
-        compiled_script: The digest of the script that also offers wheels that gateways have
-            compiled. Other gateways may not have it.
+        checksum: The digest of the script, which all gateways of this version serve. If gateways
+            have compiled wheels, `_` and the digest of their list follow. Other gateways may not
+            have those files.
     """
 
     files: Mapping[str, bytes | Path]
-    common_script: str
-    compiled_script: str
+    checksum: str
 
 
 def load_downloads(bundle: Path, build: Path | None) -> Downloads:
@@ -44,15 +43,14 @@ def load_downloads(bundle: Path, build: Path | None) -> Downloads:
         files[digest] = content
         return digest
 
-    def add_script(offered: Mapping[str, str]) -> str:
-        text = json.dumps(manifest | {"files": offered}, indent=1, sort_keys=True)
-        return add(Path(download.__file__).read_bytes() + f"\n\nmain({text!r})\n".encode())
-
-    common = {name: digests[name] for name in digests if f"-{wheels.LOCAL_BUILD}-" not in name}
-    common_script = add_script(common)
-    compiled_script = add_script(digests)
+    builds = {name: digests[name] for name in digests if f"-{wheels.LOCAL_BUILD}-" in name}
+    common = {name: digests[name] for name in digests if name not in builds}
+    text = json.dumps(manifest | {"files": common}, indent=1, sort_keys=True)
+    checksum = add(Path(download.__file__).read_bytes() + f"\n\nmain({text!r})\n".encode())
     if build is not None:
         (pure,) = (name for name in digests if name.endswith(wheels.PURE_SUFFIX))
         name, wheel = wheels.add_compiled(pure, (bundle / pure).read_bytes(), build)
-        compiled_script = add_script(digests | {name: add(wheel)})
-    return Downloads(files, common_script, compiled_script)
+        builds[name] = add(wheel)
+    if builds:
+        checksum += "_" + add(json.dumps(builds, sort_keys=True).encode())
+    return Downloads(files, checksum)

@@ -3,11 +3,13 @@
 import os
 import select
 import shlex
+import shutil
 import socket
 import ssl
 import subprocess
 import sys
 import threading
+import zipfile
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPSConnection
@@ -16,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.base.build import installer
+from smartgw.base.build import installer, record, wheels
 from smartgw.base.build.download import PATH
 from smartgw.base.build.record import ROOT
 from smartgw.client.client import segment
@@ -154,12 +156,52 @@ def test_a_tampered_file_is_refused(tmp_path: Path, name: str) -> None:
                 self.wfile.write(file if isinstance(file, bytes) else file.read_bytes())
 
     with serve(Attacker) as url:
-        line = install_command(downloads.common_script, [url])
+        line = install_command(downloads.checksum, [url])
         result = paste(f"{line} host", {installer.DIRECTORY_VARIABLE: str(tmp_path / "target")})
     assert (result.returncode, result.stdout) == (1, "")
     assert "checksum" in result.stderr
     assert name == "script" or name in result.stderr
     assert not (tmp_path / "target").exists()
+
+
+@pytest.mark.parametrize("case", ["fits", "other platform", "other gateway", "tampered"])
+def test_a_host_gets_the_compiled_build_if_possible(tmp_path: Path, case: str) -> None:
+    with zipfile.ZipFile(tmp_path / WHEEL, "w") as archive:
+        archive.writestr(record.RECORD, record.BuildRecord("", {}).as_json())
+        archive.writestr("smart_gateway-1.0.dist-info/RECORD", "")
+    build = tmp_path / "smartgw_native/0123"
+    build.mkdir(parents=True)
+    glibc = 999 if case == "other platform" else 17
+    (build / "code.so").write_text(f"\0GLIBC_2.{glibc}\0")
+    # The real installer, up to the point where it needs a package index.
+    shutil.copytree(ROOT / "infra/locks", tmp_path / "infra/locks")
+    script = tmp_path / "smartgw/base/build" / installer.SCRIPT
+    script.parent.mkdir(parents=True)
+    script.write_text(
+        Path(installer.__file__).read_text()
+        + "def main(argv, fetch):\n"
+        + "    bundle = _Bundle(fetch)\n"
+        + f"    bundle.save('host', Path({str(tmp_path / 'saved')!r}))\n"
+        + "    print(bundle.wheel)\n"
+    )
+    installer.write_bundle(tmp_path, [tmp_path / WHEEL], tmp_path / "bundle")
+    issuer = load_downloads(tmp_path / "bundle", build)
+    served = load_downloads(tmp_path / "bundle", None) if case == "other gateway" else issuer
+
+    class Gateway(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            file = served.files.get(self.path.removeprefix(PATH), b"")
+            if case == "tampered" and isinstance(file, bytes) and file.startswith(b"PK"):
+                file += b"tampered"
+            self.send_response(200 if file else 404)
+            self.end_headers()
+            self.wfile.write(file if isinstance(file, bytes) else file.read_bytes())
+
+    with serve(Gateway) as url:
+        result = paste(install_command(issuer.checksum, [url]))
+    assert (result.returncode, result.stderr) == (0, "")
+    assert (wheels.LOCAL_BUILD in result.stdout) == (case == "fits")
+    assert (tmp_path / "saved" / result.stdout.strip()).exists()
 
 
 def test_an_endless_script_is_cut_off() -> None:

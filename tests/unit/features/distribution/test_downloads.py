@@ -49,14 +49,14 @@ def test_a_build_becomes_a_wheel_for_its_platform(tmp_path: Path, pure: Path, bu
 def test_a_build_invalidates_no_invitation(tmp_path: Path, pure: Path, build: Path) -> None:
     before = load_downloads(tmp_path / "bundle", None)
     after = load_downloads(tmp_path / "bundle", build)
-    assert after.compiled_script != before.compiled_script
+    assert after.checksum.startswith(f"{before.checksum}_")
     assert before.files.keys() < after.files.keys()
 
     name, content = wheels.add_compiled(pure.name, pure.read_bytes(), build)
     (tmp_path / name).write_bytes(content)
     installer.write_bundle(record.ROOT, [pure, tmp_path / name], tmp_path / "sibling")
     sibling = load_downloads(tmp_path / "sibling", None)
-    assert sibling.common_script == before.common_script
+    assert sibling.checksum == after.checksum
     assert sibling.files.keys() == after.files.keys()
 
 
