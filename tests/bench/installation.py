@@ -24,6 +24,7 @@ from tests.bench.site import Launch, Site
 from tests.support.servers import free_port
 
 _SMARTGW = (sys.executable, "-m", "smartgw")
+_ROLES = {"serve": "gateway", "worker": "worker", "host": "host"}
 _RATE_LIMIT = 1_000_000
 """Requests per minute. Every request is counted, but none is rejected."""
 _ONE_CLIENT_ADDRESS = "limits.connections_per_address=10000"
@@ -86,6 +87,14 @@ def start_machine(
     return supervisor
 
 
+def role(pid: int) -> str:
+    """Return what a process does, such as "gateway" or "nats-server"."""
+    words = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ").split()
+    if words[0] != sys.executable:
+        return Path(words[0]).name
+    return next((_ROLES[word] for word in words if word in _ROLES), "supervisor")
+
+
 def run_on(directory: Path, *command: str) -> bytes:
     return subprocess.check_output([*_SMARTGW, *command, f"--dir={directory}", "--json"])
 
@@ -96,11 +105,16 @@ def invite(directory: Path, *arguments: str) -> str:
 
 @contextlib.contextmanager
 def running(
-    folder: Path, upstream_port: int, *, machines: int, workers: int | None, https_port: int = 0
+    folder: Path,
+    upstream_port: int,
+    *,
+    machines: int,
+    workers: int | None,
+    ports: dict[str, int] | None = None,
 ) -> Iterator[dict[str, int]]:
     """Run the machines and a tunneled host as children. Yield the root process of each, by name.
 
-    The first machine listens on `https_port`, and its directory is `gw-1` in `folder`.
+    The first machine listens on `ports`, and its directory is `gw-1` in `folder`.
     """
     os.environ.update(dict.fromkeys(_HOME_VARIABLES, str(folder)))
     first = folder / "gw-1"
@@ -112,8 +126,8 @@ def running(
             )
             if workers is not None:
                 command.append(f"--workers={workers}")
-            ports = {} if roots else {"https": https_port}
-            supervisor = stack.enter_context(start_machine(command, folder / f"gw-{number}", ports))
+            fixed = ports if ports and not roots else {}
+            supervisor = stack.enter_context(start_machine(command, folder / f"gw-{number}", fixed))
             stack.callback(supervisor.kill)
             roots[f"gw-{number}"] = supervisor.pid
         token = invite(first, "host", "--app", APP)

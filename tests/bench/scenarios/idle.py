@@ -2,23 +2,12 @@
 
 import argparse
 import socket
-import sys
 import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from tests.bench import installation, proc
-
-_COMMANDS = {"serve": "gateway", "worker": "worker", "host": "host"}
-
-
-def _role(pid: int) -> str:
-    """Return what a process does, such as "gateway" or "nats-server"."""
-    words = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ").split()
-    if words[0] != sys.executable:
-        return Path(words[0]).name
-    return next((_COMMANDS[word] for word in words if word in _COMMANDS), "supervisor")
 
 
 def _measure(roots: dict[str, int], seconds: float) -> None:
@@ -40,7 +29,7 @@ def _measure(roots: dict[str, int], seconds: float) -> None:
     line = "{:8}{:16}{:12.2f}{:12.1f}{:12.1f}"
     for name, tree in trees.items():
         for pid in tree:
-            print(line.format(name, _role(pid), *rows[pid]))
+            print(line.format(name, installation.role(pid), *rows[pid]))
         if len(tree) > 1:
             columns = zip(*(rows[pid] for pid in tree), strict=True)
             print(line.format(name, "total", *map(sum, columns)))

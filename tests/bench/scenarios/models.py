@@ -93,7 +93,9 @@ def _serve(listener: socket.socket) -> None:
 def _smartgw(folder: Path, server_port: int) -> Iterator[Target]:
     """Run the setup of docs/guides/serve-models.md, with limits that no call reaches."""
     port = free_port()
-    with installation.running(folder, server_port, machines=1, workers=1, https_port=port) as roots:
+    with installation.running(
+        folder, server_port, machines=1, workers=1, ports={"https": port}
+    ) as roots:
         machine = folder / "gw-1"
         catalog = [_CATALOG, model.MODEL, f"gpu={APP}", "--callers=keys"]
         budgets = ["--llm-interrupted=estimate", "--budget", "caller=100000000", "day=1000000000"]
