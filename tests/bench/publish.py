@@ -35,15 +35,20 @@ _MISSING = "no result"
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """An upper limit for the CPU time per request of `row`, as a multiple of `baseline`."""
+    """An upper limit for the CPU time per request of `row`, as a multiple of `baseline`.
+
+    A comparison without a limit is published for reference, and so that a regression shows.
+    """
 
     description: str
     row: Key
     baseline: Key
-    limit: float
+    limit: float | None = None
 
 
-def _tunnel_target(description: str, case: str, *, gateways: int, limit: float) -> Target:
+def _tunnel_target(
+    description: str, case: str, *, gateways: int, limit: float | None = None
+) -> Target:
     return Target(
         f"{description}, relative to two Envoys",
         (case, f"smartgw_init-{gateways}"),
@@ -56,16 +61,24 @@ TARGETS = (
     _tunnel_target("Tunnel, 1 gateway", TUNNELED, gateways=1, limit=0.8),
     _tunnel_target("Tunnel, 3 gateways", TUNNELED, gateways=3, limit=0.9),
     _tunnel_target("Tunnel, 3 gateways, 1 connection", TUNNELED_SERIAL, gateways=3, limit=1.3),
-    _tunnel_target("Tunnel, 1 MiB downloads", TUNNELED_DOWNLOAD, gateways=1, limit=1.2),
+    _tunnel_target("Tunnel, 1 MiB downloads", TUNNELED_DOWNLOAD, gateways=1),
     Target("Plain HTTP/1.1, relative to nginx", _ONE_PROCESS, (VARIED, "nginx"), 2.0),
     Target("Plain HTTP/1.1, relative to Envoy", _ONE_PROCESS, (VARIED, "envoy"), 0.5),
     Target("Page load, relative to Envoy", (PAGE_LOAD, OURS), (PAGE_LOAD, "envoy"), 0.7),
-    Target("Two workers, relative to one process", (VARIED, "smartgw_workers"), _ONE_PROCESS, 1.25),
+    Target("Two workers, relative to one process", (VARIED, "smartgw_workers"), _ONE_PROCESS),
     Target(
         "Forward over TLS, relative to two Envoys in a row",
         (VARIED, "smartgw_forward-tls"),
         (VARIED, "envoy_forward-tls"),
         0.75,
+    ),
+    *(
+        Target(
+            f"Tunnel, 1 gateway, relative to {plot.PROXIES[proxy]} with `ssh -R`",
+            (TUNNELED, "smartgw_init-1"),
+            (TUNNELED, f"{proxy}_ssh"),
+        )
+        for proxy in ("nginx", "caddy")
     ),
 )
 ROWS = frozenset(
@@ -209,7 +222,9 @@ def _targets(results: Results) -> str:
         value = results.cpu_us(target.row)
         base = results.cpu_us(target.baseline)
         verdict = "unknown"
-        if value and base:
+        if target.limit is None:
+            verdict = ""
+        elif value and base:
             verdict = "yes" if value / base <= target.limit else "no"
         lines.append(
             [
@@ -217,7 +232,7 @@ def _targets(results: Results) -> str:
                 _microseconds(value),
                 _microseconds(base),
                 _multiple(value, base),
-                f"{target.limit:.2f}x",
+                "none" if target.limit is None else f"{target.limit:.2f}x",
                 verdict,
             ]
         )

@@ -79,6 +79,15 @@ def test_both_proxies_of_a_chain_are_measured(name: str) -> None:
         assert measured_programs(running)[name] == 2
 
 
+@pytest.mark.needs("sshd")
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.needs(name)) for name in ("nginx", "caddy")]
+)
+def test_a_proxy_and_both_ends_of_its_ssh_tunnel_are_measured(name: str) -> None:
+    with after_load(f"{name}_ssh") as running:
+        assert measured_programs(running).keys() >= {name, "ssh", "sshd"}
+
+
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
 def test_the_model_benchmark_runs_without_litellm() -> None:
     command = [sys.executable, "-m", "tests.bench", "models", "--rounds=2"]
