@@ -7,7 +7,6 @@ import random
 import ssl
 import time
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -108,7 +107,6 @@ class TunnelOptions(TypedDict, total=False):
         on_serving: called once, when a gateway first accepts a tunnel while the app is up. The
             argument is the URL of the first app, or "" if the gateway does not know it.
         insecure: allow plaintext connections to other machines, for development.
-        tunnels: the number of tunnels to each gateway process. The default is 1.
         boot_file: stores the last boot number, so that it increases even if the clock steps back.
         gateways_file: stores learned gateway URLs, which are needed to restart while NATS is down.
         guard: rejects writes for apps owned by other clusters. Without it, only the writes of
@@ -128,7 +126,6 @@ class TunnelOptions(TypedDict, total=False):
     cluster: str | None
     on_serving: Callable[[str], None] | None
     insecure: bool
-    tunnels: int
     boot_file: Path | None
     gateways_file: Path | None
     guard: WriteGuard | None
@@ -184,12 +181,12 @@ class TunnelClient(ABC):
         self._known = KnownGateways(
             options.get("gateways_file"), [str(url) for url in self._gateways]
         )
-        self._plan = TunnelPlan(options.get("tunnels", 1), self._known.urls)
+        self._plan = TunnelPlan(self._known.urls)
         self._configured_dial_count = 0
         self._alternates: dict[str, list[Address]] = {}
         self._working_urls: dict[str, str] = {}
         self._open: set[TunnelConnection] = set()
-        self._opening = Counter[str]()
+        self._opening: set[str] = set()
         self._listed_tunnels: set[TunnelConnection] = set()
         self._dials: set[asyncio.Task[None]] = set()
         self._wake = asyncio.Event()
@@ -218,7 +215,7 @@ class TunnelClient(ABC):
     def _replace_tunnels(self) -> None:
         """Reopen all tunnels, because the host description is sent only in the handshake."""
         self._version += 1
-        self._plan.renew()
+        self._plan.connected.clear()
         self._wake.set()
 
     async def _watch_python(self) -> None:
@@ -363,7 +360,7 @@ class TunnelClient(ABC):
     # ---- dialing ----
 
     async def _maintain_tunnels(self) -> None:
-        """Dial whenever a replica needs another tunnel."""
+        """Dial whenever a replica needs a tunnel."""
         while not self._superseded.is_set():
             if self._machine.detect_move():
                 for tunnel in self._open:
@@ -460,7 +457,7 @@ class TunnelClient(ABC):
             )
 
     async def _open_tunnel(self, connection: GatewayConnection, result: _DialResult) -> None:
-        """Open a tunnel, unless the replica already has enough. Raises OSError or TunnelRefused."""
+        """Open a tunnel, unless the replica already has one. Raises OSError or TunnelRefused."""
         url = connection.url
         tunnel = None
         try:
@@ -469,17 +466,15 @@ class TunnelClient(ABC):
                 detail = f"this gateway is in cluster {greeting.cluster}, not {self._cluster}"
                 raise TunnelRefused(403, HandshakeReason.WRONG_CLUSTER, detail, 0.0)
             result.reached.add(greeting.replica)
-            if self._standby or self._plan.has_enough(
-                greeting.replica, self._opening[greeting.replica]
-            ):
+            if self._standby or greeting.replica in self._plan.connected | self._opening:
                 return
             version = self._version
             message = self._handshake_message(url, greeting)
-            self._opening[greeting.replica] += 1
+            self._opening.add(greeting.replica)
             try:
                 transport, data = await connection.upgrade(url, message)
             finally:
-                self._opening -= Counter([greeting.replica])  # also drops a count of zero
+                self._opening.remove(greeting.replica)
             if connection.key is not None:
                 self._pins.verify(connection.key)  # it may have been retired during the handshake
             loop = asyncio.get_running_loop()
@@ -558,7 +553,7 @@ class TunnelClient(ABC):
         self._open.add(tunnel)
         if tunnel.version != self._version:
             return
-        self._plan.opened(tunnel.replica)
+        self._plan.connected.add(tunnel.replica)
         for other in self._open:
             if other.replica == tunnel.replica and other.version < tunnel.version:
                 other.leave()

@@ -37,7 +37,7 @@ _URGENT_SEARCH_PAUSE: Final = 2.0
 _MAX_CONNECTIONS_PER_DIAL: Final = 64
 _MAX_ALTERNATES: Final = 8
 _REDIAL_PAUSE: Final = 0.1
-"""Longest pause after a dial that reached a replica that already has enough tunnels."""
+"""Longest pause after a dial that reached a replica that already has a tunnel."""
 
 
 def read_replicas(data: bytes) -> dict[str, str | None]:
@@ -121,15 +121,15 @@ class TunnelPlan:
     A target is a replica's URL, or None for the host's configured URLs.
 
     Attributes:
+        connected: the replicas that have an up-to-date tunnel. The host adds new ones.
         unreached: the replicas that `MAX_MISSED_DIALS` consecutive dials did not reach.
         expected: the peak number of known replicas since the lists were last complete.
     """
 
-    def __init__(self, wanted: int, known_urls: Iterable[str] = ()) -> None:
-        """Plan `wanted` tunnels per replica. `known_urls` were saved by an earlier process."""
-        self._wanted = wanted
+    def __init__(self, known_urls: Iterable[str] = ()) -> None:
+        """Plan one tunnel per replica. `known_urls` were saved by an earlier process."""
         self._replica_lists: dict[str, Mapping[str, str | None]] = {}
-        self._tunnel_counts: dict[str, int] = {}
+        self.connected: set[str] = set()
         self._targets: dict[str | None, _Target] = {None: _Target()}
         self._missed: dict[str, int] = {}
         self.unreached: frozenset[str] = frozenset()
@@ -178,21 +178,13 @@ class TunnelPlan:
             if len(self._retired_at) > MAX_KNOWN_URLS:
                 del self._retired_at[next(iter(self._retired_at))]
 
-    def opened(self, replica: str) -> None:
-        """Record a new tunnel."""
-        self._tunnel_counts[replica] = self._tunnel_counts.get(replica, 0) + 1
-
     def ended(self, replica: str, now: float, spread: float, *, served: bool) -> None:
         """Record that a tunnel closed. `served` is true if its gateway had listed the replicas.
 
         The next dial happens at a random time within a second, or later after failures.
         """
-        remaining = self._tunnel_counts.get(replica, 0) - 1
-        if remaining > 0:
-            self._tunnel_counts[replica] = remaining
-        else:
-            self._tunnel_counts.pop(replica, None)
-            self.forget(replica)
+        self.connected.discard(replica)
+        self.forget(replica)
         for target in self._targets.values():
             failures = 0 if served else target.failures
             target.due = max(target.due, now + spread * _max_pause(failures))
@@ -202,14 +194,6 @@ class TunnelPlan:
         """Discard the list from a gateway that has no tunnels left, including outdated ones."""
         self._replica_lists.pop(replica, None)
         self._incomplete.discard(replica)
-
-    def renew(self) -> None:
-        """Require new tunnels to every replica, because the host description has changed."""
-        self._tunnel_counts.clear()
-
-    def has_enough(self, replica: str, opening: int = 0) -> bool:
-        """Return whether a replica has enough tunnels, counting `opening` unfinished handshakes."""
-        return self._tunnel_counts.get(replica, 0) + opening >= self._wanted
 
     def record_reached(self, replicas: Collection[str]) -> None:
         """Record that a dial to the configured URLs reached these replicas."""
@@ -264,7 +248,7 @@ class TunnelPlan:
     @property
     def reached(self) -> int:
         """The number of replicas that have a tunnel."""
-        return len(self._tunnel_counts)
+        return len(self.connected)
 
     @property
     def search_failing(self) -> bool:
@@ -284,9 +268,9 @@ class TunnelPlan:
         }
 
     def missing(self) -> dict[str, str | None]:
-        """Return the known replicas that need more tunnels."""
+        """Return the known replicas that need a tunnel."""
         listed = self._listed()
-        return {replica: url for replica, url in listed.items() if not self.has_enough(replica)}
+        return {replica: url for replica, url in listed.items() if replica not in self.connected}
 
     def connections(self, target: str | None) -> int:
         """Return how many connections a dial to this target opens at once."""
@@ -332,7 +316,7 @@ class TunnelPlan:
         """Return the targets that lead to missing replicas."""
         needed = set(self.missing().values())
         # A new tunnel is about to deliver a list, which may make further dials unnecessary.
-        list_due = not self._tunnel_counts.keys() <= self._replica_lists.keys()
+        list_due = not self.connected <= self._replica_lists.keys()
         knows_none = not (list_due or any(self._replica_lists.values()))
         if knows_none:
             # Also dial the configured URLs while the only gateway is draining, because a

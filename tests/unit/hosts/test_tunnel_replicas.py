@@ -15,33 +15,29 @@ from smartgw_hosts.tunnel.replicas import (
 URL = "https://gw-2.example:8443"
 
 
-def test_each_replica_gets_its_tunnels() -> None:
+def test_each_replica_gets_a_tunnel() -> None:
     """Replicas are dialed by their own URL, or else through the shared address."""
-    plan = TunnelPlan(2)
+    plan = TunnelPlan()
     assert plan.start(0.0) == [None]
     assert plan.start(0.0) == []
-    plan.opened("a")
+    plan.connected.add("a")
     plan.dialed(None, 0.0, 0.5, useful=True)
     plan.record_replicas("a", {"a": None, "b": URL, "c": None})
     assert set(plan.start(0.0)) == {None, URL}
-    for replica, target in (("a", None), ("b", URL)):
-        plan.opened(replica)
-        plan.dialed(target, 1.0, 0.5, useful=True)
-    assert set(plan.missing()) == {"b", "c"}
-    plan.opened("b")
-    assert plan.start(1.0) == [None]
-    # The dial reached a replica that has enough tunnels, so it is repeated shortly.
+    plan.connected.add("b")
+    plan.dialed(URL, 1.0, 0.5, useful=True)
+    assert set(plan.missing()) == {"c"}
+    # The dial reached a replica that has a tunnel, so it is repeated shortly.
     plan.dialed(None, 1.0, 0.5, useful=False)
     assert plan.pause(1.0) == pytest.approx(0.05)
-    for _ in range(2):
-        plan.opened("c")
+    plan.connected.add("c")
     assert plan.pause(1.0) is None
 
 
 def test_a_host_waits_for_the_first_list_before_it_dials_again() -> None:
-    plan = TunnelPlan(1, [URL])
+    plan = TunnelPlan([URL])
     assert set(plan.start(0.0)) == {None, URL}
-    plan.opened("a")
+    plan.connected.add("a")
     plan.dialed(None, 0.0, 0.5, useful=True)
     plan.dialed(URL, 0.0, 0.5, useful=False)
     assert plan.pause(0.0) is None
@@ -51,13 +47,13 @@ def test_a_host_waits_for_the_first_list_before_it_dials_again() -> None:
 
 def test_a_dial_has_a_connection_for_each_replica_at_its_url() -> None:
     """Replicas that have their tunnels count too, because they also accept connections."""
-    plan = TunnelPlan(1)
+    plan = TunnelPlan()
     assert plan.connections(None) == 1
-    plan.opened("a")
+    plan.connected.add("a")
     plan.record_replicas("a", {"a": URL, "b": URL, "c": URL, "d": None, "e": None})
     assert (plan.connections(URL), plan.connections(None)) == (3, 2)
-    plan.opened("d")
-    plan.opened("e")
+    plan.connected.add("d")
+    plan.connected.add("e")
     assert plan.connections(None) == 1
     plan.record_replicas("a", {str(number): URL for number in range(1_000)})
     assert plan.connections(URL) == 64
@@ -65,9 +61,9 @@ def test_a_dial_has_a_connection_for_each_replica_at_its_url() -> None:
 
 def test_dials_back_off() -> None:
     """The jittered delay grows from 1 s to 2, 4 and at most 10 s."""
-    plan = TunnelPlan(1)
+    plan = TunnelPlan()
     plan.start(0.0)
-    plan.opened("a")
+    plan.connected.add("a")
     plan.dialed(None, 0.0, 1.0, useful=True)
     plan.record_replicas("a", {"a": None})
     plan.ended("a", 0.0, 1.0, served=True)
@@ -84,8 +80,8 @@ def test_dials_back_off() -> None:
 
 def test_unreachable_replica_is_reported() -> None:
     """A replica is reported after 20 consecutive dials miss it."""
-    plan = TunnelPlan(1)
-    plan.opened("a")
+    plan = TunnelPlan()
+    plan.connected.add("a")
     plan.record_replicas("a", {"a": None, "b": None})
     for _ in range(MAX_MISSED_DIALS):
         assert not plan.unreached
@@ -98,8 +94,8 @@ def test_unreachable_replica_is_reported() -> None:
 @pytest.mark.parametrize("url", [None, URL])
 def test_restarted_gateway_is_dialed_at_once(url: str | None) -> None:
     """A restarted gateway waits for hosts that had been backing off."""
-    plan, now = TunnelPlan(1), 0.0
-    plan.opened("a")
+    plan, now = TunnelPlan(), 0.0
+    plan.connected.add("a")
     plan.record_replicas("a", {"a": "https://gw-1.example", "b": url})
     for _ in range(8):
         assert plan.start(now) == [url]
@@ -116,10 +112,10 @@ def test_restarted_gateway_is_dialed_at_once(url: str | None) -> None:
 
 def test_gateway_that_stops_during_a_renewal_is_dropped() -> None:
     """After its last tunnel closes, the host redials the shared address."""
-    plan = TunnelPlan(1)
-    plan.opened("a")
+    plan = TunnelPlan()
+    plan.connected.add("a")
     plan.record_replicas("a", {"a": URL})
-    plan.renew()
+    plan.connected.clear()
     assert plan.missing() == {"a": URL}
     plan.forget("a")
     assert plan.start(0.0) == [None]
@@ -142,15 +138,15 @@ def test_replica_list_is_parsed_strictly(body: bytes) -> None:
 
 def test_the_only_gateway_is_replaced() -> None:
     """A draining gateway lists no replicas, and its successor is connected first."""
-    plan = TunnelPlan(1)
+    plan = TunnelPlan()
     plan.start(0.0)
-    plan.opened("a")
+    plan.connected.add("a")
     plan.dialed(None, 0.0, 1.0, useful=True)
     plan.record_replicas("a", {"a": None})
     assert plan.pause(0.0) is None
     plan.record_replicas("a", {})
     assert plan.start(1.0) == [None]
-    plan.opened("b")
+    plan.connected.add("b")
     plan.dialed(None, 1.0, 1.0, useful=True)
     plan.record_replicas("b", {"b": None})
     assert plan.pause(1.0) is None
@@ -158,9 +154,9 @@ def test_the_only_gateway_is_replaced() -> None:
 
 def connected(replicas: dict[str, str | None], search: list[str] | None) -> TunnelPlan:
     """Return a plan with a tunnel to every replica, as listed by replica "a"."""
-    plan = TunnelPlan(1)
+    plan = TunnelPlan()
     for replica in replicas:
-        plan.opened(replica)
+        plan.connected.add(replica)
     plan.record_replicas("a", replicas, search)
     return plan
 

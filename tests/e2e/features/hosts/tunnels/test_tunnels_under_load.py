@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow
 HOSTS = 2
 WORKERS = 2
 CLIENTS = 4
-TUNNELS_PER_HOST = 8
+TUNNELS = 16
 CUTS = 50
 
 
@@ -142,20 +142,17 @@ def test_cut_tunnels_fail_no_read_and_repeat_no_write(cluster: Cluster) -> None:
     gateway = cluster.gateway()
     app = App()
     app_id = cluster.new_app()
-    total = HOSTS * TUNNELS_PER_HOST
     with Relay(gateway.port) as relay, contextlib.ExitStack() as stack:
         urls = [f"http://127.0.0.1:{relay.port}"]
-        for _ in range(HOSTS):
-            host = TunneledHost(
-                cluster, app_id, cluster.new_host_id(), app, urls, tunnels=TUNNELS_PER_HOST
-            )
+        for _ in range(TUNNELS):
+            host = TunneledHost(cluster, app_id, cluster.new_host_id(), app, urls)
             stack.callback(host.stop)
-        wait_until(lambda: _tunnels(gateway) == total)
+        wait_until(lambda: _tunnels(gateway) == TUNNELS)
         gateway.wait_for_routing_table()
         with Load(gateway, host.hostname) as load:
             while _ended(gateway) < CUTS:
                 if _tunnels(gateway) > 1:  # always leave another tunnel for requests to use
-                    relay.cut(total)
+                    relay.cut(TUNNELS)
                 time.sleep(random.uniform(0, 0.1))
             load.wait_for_requests()
     load.check(app)
