@@ -285,7 +285,8 @@ class TunnelClient(Http2Client):
             self._next_ping = max(now, self.last_received + PING_SECONDS) + _REPLY_SECONDS
             self._ping(now)
         self._check_slow_streams(now)
-        self.deadline = min(self.deadline, self._next_ping)
+        # Data that arrives in the meantime brings the next PING forward.
+        self.deadline = min(self.deadline, self._next_ping, now + PING_SECONDS)
         self.checker.schedule_if_near(self)
 
     def _ping(self, now: float) -> None:
