@@ -114,7 +114,10 @@ class Pool:
 
     def grant(self, host_id: str, now: float, wall_s: float) -> Grant:
         """Return what a host may serve, or why it is not trusted."""
-        return self._grants.enrolled(host_id, self._clock.peek(now, wall_s))
+        grant = self._grants.enrolled(host_id, self._clock.peek(now, wall_s))
+        if isinstance(grant, Enrollment):
+            self._grants.watch(host_id)  # it may have expired once, before the clock stepped back
+        return grant
 
     def is_ticket_valid(self, ticket: int) -> bool:
         """Return whether the verdict for a `Verify` would still count. If not, skip the check."""

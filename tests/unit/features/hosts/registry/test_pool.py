@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from smartgw.features.hosts.registry.clock import STEP_CONFIRMATIONS
 from smartgw.features.hosts.registry.records import (
     TRANSITIONS,
     Action,
@@ -361,6 +362,21 @@ def test_stall(play: PoolDriver, h1: SimulatedHost) -> None:
     assert play.pool.nats_answered(20.0, 20.1) == []
     assert PingNats() not in play.tick(34.9)
     assert only_updated_record(silence(play, 35.0)).reason == "lease_expired"
+
+
+def test_an_enrollment_that_a_clock_correction_revives_expires_again(h1: SimulatedHost) -> None:
+    """A tunneled host is not in the pool, and depends on the callback."""
+    tunneled = enrollment("tunneled", expires=WALL_CLOCK_START + 1800)
+    play = PoolDriver(enrollment(), tunneled, wall=WALL_CLOCK_START + 3600)
+    play.tick(0.0)
+    play.wall = WALL_CLOCK_START
+    for second in range(STEP_CONFIRMATIONS):
+        play.publish(h1, HEARTBEAT, second)
+    assert play.pool.grant("tunneled", 10.0, play.wall + 10) == tunneled
+    changed: list[str] = []
+    play.pool.on_grant_change.append(changed.append)
+    play.tick(1801.0)
+    assert changed == ["tunneled"]
 
 
 @pytest.mark.parametrize("step", [3600.0, -3600.0, 1e9])
