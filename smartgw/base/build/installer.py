@@ -123,7 +123,8 @@ def choose_wheel(names: Iterable[str], *, abi: str, machine: str, glibc: int) ->
 def wheel_for_this_machine(names: Iterable[str]) -> str:
     """Return the result of `choose_wheel` for this interpreter. The download script uses it too."""
     libc = re.match(r"glibc 2\.(\d+)", " ".join(platform.libc_ver()))
-    glibc = int(libc[1]) if libc else 0
+    # `machine` describes the kernel, which may have 64 bits while Python has 32.
+    glibc = int(libc[1]) if libc and sys.maxsize > 2**32 else 0
     return choose_wheel(names, abi=_abi(), machine=platform.machine(), glibc=glibc)
 
 

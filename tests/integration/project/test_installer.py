@@ -4,6 +4,7 @@ tests/e2e/guides/test_upgrade_and_backup.py runs it with the real package under 
 """
 
 import os
+import platform
 import shlex
 import signal
 import subprocess
@@ -131,6 +132,16 @@ def test_the_locks_have_the_tested_versions(role: str, extras: str) -> None:
 def test_a_compiled_wheel_must_fit(abi: str, machine: str, glibc: int, compiled: bool) -> None:
     names = ["a-1-py3-none-any.whl", "a-1-cp313-cp313-manylinux_2_34_x86_64.whl"]
     assert installer.choose_wheel(names, abi=abi, machine=machine, glibc=glibc) == names[compiled]
+
+
+def test_a_32_bit_python_gets_no_wheel_for_its_64_bit_kernel(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    abi = f"cp3{sys.version_info.minor}{sys.abiflags}"
+    names = ["a-1-py3-none-any.whl", f"a-1-{abi}-{abi}-manylinux_2_17_{platform.machine()}.whl"]
+    assert installer.wheel_for_this_machine(names) == names[1]
+    monkeypatch.setattr(sys, "maxsize", 2**31 - 1)
+    assert installer.wheel_for_this_machine(names) == names[0]
 
 
 @pytest.mark.parametrize("pattern", ["*.whl", "host.lock"])
