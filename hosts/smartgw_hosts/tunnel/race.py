@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Final, TypeVar
@@ -17,6 +16,8 @@ HEAD_START_SECONDS: Final = 0.25
 RETRY_SECONDS: Final = 1.0
 STALL_SECONDS: Final = 2.0
 """How long a TLS handshake runs alone before the next address may start one too."""
+SAME_ENDPOINT_SECONDS: Final = 4.0
+"""How long one name has an endpoint to itself. A firewall may stall one name and pass another."""
 
 
 class HandshakeTurns:
@@ -27,7 +28,7 @@ class HandshakeTurns:
     """
 
     def __init__(self) -> None:
-        self._endpoints = defaultdict[tuple[str, int], asyncio.Lock](asyncio.Lock)
+        self._endpoints: dict[tuple[str, int], asyncio.Event] = {}
         self._queue = asyncio.Lock()
         self._failed = asyncio.Event()
         self._taken_until = 0.0
@@ -35,9 +36,15 @@ class HandshakeTurns:
     @asynccontextmanager
     async def connecting(self, host: str, port: int) -> AsyncIterator[None]:
         """Wait until another connection is needed, and keep others away from this endpoint."""
-        async with self._endpoints[host, port]:
+        earlier = self._endpoints.get((host, port))
+        done = self._endpoints[host, port] = asyncio.Event()
+        try:
+            if earlier is not None:
+                await wait_at_most(earlier, SAME_ENDPOINT_SECONDS)
             await self._wait()
             yield
+        finally:
+            done.set()
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:

@@ -53,6 +53,7 @@ async def servers(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncItera
     monkeypatch.setenv("no_proxy", "*")
     monkeypatch.setattr(race, "HEAD_START_SECONDS", 0.01)
     monkeypatch.setattr(race, "RETRY_SECONDS", 3_600)
+    monkeypatch.setattr(race, "SAME_ENDPOINT_SECONDS", 3_600)
     async with AsyncExitStack() as stack:
         yield Servers(stack, tmp_path)
 
@@ -78,3 +79,15 @@ async def test_a_stalled_server_is_passed_and_not_asked_again_by_another_name(
     first, _ = await asyncio.wait_for(servers.hellos.get(), WAIT_TIMEOUT)
     second, _ = await servers.next_hello()
     assert {first, second} == ports
+
+
+async def test_a_name_that_stalls_does_not_keep_another_name_from_its_endpoint(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A firewall may drop handshakes that lack a server name."""
+    monkeypatch.setattr(race, "STALL_SECONDS", 0.01)
+    monkeypatch.setattr(race, "SAME_ENDPOINT_SECONDS", 0.01)
+    port = await servers.start()
+    servers.dial(f"127.0.0.1:{port}", f"a.localhost:{port}")
+    for _ in range(2):
+        await asyncio.wait_for(servers.hellos.get(), WAIT_TIMEOUT)
