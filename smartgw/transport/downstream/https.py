@@ -6,6 +6,7 @@ site's certificate, so that they need neither DNS nor a CA.
 
 import asyncio
 import ssl
+from collections.abc import Callable
 from typing import Final
 
 from smartgw.transport.downstream.certificates import ServerCertificates, ServerTls
@@ -13,7 +14,6 @@ from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.downstream.tls_server import Handshakes, TlsTransport
-from smartgw.transport.peer_tls import ClusterTls
 from smartgw_hosts.pinned_tls import HOST_PROTOCOL
 
 ALPN_PROTOCOLS: Final = ("h2", "http/1.1")
@@ -26,7 +26,7 @@ class HttpsServer:
 
     Args:
         name: the named listener that the connections belong to, or empty for `listen.https`.
-        host_tls: presents the cluster's key, or None if hosts cannot pin one.
+        accept_host: starts TLS with the cluster's key, or None if hosts cannot pin one.
     """
 
     def __init__(
@@ -34,21 +34,21 @@ class HttpsServer:
         handshakes: Handshakes,
         certificates: ServerCertificates,
         name: bytes = b"",
-        host_tls: ClusterTls | None = None,
+        accept_host: Callable[[bytes, ssl.MemoryBIO, ssl.MemoryBIO], ServerTls] | None = None,
     ) -> None:
         self._certificates = certificates
         self._handshakes = handshakes
         self._name = name
-        self._host_tls = host_tls
+        self._accept_host = accept_host
 
     def _accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
-        if self._host_tls is not None and _HOST_OFFER in hello:
-            return self._host_tls.accept(hello, incoming, outgoing)
+        if self._accept_host is not None and _HOST_OFFER in hello:
+            return self._accept_host(hello, incoming, outgoing)
         return self._certificates.accept(hello, incoming, outgoing)
 
     def host_protocol(self, listener: Listener) -> asyncio.Protocol:
         """Return the protocol of a connection that lacks a required PROXY header."""
-        assert self._host_tls is not None
+        assert self._accept_host is not None
 
         def select_protocol(tls: ServerTls) -> asyncio.Protocol:
             connection = Http1Downstream(listener, b"https", None, True)
@@ -57,7 +57,7 @@ class HttpsServer:
             connection.client_address.tunnels_only = True
             return connection
 
-        return TlsTransport(self._handshakes, self._host_tls.accept, select_protocol, None)
+        return TlsTransport(self._handshakes, self._accept_host, select_protocol, None)
 
     def protocol(
         self, listener: Listener, scheme: bytes, client: str | None = None, untrusted: bool = False

@@ -57,9 +57,9 @@ class Https(Extension):
         self._server = HttpsServer(
             Handshakes(self._listener),
             self._certificates,
-            host_tls=None
+            accept_host=None
             if identity is None
-            else ClusterTls(identity, settings.cluster, [HOST_PROTOCOL]),
+            else ClusterTls(identity, settings.cluster, [HOST_PROTOCOL]).accept,
         )
         if identity is not None:
             plane.listeners.host_protocol = self._server.host_protocol
