@@ -60,6 +60,7 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof
+from smartgw_hosts.protocol.identity import Identity
 from tests.support.exposition import exposition
 from tests.support.markdown import blocks
 from tests.support.paths import REPO, tracked_files
@@ -370,6 +371,9 @@ def check_smartgw(argv: list[str]) -> None:
     if "--join" in argv:
         token = JoinToken(cluster="c", urls=("https://gw",), pins=(), secret="a.b", apps=("shop",))
         argv = [token.encode() if word == "TOKEN" else word for word in argv]
+    if "--pin" in argv:
+        key = Identity.from_seed(bytes(32)).public_key.text
+        argv = [key if word == "KEY" else word for word in argv]
     cached_parser().parse_args(argv)
 
 

@@ -70,6 +70,7 @@ def shake_hands(accept: Accept, sock: socket.socket) -> bool:
     return False
 
 
+@pytest.mark.needs("openssl")
 def test_default_client_needs_one_round_trip(accept: Accept) -> None:
     assert connect(accept) in (("X25519", 1), ("X25519MLKEM768", 1))
 
@@ -86,11 +87,13 @@ def test_hosts_and_peers_need_one_round_trip(accept: Accept) -> None:
     client.do_handshake()
 
 
+@pytest.mark.needs("openssl")
 @pytest.mark.skipif(not HAS_HYBRID, reason="needs OpenSSL 3.5")
 def test_hybrid_group_is_accepted(accept: Accept) -> None:
     assert connect(accept, "-groups", "X25519MLKEM768:X25519") == ("X25519MLKEM768", 1)
 
 
+@pytest.mark.needs("openssl")
 @pytest.mark.parametrize(
     ("groups", "expected"),
     [

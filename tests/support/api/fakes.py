@@ -66,6 +66,7 @@ class FakeHost:
     pending_address: str | None = None
     pending_reason: str = ""
     release: str = ""
+    python_changed: bool = False
     detail: str = ""
     key: FakeKey = field(default_factory=FakeKey)
     apps: tuple[str, ...] = ("shop",)

@@ -200,6 +200,7 @@ def forwarded(
 def settle(proxy: InProcessProxy, exchange: Exchange) -> str:
     vhost = proxy.proxy.targets.snapshot.app("shop")
     assert vhost is not None
+    exchange.vhost = vhost
     refusal = proxy.authenticator.authenticate(exchange, vhost.policy.access)
     return ADMITTED if refusal is None else refusal.name.lower()
 

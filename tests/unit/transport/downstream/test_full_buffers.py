@@ -21,6 +21,7 @@ def listening() -> Mock:
     """Return a mock listener whose handler does nothing."""
     mock = Mock(timeouts=Timeouts(TimeoutsConfig()), bounds=HeadLimits(), retiring=False)
     mock.loop.time.return_value = 0.0
+    mock.postpone.return_value = False
     mock.address.return_value = Mock(hsts=None, peer_connection=None, trusted=False)
     mock.handler.request_names = request_names(())
     return mock
