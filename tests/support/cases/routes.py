@@ -90,7 +90,9 @@ class RouteGateway:
                 if parts.scheme == "https" and "@" not in parts.netloc:
                     text = text.replace(f"https://{parts.netloc}", f"http://{local_address}")
                     self.authorities[local_address] = parts.netloc
-        status, body = self.gateway.internal(f"/api/v3/apps/{APP}/rules", "PUT", json.loads(text))
+        # The cases are independent, so each may remove the guards of the one before it.
+        path = f"/api/v3/apps/{APP}/rules?force=true"
+        status, body = self.gateway.internal(path, "PUT", json.loads(text))
         return status, json.loads(body)
 
     def request(self, case: Mapping[str, Any]) -> tuple[str, RawResponse]:

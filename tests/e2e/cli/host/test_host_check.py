@@ -8,6 +8,7 @@ import pytest
 
 from smartgw.cli import main
 from smartgw_hosts.nats_client.user_key import user_key
+from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import Cluster, seed_file, wait_until
 from tests.support.hosts.enrollment import printed_enrollment
 from tests.support.programs import SMARTGW, Program
@@ -166,8 +167,9 @@ def test_check_shows_the_gateways_rejection_reason(
     code, steps, text = check(capsys, host_options.argv(id="unenrolled-2", gateway=gateway))
     assert (code, steps[-1]) == (1, "enrolled")
     assert "provisional, not_enrolled" in text
+    pin = Identity.from_seed(bytes(32)).public_key.text
     code, steps, text = check(
-        capsys, host_options.argv(announce="http://10.0.0.1:9", gateway=gateway)
+        capsys, host_options.argv(announce="http://10.0.0.1:9", pin=pin, gateway=gateway)
     )
     assert (code, steps[-1]) == (1, "challenged")
     assert "address_refused" in text
