@@ -54,6 +54,9 @@ class TunnelOwner(ClientOwner, Protocol):
     def joined(self, tunnel: "TunnelClient") -> None:
         """Start using a tunnel that has become ready for requests."""
 
+    def check_tunnels(self) -> None:
+        """Handle a tunnel that no longer accepts requests."""
+
     def on_unresponsive(self, tunnel: "TunnelClient") -> None:
         """Handle a host that does not answer a PING while requests are waiting."""
 
@@ -211,8 +214,10 @@ class TunnelClient(Http2Client):
         if not self._draining:
             # Waiting requests may have no tunnel left. The caller may be serving one of them.
             self.loop.call_soon(self._tunnel_owner.stream_available)
-            if self.streams and not (self._closing or self._h2.can_send_request):
-                self._h2.send_goaway()  # stream IDs are exhausted, so the host must open another
+            # The host must dial again, to get new stream IDs or to learn that it was replaced.
+            must_dial = self.end is TunnelEnd.REPLACED or not self._h2.can_send_request
+            if must_dial and self.streams and not self._closing:
+                self._h2.send_goaway()
                 self.flush_soon()
         super().leave()
         self._report_draining()
@@ -223,6 +228,7 @@ class TunnelClient(Http2Client):
         on_draining, self.on_draining = self.on_draining, None
         if on_draining is not None and not self._closing:
             on_draining()
+            self._tunnel_owner.check_tunnels()
 
     # ---- replicas ----
 
@@ -510,7 +516,7 @@ class TunnelPool(StreamPool):
 
     def is_disconnected(self) -> bool:
         """Return whether no tunnel accepts requests."""
-        self._check_tunnels()
+        self.check_tunnels()
         return bool(self.last_error)
 
     def is_reconnecting(self) -> bool:
@@ -592,11 +598,11 @@ class TunnelPool(StreamPool):
         for tunnel in list(self._tunnels):
             if tunnel is client:
                 del self._tunnels[tunnel]
-        self._check_tunnels()
+        self.check_tunnels()
         self.stream_available()
         self.pools.forget_if_unused(self)
 
-    def _check_tunnels(self) -> None:
+    def check_tunnels(self) -> None:
         """Start waiting for a reconnect if no tunnel accepts requests any more."""
         if not self.last_error and not any(tunnel.accepts_requests for tunnel in self._tunnels):
             self._await_reconnect()
