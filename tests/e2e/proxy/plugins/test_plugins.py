@@ -386,15 +386,15 @@ def test_invalid_auth_service_response_is_rejected(plugged: PluginGateway, answe
 
 
 def test_operators_see_why_a_login_service_fails(plugged: PluginGateway) -> None:
-    """`explain` and `status` show the cause."""
+    """`status` names the error, and `explain` shows its cause."""
     host = plugged.app([{"forward_auth": {"url": "http://127.0.0.1:1"}}])
 
-    def reported(path: str) -> bool:
+    def reported(path: str, text: str) -> bool:
         assert {send_request(plugged, host).status for _ in range(5)} <= {429, 503}
-        return "the login service refused the connection" in str(plugged.gateway.internal(path)[1])
+        return text in str(plugged.gateway.internal(path)[1])
 
-    wait_until(lambda: reported("/api/v3/requests"))
-    wait_until(lambda: reported("/api/v3/problems"))
+    wait_until(lambda: reported("/api/v3/requests", "the login service refused the connection"))
+    wait_until(lambda: reported("/api/v3/problems", "of the error auth_unavailable"))
 
 
 def test_a_login_service_may_send_headers_as_large_as_an_app(plugged: PluginGateway) -> None:
