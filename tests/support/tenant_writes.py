@@ -194,6 +194,10 @@ class TenantWrites:
         for _, _, after in self._canaries():
             yield after
 
+    def is_stable(self, hostname: str) -> bool:
+        """Return whether a name has an app outside of rollouts."""
+        return self._table.snapshot.lookup(hostname.encode()) is not None
+
     def routes(self, hostnames: Collection[str]) -> dict[str, list[VirtualHost]]:
         """Return the apps that get requests for each name, starting with the stable variant's."""
         table = self._table

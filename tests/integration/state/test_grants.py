@@ -321,9 +321,12 @@ class RandomWrites(RuleBasedStateMachine):
             for name, routed in writes.routes(NAMES).items()
             if routed and routed[0].policy.state is AppState.SUSPENDED and not by_operator
         }
+        proposed = {name for name in suspended if not writes.is_stable(name)}
         await write
         routes = writes.routes(NAMES)
         for name, vhost in suspended.items():
+            if name in proposed and not routes[name]:
+                continue  # Only a rollout had the name, and its rollback gives it to nobody.
             new_owners = self.provers(name) - {vhost.tenant}
             still_routed = routes[name] and routes[name][0].app_id == vhost.app_id
             assert still_routed or new_owners, f"the suspended app {vhost.app_id} lost {name}"
