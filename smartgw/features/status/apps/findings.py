@@ -126,10 +126,10 @@ async def app_findings(
 
 def _host_advice(hosts: HostsFeature, apps: list[str]) -> tuple[str, str] | None:
     """Return why apps have no hosts, and the next step. Starting a refused host would not help."""
-    app_id = apps[0]
+    affected = set(apps)
     for host_id, refusals in hosts.registrar.all_refusals().items():
-        if (refusal := refusals.get(app_id)) is not None:
-            why = f"Host {host_id} is refused: {refusal.message(app_id)}"
+        if (app_id := min(affected.intersection(refusals), default=None)) is not None:
+            why = f"Host {host_id} is refused: {refusals[app_id].message(app_id)}"
             return why, f"Remove the cause, and then check the host: smartgw hosts show {host_id}"
     return hosts.monitor.restart_advice(apps)
 
