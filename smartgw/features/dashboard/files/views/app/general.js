@@ -129,6 +129,7 @@ export async function editApp(app) {
     },
     dryRun: ({ etag }, body) => send("PATCH", resource, { body, etag, query: { dry_run: true } }),
     // The user has accepted the warnings of the dry run.
-    save: ({ etag }, body) => send("PATCH", resource, { body, etag, query: { force: true }, quiet: true }),
+    save: ({ etag }, body) =>
+      send("PATCH", resource, { body, etag, query: { force: true }, quiet: true }),
   });
 }
