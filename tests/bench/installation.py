@@ -16,7 +16,6 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from smartgw.base.build import native
 from smartgw.base.os.parent import die_with
 from smartgw.machine.cli.options import DEFAULT_PORTS
 from tests.bench.cases import APP, BASE_DOMAIN
@@ -134,7 +133,6 @@ def running(
         host = stack.enter_context(
             subprocess.Popen(
                 [*_SMARTGW, "host", f"http://127.0.0.1:{upstream_port}", "--join", token],
-                env=os.environ | {native.VARIABLE: "off"},
                 stdout=subprocess.DEVNULL,
                 preexec_fn=partial(die_with, os.getpid()),
             )
@@ -165,8 +163,7 @@ def main() -> None:
     token = invite(first, "host", "--app", APP)
     run_on(first, "apps", "set", APP, f"--limit={_RATE_LIMIT}", "--wait")
     host = [*_SMARTGW, "host", f"http://127.0.0.1:{options.upstream_port}", "--join", token]
-    # The guide installs the host without a compiler.
-    os.execve(sys.executable, host, os.environ | {native.VARIABLE: "off"})
+    os.execv(sys.executable, host)
 
 
 if __name__ == "__main__":
