@@ -72,7 +72,8 @@ class Proxy(ExchangeHandler):
     """Handles all requests in a process. `log` is None if the access log is off.
 
     `open_tunnel` handles tunnel handshakes from hosts. `answer_probe` returns the response body for
-    an expected probe, or None for other requests.
+    an expected probe, or None for other requests. Its second argument says whether the request has
+    passed the rate limit.
     """
 
     def __init__(
@@ -110,7 +111,7 @@ class Proxy(ExchangeHandler):
         self._log = log
         self._headers = ResponseHeaders(self.targets, self.limits, settings.cluster)
         self.open_tunnel: Callable[[Exchange], None] = self._refuse_tunnel
-        self.answer_probe: Callable[[Exchange], bytes | None] | None = None
+        self.answer_probe: Callable[[Exchange, bool], bytes | None] | None = None
         self._date = Date()
         self._api_responses = ApiResponses(self)
         pools.handler = self
@@ -193,6 +194,9 @@ class Proxy(ExchangeHandler):
         needed.
         """
         if exchange.limits is None and reason is not Reason.FORWARD_REFUSED:
+            # A probe is not the app's traffic, and a 429 would not tell it who has answered.
+            if self._reply_to_probe(exchange, reason, admitted=False):
+                return
             if reason in RATE_LIMIT_EXEMPT_REASONS:
                 self.limits.charge_unenforced(exchange)
             else:
@@ -530,17 +534,8 @@ class Proxy(ExchangeHandler):
 
     def refuse(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
         """Respond with a gateway error."""
-        if reason in _PROBE_REASONS and self.answer_probe is not None:
-            # Probes are checked only here, so they are rate limited and cost other requests
-            # nothing.
-            probe_body = self.answer_probe(exchange)
-            if probe_body is not None:
-                exchange.is_probe = True
-                lines = [*_PROBE_LINES, b"Content-Length: %d" % len(probe_body)]
-                self._send_local_reply(
-                    exchange, status=200, lines=lines, body=probe_body, close=False
-                )
-                return
+        if self._reply_to_probe(exchange, reason, admitted=True):
+            return
         if reason is Reason.OVERLOADED or reason is Reason.SATURATED:
             detail = self._record_capacity_limit(exchange, reason) or detail
         pinned = exchange.call is not None and exchange.call.pinned_host is not None
@@ -551,6 +546,16 @@ class Proxy(ExchangeHandler):
         exchange.reason = reason
         lines, body = local_reply(exchange, reason, detail)
         self.answer(exchange, answer.status, lines, body, answer.close)
+
+    def _reply_to_probe(self, exchange: Exchange, reason: Reason, *, admitted: bool) -> bool:
+        """Answer a rejected request if it is a probe. Accepted requests never pay for the check."""
+        answer = self.answer_probe if reason in _PROBE_REASONS else None
+        body = None if answer is None else answer(exchange, admitted)
+        if body is not None:
+            exchange.is_probe = True
+            lines = [*_PROBE_LINES, b"Content-Length: %d" % len(body)]
+            self._send_local_reply(exchange, status=200, lines=lines, body=body, close=False)
+        return body is not None
 
     def _record_capacity_limit(self, exchange: Exchange, reason: Reason) -> str:
         """Count the capacity limit that rejected a request, and return its description."""

@@ -90,6 +90,21 @@ def test_probes_are_not_an_apps_traffic(probed_gateway: Gateway) -> None:
     assert call(probed_gateway, "GET", "traffic/apps/idle")["stats"]["requests"] == 1
 
 
+def test_probes_are_not_rate_limited(probed_gateway: Gateway) -> None:
+    """Both a nonce that the gateway knows and one that it has to verify are answered."""
+    hostname = "limited.smart-app.test"
+    call(probed_gateway, "PUT", "apps/limited", {"limit": 1})
+    known = call(probed_gateway, "GET", f"probes/{hostname}/ticket")["nonce"]
+    signed = make_nonce(time.time() + 600, bytes(16), identity_of("probed"))
+    wait_until(lambda: probed_gateway.request(hostname, f"{PATH}forged").status == 429)
+
+    def statuses(nonce: str) -> set[int]:
+        return {probed_gateway.request(hostname, PATH + nonce).status for _ in range(5)}
+
+    wait_until(lambda: statuses(known) == statuses(signed) == {200})
+    assert 429 in statuses("forged")
+
+
 def test_only_expected_nonces_are_answered(probed_gateway: Gateway) -> None:
     """Forged and expired nonces and those signed by another key are rejected."""
 

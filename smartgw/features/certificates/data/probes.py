@@ -21,23 +21,35 @@ _PROXY_HEADERS: Final = {
 """Proxy headers that the parser removes from the raw header lines."""
 _PROBE_HEADERS: Final = frozenset((b"host", b"user-agent", b"connection"))
 """The headers that a probe sends."""
+_FORGERY_PAUSE_SECONDS: Final = 0.02
+"""After a forged nonce, signatures are verified only within the rate limit for this long."""
 
 
 def install(plane: LocalDataPlane) -> None:
     """Subscribe to `PROBED_GATEWAY`."""
+    paused_until = 0.0
+
+    def answer(gateway: ProbedGateway, exchange: Exchange, admitted: bool) -> bytes | None:
+        nonlocal paused_until
+        prefix, _, nonce = exchange.request.target.decode("latin-1").partition(PATH)
+        if prefix or not (admitted or nonce in gateway.nonces or time.monotonic() >= paused_until):
+            return None
+        if gateway.accepts(nonce, time.time()):
+            return _response_body(plane, gateway, exchange, nonce)
+        paused_until = time.monotonic() + _FORGERY_PAUSE_SECONDS
+        return None
 
     def update(gateway: ProbedGateway) -> None:
-        plane.proxy.answer_probe = partial(answer_probe, plane, gateway)
+        plane.proxy.answer_probe = partial(answer, gateway)
 
     plane.handlers.subscribe(PROBED_GATEWAY, update)
 
 
-def answer_probe(plane: LocalDataPlane, gateway: ProbedGateway, exchange: Exchange) -> bytes | None:
-    """Return the response body, or None if the request does not carry a valid nonce."""
+def _response_body(
+    plane: LocalDataPlane, gateway: ProbedGateway, exchange: Exchange, nonce: str
+) -> bytes:
+    """Return the answer to a probe whose nonce is valid."""
     request = exchange.request
-    prefix, _, nonce = request.target.decode("latin-1").partition(PATH)
-    if prefix or not gateway.accepts(nonce, time.time()):
-        return None
     names = {line.partition(b":")[0].lower() for line in request.lines} - _PROBE_HEADERS
     names |= {name for name, kind in _PROXY_HEADERS.items() if kind in request.captured}
     body = {

@@ -27,6 +27,11 @@ class ProbesFeature(Feature):
         self.context.reaches_gateways = self.service.reaches_gateways
         self.monitor = ProbeMonitor(self.context, self.service)
 
+    async def start(self) -> None:
+        # Probes can arrive as soon as the gateway listens, which is before its first heartbeat.
+        if self.service is not None:
+            self.service.publish()
+
     async def stop(self) -> None:
         if self.monitor is not None:
             await self.monitor.stop()

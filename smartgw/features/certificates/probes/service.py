@@ -75,7 +75,7 @@ class Probes:
             self._nonce_ready_at = time.monotonic() + _PROPAGATION_SECONDS
             self._gateway.heartbeat.report_now()
         nonce = self._nonce
-        self._publish(nonce)
+        self.publish(nonce)
         await asyncio.sleep(max(0.0, self._nonce_ready_at - time.monotonic()))
         https = settings.listen.https
         port = split_host_port((https or settings.listen.http)[0])[1]
@@ -115,9 +115,10 @@ class Probes:
 
     def _on_report(self, report: GatewayReport) -> None:
         if report.name == self._name or nonce_expiry(report.nonce) > time.time():
-            self._publish(report.nonce)
+            self.publish(report.nonce)
 
-    def _publish(self, nonce: str) -> None:
+    def publish(self, nonce: str = "") -> None:
+        """Give the workers the current generation and keys, and another nonce to answer."""
         applier, now = self._gateway.applier, time.time()
         report, generation = applier.report, applier.active_state.generation
         if report is not None and report.refused:

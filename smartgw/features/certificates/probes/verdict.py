@@ -129,9 +129,10 @@ def _is_conclusive(
         return False  # the gateways themselves refuse the handshake
     if not ticket.https and observation.status // 100 == 3:
         return False  # a load balancer that terminates TLS redirects the probe to HTTPS
+    may_be_own = not own_addresses or observation.address in own_addresses
+    if may_be_own and observation.refused and observation.status in (429, 503):
+        return False  # a busy gateway may reject a probe without looking at its nonce
     if hairpins:
         return True
-    if not own_addresses:
-        return not observation.fault
     # Without hairpin NAT, the router drops the connection or answers with its own web interface.
-    return observation.address not in own_addresses
+    return not may_be_own if own_addresses else not observation.fault
