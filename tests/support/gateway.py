@@ -348,9 +348,20 @@ class Gateway(Server):
         return {host["host_id"]: host for host in records if host}
 
     def problems(self) -> dict[str, dict[str, Any]]:
-        """Return the unresolved problems by ID."""
-        problems = json.loads(self.internal("/api/v3/problems")[1])["problems"]
-        return {problem["id"]: problem for problem in problems if problem["resolved_at"] is None}
+        """Return the unresolved problems by ID.
+
+        Problems that share an ID are merged, with a line for each in the texts, so that one that
+        an earlier test left behind cannot hide another.
+        """
+        by_id: dict[str, dict[str, Any]] = {}
+        for problem in json.loads(self.internal("/api/v3/problems")[1])["problems"]:
+            if problem["resolved_at"] is not None:
+                continue
+            first = by_id.setdefault(problem["id"], problem)
+            if first is not problem:
+                for field in ("message", "effect", "next_step"):
+                    first[field] += f"\n{problem[field]}"
+        return by_id
 
     def host_record(self, host_id: str) -> dict[str, Any]:
         """Return the gateway's record of a host, or an empty dict if the host is unknown."""

@@ -80,7 +80,7 @@ def test_failing_login_service_is_reported(
         options = ["--endpoint", f"127.0.0.1:{gateway.internal_port}"]
         assert main(["explain", host.hostname, *options, "--token", gateway.operator_token()]) == 0
         assert capsys.readouterr().out.startswith("critical")
-    request_id = gateway.problems()["app_down"]["next_step"].split()[-1]
+    request_id = call(gateway, "GET", f"apps/{host.app}")["status"]["next_step"].split()[-1]
     found = call(gateway, "GET", f"requests?id={request_id}")
     assert "the login service responded with 500" in json.dumps(found)
 
