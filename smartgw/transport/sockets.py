@@ -44,6 +44,16 @@ def has_unread(transport: BufferedWriter) -> bool:
     return bool(poll.poll(0))
 
 
+def seconds_since_data(transport: BufferedWriter) -> float:
+    """Return the time since the kernel last received data, or 0 if it is unknown."""
+    try:
+        sock = transport.get_extra_info("socket")
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 56)
+    except (OSError, AttributeError):
+        return 0.0
+    return int.from_bytes(info[52:], sys.byteorder) / 1000  # `tcpi_last_data_recv`
+
+
 def accept_queue_length(sock: socket.socket) -> int:
     """Return the number of connections in the queue of a listening socket, 0 if it is unknown."""
     try:

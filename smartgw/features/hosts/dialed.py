@@ -130,6 +130,22 @@ class TunneledHosts:
         host = self._hosts.get(split_host_id(host_id)[0])
         return {} if host is None else host.tunnels
 
+    def disconnected(self, lost: Mapping[str, set[str]], before: set[str]) -> set[str]:
+        """Return the hosts that a replica has lost, and to which no other has a working tunnel.
+
+        A frozen worker is ignored, and so is its replacement until the host has connected to it.
+
+        Args:
+            lost: the hosts that each responding replica has lost.
+            before: the previous result, because a replica may exit or forget a host.
+        """
+        return {
+            host_id
+            for host_id in before.union(*lost.values())
+            if (host := self._hosts.get(host_id)) is not None
+            and all(host_id in lost[replica] for replica, _ in host.tunnels if replica in lost)
+        }
+
     def pins(self, host_id: str) -> tuple[PublicKey, ...] | None:
         """Return the cluster keys that a known host reported in its newest handshake."""
         return self._hosts[host_id].handshake.pins

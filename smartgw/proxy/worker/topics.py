@@ -208,8 +208,8 @@ DRAINED_APPS: Final = Rpc[None, dict[str, int]]("drained apps")
 """Returns the ownership epoch of each moving app that has no write in flight."""
 FAILING_URLS: Final = Rpc[None, list[tuple[str, str]]]("failing URLs")
 """Returns the tenant and URL of each upstream that is ejected or recently refused to connect."""
-DISCONNECTED_HOSTS: Final = Rpc[None, list[str]]("disconnected hosts")
-"""Returns the hosts that have no tunnel that accepts requests, and are not about to open one."""
+LOST_HOSTS: Final = Rpc[None, tuple[str, list[str]]]("lost hosts")
+"""Returns the replica ID, and the tunneled hosts that are silent or failed to reconnect."""
 HOST_COUNT: Final = Rpc[str, int]("host count")
 """Returns the number of hosts that get an app's requests."""
 

@@ -620,6 +620,10 @@ class HostPool(ExchangePool):
         """Return whether the host has no tunnel to this process, but is about to open one."""
         return False
 
+    def is_lost(self) -> bool:
+        """Return whether a tunneled host has gone silent, or has not reconnected in time."""
+        return False
+
     def all_suspect(self) -> bool:
         return True
 
@@ -766,13 +770,12 @@ class Pools:
             host_pools.append(pool)
         return pool
 
-    async def disconnected_hosts(self, _: None) -> list[str]:
-        """Answer `topics.DISCONNECTED_HOSTS`."""
+    def lost_hosts(self) -> list[str]:
+        """Return the tunneled hosts that have gone silent, or have not reconnected in time."""
         return [
             host_id
             for host_id, pools in self._by_host.items()
-            if pools[-1].last_error
-            and all(pool.is_ejected() and not pool.is_reconnecting() for pool in pools)
+            if pools[-1].tunneled and all(pool.is_lost() for pool in pools)
         ]
 
     def make_room(self) -> bool:

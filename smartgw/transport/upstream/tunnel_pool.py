@@ -15,6 +15,7 @@ from smartgw.routing.tunnels import PING_SECONDS, TUNNEL, AdmittedTunnel
 from smartgw.telemetry.labels import TunnelEnd
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.http2_fields import OutgoingFields
+from smartgw.transport.sockets import seconds_since_data
 from smartgw.transport.upstream.http2_client import (
     ClientOwner,
     ClientStream,
@@ -39,6 +40,8 @@ _MAX_MISSED_PINGS: Final = 2
 """Consecutive unanswered PINGs after which a tunnel is closed. PINGs are counted instead of
 seconds, because a stalled process could not have received the replies.
 """
+_SILENT_SECONDS: Final = PING_SECONDS + _REPLY_SECONDS + 1
+"""The age of `TunnelClient.heard_at` at which a host has certainly missed a PING."""
 _TIMER_SLACK: Final = 0.01
 """Timers may fire slightly early."""
 _HANDSHAKE_TIMEOUT: Final = 10.0
@@ -73,6 +76,7 @@ class TunnelClient(Http2Client):
         on_draining: called once if the tunnel stays open only to finish its requests.
         on_polled: receives the result of each poll, and None when the tunnel becomes ready.
         failed_check: when the last unanswered liveness check began, or 0.
+        heard_at: when data last reached this machine. It may be up to a second behind.
         round_trip: seconds between the last PING and its reply, 0 before the first.
     """
 
@@ -93,6 +97,7 @@ class TunnelClient(Http2Client):
         "agent",
         "end",
         "failed_check",
+        "heard_at",
         "max_requests",
         "on_draining",
         "on_polled",
@@ -131,6 +136,7 @@ class TunnelClient(Http2Client):
         self._missed = 0
         self._pinged = 0.0
         self.failed_check = 0.0
+        self.heard_at = 0.0
         self._replicas = replicas
         self._sending_replicas = False
         self._tunnel_owner = owner
@@ -265,6 +271,9 @@ class TunnelClient(Http2Client):
     def data_received(self, data: bytes) -> None:
         self._missed = 0
         super().data_received(data)
+        if self.last_received >= self.heard_at + 1:
+            # After this process has stalled, the data may be much older than the read.
+            self.heard_at = self.last_received - seconds_since_data(self.transport)
         if self._draining and self._inventory is not None:
             self.leave()
         if self._draining or self._closing:
@@ -494,7 +503,7 @@ class TunnelPool(StreamPool):
         share: the streams that an agent's containers hold, by tenant and app.
     """
 
-    __slots__ = ("_reconnect_deadline", "_tunnels", "blocked", "containers", "share")
+    __slots__ = ("_heard_at", "_reconnect_deadline", "_tunnels", "blocked", "containers", "share")
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
@@ -503,6 +512,7 @@ class TunnelPool(StreamPool):
         self.containers: dict[ContainerPool, None] = {}
         self.share = FairShare()
         self._tunnels: dict[TunnelClient, None] = {}
+        self._heard_at = 0.0  # on the tunnels that have closed
         self._reconnect_deadline = 0.0
         self._await_reconnect(pools.tunnels_due)
 
@@ -521,6 +531,13 @@ class TunnelPool(StreamPool):
 
     def is_reconnecting(self) -> bool:
         return self.is_disconnected() and self.pools.loop.time() < self._reconnect_deadline
+
+    def is_lost(self) -> bool:
+        heard_at = self._heard_at
+        for tunnel in self._tunnels:
+            heard_at = max(heard_at, tunnel.heard_at)
+        is_silent = 0 < heard_at <= self.pools.loop.time() - _SILENT_SECONDS
+        return is_silent or (self.is_disconnected() and not self.is_reconnecting())
 
     def agent_tunnels(self) -> list[TunnelClient]:
         """Return the tunnels that accept requests for containers."""
@@ -598,6 +615,7 @@ class TunnelPool(StreamPool):
         for tunnel in list(self._tunnels):
             if tunnel is client:
                 del self._tunnels[tunnel]
+                self._heard_at = max(self._heard_at, tunnel.heard_at)
         self.check_tunnels()
         self.stream_available()
         self.pools.forget_if_unused(self)

@@ -155,9 +155,9 @@ class Upstreams:
         """Return the hosts to which no worker can send a request, whatever their state."""
         if not self._hosts.dialed:
             return set()
-        answers = await self._context.data_plane.call_all(topics.DISCONNECTED_HOSTS, None)
-        found = [set(answer) for answer in answers if answer is not None]
-        return set.intersection(*found) if found else set()
+        answers = await self._context.data_plane.call_all(topics.LOST_HOSTS, None)
+        lost = {replica: set(host_ids) for replica, host_ids in filter(None, answers)}
+        return self._hosts.dialed.disconnected(lost, self._disconnected)
 
     async def _fetch(self, report: GatewayReport) -> UpstreamsPage | None:
         """Return a gateway's latest complete list as one page, or None if there is none."""

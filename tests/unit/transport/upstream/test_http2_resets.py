@@ -46,6 +46,7 @@ class Wire:
         self.ended: set[int] = set()
         self.transport = Mock(write=self.server.receive_data, is_closing=lambda: False)
         self.transport.get_extra_info.return_value.fileno.return_value = 0
+        self.transport.get_extra_info.return_value.getsockopt.return_value = bytes(56)
 
     def tunnel(self, resets: int | None) -> TunnelClient:
         """Set up the connection as a tunnel to a host with the given reset limit."""
@@ -55,7 +56,7 @@ class Wire:
         listener.handler.flush_queue = self.flushes
         listener.hand_over.return_value = self.transport
         self.client = TunnelClient(
-            listener, Mock(), Mock(resets=resets), WindowBudget(), b"{}", 100
+            listener, Mock(), Mock(resets=resets, takeover=1), WindowBudget(), b"{}", 100
         )
         self.exchange_data()
         return self.client

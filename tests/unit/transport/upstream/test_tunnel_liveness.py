@@ -1,7 +1,14 @@
 """Tests when the gateway closes a silent tunnel. The clock is simulated."""
 
+import struct
+from unittest.mock import Mock
+
 import pytest
 
+from smartgw.routing.snapshot import HostEntry
+from smartgw.routing.tunnels import TUNNEL, WORKER_RECONNECT_SECONDS
+from smartgw.transport.upstream.tunnel_pool import TunnelPool
+from smartgw_hosts.protocol.identity import Identity
 from tests.unit.transport.upstream.test_http2_resets import Wire, start_request
 
 
@@ -23,3 +30,26 @@ def test_a_tunnel_is_closed_15_seconds_after_its_last_data(has_stream: bool) -> 
             if wire.now <= last_data:
                 wire.exchange_data()
         assert wire.now == last_data + 15
+
+
+@pytest.mark.parametrize("frozen_seconds", [0, 9])
+def test_a_host_is_lost_12_seconds_after_its_last_data_arrived(frozen_seconds: int) -> None:
+    """Neither reading the data late nor closing the tunnel gives the host more time."""
+    wire = Wire()
+    tunnel = wire.tunnel(0)
+    pools = Mock(loop=wire.loop, reconnect_seconds=WORKER_RECONNECT_SECONDS, tunnels_due=0.0)
+    key = Identity.from_seed(b"7" * 32).public_key
+    pool = TunnelPool(pools, HostEntry("gpu-7", TUNNEL, key, weight=1))
+    pool.add(tunnel)
+    pool.joined(tunnel)
+    tcp_info = struct.pack("52xI", frozen_seconds * 1000)
+    wire.transport.get_extra_info.return_value.getsockopt.return_value = tcp_info
+    wire.now = 100.0 + frozen_seconds
+    wire.exchange_data()
+    wire.now = 111.9
+    assert not pool.is_lost()
+    wire.now = 112.0
+    assert pool.is_lost()
+    pool.remove_client(tunnel)
+    assert pool.is_reconnecting()
+    assert pool.is_lost()

@@ -42,6 +42,23 @@ def test_host_outlives_its_last_tunnel_briefly() -> None:
     assert hosts.changes() == ([], ["gpu-7"])
 
 
+def test_only_a_responding_worker_with_a_tunnel_keeps_a_lost_host_connected() -> None:
+    hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
+    hosts.add_tunnel(("a", 1), handshake(), GRANT, 1.0)
+    hosts.add_tunnel(("b", 1), handshake(), GRANT, 1.0)
+    lost = {"gpu-7"}
+    assert not hosts.disconnected({"a": lost, "b": set()}, set())
+    assert not hosts.disconnected({"a": set()}, set())  # b is frozen
+    assert hosts.disconnected({"a": lost}, set()) == lost
+    hosts.remove_replica("b", 2.0)
+    assert not hosts.disconnected({"a": set(), "new": lost}, set())
+    assert hosts.disconnected({"a": lost, "new": set()}, set()) == lost
+    hosts.remove_tunnel(("a", 1), "lost", 3.0)
+    assert hosts.disconnected({"a": set(), "new": set()}, lost) == lost
+    hosts.add_tunnel(("new", 1), handshake(), GRANT, 4.0)
+    assert not hosts.disconnected({"a": lost, "new": set()}, lost)
+
+
 def test_newest_handshake_wins() -> None:
     """Handshakes are ordered by boot and sequence, not by arrival."""
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
