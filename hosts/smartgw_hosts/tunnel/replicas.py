@@ -213,6 +213,10 @@ class TunnelPlan:
         entry.idle = 0 if useful else entry.idle + 1
         if useful:
             entry.due = now
+        elif self.searching and self.reached >= self.expected:
+            # Nothing is known to be missing. An overloaded gateway makes all of its hosts search,
+            # so quick redials would multiply its load.
+            entry.due = now + spread * _max_pause(entry.idle - 1)
         elif entry.idle <= MAX_MISSED_DIALS:
             pause = _REDIAL_PAUSE if any(self._replica_lists.values()) else 1.0
             entry.due = now + spread * pause

@@ -172,6 +172,18 @@ def longest_pause(plan: TunnelPlan) -> float:
     return wait
 
 
+def test_a_search_backs_off_at_once_if_no_replica_is_missing() -> None:
+    """Quick redials by every host would keep a restarted gateway overloaded."""
+    plan = connected({"a": None}, search=[])
+    now, waits = 0.0, []
+    for _ in range(5):
+        assert plan.start(now) == [None]
+        plan.dialed(None, now, 1.0, useful=False)
+        waits.append(plan.pause(now) or 0.0)
+        now += waits[-1]
+    assert waits == [1, 2, 4, 8, 10]
+
+
 def test_a_search_continues_until_the_list_is_complete() -> None:
     """The search is slow unless a replica is known to be missing."""
     plan = connected({"a": None, "b": None}, search=[])
