@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.machine import LocalMachine
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description
@@ -19,6 +20,8 @@ from smartgw_hosts.tunnel.agent import TunnelClient, TunnelOptions
 
 _FIRST_ADDRESS = ipaddress.IPv4Address("127.1.0.1")
 _source: contextvars.ContextVar[str] = contextvars.ContextVar("source")
+_dials = asyncio.Semaphore(128)
+"""The hosts share one thread. If thousands dialed at once, all would time out waiting for it."""
 
 
 def host_id(number: int) -> str:
@@ -34,17 +37,26 @@ class _Loop(asyncio.SelectorEventLoop):
         await super().sock_connect(sock, address)
 
 
+class _FixedMachine(LocalMachine):
+    def detect_move(self) -> bool:
+        return False
+
+
 class _Host(TunnelClient):
     """A host without the local checks, which cost the gateway nothing."""
 
     async def _start(self) -> None:
-        pass
+        self._machine = _FixedMachine(None)
 
     async def _close(self) -> None:
         pass
 
     async def _watch_python(self) -> None:
         pass
+
+    async def _dial(self, target: str | None) -> None:
+        async with _dials:
+            await super()._dial(target)
 
     def alternates_listed(self, alternates: Mapping[str, list[Address]]) -> None:
         """Dial one address only, because thousands of name lookups would stall this process."""
