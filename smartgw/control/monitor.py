@@ -96,8 +96,11 @@ class HealthMonitor:
         self._collect_traffic()
         # Concurrently, so that a slow or failing check does not hold up the other features.
         results = await asyncio.gather(*(feature.check(now) for feature in context.features))
-        findings = [*self._health.findings(), *chain.from_iterable(results), *self._findings(now)]
-        self._record(findings, wall_time)
+        # A replaced process may drain for minutes with keys that have since been rotated. Its
+        # findings would be false alarms in the log that it shares with the serving process.
+        if not context.is_replaced:
+            findings = [*self._health.findings(), *chain(*results), *self._findings(now)]
+            self._record(findings, wall_time)
         for event in self._events.flush(wall_time):
             if event.kind not in _LOGGED_ELSEWHERE:
                 _log.info("%s", event.text)

@@ -118,6 +118,11 @@ class Services:
         return self.nats.connection(purpose, lambda: self.data_plane.local.flush_writes(), on_state)
 
     @property
+    def is_replaced(self) -> bool:
+        """Whether the next process has taken over, so that this one only finishes its requests."""
+        return self.drain.final and not self.heartbeat.reporting
+
+    @property
     def state(self) -> ConfigState:
         """The latest shared state, including changes that this gateway has rejected."""
         return self.shared.source.state

@@ -93,7 +93,8 @@ class CertificatesFeature(Feature):
                 stored = replace(stored, managed=True)
         # Loading every certificate would evict the busy ones from the cache for handshakes.
         now = time.time()
-        if stored.is_current(now):
+        # A replaced process may lack the newest key, and loading would log that as an error.
+        if stored.is_current(now) or (stored.key_error and self.context.is_replaced):
             return stored
         other = served.find_any(hostname)
         if other is None and not stored.managed and hostname.endswith(".localhost"):
