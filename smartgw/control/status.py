@@ -146,7 +146,7 @@ def _sections(context: Services, counters: Counters) -> dict[str, Any]:
                 "replica_id": worker.replica_id,
                 "serving": worker.serving.is_set(),
                 "restarts": worker.restarts.count,
-                "connections": worker.connections,
+                "connections": worker.report.connections,
                 "memory": worker.memory,
             }
             for worker in workers

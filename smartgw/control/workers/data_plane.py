@@ -161,8 +161,8 @@ class DataPlane:
 
     @property
     def connections(self) -> int:
-        """The number of open client connections, as of the last `refresh`."""
-        return self.local.counters.connections
+        """The number of accepted connections that are open, as of the last `refresh`."""
+        return self.local.listeners.server.accepted
 
     async def refresh(self) -> None:
         """Update the workers' statistics. A worker that does not respond keeps its last report."""
@@ -333,7 +333,7 @@ class WorkerPool(DataPlane):
 
     @property
     def connections(self) -> int:
-        return sum(slot.connections for slot in self.slots)
+        return sum(slot.report.connections for slot in self.slots)
 
     async def refresh(self) -> None:
         waiting = [slot.refresh() for slot in self.slots if slot.serving.is_set()]

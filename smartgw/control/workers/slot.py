@@ -292,11 +292,6 @@ class WorkerSlot:
         """The worker's resident memory in bytes, as last reported."""
         return self.report.memory
 
-    @property
-    def connections(self) -> int:
-        """The number of open client connections, as last reported."""
-        return int(self.report.counters["connections"])
-
     def start(self) -> None:
         """Start supervising a worker. Does nothing if already started."""
         if self._supervisor is None or self._supervisor.done():

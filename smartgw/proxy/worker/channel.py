@@ -93,6 +93,7 @@ class Report(NamedTuple):
 
     counters: Mapping[str, Any]
     traffic: TrafficCounts
+    connections: int = 0
     log_written: int = 0
     log_dropped: int = 0
     filling: bool = False

@@ -201,6 +201,7 @@ class Worker:
         report = Report(
             counters=export_counters(plane.counters),
             traffic=plane.log.take_traffic(),
+            connections=plane.listeners.server.accepted,
             log_written=plane.log.written,
             log_dropped=plane.log.dropped,
             filling=self._reported_filling,

@@ -47,6 +47,7 @@ _HTTP2_PREFACE_TIMEOUT = 1.0
 _MAX_PIPELINED: Final = 65_536
 # A rejected client is drained for at most this many linger periods, even if it keeps sending.
 _LINGER_ROUNDS = 6
+_FIRST_REQUEST_SECONDS: Final = 2.0
 
 
 class Http1Downstream(TimedDownstream, asyncio.Protocol):
@@ -66,6 +67,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         "_closing",
         "_deferred",
         "_has_length",
+        "_is_new",
         "_linger_end",
         "_listener",
         "_processing",
@@ -99,6 +101,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._linger_end = 0.0
         self._processing = False
         self._has_length = True
+        self._is_new = True  # no request has begun to arrive
         self._refused = False  # the next request has to wait for its turn
 
     # ---- asyncio.Protocol ----
@@ -155,6 +158,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                     self._buffer = data
                     return
             else:
+                self._is_new = False
                 # The request header timeout starts at the first byte.
                 self.deadline = self._listener.loop.time() + self._listener.timeouts.head
             self._parse_requests(data)
@@ -652,7 +656,12 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if self.exchange is not None:
             # A response that began before the drain did not announce `Connection: close`.
             self.exchange.request.keep_alive = False
-        elif not (self._buffer or self._closing or has_unread(self.transport)):
+        elif self._buffer or self._closing or has_unread(self.transport):
+            return
+        elif self._is_new:
+            # Clients retry only on a reused connection, so let the first request arrive.
+            self.deadline = min(self.deadline, self._listener.loop.time() + _FIRST_REQUEST_SECONDS)
+        else:
             self._closing = True
             self.transport.close()
 

@@ -323,6 +323,11 @@ class Listener(Timing):
         """Whether this process accepts connections."""
         return self._acceptor.open
 
+    @property
+    def accepted(self) -> int:
+        """The number of open connections, including those that have not been admitted yet."""
+        return len(self._open) + len(self.postponed) + len(self.prefaces) + len(self.peer_prefaces)
+
     def exchanges(self) -> list[Exchange]:
         """Return all requests in progress. This is O(n) in connections."""
         return [exchange for connection in self._open for exchange in connection.exchanges()]

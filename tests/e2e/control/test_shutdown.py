@@ -10,13 +10,14 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
 from smartgw.client.tables import hosts_table
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.transport.websocket import GOING_AWAY
-from tests.support.gateway import Cluster, Config, Gateway, wait_until
+from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, wait_until
 from tests.support.generations import (
     FAST_SHUTDOWN,
     clean_up_gateways,
@@ -27,6 +28,7 @@ from tests.support.generations import (
 )
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT
+from tests.support.tls import client_context, https_get, https_settings
 from tests.support.tunnel_hosts import AnyHost, StartAnyHost
 from tests.support.upstreams import (
     HANDSHAKE,
@@ -157,6 +159,45 @@ def test_idle_connections_are_closed_at_the_end(
         assert client.closed()
         assert client.ended == "fin"
         assert exit_code(gateway) == 0
+    finally:
+        clean_up_gateways(gateway)
+
+
+def test_a_stop_waits_for_tls_handshakes(
+    shutdown_cluster: Cluster, workers: int, tmp_path: Path
+) -> None:
+    port, https = https_settings(tmp_path)
+    processes = {"shutdown_delay": 0, "drain_timeout": WAIT_TIMEOUT, "workers": workers}
+    gateway = Gateway(shutdown_cluster, {**https, "processes": processes}).start()
+    hostname = f"api.{BASE_DOMAIN}"
+    try:
+        with Downstream(("127.0.0.1", port)) as client:
+            # Connections are accepted in order, so this also waits for the one above.
+            expected = https_get(gateway, port, hostname).status
+            gateway.signal(signal.SIGTERM)
+            wait_until(lambda: DrainStep.RELEASE.description in gateway.log())
+            assert not client.readable(1.0)
+            client.socket = client_context().wrap_socket(client.socket, server_hostname=hostname)
+            client.send(f"GET / HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
+            assert client.read_response().status == expected
+        assert exit_code(gateway) == 0
+    finally:
+        clean_up_gateways(gateway)
+
+
+def test_a_new_connection_is_not_closed_as_idle(
+    shutdown_cluster: Cluster, connect: Connect, start_host: StartAnyHost
+) -> None:
+    gateway = start_gateway(shutdown_cluster, FAST_SHUTDOWN)
+    try:
+        request = f"GET / HTTP/1.1\r\nHost: {start_host(gateway).hostname}\r\n\r\n".encode()
+        new, used = connect(gateway), connect(gateway)
+        used.send(request)
+        assert used.read_response().status == 200
+        drain(gateway)
+        assert used.closed()
+        new.send(request)
+        assert new.read_response().status == 200
     finally:
         clean_up_gateways(gateway)
 
