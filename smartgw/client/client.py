@@ -473,16 +473,29 @@ class ApiClient:
         return ApiClient(replace(self.gateway, timeout=seconds))
 
     def request(
-        self, method: str, path: str, body: Body = None, headers: Mapping[str, str] | None = None
+        self,
+        method: str,
+        path: str,
+        body: Body = None,
+        headers: Mapping[str, str] | None = None,
+        *,
+        intended: str = "",
     ) -> ApiResponse:
         """Send a request, print its warnings, and return the response, regardless of its status.
+
+        Warnings with the code `intended` only repeat what the user asked for, and are omitted
+        unless they need confirmation.
 
         Raises:
             Unreachable: The gateway did not respond, or the connection was lost during a write.
         """
         answer = send_api_request(self.gateway, method, path, body, headers)
         if method != "GET":
-            lines = [f"warning: {warning['message']}" for warning in answer.warnings]
+            lines = [
+                f"warning: {warning['message']}"
+                for warning in answer.warnings
+                if warning["code"] != intended or "needs_force" in warning
+            ]
             # A confirmed write repeats the warnings that the user has just read.
             report((line for line in lines if line not in self._last_warnings), sys.stderr)
             self._last_warnings = lines

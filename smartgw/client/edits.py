@@ -9,6 +9,7 @@ from typing import Any
 from smartgw.base.merge_patch import merge_patch
 from smartgw.client.errors import CommandError
 from smartgw.client.parser import Argument, argument, argument_type
+from smartgw.client.suggest import did_you_mean
 
 
 class Option:
@@ -21,12 +22,13 @@ class Option:
         parse: Parses one word. Raises ValueError.
         convert: Returns the JSON value for the parsed argument, or None for the field's default.
         flag: The flag, if it is not the field's name with hyphens.
-        **settings: Passed to `add_argument`. With `nargs="*"`, the values are merged into the
-            field, no values reset it, and `--remove-X` removes items.
+        unrestricted: The item of a list that allows everything, such as the caller `anyone`.
+        **settings: Passed to `add_argument`. With `nargs="+"` or `action="append"`, the field is a
+            list or a map: the option adds to it, and `--remove-X` removes from it.
 
     Attributes:
         argument: The option itself.
-        edits: The related options, which apply only to an existing resource.
+        removal: `--remove-X`, if the field is a list or a map.
     """
 
     def __init__(
@@ -38,6 +40,7 @@ class Option:
         *,
         convert: Callable[[Any], object] = lambda value: None if value == "" else value,
         flag: str = "",
+        unrestricted: str | None = None,
         **settings: Any,
     ) -> None:
         parent, _, subfield = field.partition(".")
@@ -45,53 +48,54 @@ class Option:
         self.subfield = subfield
         self.dest = field.replace(".", "_")
         self._convert = convert
-        self._flag = flag or f"--{self.dest.replace('_', '-')}"
-        self._merges = settings.get("nargs") == "*"
+        self._unrestricted = unrestricted
+        flag = flag or f"--{self.dest.replace('_', '-')}"
         if "nargs" in settings:
             settings["action"] = "extend"  # otherwise a repeated option drops the earlier values
         settings.update(metavar=metavar or None, type=argument_type(parse), help=text)
-        self.argument = argument(self._flag, dest=self.dest, default=argparse.SUPPRESS, **settings)
-        self.edits: Sequence[Argument] = ()
-        if self._merges:
-            item = metavar.partition("=")[0].partition(":")[0]
-            self.edits = [item_option("remove", self._flag, self.dest, metavar=item)]
-
-    def with_item_options(self, metavar: str, **settings: Any) -> "Option":
-        """Add `--add-X` and `--remove-X` to an option that replaces a list, and return it."""
-        self.edits = item_options(self._flag, self.dest, metavar=metavar, **settings)
-        return self
+        self.argument = argument(flag, dest=self.dest, default=argparse.SUPPRESS, **settings)
+        self.removal: Argument | None = None
+        if "action" in settings:
+            key = metavar.partition("=")[0].partition(":")[0]
+            parse_key = settings["type"] if key == metavar else str
+            self.removal = remove_option(flag, self.dest, metavar=key, type=parse_key)
 
     def is_given(self, args: argparse.Namespace) -> bool:
-        return self.dest in args or any(vars(args).get(edit["dest"]) for _, edit in self.edits)
+        return self.dest in args or bool(vars(args).get(f"remove_{self.dest}"))
 
     def updated(self, args: argparse.Namespace, old: Any) -> Any:
         """Return the field's new value. Raises CommandError."""
-        given = getattr(args, self.dest, None)
-        if not self._merges:
-            new = self._convert(given) if self.dest in args else old
-            return edited_lists(args, {self.dest: new}).get(self.dest, new)
-        if removed := getattr(args, f"remove_{self.dest}", None):
-            kept = without(self.dest, old or (), removed)
+        if removed := vars(args).get(f"remove_{self.dest}"):
+            kept = edited_list(self.dest, old or (), removed=removed)
             if self.field == "budget":
                 old = old | dict.fromkeys(removed)  # an omitted scope would get its default
             else:
                 old = kept if isinstance(old, list) else {name: old[name] for name in kept}
-        if given is None:
+        if self.dest not in args:
+            if self._unrestricted and not old:  # the gateway may take it for "no restriction"
+                raise CommandError(
+                    f"{self.dest} would be empty; add another item, or {self._unrestricted!r}"
+                )
             return old
-        new = self._convert(given)
-        if not given:
+        new: Any = self._convert(getattr(args, self.dest))
+        if self.removal is None or not new:  # a word such as `none` stands for the whole list
             return new
-        if isinstance(new, list):
-            return [*dict.fromkeys((old or []) + new)]
-        return merge_patch(old, new)
+        if isinstance(new, dict):
+            return merge_patch(old, new)
+        if self._unrestricted in new:
+            return new
+        # Next to the item that allows everything, the new items would have no effect.
+        return edited_list(
+            self.dest, [item for item in old or () if item != self._unrestricted], new
+        )
 
 
 def option_arguments(options: Sequence[Option], *, edits: bool = True) -> Iterator[Argument]:
     """Yield the arguments of `set`, or without `edits`, those of `create`."""
     for option in options:
         yield option.argument
-        if edits:
-            yield from option.edits
+        if edits and option.removal:
+            yield option.removal
 
 
 def changed_fields(
@@ -106,7 +110,9 @@ def changed_fields(
         if option.subfield:
             parent = dict(old or {})
             parent[option.subfield] = option.updated(args, parent.get(option.subfield))
-            changes[option.field] = {key: new for key, new in parent.items() if new is not None}
+            changes[option.field] = {
+                key: new for key, new in parent.items() if new not in (None, {})
+            }
         else:
             changes[option.field] = option.updated(args, old)
     return changes
@@ -117,44 +123,38 @@ def or_unset(parse: Callable[[str], object], word: str = "default") -> Callable[
     return lambda text: None if text == word else parse(text)
 
 
-def item_option(verb: str, flag: str, field: str, **settings: Any) -> Argument:
-    """Return the option `--add-X` or `--remove-X` for the list that the option `--X` sets."""
+def remove_option(flag: str, field: str, text: str = "", **settings: Any) -> Argument:
+    """Return the option `--remove-X` for the list that the option `--X` adds to."""
     return argument(
-        f"--{verb}-{flag.removeprefix('--')}",
-        dest=f"{verb}_{field}",
+        f"--remove-{flag.removeprefix('--').removeprefix('allow-')}",
+        dest=f"remove_{field}",
         nargs="+",
         action="extend",
-        help=f"{verb} these items, and keep the rest of {flag}",
+        help=text or f"undo {flag} for these items",
         **settings,
     )
 
 
-def item_options(flag: str, field: str, **settings: Any) -> tuple[Argument, ...]:
-    """Return both `--add-X` and `--remove-X`. See `edited_lists`."""
-    return tuple(item_option(verb, flag, field, **settings) for verb in ("add", "remove"))
+def edited_list(
+    field: str,
+    items: Collection[Any],
+    added: Sequence[Any] | None = None,
+    removed: Sequence[Any] | None = None,
+) -> list[Any]:
+    """Return a list after removing some items, and then adding those that it lacks.
 
-
-def edited_lists(args: argparse.Namespace, current: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of `current` that `item_options` change. Raises CommandError."""
-    edited = {}
-    for field, items in current.items():
-        added = getattr(args, f"add_{field}", None) or []
-        removed = getattr(args, f"remove_{field}", None) or []
-        if not (added or removed):
-            continue
-        if items is None:
-            raise CommandError(f"{field} has its default value; set the whole list first")
-        kept = without(field, items, removed)
-        edited[field] = kept + [item for item in added if item not in kept]
-    return edited
-
-
-def without(field: str, items: Collection[Any], removed: Sequence[Any]) -> list[Any]:
-    """Return the remaining items. Raises CommandError, so that a typo is not taken for success."""
-    for item in removed:
+    Raises:
+        CommandError: An item to remove is missing. A typo must not be taken for success.
+    """
+    for item in removed or ():
         if item not in items:
-            raise CommandError(f"{field} does not contain {_text(item)}; it has {_text([*items])}")
-    return [item for item in items if item not in removed]
+            advice = did_you_mean(str(item), map(str, items)) or f"; it has {_text([*items])}"
+            raise CommandError(f"{field} does not contain {_text(item)}{advice}")
+    edited = [item for item in items if item not in (removed or ())]
+    for item in added or ():
+        if item not in edited:
+            edited.append(item)
+    return edited
 
 
 def diff_lines(path: str, before: Any, after: Any, unset: str = "") -> Iterator[str]:

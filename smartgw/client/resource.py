@@ -8,6 +8,7 @@ from urllib.parse import urlencode
 
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, print_list, segment
 from smartgw.client.errors import CommandError
+from smartgw.client.names import check_existence, not_found
 from smartgw.client.output import cell_text, field_lines, listing, print_result
 from smartgw.client.parser import Argument, Command, argument
 from smartgw.client.wait import connect_for_write, print_write_result
@@ -106,29 +107,34 @@ class Resource:
             )
         return ids[0] if ids else None
 
-    def item_path(self, api: ApiClient, name: str) -> str:
+    def item_path(self, api: ApiClient, name: str, action: str = "") -> str:
         """Return the API path of the item with this ID or name. Raises CommandError."""
         if (item_id := self.resolve(api, name)) is None:
-            raise CommandError(f"{self.noun} {name} not found")
+            raise not_found(api, self.noun, name, action)
         return f"{self.path}/{segment(item_id)}"
 
     def write(
-        self, args: argparse.Namespace, change: Callable[[Item], Item], *, create: bool = True
+        self, args: argparse.Namespace, change: Callable[[Item], Item], *, path: str = ""
     ) -> ApiResponse:
-        """Write the fields that `change` returns. See `ApiClient.update`.
+        """Write the fields that `change` returns, at `path` if given. See `ApiClient.update`.
 
         Raises:
-            CommandError: The action is `create`, and the item exists.
+            CommandError: `create` found the item, or another action did not find it or the tenant
+                that it is moved to.
         """
 
         def checked_change(before: Item) -> Item:
-            if before and args.action == "create":
-                raise already_exists(self.noun, args.name)
+            check_existence(api, args.action, self.noun, args.name, exists=bool(before))
+            tenant = vars(args).get("tenant")
+            # The gateway checks the tenants of a token that is limited to some.
+            if before and tenant and tenant != before["tenant"] and not api.is_tenant():
+                exists = api.request("GET", f"/api/v3/tenants/{segment(tenant)}").status == 200
+                check_existence(api, args.action, "tenant", tenant, exists=exists)
             return change(before)
 
         api, query = connect_for_write(args, forces=True)
-        path = self.item_path(api, args.name)
-        return api.update(path, checked_change, create=create, query=query, name=args.name)
+        path = path or self.item_path(api, args.name, args.action)
+        return api.update(path, checked_change, create=True, query=query, name=args.name)
 
     def list_action(
         self, *filters: Argument, lines: Callable[[Sequence[Item]], Iterable[str]] | None = None
@@ -169,11 +175,6 @@ class Resource:
             return print_write_result(args, {**result, done: args.name}, [summary])
 
         return action(text, self.name, *options, run=run)
-
-
-def already_exists(noun: str, name: str, verb: str = "set") -> CommandError:
-    """Return the error of a `create` that would overwrite something."""
-    return CommandError(f"{noun} {name} already exists; to change it, use `{verb}` instead")
 
 
 def query_parameters(args: argparse.Namespace, options: Iterable[Argument]) -> dict[str, str]:

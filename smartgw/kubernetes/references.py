@@ -49,7 +49,7 @@ def check_policy(policy: Policy, namespace: str, name: str) -> None:
     label = f"policy {safe_repr(name)} of tenant {tenant}"
     if injects_secrets is None:
         raise Invalid(
-            "PolicyNotFound", f"{label} does not exist; create it with `smartgw policies set`"
+            "PolicyNotFound", f"{label} does not exist; create it with `smartgw policies create`"
         )
     if injects_secrets:
         message = f"{label} would pass the gateway's secrets to the pods; use another policy"

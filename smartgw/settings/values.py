@@ -372,12 +372,12 @@ def reveal_secret(reference: str, info: ValidationInfo) -> str | None:
         # Never show the value, because it may be the secret itself.
         refuse(
             "must refer to a secret",
-            "store the value with `smartgw secrets set NAME --platform`, and write secret:NAME",
+            "store the value with `smartgw secrets create NAME --platform`, and write secret:NAME",
         )
     try:
         return None if info.context is None else str(info.context["reveal"](name))
     except LookupError as error:
-        refuse(str(error), f"run: smartgw secrets set {name} --platform")
+        refuse(str(error), f"run: smartgw secrets create {name} --platform")
 
 
 def _cdn(value: str) -> str:

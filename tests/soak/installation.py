@@ -51,8 +51,8 @@ class Installation:
     def connect_apps(self) -> None:
         permissions = "--permission read --permission write --permission admin"
         self.api_token = find_token(self._administer(f"tokens create soak {permissions}"))
-        self._administer("apps set private --callers keys")
-        self._administer("models set models small gpu=gpu --callers keys --budget day=100000000")
+        self._administer("apps create private --callers keys")
+        self._administer("models create models small gpu=gpu --callers keys --budget day=100000000")
         token = find_token(self._invite(f"host {_APPS} --app live --uses 2"))
         self._ephemeral_token = find_token(self._invite(f"host {_APPS} --ephemeral --uses 100"))
         for machine in self.hosts:

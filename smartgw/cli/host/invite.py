@@ -109,7 +109,7 @@ def _password_policy(api: ApiClient, args: argparse.Namespace) -> str:
     if len(args.apps) > 1:
         raise CommandError(
             "several apps need a shared policy; create one, and pass its name to --policy: "
-            "smartgw policies set POLICY --user NAME"
+            "smartgw policies create POLICY --user NAME"
         )
     response = api.request("GET", f"/api/v3/apps/{segment(args.apps[0])}")
     tenant = response.body["tenant"] if response.status == 200 else None
@@ -207,7 +207,7 @@ def _pattern_note(cluster: str, patterns: Sequence[str], *, registers: bool) -> 
     if not registers:
         return (
             f"Ephemeral hosts do not register {apps}. For their writes to reach {cluster}, first "
-            f"run: smartgw apps set APP --owner {cluster}"
+            f"run: smartgw apps create APP --owner {cluster}"
         )
     return (
         f"New {apps} are pinned to cluster {cluster} when their first host joins, unless another "

@@ -76,7 +76,7 @@ def _faults(allowed: AddressFilter, state: ConfigState, catalog: App) -> Iterato
             # The name is omitted, because the user may have entered the key itself.
             message = (
                 f'the secret of deployment "{deployment.deployment_id}" of model "{model}" does '
-                f"not exist; run: smartgw secrets set NAME --tenant {tenant}"
+                f"not exist; run: smartgw secrets create NAME --tenant {tenant}"
             )
             yield "unknown_secret", message
         for url in () if deployment.provider is None else deployment.provider.upstream.urls:

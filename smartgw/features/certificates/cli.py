@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.client.client import LONG_TIMEOUT, ApiClient, action, connect, segment
-from smartgw.client.edits import item_option, without
+from smartgw.client.edits import edited_list, remove_option
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument
@@ -50,7 +50,7 @@ def _upload(args: argparse.Namespace) -> int:
     condition = {}
     if args.no_renew:
         kept = before.get("hostnames", [args.name] if "." in args.name else [])
-        hostnames = without("hostnames", kept, args.remove_hostnames or ()) + (args.hostname or [])
+        hostnames = edited_list("hostnames", kept, args.hostname, args.remove_hostnames)
         body = {**before, **body, "renew": False, "hostnames": hostnames}
         if args.listener is not None:
             body["listener"] = args.listener or None
@@ -229,7 +229,7 @@ COMMAND = Command(
                 action="append",
                 help="hostname or wildcard to add, or `*` (repeatable)",
             ),
-            item_option("remove", "--hostname", "hostnames", metavar="NAME"),
+            remove_option("--hostname", "hostnames", metavar="NAME"),
             argument("--listener", metavar="NAME", help='named listener, or "" for listen.https'),
             run=_upload,
         ),

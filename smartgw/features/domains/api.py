@@ -318,7 +318,7 @@ class Domains(Endpoints, tag="domains"):
                     await store.sync()
                 state = store.state
                 if get_app(state, app_id) is None:
-                    message = f"app {app_id} is not registered; run `smartgw apps set {app_id}`"
+                    message = f"app {app_id} is not registered; run `smartgw apps create {app_id}`"
                     raise ApiError(404, "unknown_app", message)
                 if body.source is not None and name_holder(state, domain) != app_id:
                     await self._transfer(call, store, domain, body.source, app_id)

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from smartgw.client.client import ApiEndpoint, action, connect, response_body, segment
-from smartgw.client.edits import edited_lists, item_options
+from smartgw.client.edits import edited_list, remove_option
 from smartgw.client.errors import CommandError
 from smartgw.client.output import duration, field_lines, print_result, with_label
 from smartgw.client.parser import Argument, Command, argument
@@ -108,8 +108,8 @@ def _add(args: argparse.Namespace) -> int:
 
 def _set(args: argparse.Namespace) -> int:
     def change(before: Mapping[str, Any]) -> dict[str, Any]:
-        fields = _fields_from_args(args)
-        return fields | edited_lists(args, {**before, **fields})
+        tenants = edited_list("tenants", before["tenants"], args.tenant, args.remove_tenants)
+        return _fields_from_args(args) | {"tenants": tenants}
 
     response = connect(args).update(_path(args), change)
     result = response_body(response)
@@ -199,7 +199,7 @@ COMMAND = Command(
         "set": action(
             "change a remote gateway's tenants or client certificate",
             *_registration_arguments(required=False),
-            *item_options("--tenant", "tenants", metavar="ID"),
+            remove_option("--tenant", "tenants", metavar="ID"),
             run=_set,
         ),
         "rotate-token": action("issue a new token for a remote gateway", _GATEWAY, run=_rotate),

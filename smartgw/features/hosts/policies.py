@@ -21,7 +21,9 @@ from smartgw.features.apps.records import (
     injects_secrets,
     policy_key,
 )
+from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
 from smartgw_hosts.protocol.enrollment import split_pattern
@@ -76,6 +78,16 @@ def attach_invited(state: ConfigState, token: EnrollmentToken) -> StateChange:
                 raise ChangeRefused("conflict", error.replace("{app}", app_id))
             change[app_key(app_id)] = required.attach(app)
     return change
+
+
+def is_invited_with_policy(state: ConfigState, app: App, now: float) -> bool:
+    """Return whether a join token requires an app's policy of its present or future hosts."""
+    return any(
+        token.policy == app.policy
+        and (token.hosts or not token.is_exhausted(now))
+        and host_grant(token.apps).covers(app.app_id, app.effective_tenant)
+        for token in state.listed_records(TOKENS, EnrollmentToken)
+    )
 
 
 def token_policy_keys(state: ConfigState, token: EnrollmentToken) -> Iterator[str]:

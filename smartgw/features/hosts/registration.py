@@ -46,7 +46,7 @@ from smartgw.features.apps.records import REGISTERED_BY, App, RulesHead, app_key
 from smartgw.features.hosts.api.pin import PinApi
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.notices import hosts_of
-from smartgw.features.hosts.policies import RequiredPolicy
+from smartgw.features.hosts.policies import RequiredPolicy, is_invited_with_policy
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
@@ -100,7 +100,7 @@ class Refusal(NamedTuple):
 _DELETED: Final = Refusal(
     "app_deleted",
     "{app} was deleted and is not served; undo that with `smartgw rollback`, or create it again, "
-    "open to everyone, with: smartgw apps set {app}",
+    "open to everyone, with: smartgw apps create {app}",
 )
 _OTHER_TENANT: Final = Refusal(
     "other_tenant",
@@ -108,7 +108,7 @@ _OTHER_TENANT: Final = Refusal(
     "invite the host with --app {app} or --app '*@TENANT'",
 )
 _NOT_REGISTERED: Final = Refusal(
-    "not_registered", "{app} must be registered first; run: smartgw apps set {app}"
+    "not_registered", "{app} must be registered first; run: smartgw apps create {app}"
 )
 _NAME_TAKEN: Final = Refusal(
     "name_taken",
@@ -210,19 +210,25 @@ class Registrar:
         return invited
 
     def warn_of_lost_policies(self, state: ConfigState, change: StateChange) -> None:
-        """Warn if a change takes away a policy that this gateway's hosts require."""
+        """Warn if a change takes away a policy that hosts require. An outage needs `force`."""
         for key, app in change.items():
             old = state.get(key, App)
             if not isinstance(app, App) or old is None or old.policy in (None, app.policy):
                 continue
             hosts = hosts_of({app.app_id}, self._announcing.values())
-            if any(host.policy == old.policy for host in hosts):
-                result = "attach it again" if self._enabled and not app.policy else "are not served"
-                message = (
-                    f"hosts of app {app.app_id} require policy {old.policy}, so they {result}; "
-                    "change their label, or invite them again"
-                )
-                warn(state, Effect(key, "ineffective", message))
+            if is_invited_with_policy(state, old, time.time()):
+                fix = "run `smartgw hosts revoke HOST` and invite them again"
+            elif any(host.policy == old.policy for host in hosts):
+                fix = "change their label, or revoke and invite them again"
+            else:
+                continue
+            is_outage = bool(app.policy) or not self._enabled
+            result = "are no longer served" if is_outage else "attach it again"
+            message = (
+                f"hosts of app {app.app_id} require policy {old.policy}, so they {result}; "
+                f"edit that policy instead, or after this change, {fix}"
+            )
+            warn(state, Effect(key, "ineffective", message, needs_force=is_outage))
 
     # ---- what hosts announce ----
 

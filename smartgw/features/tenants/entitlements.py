@@ -523,6 +523,6 @@ def _check_rules(desired: ConfigState, name: str | None, key: str, document: byt
     for secret in find_secret_references(document):
         if desired.record(secret_key(name, secret)) is None:
             owner_flag = "--platform" if name is None else f"--tenant {name}"
-            hint = f"smartgw secrets set {secret} {owner_flag}"
+            hint = f"smartgw secrets create {secret} {owner_flag}"
             message = f"{subject}: secret {secret} does not exist; run: {hint}"
             raise ChangeRefused("unknown_secret", message, {"secret": secret})

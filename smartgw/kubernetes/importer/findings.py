@@ -6,7 +6,7 @@ from smartgw.kubernetes.model import Source
 
 GUARD_LOST: Final = "GuardLost"
 """The reason for an object that would be served without something that protects it today."""
-USE_POLICY: Final = "create a policy with `smartgw policies set`, and name it in smartgw.policy"
+USE_POLICY: Final = "create a policy with `smartgw policies create`, and name it in smartgw.policy"
 
 
 class Findings:

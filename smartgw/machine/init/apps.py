@@ -86,8 +86,8 @@ def connect_app(
     elif host is not None and not exists:
         _warn(
             f"{app.name} was deleted and is not served; undo that with `smartgw rollback`, or "
-            f"create it again, open to everyone, with `smartgw apps set {app.name}`; then repeat "
-            "this command while the gateway is running"
+            f"create it again, open to everyone, with `smartgw apps create {app.name}`; then "
+            "repeat this command while the gateway is running"
         )
         return []
     elif host is not None and _is_in_foreground(directory):
@@ -128,8 +128,8 @@ def connect_app(
     access = "\n".join(access_lines(record))
     if missing := [name for name in app.hostnames if name not in served]:
         _warn(
-            f"{app.name} was set up earlier, so {', '.join(missing)} was not added; change its "
-            f"hostnames with `smartgw apps set {app.name} --hostnames`"
+            f"{app.name} was set up earlier, so {', '.join(missing)} was not added; run: "
+            f"smartgw apps set {app.name} --hostnames {shlex.join(missing)}"
         )
     return [
         Site(app=app, host_id=host.id, hostname=name, url=https_url(name, machine), access=access)

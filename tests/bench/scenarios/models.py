@@ -99,7 +99,7 @@ def _smartgw(folder: Path, server_port: int) -> Iterator[Target]:
         machine = folder / "gw-1"
         catalog = [_CATALOG, model.MODEL, f"gpu={APP}", "--callers=keys"]
         budgets = ["--llm-interrupted=estimate", "--budget", "caller=100000000", "day=1000000000"]
-        installation.run_on(machine, "models", "set", *catalog, *budgets)
+        installation.run_on(machine, "models", "create", *catalog, *budgets)
         installation.run_on(machine, "apps", "set", _CATALOG, "--limit=1000000")
         created = installation.run_on(machine, "api-keys", "create", "bench", "--app", _CATALOG)
         key = json.loads(created)["key"]

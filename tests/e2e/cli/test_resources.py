@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from http.client import HTTPConnection
+from typing import Any
 
 import pytest
 
@@ -58,6 +59,75 @@ def test_create_list_show_and_delete(
     assert name in cli(f"{resource} show {name}")
     cli(f"{resource} {end}")
     wait_until(lambda: name not in cli(resource))
+
+
+@pytest.mark.parametrize(
+    ("resource", "options"),
+    [
+        ("apps", "--limit 5"),
+        ("api-keys", "--app a"),
+        ("budgets", "--day 5"),
+        ("models", "big one=gpu"),
+        ("policies", "--user anna"),
+        ("secrets", ""),
+        ("tenants", "--apps 5"),
+    ],
+)
+def test_set_does_not_create_a_mistyped_name(cli: Cli, resource: str, options: str) -> None:
+    name, typo = f"{resource}-right", f"{resource}-rihgt"
+    cli(f"{resource} create {name} {options}")
+    assert f"did you mean {name}?" in cli(f"{resource} set {typo} {options}", 1)
+    cli(f"{resource} show {typo}" if resource != "tenants" else f"tenants delete {typo}", 1)
+    cli(f"{resource} set {name} {options}")
+
+
+def test_set_points_to_the_resource_that_was_meant(cli: Cli) -> None:
+    cli("apps create ledger --tenant finance")
+    cli("api-keys create auditor --app ledger")
+    assert "smartgw apps set ledger --budget" in cli("budgets set ledger --day 100", 1)
+    assert "smartgw api-keys set auditor" in cli("budgets set auditor --day 100", 1)
+    assert "did you mean finance?" in cli("apps set ledger --tenant finanse", 1)
+    assert "has no model" in cli("models set ledger big one=gpu", 1)
+    assert "not exist" in cli("zones set-nameservers missing.example -n ns.example.net", 1)
+
+
+def test_lists_grow_until_an_item_is_removed(cli: Cli) -> None:
+    def callers(options: str) -> object:
+        return json.loads(cli(f"apps set lists {options} --json"))["callers"]
+
+    cli("apps create lists")
+    assert callers("--callers keys") == ["keys"]
+    assert callers("--callers sessions") == ["keys", "sessions"]
+    assert callers("--remove-callers keys") == ["sessions"]
+    assert callers("--callers anyone") == ["anyone"]
+    cli("api-keys create lister --app a")
+    key = json.loads(cli("api-keys set lister --app b --scope 'GET /*' --model big --json"))
+    assert (key["apps"], key["scopes"], key["models"]) == (["a", "b"], ["GET /*"], ["big"])
+    assert "did you mean big?" in cli("api-keys set lister --remove-model bgi", 1)
+    assert "would be empty" in cli("api-keys set lister --remove-model big", 1)
+
+
+def test_deployments_are_merged_by_id(cli: Cli) -> None:
+    def deployments(arguments: str) -> dict[str, Any]:
+        catalog = json.loads(cli(f"models set merged qwen {arguments} --json"))
+        return {deployment["id"]: deployment for deployment in catalog["models"]["qwen"]}
+
+    cli("secrets create provider")
+    cli("models create merged qwen gpu=qwen-gpu")
+    assert [*deployments("spare=https://a.example,secret=provider,priority=1")] == ["gpu", "spare"]
+    spare = deployments("spare=https://a.example/:2")["spare"]
+    assert (spare["weight"], spare["priority"], spare["secret"]) == (2, 1, "provider")
+    assert not deployments("spare=https://b.example")["spare"].get("secret")
+    assert [*deployments("--remove-deployments gpu")] == ["spare"]
+    assert "needs a deployment" in cli("models set merged qwen --remove-deployments spare", 1)
+    assert "did you mean qwen?" in cli("models set merged qwne gpu=qwen-gpu", 1)
+
+
+def test_switching_the_policy_of_an_invited_app_needs_force(cli: Cli) -> None:
+    cli("invite host --app invited --policy user:anna")
+    cli("policies create successor --user bo")
+    assert "smartgw hosts revoke HOST" in cli("apps set invited --policy successor", 1)
+    cli("apps set invited --policy successor --force")
 
 
 def test_name_servers_can_be_replaced(cli: Cli) -> None:

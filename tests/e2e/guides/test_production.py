@@ -176,7 +176,7 @@ def test_any_gateway_can_lose_power(operator: Operator, name: str) -> None:
     try:
         operator.wait_until_served(PAGES, others)
         for other in others:
-            retry(operator[other], f"smartgw apps set {other}-without-{name}")
+            retry(operator[other], f"smartgw apps set shop --labels {other}=without-{name}")
         retry(operator[others[0]], "smartgw status", f"down: {name}")
         retry(operator[others[0]], "smartgw status", "If another machine fails")
     finally:
@@ -240,5 +240,5 @@ def test_a_replacement_joins_and_leaves(operator: Operator) -> None:
     operator.wait_until_served(PAGES, ("gw-2",))
     operator.type("gw-2", "smartgw gateways leave")
     assert not directory(machine).cluster_key.exists()
-    operator["gw-3"].run("smartgw apps set after-leaving")
+    operator["gw-3"].run("smartgw apps create after-leaving")
     operator.wait_until_served(PAGES, ("gw-1", "gw-3"))

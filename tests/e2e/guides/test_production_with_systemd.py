@@ -37,7 +37,7 @@ def test_the_installation_returns_after_a_reboot(operator: Operator) -> None:
     for machine in others:
         machine.power_on()
     operator.wait_until_served(PAGES, GATEWAYS)
-    retry(first, "smartgw apps set after-reboot")
+    retry(first, "smartgw apps set shop --labels after=reboot")
     for machine in (first, *others):
         retry(machine, "systemctl status smartgw", 'Status: "Serving"')
         assert machine.show("smartgw", "NRestarts") == "0"

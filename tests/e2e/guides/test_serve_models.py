@@ -79,7 +79,7 @@ def test_calls_need_a_key_and_a_budget(operator: Operator, tmp_path: Path) -> No
     prepare_model_and_clients(operator, tmp_path / "packages")
     operator.install()
     with follow("guides/serve-models.md") as guide:
-        assert "warning" not in operator.run(guide.next("models set")).lower()
+        assert "warning" not in operator.run(guide.next("models create")).lower()
         operator.start(guide.next("llama-server")).wait_for("listening")
         operator.run(guide.next("invite host"))
         operator.start(without_systemd(guide.next("smartgw host"))).wait_for("qwen-gpu is ready")

@@ -43,7 +43,13 @@ async def sign_in_to_the_wiki(tab: Dashboard, login: str) -> dict[str, str]:
 def protect_the_app(operator: Operator, guide: Guide) -> None:
     app = start_wiki(operator)
     operator.save("gw-1", "oidc.secret", f"{CLIENT_SECRET}\n")
-    for fragment in ("secrets set", "config set", "policies set", "invite host", "smartgw host"):
+    for fragment in (
+        "secrets create",
+        "config set",
+        "policies create",
+        "invite host",
+        "smartgw host",
+    ):
         operator.run(guide.next(fragment))
     operator.repeat(guide.next("curl"), "HTTP/2 401")
     # Signing in also needs the API hostname's certificate, which may be issued later.

@@ -42,7 +42,7 @@ def test_an_installation_is_upgraded_restored_and_rebuilt(
             operator.run(guide.next("install"))
             assert f"/{version}-" in host.run("pgrep -af 'smartgw [h]ost'")
             operator.wait_until_served({SHOP: "shop-1"})
-        operator.type("gw-1", "smartgw apps set after-upgrade")
+        operator.type("gw-1", "smartgw apps create after-upgrade")
         switch_to(old, gateway, operator, guide.next("--rollback"))
         rotate(operator, guide)
         restore(operator, guide)

@@ -357,17 +357,17 @@ def test_compose_services_share_a_hostname(compose_engine: Engine) -> None:
         request = partial(client.request, "www", path=path)
         wait_until(lambda: request().startswith(start), timeout=TIMEOUT, description=request)
 
-    def set_office(**plugin: object) -> None:
+    def set_office(command: str, **plugin: object) -> None:
         policy = json.dumps({"plugins": [plugin]})
-        engine.run(f"echo '{policy}' | {smartgw} policies set office -f - --force")
+        engine.run(f"echo '{policy}' | {smartgw} policies {command} -f -")
 
     expect("/", "web")
     expect("/api/", "api")
     expect("/vault/hostname", "vault")
     expect("/admin/", "error: GET 503")
-    set_office(ip_filter={"allow": ["192.0.2.0/24"]})
+    set_office("create office", ip_filter={"allow": ["192.0.2.0/24"]})
     expect("/admin/", "error: GET 403")
-    set_office(forward_auth={"url": "http://login/"})
+    set_office("set office --force", forward_auth={"url": "http://login/"})
     expect("/admin/", "error: GET 503")
     engine.run("docker network connect --alias login smartgw_gateway smartgw-login-1")
     expect("/admin/app", "#!/bin/sh")

@@ -181,16 +181,16 @@ def test_each_deployment_of_a_model_gets_its_own_calls(
     node.apply(service("prod", "fallback", {"smartgw.app": "qwen"}, pods="api"))
     stable, canary, fallback = (pods(node, "prod", name) for name in ("stable", "canary", "api"))
 
-    def set_weights(*deployments: str) -> None:
+    def set_weights(verb: str, *deployments: str) -> None:
         api = f"--endpoint=127.0.0.1:{gateway.internal_port}"
         code, output, errors = run(
-            "models", "set", "acme", "chat", *deployments, "--callers=anyone", api
+            "models", verb, "acme", "chat", *deployments, "--callers=anyone", api
         )
         assert code == 0, output + errors
 
-    set_weights("stable=qwen:100", "canary=qwen:0")
+    set_weights("create", "stable=qwen:100", "canary=qwen:0")
     wait_for_pods(gateway, "acme", stable, model="chat")
-    set_weights("stable=qwen:0", "canary=qwen:100")
+    set_weights("set", "stable=qwen:0", "canary=qwen:100")
     wait_for_pods(gateway, "acme", canary, model="chat")
     node.kubectl("-n prod delete service canary")
     wait_for_pods(gateway, "acme", fallback, model="chat")

@@ -340,7 +340,7 @@ def test_a_tenant_cannot_take_the_controllers_ids(
     machine = clusters[0].machine
     (tmp_path / "token").write_text(output(machine, "tokens create acme --tenant acme"))
     for app_id in ("site.new.example.test", "svc.shop.new.80"):
-        code, _, errors = machine.run("apps", "set", app_id, f"--token-file={tmp_path}/token")
+        code, _, errors = machine.run("apps", "create", app_id, f"--token-file={tmp_path}/token")
         assert (code, "reserved for the Kubernetes controller" in errors) == (1, True), errors
 
 

@@ -110,7 +110,7 @@ def test_the_only_machine_reboots_at_a_new_address(internet: Internet) -> None:
     command = f"{SET_ADDRESS} --address 10.18.0.101"
     eventually(gateway, "smartgw status", command)
     assert command in attempt(gateway, f"{INIT} --address 10.18.0.101")
-    gateway.run("smartgw backup create meanwhile.backup && smartgw apps set meanwhile")
+    gateway.run("smartgw backup create meanwhile.backup && smartgw apps create meanwhile")
     wait_for_app(gateway, "local")
     assert server_addresses(gateway) == {"127.0.0.1"}
     for typo in ("10.18.0.110", "10.18.0.255"):
@@ -209,7 +209,7 @@ def test_one_of_three_machines_moves_and_then_all_at_once(internet: Internet) ->
             wait_until_forgotten(gateway, old)
         wait_for_app(gateway, "local")
         wait_until_healthy(gateway)
-    third.run("smartgw apps set afterward")
+    third.run("smartgw apps create afterward")
 
 
 def test_init_recognizes_nat_and_status_notices_a_new_public_address(internet: Internet) -> None:

@@ -193,7 +193,7 @@ def test_a_local_trial_grows_and_keeps_changes(machine: Machine, tmp_path: Path)
         )
         assert "two labels" in run(*show_root, "no name")[2]
 
-        _succeed(first, "apps", "set", "shop", "--limit=5000", "--hostnames")
+        _succeed(first, "apps", "set", "shop", "--limit=5000", "--remove-hostnames=shop.test")
         unused = f"http://127.0.0.1:{free_port()}"
         warnings = repeat_init(unused)
         assert f"nothing is listening at {unused}: start your app" in warnings
@@ -297,7 +297,7 @@ def test_the_host_follows_upgrades_and_its_app(machine: Machine, tmp_path: Path)
         _succeed(tmp_path, "init", f"--domain={DOMAIN}", app)
         assert json.loads(_succeed(tmp_path, "apps", "--json"))["apps"] == []
 
-        _succeed(tmp_path, "apps", "set", "shop", "--tenant=acme")
+        _succeed(tmp_path, "apps", "create", "shop", "--tenant=acme")
         _succeed(tmp_path, "init", f"--domain={DOMAIN}", app)
         assert not _host_pids(tmp_path)
 

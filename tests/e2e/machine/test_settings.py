@@ -134,7 +134,7 @@ def test_workers_apply_a_change(machine: InstalledMachine) -> None:
         ({"rate_limit.requests": 5}, "did you mean rate_limits.requests?"),
         ({"listen.http": ["0.0.0.0:80"]}, "smartgw.toml"),
         ({"tunnels.verifier_token": "hunter2"}, "must refer to a secret"),
-        ({"tunnels.verifier_token": "secret:none"}, "smartgw secrets set none --platform"),
+        ({"tunnels.verifier_token": "secret:none"}, "smartgw secrets create none --platform"),
         ({"rate_limit.requests": None}, "did you mean rate_limits.requests?"),
         ({"rate_limits": None}, "is a table"),
         ({"hostnames": [f"api.{DOMAIN}", f"shop.{DOMAIN}"]}, "away from app shop"),

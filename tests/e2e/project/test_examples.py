@@ -87,7 +87,7 @@ class Site:
     def apply_rules(self, heading: str) -> None:
         """Give a new app the rules in a section of docs/features/frameworks.md."""
         app = self._cluster.new_app()
-        self._run("apps", "set", app)
+        self._run("apps", "create", app)
         self._run(
             "apps",
             "rules",

@@ -113,6 +113,8 @@ async def test_every_llm_setting_has_an_option(run: Run, command: str) -> None:
         return json.loads((await run("apps", "show", "chat", "--json"))[1])["llm"]
 
     await run("apps", "create", "chat", "--protocol", "llm")
+    if "gpu" in command:
+        await run("models", "create", "chat", "m", "gpu=gpu")
     defaults = await settings_after()
     settings = LlmSpec.model_fields.keys()
     assert LLM_OPTIONS.keys() == settings, "add the setting to the options of `smartgw models set`"
@@ -122,7 +124,8 @@ async def test_every_llm_setting_has_an_option(run: Run, command: str) -> None:
         flag = f"--llm-{name.replace('_', '-')}"
         expected[name] = stored
         assert await settings_after(flag, *values) == expected
-        resets += [flag] if isinstance(stored, dict) else [flag, "default"]
+        removal = flag.replace("--", "--remove-")
+        resets += [removal, *stored] if isinstance(stored, dict) else [flag, "default"]
     assert await settings_after(*resets) == defaults
 
 
@@ -142,7 +145,7 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
     )
     code, out, _ = await run(
         "apps",
-        "set",
+        "create",
         "shop",
         "--origins",
         "https://a.example",
@@ -153,7 +156,11 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
         "--cors-passthrough",
         "no",
     )
-    assert (code, out) == (0, "shop is registered and active, served as shop.smart-app.test\n")
+    assert (code, out) == (
+        0,
+        "shop is registered and active, served as shop.smart-app.test\n"
+        "To connect its server, run: smartgw invite host --app shop\n",
+    )
     # Fields that are not specified keep their values.
     code, out, _ = await run("apps", "set", "shop", "--hostnames", "shop.example.com")
     assert out.splitlines() == [
@@ -167,7 +174,8 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
         60,
         {"tier": "gold"},
     )
-    await run("apps", "set", "shop", "--limit", "default", "--origins", "--label", "store")
+    await run("apps", "set", "shop", "--limit", "default", "--label", "store")
+    await run("apps", "set", "shop", "--remove-origins", "https://a.example")
     code, out, _ = await run("apps", "--json", "show", "shop")
     app = json.loads(out)
     assert (app["origins"], app["limit"], app["label"]) == ([], None, "store")
@@ -205,7 +213,7 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
 )
 async def test_each_app_state_has_a_subcommand(run: Run, action: str, state: str) -> None:
     """Suspend, retire and resume change the state and nothing else."""
-    await run("apps", "set", "shop", "--limit", "7", "--state", "suspended")
+    await run("apps", "create", "shop", "--limit", "7", "--state", "suspended")
     code, out, _ = await run("apps", action, "shop", "--json")
     app = json.loads(out)
     assert (code, app["state"], app["limit"]) == (0, state, 7)
@@ -217,8 +225,8 @@ async def test_each_app_state_has_a_subcommand(run: Run, action: str, state: str
 
 async def test_rejections_show_the_gateway_error_message(run: Run, gateway: Gateway) -> None:
     """A rejected request exits with code 1 and explains the error and the fix."""
-    await run("apps", "set", "shop")
-    code, _, err = await run("apps", "set", "store", "--label", "shop")
+    await run("apps", "create", "shop")
+    code, _, err = await run("apps", "create", "store", "--label", "shop")
     assert (code, err) == (1, "smartgw apps: /label: shop is already used by another app\n")
     code, _, err = await run("apps", "set", "shop", "--origins", "a.example")
     assert (code, "/origins/0" in err, "scheme://host" in err) == (1, True, True)
@@ -307,7 +315,7 @@ async def test_the_closest_name_is_suggested(
 ) -> None:
     """Every command suggests the closest match for a mistyped app or host."""
     gateway.all_hosts = [FakeHost("shop-1"), FakeHost("blog-1")]
-    await run("apps", "set", "shop")
+    await run("apps", "create", "shop")
     await run("hosts", "enroll", "shop-1", "--key", KEY, "--app", "shop")
     code, out, err = await run(*args.split())
     assert (code, out, err.partition(": ")[2]) == (1, "", f"{expected_hint}\n")
@@ -353,7 +361,7 @@ async def test_a_host_is_enrolled_and_removed(run: Run) -> None:
 
 async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> None:
     """The command shows recent traffic by host, errors by reason and failed requests."""
-    await run("apps", "set", "shop")
+    await run("apps", "create", "shop")
     counts = TrafficCounts()
     for host, status in (("h1", 200), ("h1", 500), ("", 503)):
         counts.count("shop", host, status, 0.01, answered=bool(host))
@@ -489,7 +497,7 @@ async def test_explain_handles_an_unknown_hostname(run: Run, gateway: Gateway) -
     """An app ID resolves to its hostname, and a typo gets the closest match."""
     unknown = {"status": 404, "reason": "unknown_host", "app_id": None}
     gateway.explained = {**REJECTED_EXPLANATION, **unknown}
-    await run("apps", "set", "shop", "--label", "store")
+    await run("apps", "create", "shop", "--label", "store")
     code, out, _ = await run("explain", "https://stroe.smart-app.test/")
     assert (code, out.splitlines()[-1]) == (0, "did you mean store.smart-app.test?")
     assert "did you mean" not in (await run("explain", "zebra.smart-app.test"))[1]

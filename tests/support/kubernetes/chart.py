@@ -5,6 +5,7 @@ import json
 import shutil
 import socket
 import ssl
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any
@@ -108,7 +109,7 @@ class Release:
 
         def is_healthy() -> bool:
             with suppress(AssertionError):
-                self.smartgw("apps set probe")
+                self.smartgw(f"apps create probe-{time.time_ns()}")
                 return f"{count} of {count} up" in self.status()
             return False
 

@@ -1,5 +1,6 @@
 """All commands share their verbs and their way of writing durations."""
 
+import argparse
 import re
 import time
 from datetime import datetime
@@ -43,6 +44,17 @@ def test_resources_have_the_shared_verbs(commands: dict[str, Parser], name: str)
         assert {"--json", "--context"} <= actions[verb]._option_string_actions.keys(), verb
 
 
+def test_every_list_option_of_set_can_be_undone(commands: dict[str, Parser]) -> None:
+    for name, parser in commands.items():
+        options = parser._option_string_actions
+        assert not [flag for flag in options if flag.startswith("--add-")], name
+        for flag, option in options.items() if name.endswith(" set") else ():
+            assert option.nargs != "*", f"{name} {flag} would accept a forgotten value"
+            # A model's price is removed with --remove-llm-prices.
+            if isinstance(option, argparse._AppendAction) and flag != "--price":
+                assert re.sub("^--(allow-|remove-)?", "--remove-", flag) in options, (name, flag)
+
+
 def test_no_command_uses_a_synonym(commands: dict[str, Parser]) -> None:
     assert [name for name in commands if name.split()[-1] in SYNONYMS] == []
 
@@ -65,10 +77,10 @@ def test_every_duration_has_the_same_syntax(commands: dict[str, Parser]) -> None
             assert parse("2m") == parse("120s") == 120, name
 
 
-def test_only_one_command_has_the_llm_options(commands: dict[str, Parser]) -> None:
+def test_only_models_has_the_llm_options(commands: dict[str, Parser]) -> None:
     assert [
         name for name, parser in commands.items() if "--llm-cap" in parser._option_string_actions
-    ] == ["models set"]
+    ] == ["models create", "models set"]
 
 
 @pytest.mark.parametrize(

@@ -412,7 +412,7 @@ def _check_apps(desired: ConfigState, app_id: str, rules: Rules) -> None:
     """Raise ApiError for an unregistered app, and RulesRefused for another tenant's upstream."""
     app = get_app(desired, app_id)
     if app is None:
-        message = f"app {app_id} is not registered; run `smartgw apps set {app_id}`"
+        message = f"app {app_id} is not registered; run `smartgw apps create {app_id}`"
         raise ApiError(404, "unknown_app", message)
     faults = []
     for name, upstream in rules.upstreams:

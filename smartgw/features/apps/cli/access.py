@@ -89,7 +89,7 @@ def prepare_policy(
     except ValueError:
         raise CommandError(
             f"a policy cannot be named after {app_id}; create one, and pass its name to --policy: "
-            f"smartgw policies set POLICY{tenant_option} --user {shlex.quote(user)}"
+            f"smartgw policies create POLICY{tenant_option} --user {shlex.quote(user)}"
         ) from None
     path += f"?{urlencode({'tenant': tenant})}" if tenant else ""
     command = f"smartgw policies set {app_id}{tenant_option} --user NAME"

@@ -18,9 +18,8 @@ from smartgw.features.apps.cli.options import DEFAULTS, OPTIONS, STATES
 
 EXAMPLES = """\
 After `create`, connect the app's server with `smartgw invite host`. `set` changes only the settings
-that you pass, and creates the app if necessary. Hostnames, origins, labels and budgets are added to
-the current ones. Remove some with an option such as --remove-hostnames, or all by passing no
-values. --callers replaces the list. Changes reach every gateway within two seconds.
+that you pass. It adds to lists such as --hostnames, and options such as --remove-hostnames remove
+from them. Changes reach every gateway within two seconds.
 
 A suspended or retired app gets 503, and a deleted app gets 404, even if its hosts keep running.
 Open streams are closed. `smartgw rollback` restores a deleted app with its settings and rules.
@@ -134,14 +133,14 @@ def _write(args: argparse.Namespace) -> int:
 
     def change(before: Item) -> Item:
         if args.action not in _STATES:
-            fields = changed_fields(OPTIONS, args, before or {"callers": []})
+            fields = changed_fields(OPTIONS, args, before)
             if option := fields.get("policy"):
                 tenant = {**before, **fields}.get("tenant")
                 fields["policy"] = prepare_policy(api, option, args.name, tenant=tenant)
             return fields | ({"llm": None} if fields.get("protocol") in ("http", "v2") else {})
         return {"state": _STATES[args.action]}
 
-    response = APPS.write(args, change, create=args.action not in _STATES)
+    response = APPS.write(args, change)
     if response.status == 404 and response.detail("reason") == "unknown_app":
         # The API reports another tenant's app as not found, even for writes.
         raise CommandError(f'App ID "{args.name}" is taken by another tenant. Choose another ID.')
@@ -176,7 +175,7 @@ COMMAND = Command(
         "show": action("show an app's URL, status, access and errors", APPS.name, run=_show),
         "create": action("add an app", *option_arguments(OPTIONS, edits=False), *_WRITE),
         "set": action(
-            "change an app's settings, or create it",
+            "change an app's settings",
             *option_arguments(OPTIONS),
             GUARD_FORCE,
             *_WRITE,

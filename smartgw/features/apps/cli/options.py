@@ -4,14 +4,13 @@ To make a field settable, add an entry to `OPTIONS`. The options only convert te
 gateway validates the values. This module must not import pydantic, which the light install lacks.
 """
 
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from smartgw.client.durations import parse_duration
 from smartgw.client.edits import Option, or_unset
-from smartgw.client.parser import argument_type, int_in_range, key_value
+from smartgw.client.parser import int_in_range, key_value
 from smartgw.features.apps.cli.access import POLICY_HELP, check_policy_option
 from smartgw.routing.access_policy import (
     BUDGET_SCOPES,
@@ -58,10 +57,6 @@ def _units(text: str) -> tuple[str, int]:
     return name, int_in_range(1, MAX_PERIOD_UNITS)(units)
 
 
-def optional_dict(pairs: Sequence[tuple[str, object]]) -> dict[str, object] | None:
-    return dict(pairs) or None
-
-
 def _switch(field: str, text: str) -> Option:
     return Option(field, "", text, convert=lambda value: value == "yes", choices=("yes", "no"))
 
@@ -72,15 +67,16 @@ CALLERS: Final = Option(
     "who may call the app: anyone, keys (see `smartgw api-keys`), sessions, role:ROLE@ISSUER or "
     "subject:SUBJECT@ISSUER",
     _caller,
+    unrestricted="anyone",
     nargs="+",
-).with_item_options("CALLER", type=argument_type(_caller))
+)
 BUDGET: Final = Option(
     "budget",
     "SCOPE=UNITS",
-    "usage budgets, where SCOPE is app, caller, day or month; omit the values to reset",
+    "usage budgets, where SCOPE is app, caller, day or month",
     _units,
-    convert=optional_dict,
-    nargs="*",
+    convert=dict,
+    nargs="+",
 )
 OPTIONS: Final = (
     CALLERS,
@@ -95,11 +91,11 @@ OPTIONS: Final = (
         "hostnames",
         "NAME",
         "hostnames to add; '*.example.com' matches subdomains, and '*' all other names",
-        nargs="*",
+        nargs="+",
     ),
     Option("listener", "NAME", 'named listener for the hostnames, or "" for none'),
     _switch("acme", "whether to order certificates for the hostnames"),
-    Option("origins", "ORIGIN", "origins to allow in cross-origin (CORS) requests", nargs="*"),
+    Option("origins", "ORIGIN", "origins to allow in cross-origin (CORS) requests", nargs="+"),
     _switch("cors_passthrough", "whether the app handles CORS itself"),
     Option(
         "limit",
@@ -122,7 +118,7 @@ OPTIONS: Final = (
         flag="--idle-timeout",
     ),
     Option(
-        "labels", "KEY=VALUE", "metadata that routing ignores", key_value, convert=dict, nargs="*"
+        "labels", "KEY=VALUE", "metadata that routing ignores", key_value, convert=dict, nargs="+"
     ),
     Option(
         "sticky",

@@ -6,12 +6,13 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from smartgw.client.client import action, connect, segment
-from smartgw.client.edits import diff_lines, without
+from smartgw.client.edits import diff_lines, edited_list, remove_option
 from smartgw.client.errors import CommandError
 from smartgw.client.files import read_source
+from smartgw.client.names import check_existence
 from smartgw.client.output import field_lines, print_result
 from smartgw.client.parser import Command, argument, argument_type
-from smartgw.client.resource import Resource, already_exists, query_parameters
+from smartgw.client.resource import Resource, query_parameters
 from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, connect_for_write, print_write_result
 from smartgw.features.apps.cli.access import check_username, password_plugins, read_password_hash
 
@@ -21,12 +22,12 @@ prompts for or reads from stdin. The --allow and --exempt options are for single
 keep everything else in the policy, but a file replaces it.
 
 examples:
-  smartgw policies set shop --user anna
-  smartgw policies set shop --remove-user bo
-  smartgw policies set staff --allow-domain example.com
-  smartgw policies set family --allow-email ana@example.org bo@example.org --exempt /webhooks
+  smartgw policies create shop --user anna
+  smartgw policies set shop --user bo --remove-user anna
+  smartgw policies create staff --allow-domain example.com
+  smartgw policies create family --allow-email ana@example.org bo@example.org --exempt /webhooks
   smartgw policies set family --remove-email bo@example.org
-  smartgw policies set office -f office.toml
+  smartgw policies create office -f office.toml
   smartgw apps set wiki --policy staff
   smartgw policies show staff
 """
@@ -80,8 +81,8 @@ def _edited_sign_in(settings: dict[str, list[str]], args: argparse.Namespace) ->
         old = [normalize(item) for item in settings.get(field) or ()]
         added = [normalize(item) for item in getattr(args, field) or ()]
         removed = [normalize(item) for item in vars(args).get(f"remove_{field}") or ()]
-        if items := without(field, old, removed) + added:
-            edited[field] = list(dict.fromkeys(items))
+        if items := edited_list(field, old, added, removed):
+            edited[field] = items
     if edited.keys().isdisjoint(("emails", "domains", "groups")):
         raise CommandError(
             f"nobody could sign in with policy {args.name}; "
@@ -112,7 +113,7 @@ def _edit_users(plugins: list[Any], args: argparse.Namespace) -> tuple[list[Any]
     """Like `_edit_sign_in`, for the users of `basic_auth`."""
     old = _settings_of(plugins, "basic_auth")
     hashes = old.get("users", {})
-    kept = without("users", hashes, vars(args).get("remove_users") or ())
+    kept = edited_list("users", hashes, removed=vars(args).get("remove_users"))
     users = {name: hashes[name] for name in kept}
     lines = []
     for name in args.user or ():
@@ -162,8 +163,7 @@ def _set(args: argparse.Namespace) -> int:
     api, query = connect_for_write(args, forces=True)
     current = api.request("GET", _path(args))
     old = [] if current.status == 404 else api.result(current)["plugins"]
-    if old and args.action == "create":
-        raise already_exists("policy", args.name)
+    check_existence(api, args.action, "policy", args.name, exists=current.status != 404)
     headers = {"If-Match": str(current.etag)} if old else {"If-None-Match": "*"}
     if args.file:
         # The gateway gets the original text, so that its errors have line numbers.
@@ -176,7 +176,10 @@ def _set(args: argparse.Namespace) -> int:
         text = json.dumps(document)
     is_toml = args.file and args.file.endswith(".toml")
     headers["Content-Type"] = "application/toml" if is_toml else "application/json"
-    result = api.result(api.request("PUT", _path(args, query), text.encode(), headers))
+    # The options name whom they admit, and the output says who can sign in.
+    intended = "" if args.file or args.exempt else "exposed"
+    response = api.request("PUT", _path(args, query), text.encode(), headers, intended=intended)
+    result = api.result(response)
     if not old:
         hint = f"To use it, run: smartgw apps set APP --policy {args.name}"
         lines = [f"Created policy {args.name}. {hint}", *changes[-1:]]
@@ -206,14 +209,7 @@ _SET_ARGUMENTS: Final = (
     *WAIT_OPTIONS,
 )
 _REMOVE_ARGUMENTS: Final = tuple(
-    argument(
-        f"--remove-{flag.removeprefix('--').removeprefix('allow-')}",
-        dest=f"remove_{field}",
-        metavar=metavar,
-        nargs="+",
-        action="extend",
-        help=f"undo {flag} for these items",
-    )
+    remove_option(flag, field, metavar=metavar)
     for field, (flag, metavar, _) in {"users": ("--user", "NAME", ""), **_SIGN_IN}.items()
 )
 COMMAND = Command(
@@ -223,7 +219,7 @@ COMMAND = Command(
         "show": action("show a policy's plugins and uses", POLICIES.name, _TENANT, run=_show),
         "create": action("add a policy", *_SET_ARGUMENTS, run=_set),
         "set": action(
-            "change a policy, or create it",
+            "change a policy",
             *_SET_ARGUMENTS,
             *_REMOVE_ARGUMENTS,
             GUARD_FORCE,

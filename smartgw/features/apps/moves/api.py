@@ -192,7 +192,7 @@ class MovesApi(Endpoints, tag="apps"):
         app = get_app(store_of(self._context).state, app_id)
         message = (
             f"app {app_id} is not registered; "
-            f"register it with: smartgw apps set {shlex.quote(app_id)}"
+            f"register it with: smartgw apps create {shlex.quote(app_id)}"
         )
         missing = ApiError(404, "unknown_app", message)
         if app is None:

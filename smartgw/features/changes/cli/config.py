@@ -22,7 +22,7 @@ Shared settings apply to all gateways, without a restart. Changing them needs th
 Settings that describe one machine, such as its addresses, are in that machine's smartgw.toml.
 
 A value is TOML, JSON or plain text. Separate the items of a list with commas. @PATH stands for the
-text of a file, and secret:NAME for a secret from `smartgw secrets set NAME --platform`.
+text of a file, and secret:NAME for a secret from `smartgw secrets create NAME --platform`.
 KEY+=ITEM adds to a list, and KEY-=ITEM removes from it.
 
 examples:

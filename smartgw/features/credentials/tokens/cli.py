@@ -11,6 +11,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result, report
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
+from smartgw.client.suggest import did_you_mean
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
 
 EXAMPLES = """\
@@ -145,6 +146,8 @@ def _revoke(args: argparse.Namespace) -> int:
     # People and unreadable records are not listed, but can be revoked.
     kind, token = _find(api, args)
     api.delete(kind.item_path(api, token.get("name", args.name)))
+    if args.name.startswith("user:") and not token:
+        _warn_unless_listed(api, args.name.removeprefix("user:"))
     outcome = (
         f"Revoked all sessions of {args.name}. They can sign in again until you disable their "
         "account at the provider, or no policy or grant admits them."
@@ -152,6 +155,20 @@ def _revoke(args: argparse.Namespace) -> int:
         else f"Revoked token {args.name}."
     )
     return print_result(args, {"revoked": args.name}, [outcome])
+
+
+def _warn_unless_listed(api: ApiClient, person: str) -> None:
+    """Warn of a possible typo. It is no error, because a domain or a group may admit the person."""
+    emails = {
+        email.lower()
+        for policy in api.visible_items("/api/v3/policies", "policies")
+        for entry in policy["plugins"]
+        for email in entry.get("sign_in", {}).get("emails") or ()
+    }
+    if person.lower() not in emails:
+        advice = did_you_mean(person, emails) or "; check the spelling"
+        text = f"no policy lists {person}, and the gateways cannot tell who is signed in to apps"
+        report([f"warning: {text}{advice}"], sys.stderr)
 
 
 def _token_name(text: str) -> str:

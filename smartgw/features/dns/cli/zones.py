@@ -12,6 +12,7 @@ from smartgw.base.wording import pluralize
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, response_body, segment
 from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
+from smartgw.client.names import already_exists
 from smartgw.client.output import (
     MAX_ROWS,
     print_lines,
@@ -20,7 +21,7 @@ from smartgw.client.output import (
     table,
 )
 from smartgw.client.parser import Command, argument
-from smartgw.client.resource import Item, Resource, already_exists
+from smartgw.client.resource import Item, Resource
 from smartgw.features.dns.cli.zone_files import ZoneFile
 from smartgw_dns.zones.declarations import DEFAULT_TTL
 
@@ -86,6 +87,7 @@ def _write(api: ApiClient, args: argparse.Namespace) -> ApiResponse:
             if args.contact:
                 body["contact"] = args.contact
             if args.action != "create":
+                api.get(path, name=_dotted(args.zone))  # the PUT would create a mistyped zone
                 return api.request("PUT", path + query, body)
             if (answer := api.create(path + query, body)).status == 412:
                 raise already_exists("zone", args.zone, "set-nameservers")

@@ -139,7 +139,7 @@ class PinApi(Endpoints, tag="apps"):
             if context.settings.apps == "registered" or was_deleted(state, app_id):
                 message = (
                     f'App "{app_id}" is not registered. '
-                    f"Run: smartgw apps set APP --owner {body.cluster}"
+                    f"Run: smartgw apps create APP --owner {body.cluster}"
                 )
                 raise ChangeRefused("not_registered", message)
             return {app_key(app_id): App(app_id, owner=body.cluster)}

@@ -1,15 +1,16 @@
 """`smartgw budgets`: shows remaining budgets, and manages budget groups."""
 
 import argparse
+from functools import partial
 from typing import Final
 from urllib.parse import urlencode
 
 from smartgw.client.api_keys import KEYS, key_id
-from smartgw.client.client import action, connect, segment
+from smartgw.client.client import action, connect, response_body, segment
 from smartgw.client.edits import Option, changed_fields, option_arguments, or_unset
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument, int_in_range
-from smartgw.client.resource import Item, Resource, already_exists, item_table, query_parameters
+from smartgw.client.resource import Item, Resource, item_table, query_parameters
 
 EXAMPLES = """\
 The API keys of a group share its budgets across all apps. To set the budgets of an app or of a
@@ -82,15 +83,12 @@ def _show(args: argparse.Namespace) -> int:
 
 
 def _set(args: argparse.Namespace) -> int:
-    def change(before: Item) -> Item:
-        if before and args.action == "create":
-            raise already_exists(_GROUPS.noun, args.name)
-        return changed_fields(_OPTIONS, args, before)
-
-    api = connect(args)
-    response = api.update(_path(args), change, create=True, name=args.name)
-    group = api.result(response)
-    return print_result(args, group, _GROUPS.details(group))
+    response = _GROUPS.write(args, partial(changed_fields, _OPTIONS, args), path=_path(args))
+    group = response_body(response, (200, 201))
+    hint = (
+        f"It limits only its keys. To add one: smartgw api-keys set KEY --budget-group {args.name}"
+    )
+    return print_result(args, group, response.changes or [*_GROUPS.details(group), hint])
 
 
 _SET_ARGUMENTS: Final = (_GROUPS.name, *option_arguments(_OPTIONS), _TENANT)
@@ -100,7 +98,7 @@ COMMAND = Command(
         "list": action("list what is left of daily and monthly budgets", *_FILTERS, run=_list),
         "show": action("show a group's budgets", _GROUPS.name, _TENANT, run=_show),
         "create": action("add a budget group", *_SET_ARGUMENTS, run=_set),
-        "set": action("change a group's budgets, or create it", *_SET_ARGUMENTS, run=_set),
+        "set": action("change a group's budgets", *_SET_ARGUMENTS, run=_set),
         "delete": _GROUPS.delete_action("delete a group that has no keys", _TENANT),
     },
 )

@@ -11,14 +11,23 @@ from functools import partial
 from typing import Any
 
 from smartgw.base.merge_patch import merge_patch
-from smartgw.client.client import action, connect, segment
-from smartgw.client.edits import Option, changed_fields, option_arguments, or_unset
+from smartgw.client.client import ApiClient, action, connect, segment
+from smartgw.client.edits import (
+    Option,
+    changed_fields,
+    edited_list,
+    option_arguments,
+    or_unset,
+    remove_option,
+)
 from smartgw.client.errors import CommandError
+from smartgw.client.names import already_exists, existing_names
 from smartgw.client.output import field_lines, listing, print_result, table
 from smartgw.client.parser import Command, argument, argument_type
-from smartgw.client.resource import Item, already_exists
+from smartgw.client.resource import Item
+from smartgw.client.suggest import did_you_mean
 from smartgw.client.traffic import milliseconds, warn_about_coverage
-from smartgw.features.apps.cli.options import BUDGET, CALLERS, optional_dict
+from smartgw.features.apps.cli.options import BUDGET, CALLERS
 from smartgw.features.models.cli.budgets import budget_lines
 from smartgw.routing.model_catalog import ANY_MODEL, ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
@@ -26,15 +35,15 @@ from smartgw_hosts.protocol.ids import check_id
 EXAMPLES = """\
 A catalog is an app that has models instead of hosts. A client names a model, and the call goes to
 one of that model's deployments. A deployment has an ID, and either an app or a provider's URL.
-`set` creates the catalog if necessary, and a new catalog requires API keys unless you pass
---callers. Deployments share the model's traffic, so list all of them or none.
+`create` also creates the catalog if necessary, which requires API keys unless you pass --callers.
+`set` adds deployments or changes those with the same ID, and keeps the others.
 
 Append options to a deployment with commas: `priority` (lower numbers are tried first, default 0),
 `model` (the name that its servers expect), and other `llm` settings such as `output`, `cap`,
 `weights.output` or `price.input`. A call falls back to the next host or deployment when a server
 is unreachable or responds with 429, 503 or 529.
 
-A URL also takes `secret`, the name under which `smartgw secrets set` stored the provider's key.
+A URL also takes `secret`, the name under which `smartgw secrets create` stored the provider's key.
 The key is sent as a bearer token, unless you add an option such as `header=x-api-key`.
 
 The --llm-* options apply to the whole app. Without a model, `set` also changes them for an LLM app
@@ -43,7 +52,8 @@ that has its own hosts.
 examples:
   smartgw models create acme llama-3 stable=llama --budget day=1000000
   smartgw models set acme llama-3 stable=llama:90 canary=llama-next:10
-  smartgw models set acme llama-3 gpu=llama spare=https://ai.example/v1,secret=ai,priority=1
+  smartgw models set acme llama-3 spare=https://ai.example/v1,secret=ai,priority=1
+  smartgw models set acme llama-3 --remove-deployments canary
   smartgw models set acme llama-3 --fallback-on 500,502
   smartgw models set acme llama-3 --default yes
   smartgw models set acme llama-3 --price input=0.15 output=0.60
@@ -55,33 +65,61 @@ _DEPLOYMENT_FIELDS = ("secret", "header", "priority")
 _OPTION = re.compile(r",([a-z_.]+)=")
 
 
-def _changes(args: argparse.Namespace, app: Item) -> dict[str, Any]:
+def _check_names(api: ApiClient, args: argparse.Namespace, app: Item) -> None:
+    """Raise CommandError if the action does not fit the catalog and the model that it names."""
+    models = (app.get("catalog") or {}).get("models", {})
+    hint = "To add a model, use `smartgw models create`."
+    if args.action == "create":
+        if args.model in models:
+            raise already_exists("model", args.model)
+    elif not app:
+        # With deployments, `set` defines a whole catalog, unless its name looks like a typo.
+        advice = did_you_mean(args.app, existing_names(api, "app"))
+        if advice or not vars(args).get("deployments"):
+            raise CommandError(f"catalog {args.app} not found{advice or '.'} {hint}")
+    elif args.model not in models:
+        advice = did_you_mean(args.model, models) or "."
+        raise CommandError(f"{args.app} has no model {args.model}{advice} {hint}")
+
+
+def _edited_deployments(args: argparse.Namespace, old: Sequence[Item]) -> list[Item]:
+    """Return a model's deployments, merged by ID. Raises CommandError."""
+    by_id = {deployment["id"]: deployment for deployment in old}
+    kept = edited_list("deployments", by_id, removed=vars(args).get("remove_deployments"))
+    for given in (deployment for deployment in args.deployments if deployment["id"] in kept):
+        before = by_id[given["id"]]
+        if (before.get("app") or before["url"]) != (given.get("app") or given["url"].rstrip("/")):
+            # One provider's key must never follow the deployment to another.
+            before = merge_patch(before, dict.fromkeys(("app", "url", "secret", "header")))
+        by_id[given["id"]] = merge_patch(before, given)
+    added = [deployment for deployment in args.deployments if deployment["id"] not in kept]
+    if not (kept or added):
+        raise CommandError(f"model {args.model} needs a deployment; add ID=APP or ID=URL")
+    return [*(by_id[name] for name in kept), *added]
+
+
+def _changes(api: ApiClient, args: argparse.Namespace, app: Item) -> dict[str, Any]:
     """Return the fields of the app that `create`, `set` or `delete` changes."""
+    _check_names(api, args, app)
     catalog = deepcopy(app.get("catalog")) or {"models": {}, "default": None}
     models, fallback_on = catalog["models"], catalog.setdefault("fallback_on", {})
     if catalog["default"] == args.model and (args.action == "delete" or args.default == "no"):
         catalog["default"] = None
     if args.action == "delete":
         fallback_on.pop(args.model, None)
-        if models.pop(args.model, None) is None:
-            raise CommandError(f"{args.app} has no model {args.model}; see: smartgw models")
+        del models[args.model]
         return {"catalog": catalog}
-    if args.action == "create" and args.model in models:
-        raise already_exists("model", args.model)
-    if args.deployments:
-        models[args.model] = args.deployments
-    elif args.model not in models:
-        raise CommandError(f"the new model {args.model} needs a deployment; add ID=APP or ID=URL")
+    models[args.model] = _edited_deployments(args, models.get(args.model, ()))
     if args.fallback_on is not None:
         fallback_on[args.model] = args.fallback_on
     if args.default == "yes":
         catalog["default"] = args.model
-    changes = changed_fields((CALLERS, BUDGET, *LLM_OPTIONS), args, app or {"callers": []})
+    changes = changed_fields((CALLERS, BUDGET, *LLM_OPTIONS), args, app)
     if not app:
         changes.setdefault("callers", ["keys"])
     if args.price is not None:
         llm = changes.get("llm", app.get("llm"))
-        changes["llm"] = merge_patch(llm, {"prices": {args.model: optional_dict(args.price)}})
+        changes["llm"] = merge_patch(llm, {"prices": {args.model: dict(args.price)}})
     return changes | {"catalog": catalog, "protocol": "llm"}
 
 
@@ -92,7 +130,7 @@ def _write(args: argparse.Namespace) -> int:
     if args.model is None:
         response = api.update(path, partial(_app_changes, args), query=query, name=args.app)
         return print_result(args, api.result(response), response.changes)
-    response = api.update(path, partial(_changes, args), create=True, query=query)
+    response = api.update(path, partial(_changes, api, args), create=True, query=query)
     app = api.result(response)
     text = "was removed from" if args.action == "delete" else "is in"
     names = ", ".join(app["served"]) or "no hostname"
@@ -104,8 +142,8 @@ def _write(args: argparse.Namespace) -> int:
 
 def _app_changes(args: argparse.Namespace, app: Item) -> Item:
     """Return the fields that `set` changes if it is given no model."""
-    if (args.price, args.default, args.fallback_on) != (None, None, None):
-        args.usage_error("--price, --default and --fallback-on need a MODEL")
+    if args.price or args.default or args.remove_deployments or args.fallback_on is not None:
+        args.usage_error("--price, --default, --fallback-on and --remove-deployments need a MODEL")
     if app["protocol"] != "llm":
         raise CommandError(f"not an LLM app; first run: smartgw apps set {args.app} --protocol llm")
     return changed_fields((CALLERS, BUDGET, *LLM_OPTIONS), args, app)
@@ -246,7 +284,7 @@ def _parse_target(text: str) -> dict[str, Any]:
         and int(weight) <= MAX_WEIGHT
     ):
         return {"id": deployment_id, kind: name, "weight": int(weight)}
-    return {"id": deployment_id, kind: target, "weight": 1}
+    return {"id": deployment_id, kind: target}
 
 
 def _number(text: str) -> int | float:
@@ -263,7 +301,7 @@ def _named_number(text: str) -> tuple[str, int | float]:
     return name, _number(value)
 
 
-def _prices(amounts: Sequence[tuple[str, float]]) -> dict[str, dict[str, float]] | None:
+def _prices(amounts: Sequence[tuple[str, float]]) -> dict[str, dict[str, float]]:
     """Build `llm.prices` from (MODEL:KIND, amount) pairs. Raises CommandError."""
     prices: dict[str, dict[str, float]] = {}
     for name, amount in amounts:
@@ -271,7 +309,7 @@ def _prices(amounts: Sequence[tuple[str, float]]) -> dict[str, dict[str, float]]
         if not model:
             raise CommandError(f"{name!r} does not specify a model; use MODEL:{kind}=AMOUNT")
         prices.setdefault(model, {})[kind] = amount
-    return prices or None
+    return prices
 
 
 def _llm_value(name: str, metavar: str, text: str, parse: Callable[[str], object] = str) -> Option:
@@ -279,10 +317,9 @@ def _llm_value(name: str, metavar: str, text: str, parse: Callable[[str], object
 
 
 def _llm_pairs(
-    name: str, metavar: str, text: str, convert: Callable[[Any], object] = optional_dict
+    name: str, metavar: str, text: str, convert: Callable[[Any], object] = dict
 ) -> Option:
-    text += "; omit the values to reset"
-    return Option(f"llm.{name}", metavar, text, _named_number, convert=convert, nargs="*")
+    return Option(f"llm.{name}", metavar, text, _named_number, convert=convert, nargs="+")
 
 
 LLM_OPTIONS = (
@@ -325,10 +362,11 @@ _MODEL_OPTIONS = (
     argument("--default", choices=("yes", "no"), help="use this model for calls that name none"),
     argument(
         "--price",
-        nargs="*",
+        nargs="+",
+        action="extend",
         metavar="KIND=AMOUNT",
         type=argument_type(_named_number),
-        help="price per million input, cached and output tokens; omit the values to clear",
+        help="price per million input, cached and output tokens; see also --remove-llm-prices",
     ),
     argument("--force", action="store_true", help="let anyone spend a provider's key"),
 )
@@ -344,14 +382,14 @@ COMMAND = Command(
             _APP,
             _MODEL,
             *_MODEL_OPTIONS,
-            CALLERS.argument,
-            BUDGET.argument,
+            *option_arguments((CALLERS, BUDGET, *LLM_OPTIONS), edits=False),
         ),
         "set": action(
-            "add or update a model, or change an app's LLM settings",
+            "change a model, or an app's LLM settings",
             _APP,
             argument("model", metavar="MODEL", nargs="?", help="model name that clients use"),
             *_MODEL_OPTIONS,
+            remove_option("--deployments", "deployments", "remove these deployments", metavar="ID"),
             *option_arguments((CALLERS, BUDGET, *LLM_OPTIONS)),
         ),
         "delete": action("delete a model from a catalog", _APP, _MODEL),

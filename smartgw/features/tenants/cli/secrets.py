@@ -8,9 +8,10 @@ from urllib.parse import urlencode
 
 from smartgw.client.client import action, connect
 from smartgw.client.errors import CommandError
+from smartgw.client.names import check_existence
 from smartgw.client.output import print_result
 from smartgw.client.parser import JSON, Command, argument
-from smartgw.client.resource import Resource, already_exists, query_parameters
+from smartgw.client.resource import Resource, query_parameters
 from smartgw.features.apps.cli.access import read_password_hash
 
 EXAMPLES = """\
@@ -59,10 +60,10 @@ def _set(args: argparse.Namespace) -> int:
     if not value:
         raise CommandError("the value is empty; enter it at the prompt or pipe it to stdin")
     path = f"{SECRETS.item_path(api, args.name)}?{urlencode(query_parameters(args, _OWNER))}"
-    condition = {"If-None-Match": "*"} if args.action == "create" else None
+    condition = {"If-None-Match" if args.action == "create" else "If-Match": "*"}
     response = api.request("PUT", path, {"value": value}, condition)
     if response.status == 412:
-        raise already_exists("secret", args.name)
+        check_existence(api, args.action, "secret", args.name, exists=args.action == "create")
     result = api.result(response)
     verb = "stored" if response.status == 201 else "stored in place of the previous value"
     users = "settings or global plugins" if args.platform else f"apps of tenant {result['tenant']}"
@@ -91,7 +92,7 @@ COMMAND = Command(
         "list": SECRETS.list_action(),
         "show": action("show a secret's owner and last change", SECRETS.name, *_OWNER, run=_show),
         "create": action("add a secret", SECRETS.name, *_OWNER, run=_set),
-        "set": action("replace a secret's value, or create it", SECRETS.name, *_OWNER, run=_set),
+        "set": action("replace a secret's value", SECRETS.name, *_OWNER, run=_set),
         "delete": SECRETS.delete_action("delete a secret that no rules refer to", *_OWNER),
         "hash-password": Command(
             _HASH_EXAMPLES, (JSON,), _hash_password, help="hash a password for basic_auth"

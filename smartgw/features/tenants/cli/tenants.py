@@ -5,16 +5,16 @@ from collections.abc import Callable
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.client.client import ApiClient, action, connect, print_list, response_body
+from smartgw.client.client import action, connect, print_list, response_body
 from smartgw.client.edits import Option, changed_fields, option_arguments, or_unset
-from smartgw.client.errors import CommandError
+from smartgw.client.names import implicit_tenants
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.resource import Columns, Item, Resource, item_table
 from smartgw.control.tenants.quotas import MAX_QUOTA, QUOTAS
 
 EXAMPLES = """\
-A tenant exists once you create it, give it an app with `smartgw apps set shop --tenant acme`, or
+A tenant exists once you create it, give it an app with `smartgw apps create shop --tenant acme`, or
 issue a token for it. Every tenant starts with the default quotas, and lowering a limit affects
 only later writes. A tenant's token can add unverified hostnames only if --hostnames allows them,
 and Python plugins only if --plugins includes python.
@@ -51,20 +51,10 @@ TENANTS: Final = Resource(
 )
 
 
-def _implicit_tenants(api: ApiClient) -> set[str]:
-    """Return the tenants that own something. They need no record of their own."""
-    names: set[str] = set()
-    for kind in ("apps", "tokens", "keys", "secrets"):
-        for item in api.visible_items(f"/api/v3/{kind}", kind):
-            if (owner := item["tenant"]) and not item.get("revoked_at"):
-                names.update([owner] if isinstance(owner, str) else owner)
-    return names
-
-
 def _list(args: argparse.Namespace) -> int:
     api = connect(args)
     page = api.list_all(TENANTS.path, TENANTS.key)
-    tenants = {name: {"tenant": name} for name in _implicit_tenants(api) - {DEFAULT_TENANT}}
+    tenants = {name: {"tenant": name} for name in implicit_tenants(api) - {DEFAULT_TENANT}}
     tenants |= {tenant["tenant"]: tenant for tenant in page["tenants"]}
     page["tenants"] = [tenants[name] for name in sorted(tenants)]
     return print_list(args, page, TENANTS.table(page["tenants"]))
@@ -94,7 +84,7 @@ def _status(quota: Item) -> str:
 
 def _set(args: argparse.Namespace) -> int:
     def change(before: Item) -> Item:
-        fields = changed_fields(_OPTIONS, args, before or {"networks": []})
+        fields = changed_fields(_OPTIONS, args, before)
         if "apps" in (quotas := dict(getattr(args, "quotas", ()))):
             # This quota has a field of its own.
             fields["apps"] = quotas["apps"]
@@ -107,16 +97,8 @@ def _set(args: argparse.Namespace) -> int:
 
 
 def _suspend_or_resume(args: argparse.Namespace) -> int:
-    def change(before: Item) -> Item:
-        if not before and args.name not in {DEFAULT_TENANT, *_implicit_tenants(connect(args))}:
-            # A typo must not look like a successful suspension.
-            raise CommandError(
-                f'Tenant "{args.name}" has no apps or other records. Check the spelling, or '
-                f"first run: smartgw tenants create {args.name}"
-            )
-        return {"suspended": args.action == "suspend"}
-
-    tenant = response_body(TENANTS.write(args, change), (200, 201))
+    response = TENANTS.write(args, lambda _: {"suspended": args.action == "suspend"})
+    tenant = response_body(response, (200, 201))
     state = "suspended: its apps return 503" if tenant["suspended"] else "active"
     return print_result(args, tenant, [f'Tenant "{args.name}" is {state}.'])
 
@@ -128,10 +110,12 @@ def _quota(text: str) -> tuple[str, object]:
     return name, or_unset(int_in_range(0, MAX_QUOTA))(limit)
 
 
-def _words(text: str) -> list[str]:
-    if text == "any":
-        raise ValueError('must be a comma-separated list, or "none"')
-    return [] if text == "none" else text.replace(",", " ").split()
+def _words(values: list[str]) -> list[str] | None:
+    """Split values at commas. `none` is the empty list, and `default` is None."""
+    words = " ".join(values).replace(",", " ").split()
+    if words == ["default"]:
+        return None
+    return [] if words == ["none"] else words
 
 
 _COUNT: Final = int_in_range(0, 1_000_000)
@@ -154,17 +138,22 @@ _OPTIONS: Final = (
         _quota,
         convert=dict,
         flag="--quota",
-        nargs="*",
+        nargs="+",
     ),
     Option(
         "plugins",
-        "A,B",
+        "NAME",
         "allowed plugins, `none`, or `default` (all, but only operators can add python)",
-        or_unset(_words),
-    ).with_item_options("NAME"),
+        convert=_words,
+        nargs="+",
+    ),
     Option(
-        "networks", "CIDR,CIDR", "private networks that upstream URLs may reach, or `none`", _words
-    ).with_item_options("CIDR"),
+        "networks",
+        "CIDR",
+        "private networks that upstream URLs may reach, or `none`",
+        convert=_words,
+        nargs="+",
+    ),
 )
 
 COMMAND = Command(

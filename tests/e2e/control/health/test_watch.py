@@ -160,7 +160,7 @@ def test_a_record_that_hides_an_app_is_reported() -> None:
             endpoint = f"http://127.0.0.1:{gateway.internal_port}"
             options = ["--endpoint", endpoint, "--token", gateway.operator_token()]
             for command in (
-                "apps set shop",
+                "apps create shop",
                 f"zones create {BASE_DOMAIN} --nameserver ns1.example.net.",
                 f"zones set {BASE_DOMAIN} * A 192.0.2.10",
                 f"zones set {BASE_DOMAIN} shop TXT hello",

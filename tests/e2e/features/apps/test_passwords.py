@@ -98,8 +98,8 @@ def test_the_advice_for_a_public_app_works(cli: Cli) -> None:
     [
         ("--app none --policy user:anna", "", "no password for anna"),
         ("--app none --policy anna", "secret\n", "policy anna does not exist"),
-        ("--app none --app other --policy user:anna", "secret\n", "policies set POLICY --user"),
-        ("--app 'none*' --policy user:anna", "secret\n", "policies set POLICY --user"),
+        ("--app none --app other --policy user:anna", "secret\n", "policies create POLICY --user"),
+        ("--app 'none*' --policy user:anna", "secret\n", "policies create POLICY --user"),
     ],
 )
 def test_a_mistake_creates_nothing(cli: Cli, options: str, stdin: str, error: str) -> None:
@@ -122,7 +122,7 @@ def test_a_password_in_an_argument_is_rejected(
 
 def test_users_are_added_in_front_of_other_plugins(cli: Cli) -> None:
     page = {"respond": {"status": 200}}
-    cli("policies set page -f -", json.dumps({"plugins": [page]}))
+    cli("policies create page -f -", json.dumps({"plugins": [page]}))
     cli("policies set page --user anna --user bo", "one\ntwo\n")
     plugins = json.loads(cli("policies show page --json"))["plugins"]
     assert (list(plugins[0]["basic_auth"]["users"]), plugins[-1]) == (["anna", "bo"], page)

@@ -160,7 +160,7 @@ def test_enrollments_follow_the_owner(federation: Federation, run: Run) -> None:
     assert placement(federation, app) == (None, 0)
     assert "host h1 of west" in run("hosts", "revoke", "h1")[1]
 
-    run("apps", "set", other, "--limit=7")
+    run("apps", "create", other, "--limit=7")
     create = ("hosts", "enroll", "--key", KEY, "--app", other)
     assert "Pinned" in run(*create, "h3", "--cluster=west")[2]
     assert "host h4 of west" in run(*create, "h4")[1]
@@ -192,8 +192,9 @@ def test_exactly_one_of_two_first_hosts_wins(federation: Federation, registered:
 
 def test_apps_set_chooses_the_owner_only_at_creation(federation: Federation, run: Run) -> None:
     app = new_app("west")
-    assert "Known clusters: east, north, west" in run("apps", "set", app, "--owner=esat")[2]
-    assert "pinned to north" in run("apps", "set", app, "--owner=north")[1]
+    assert "Known clusters: east, north, west" in run("apps", "create", app, "--owner=esat")[2]
+    assert "pinned to north" in run("apps", "create", app, "--owner=north")[1]
+    run("tenants", "create", "acme")
     assert run("apps", "set", app, "--tenant=acme")[0] == 0
     assert f"apps move {app} --to east" in run("apps", "set", app, "--owner=east")[2]
     assert placement(federation, app) == ("north", 0)

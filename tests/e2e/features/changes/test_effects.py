@@ -250,8 +250,8 @@ def test_a_deleted_hostname_stays_unknown_until_an_app_claims_it(api: ApiClient,
     def explained() -> Any:
         return api.get(f"{V3}/explain?host=db.corp.example")
 
-    cli("apps set catch-all --hostnames '*.corp.example'")
-    cli("apps set database --hostnames db.corp.example --callers keys")
+    cli("apps create catch-all --hostnames '*.corp.example'")
+    cli("apps create database --hostnames db.corp.example --callers keys")
     deletion = api.post(f"{V3}/changes", {"delete": ["apps/database"]})
     assert "add it to an app's hostnames" in str(explained()["steps"])
     api.post(f"{V3}/rollbacks", {"generation": deletion["generation"]})
@@ -264,12 +264,20 @@ def test_a_deleted_hostname_stays_unknown_until_an_app_claims_it(api: ApiClient,
 
 
 def test_likely_mistakes_get_a_warning(cli: Cli) -> None:
-    assert "warning" not in cli("apps set shop")
+    assert "warning" not in cli("apps create shop")
     assert "warning: anyone can call app shop without a key" in cli("api-keys create --app shop")
     assert "has no app nosuch" in cli("api-keys create --app nosuch")
-    assert "did you mean shop?" in cli("apps set shpo --limit 100")
+    assert "did you mean shop?" in cli("apps create shpo --limit 100")
     cli("apps set shop --callers keys")
     assert "warning" not in cli("api-keys create --app shop")
+
+
+def test_adding_a_person_to_a_policy_is_no_warning(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys.stdin, "readline", lambda: "password\n")
+    cli("apps create photos --policy user:ana")
+    assert "warning" not in cli("policies set photos --user bo")
 
 
 def test_inviting_a_host_for_an_app_without_a_url_gets_a_warning(cli: Cli) -> None:
@@ -312,7 +320,7 @@ def test_a_terminal_asks_before_domains_are_deleted(
 
 
 def test_apps_set_changes_only_what_it_names(api: ApiClient, cli: Cli) -> None:
-    cli("apps set chat --protocol llm --budget caller=20 day=100 --hostname a.example")
+    cli("apps create chat --protocol llm --budget caller=20 day=100 --hostname a.example")
     cli("apps set chat --labels a=1 --labels b=2")
     cli("models set chat --llm-weights output=4")
     assert "budget.caller: 20 -> 30" in cli("apps set chat --budget caller=30")
@@ -325,29 +333,29 @@ def test_apps_set_changes_only_what_it_names(api: ApiClient, cli: Cli) -> None:
     assert 'hostnames: - "a.example"' in output
     assert "budget.caller: 30 -> null" in output
     assert "does not contain" in cli("apps set chat --remove-hostnames a.example", 1)
-    cli("apps set chat --add-callers keys --remove-callers anyone")
+    cli("apps set chat --callers keys")
     cli("apps set chat --remove-callers keys", 1)
     assert api.get(f"{V3}/apps/chat")["callers"] == ["keys"]
 
 
 def test_models_set_keeps_other_prices_and_the_default(api: ApiClient, cli: Cli) -> None:
     output = cli(
-        "models set hub big one=gpu --callers anyone --default yes --price input=1 output=2"
+        "models create hub big one=gpu --callers anyone --default yes --price input=1 output=2"
     )
     assert "anyone can call catalog hub" in output
-    cli("models set hub small one=gpu --default no")
+    cli("models create hub small one=gpu --default no")
     cli("models set hub big --price output=3")
     app = api.get(f"{V3}/apps/hub")
     assert (app["catalog"]["default"], app["llm"]["prices"]["big"]["input"]) == ("big", 1)
 
 
 def test_a_new_catalog_requires_keys_and_warns_only_about_risks(api: ApiClient, cli: Cli) -> None:
-    assert "warning" not in cli("models set private-hub m one=new-gpu").lower()
+    assert "warning" not in cli("models create private-hub m one=new-gpu").lower()
     assert api.get(f"{V3}/apps/private-hub")["callers"] == ["keys"]
 
-    cli("tenants set lender")
-    cli("apps set lent-gpu --tenant lender")
-    output = cli("models set private-hub other one=lent-gpu")
+    cli("tenants create lender")
+    cli("apps create lent-gpu --tenant lender")
+    output = cli("models create private-hub other one=lent-gpu")
     assert "lent-gpu is internal" in output
     assert "share its prompt cache" in output
 
@@ -357,11 +365,11 @@ def test_a_new_catalog_requires_keys_and_warns_only_about_risks(api: ApiClient, 
 
 
 def test_other_set_commands_edit_lists(api: ApiClient, cli: Cli) -> None:
-    cli("tenants set beta --networks 10.1.0.0/16,10.2.0.0/16 --apps 3")
+    cli("tenants create beta --networks 10.1.0.0/16,10.2.0.0/16 --apps 3")
     assert "apps: 3 -> 4" in cli("tenants set beta --remove-networks 10.1.0.0/16 --apps 4")
     assert api.get(f"{V3}/tenants/beta")["networks"] == ["10.2.0.0/16"]
     key = api.post(f"{V3}/keys", {"apps": ["a", "b"], "budget": {"caller": 1, "day": 2}})
-    cli(f"api-keys set {key['id']} --add-app c --remove-app a --day none")
+    cli(f"api-keys set {key['id']} --app c --remove-app a --day none")
     key = api.get(f"{V3}/keys/{key['id']}")
     assert (key["apps"], key["budget"]) == (["b", "c"], {"caller": 1, "day": None, "month": None})
     assert f'-> ["{DOMAIN}", "b.test"]' in cli("config set base_domains+=b.test")

@@ -100,7 +100,7 @@ def test_log_in_over_https_and_revoke(installation: tuple[Platform, str], run: R
     assert run(f"login {url} --ca ca.pem --name prod", token)[::2] == (0, "")
     assert stat.S_IMODE(contexts_file().stat().st_mode) == 0o600
 
-    assert run("apps set notes")[::2] == (0, f"Using context prod ({url}).")
+    assert run("apps create notes")[::2] == (0, f"Using context prod ({url}).")
     assert run("apps")[::2] == (0, "")
     assert "token:laptop" in run("history --json")[1]
     assert "--context local" in run("gateways drain")[2]
@@ -121,12 +121,12 @@ def test_a_contexts_token_is_sent_to_its_endpoint_only(
 ) -> None:
     run(f"login {platform.url} --name a", create(platform, "context-a", permissions=["read"]))
     run(f"login {platform.url} --name b", create(platform, "context-b"))
-    assert run("apps set one")[0] == 0
-    assert "requires the write permission" in run("apps set two --context a")[2]
+    assert run("apps create one")[0] == 0
+    assert "requires the write permission" in run("apps create two --context a")[2]
     assert run("login use a")[0] == 0
-    assert run("apps set two")[0] == 1
+    assert run("apps create two")[0] == 1
     monkeypatch.setenv("SMARTGW_CONTEXT", "b")
-    assert run("apps set two")[0] == 0
+    assert run("apps create two")[0] == 0
     assert "not found" in run("apps --context c")[2]
 
     other = Upstream(serve)

@@ -174,7 +174,7 @@ async def test_an_app_is_added_and_its_host_arrives(
     async with open_as(user, chromium, gateway, "apps") as dashboard:
         await dashboard.click("Add app")
         await dashboard.fill("App ID", app)
-        assert await shown_command(dashboard, "main") == ["apps", "set", app]
+        assert await shown_command(dashboard, "main") == ["apps", "create", app]
         await assert_accessible(dashboard)
         await dashboard.click("Create app")
         await dashboard.wait_text("Waiting for the host")

@@ -598,8 +598,8 @@ def test_the_cli_sets_priorities_settings_and_statuses(
     monkeypatch.setenv("SMARTGW_ENDPOINT", f"http://127.0.0.1:{models.gateway.internal_port}")
     monkeypatch.setenv("SMARTGW_TOKEN", models.gateway.operator_token())
     spare = "spare=b:2,priority=1,model=org/big:70b,output=7,weights.output=2.5"
-    assert main(["models", "set", "by-cli", "m", "gpu=a", spare, "--fallback-on", "500"]) == 0
-    assert main(["models", "set", "by-cli", "other", "gpu=a", "--callers=anyone"]) == 0
+    assert main(["models", "create", "by-cli", "m", "gpu=a", spare, "--fallback-on", "500"]) == 0
+    assert main(["models", "create", "by-cli", "other", "gpu=a", "--callers=anyone"]) == 0
     capsys.readouterr()
     assert main(["models", "--json"]) == 0
     catalog = json.loads(capsys.readouterr().out)["catalogs"]["by-cli"]

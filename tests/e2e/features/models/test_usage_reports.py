@@ -148,7 +148,9 @@ def test_keys_are_shown_and_selected_by_name(
 
 def test_a_deployment_has_its_own_price(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
     deployment = "gpu=llama,price.input=1000,price.output=2000"
-    assert site.run("models", "set", "priced", "big", deployment, "--callers=anyone", *PRICE) == 0
+    assert (
+        site.run("models", "create", "priced", "big", deployment, "--callers=anyone", *PRICE) == 0
+    )
     capsys.readouterr()
     assert site.run("models") == 0
     assert "gpu=llama:1,price.input=1000" in capsys.readouterr().out

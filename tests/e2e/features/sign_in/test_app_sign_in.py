@@ -591,6 +591,16 @@ def test_one_command_ends_all_sessions_of_a_person(
         Visitor(site, apps[0], gateways, stack, **claims).assert_active()
 
 
+def test_revoking_a_mistyped_person_gets_a_warning(site: Site) -> None:
+    policy = {"plugins": [{"sign_in": {"emails": ["leaver@work.example"]}}]}
+    site.platform.call_ok("PUT", "policies/leavers", policy)
+    revoke = ("tokens", "revoke", "--endpoint", site.platform.url)
+    assert "did you mean leaver@work.example?" in " ".join(
+        run(*revoke, "user:laever@work.example")[2].split()
+    )
+    assert "warning" not in run(*revoke, "user:leaver@work.example")[2]
+
+
 def test_strangers_do_not_interrupt_a_sign_in(site: Site, app: App, browser: Browser) -> None:
     """Uploads that stall evict only each other, and aborting them logs no traceback."""
     head = (

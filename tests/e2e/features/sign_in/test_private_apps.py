@@ -87,12 +87,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         run_provider(platform.internet, f"https://api.{BASE_DOMAIN}/") as provider,
     ):
         platform.add_gateway("gw-2", cluster="west")
-        platform.gateway.start("smartgw secrets set oidc --platform", CLIENT_SECRET).finish()
+        platform.gateway.start("smartgw secrets create oidc --platform", CLIENT_SECRET).finish()
         platform.gateway.run(
             f"smartgw config set oidc.issuer={provider.issuer} oidc.client_id={CLIENT_ID}"
             f" oidc.client_secret=secret:oidc oidc.tls_ca=@{platform.internet.trust} --wait"
         )
-        platform.gateway.run("smartgw policies set staff --allow-domain example.com")
+        platform.gateway.run("smartgw policies create staff --allow-domain example.com")
         site = Site(platform, provider)
         # Signing in needs the API hostname's certificate.
         wait_until(lambda: 0 not in site.statuses(f"https://api.{BASE_DOMAIN}/"), COMMAND_TIMEOUT)

@@ -65,7 +65,7 @@ def test_the_operator_sets_a_quota_and_the_tenant_reads_it(
         return main([*line.split(), "--endpoint", platform.url, "--token", bearer])
 
     bearer = token(tenants=["cli"])
-    assert smartgw("tenants set cli --quota secrets=1 --quota domains=2", token()) == 0
+    assert smartgw("tenants create cli --quota secrets=1 --quota domains=2", token()) == 0
     assert smartgw("tenants set cli --quota domains=default", token()) == 0
     assert smartgw("tenants set cli --quota secrets=9", bearer) != 0
     assert platform.call_ok("GET", "tenants/cli")["quotas"] == {"secrets": 1}
@@ -183,6 +183,6 @@ def test_commands_explain_an_app_of_another_tenant(
         return "".join(capsys.readouterr())
 
     platform.call_ok("PUT", "apps/owned", {"tenant": "owner"})
-    assert "taken by another tenant" in smartgw("apps set owned", token(tenants=["late"]))
+    assert "taken by another tenant" in smartgw("apps create owned", token(tenants=["late"]))
     assert "has no app" in smartgw("api-keys create --app owned", token())
     assert "has no app" not in smartgw("api-keys create --app owned --tenant owner", token())

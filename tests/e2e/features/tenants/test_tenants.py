@@ -376,7 +376,9 @@ def test_plain_http_upstream_requires_platform_grant(platform: Platform) -> None
 def test_tenant_record_limits_are_enforced(platform: Platform) -> None:
     """The limits on apps, routes and plugins apply to every write path."""
     assert (
-        smartgw(platform, "tenants set small --apps 2 --routes 1 --hostnames 0 --plugins headers")
+        smartgw(
+            platform, "tenants create small --apps 2 --routes 1 --hostnames 0 --plugins headers"
+        )
         == 0
     )
     small, body = {"tenant": "small"}, [{"body_limit": {"max_bytes": 1}}]
@@ -452,7 +454,7 @@ def test_secret_is_revealed_only_to_the_app(
     platform.call_ok("PUT", "secrets/stripe", {"value": "hush-of-beta"}, BETA)
     assert platform.call("PUT", path, rules).outcome == (409, "unknown_secret")
     monkeypatch.setattr("sys.stdin", io.StringIO("hush-1\n"))
-    assert smartgw(platform, "secrets set stripe --tenant acme") == 0
+    assert smartgw(platform, "secrets create stripe --tenant acme") == 0
     response_header_rules = {"plugins": [{"headers": {"response": fields}}]}
     assert platform.call("PUT", path, response_header_rules).outcome == (400, "bad_body")
     platform.call_ok("PUT", f"{path}?wait=30", rules)

@@ -36,7 +36,7 @@ def _create(args: argparse.Namespace) -> int:
 
 
 def _set(args: argparse.Namespace) -> int:
-    response = KEYS.write(args, partial(changed_fields, (*_OPTIONS, _RENAME), args), create=False)
+    response = KEYS.write(args, partial(changed_fields, (*_OPTIONS, _RENAME), args))
     return print_result(args, response_body(response), response.changes)
 
 
@@ -56,19 +56,25 @@ def _secret_lines(key: Item) -> Iterator[str]:
     yield "It is shown only once. Clients send it as `Authorization: Bearer KEY`."
 
 
-def _repeatable(item: str, text: str) -> Option:
-    option = Option(
-        f"{item}s", item.upper(), f"{text} (repeatable)", flag=f"--{item}", action="append"
+def _repeatable(item: str, text: str, unrestricted: str | None = None) -> Option:
+    return Option(
+        f"{item}s",
+        item.upper(),
+        f"{text} (repeatable)",
+        flag=f"--{item}",
+        unrestricted=unrestricted,
+        action="append",
     )
-    return option.with_item_options(item.upper())
 
 
 _UNITS: Final = or_unset(int_in_range(1, MAX_PERIOD_UNITS), "none")
 _RENAME: Final = Option("labels.name", "NAME", "new name of the key", flag="--name")
 _OPTIONS: Final = (
-    _repeatable("app", "ID or pattern of an app that the key can call; a key needs at least one"),
-    _repeatable("scope", "allowed methods and path, such as 'GET,POST /v1/*'"),
-    _repeatable("model", "name or pattern of a model that the key can use"),
+    _repeatable(
+        "app", "ID or pattern of an app that the key can call; a key needs at least one", "*"
+    ),
+    _repeatable("scope", "allowed methods and path, such as 'GET,POST /v1/*'", "* /*"),
+    _repeatable("model", "name or pattern of a model that the key can use", "*"),
     _repeatable("group", "group name, for require_caller and sign_in"),
     Option("budget.caller", "N", 'budget in units per minute, or "none"', _UNITS, flag="--units"),
     Option("budget.day", "N", 'budget in units per day, or "none"', _UNITS, flag="--day"),

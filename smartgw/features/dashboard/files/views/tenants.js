@@ -46,7 +46,6 @@ const SETTINGS = [
     label: "Networks",
     type: "textarea",
     placeholder: "None",
-    addFlag: "add-networks",
     help: "Private networks that upstream URLs may reach, one per line.",
   },
 ];

@@ -16,7 +16,7 @@ export const APP_SETTINGS = [
     label: "Policy",
     placeholder: "None",
     unset: "",
-    help: "Applies to every request. For passwords, run smartgw policies set POLICY --user NAME.",
+    help: "Applies to every request. For passwords, run smartgw policies create POLICY --user NAME.",
   },
   {
     name: "exposure",
@@ -29,7 +29,6 @@ export const APP_SETTINGS = [
     label: "Allowed callers",
     type: "textarea",
     required: true,
-    addFlag: "add-callers",
     format: callerArgument,
     parse: parseCaller,
     help: "One per line: anyone, keys, sessions or role:ROLE@ISSUER. The policy and rules also apply.",

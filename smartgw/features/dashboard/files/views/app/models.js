@@ -90,7 +90,7 @@ export function modelsCard(appId, { models, total, next_cursor: nextCursor }) {
   );
   const empty = emptyState({
     title: "No models",
-    action: cli(command("models", "set", appId, "MODEL", "ID=APP")),
+    action: cli(command("models", "create", appId, "MODEL", "ID=APP")),
   });
   const search = total > MODELS_PER_PAGE;
   return card(

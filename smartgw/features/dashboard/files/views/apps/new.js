@@ -113,7 +113,7 @@ function form() {
     </form>
     <div>
       <div class="cli-label">CLI equivalent</div>
-      ${cli(command("apps", "set", draft.appId.trim() || "APP", ...options))}
+      ${cli(command("apps", "create", draft.appId.trim() || "APP", ...options))}
     </div>`;
 }
 

@@ -14,7 +14,6 @@ import { splitList } from "../keys/dialogs.js";
  * @property {(text: string) => unknown} [parse] The reverse of `format`.
  * @property {string} [flag] The command-line option, if it differs from the name.
  * @property {string} [unset] The option's value that restores the default, if it is not "default".
- * @property {string} [addFlag] The option that adds list items, if `flag` does not.
  */
 
 /**
@@ -70,20 +69,17 @@ function mergePatch(settings, values) {
  * @returns {string[]}
  */
 function commandOptions(setting, record, value) {
-  const {
-    name,
-    type,
-    flag = name.replaceAll("_", "-"),
-    addFlag = flag,
-    unset = "default",
-  } = setting;
+  const { name, type, flag = name.replaceAll("_", "-"), unset = "default" } = setting;
   if (type === "checkbox") return [`--${flag}`, value ? "yes" : "no"];
-  if (type !== "textarea") return [`--${flag}`, value.trim() || unset];
-  const before = linesOf(formValue(setting, record));
-  const after = linesOf(value);
-  const added = [`--${addFlag}`, ...after.filter((item) => !before.includes(item))];
+  const isLines = type === "textarea";
+  /** @type {string[]} */
+  const before = isLines ? linesOf(formValue(setting, record)) : record[name];
+  const after = isLines ? linesOf(value) : setting.parse?.(value.trim());
+  // All items are listed, because adding a caller would otherwise replace `anyone`.
+  const given = [`--${flag}`, ...(isLines ? linesOf(value) : [value.trim() || unset])];
+  if (!Array.isArray(before) || !Array.isArray(after)) return given;
   const removed = [`--remove-${flag}`, ...before.filter((item) => !after.includes(item))];
-  return [added, removed].filter((words) => words.length > 1).flat();
+  return [given, removed].filter((words) => words.length > 1).flat();
 }
 
 /**

@@ -24,7 +24,7 @@ function register(app) {
     body: html`<p>The app is registered with the default settings.</p>`,
     submitLabel: "Register app",
     success: `Registered ${app}.`,
-    command: () => command("apps", "set", app),
+    command: () => command("apps", "create", app),
     async onSubmit() {
       await send("PUT", path`apps/${app}`, { body: {}, create: true });
     },

@@ -1,0 +1,84 @@
+"""The rule that `create` never overwrites and `set` never creates, and advice for a wrong name."""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import islice
+from operator import itemgetter
+from shlex import quote
+from typing import Any, Final, NamedTuple
+
+from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.client.client import MAX_NAMES, ApiClient
+from smartgw.client.errors import CommandError
+from smartgw.client.suggest import did_you_mean
+
+
+class _Kind(NamedTuple):
+    """A type of resource: its command, the name of its list in the API, and an item's name."""
+
+    command: str
+    collection: str
+    name_of: Callable[[Mapping[str, Any]], str] = itemgetter("name")
+
+
+_KINDS: Final = {
+    "app": _Kind("apps", "apps", itemgetter("app_id")),
+    "API key": _Kind("api-keys", "keys", lambda key: key["labels"].get("name", key["id"])),
+    "budget group": _Kind("budgets", "budget-groups"),
+    "policy": _Kind("policies", "policies"),
+    "secret": _Kind("secrets", "secrets"),
+    "tenant": _Kind("tenants", "tenants", itemgetter("tenant")),
+}
+
+
+def existing_names(api: ApiClient, noun: str) -> set[str]:
+    """Return up to `MAX_NAMES` names of one type of resource, or none if they cannot be listed."""
+    kind = _KINDS[noun]
+    field = kind.collection.replace("-", "_")
+    items = (item for page in api.pages(f"/api/v3/{kind.collection}") for item in page[field])
+    with suppress(CommandError):
+        names = set(map(kind.name_of, islice(items, MAX_NAMES)))
+        return names | implicit_tenants(api) if noun == "tenant" else names
+    return set()
+
+
+def implicit_tenants(api: ApiClient) -> set[str]:
+    """Return the default tenant and those that own something. They need no record of their own."""
+    names = {DEFAULT_TENANT}
+    for kind in ("apps", "tokens", "keys", "secrets"):
+        for item in api.visible_items(f"/api/v3/{kind}", kind):
+            if (owner := item["tenant"]) and not item.get("revoked_at"):
+                names.update([owner] if isinstance(owner, str) else owner)
+    return names
+
+
+def check_existence(api: ApiClient, action: str, noun: str, name: str, *, exists: bool) -> None:
+    """Raise CommandError if `create` would overwrite something, or another action would add it."""
+    if action == "create" and exists:
+        raise already_exists(noun, name)
+    if (
+        action != "create"
+        and not exists
+        and not (noun == "tenant" and name in implicit_tenants(api))
+    ):
+        raise not_found(api, noun, name, action)
+
+
+def already_exists(noun: str, name: str, verb: str = "set") -> CommandError:
+    """Return the error of a `create` that would overwrite something."""
+    return CommandError(f"{noun} {name} already exists; to change it, use `{verb}` instead")
+
+
+def not_found(api: ApiClient, noun: str, name: str, action: str = "") -> CommandError:
+    """Return an error that points to a similar name, and for `set`, to others with this name."""
+    names = existing_names(api, noun)
+    advice = " for this tenant; check --tenant." if name in names else did_you_mean(name, names)
+    if action != "set":
+        return CommandError(f"{noun} {name} not found{advice}")
+    advice = advice or "."
+    for other, kind in _KINDS.items():
+        if other != noun and name in existing_names(api, other):
+            option = " --budget" if (noun, other) == ("budget group", "app") else ""
+            command = f"smartgw {kind.command} set {quote(name)}{option}"
+            advice += f" For the {other} of that name, use `{command}`."
+    return CommandError(f"{noun} {name} not found{advice} To create it, use `create` instead.")
