@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from threading import Thread
 
 from smart_gateway_client import AuthenticatedClient, models
-from smart_gateway_client.api.domains import put_domain
+from smart_gateway_client.api.domains import put_domain, read_domain
 from standardwebhooks import Webhook, WebhookVerificationError
 
 MAX_BODY = 65_536
@@ -29,12 +29,18 @@ def notify(customer: str, message: str) -> None:
 def onboard(app: str, customer: str, name: str) -> None:
     body = models.DomainWrite.from_dict({"labels": {"customer": customer}})
     while True:
-        response = put_domain.sync_detailed(app, name, client=client, body=body)
+        # The condition keeps this request from taking a domain that another customer has.
+        response = put_domain.sync_detailed(app, name, client=client, body=body, if_none_match="*")
+        if response.status_code == 412:
+            response = read_domain.sync_detailed(app, name, client=client)
         if response.status_code not in (429, 503):
             break
         time.sleep(int(response.headers.get("Retry-After", 1)))
     if not isinstance(response.parsed, models.Domain):
         notify(customer, f"cannot add {name}: {response.content.decode()}")
+        return
+    if response.parsed.labels.to_dict().get("customer") != customer:
+        notify(customer, f"cannot add {name}: another customer has it")
         return
     for record in response.parsed.records:
         if record.required:

@@ -23,6 +23,7 @@ from smartgw.base.permissions import TENANT_HEADER, Permission, Permissions
 from smartgw.client.operator_proof import NONCE_HEADER
 from smartgw.control.api.anonymous import leave_anonymous_allowance
 from smartgw.control.api.authentication import READ_ONLY_ISSUER, Credentials, Operator
+from smartgw.control.api.conditions import Conditions
 from smartgw.control.api.quotas import ServiceRates
 from smartgw.control.api.responses import (
     CALLER,
@@ -107,7 +108,8 @@ class Operation:
         path: The URL path. A segment in braces, such as `{name}`, is a parameter.
         query, body: The models of the query string and of the JSON body.
         outcomes: The possible responses, success first.
-        versioned: Responses have an ETag, and requests may have If-Match or If-None-Match.
+        versioned: Responses have an ETag, and the handler honors `ApiRequest.conditions`, as
+            `Records` does. Any other write rejects If-Match and If-None-Match.
         media_type: The media type of a successful response.
         takes: The accepted media types of a raw request body, limited to `most` bytes.
         takes_model: Describes the JSON form of a raw body, which the handler validates.
@@ -211,7 +213,7 @@ class ApiRequest:
         path: The decoded path parameters. Only `app_id` has been validated.
         query, body: The parsed models. `body` is bytes if the operation does not accept JSON.
         permission: The permission that the operation requires.
-        conditions: Replaces the request's If-Match and If-None-Match headers, unless None.
+        conditions: If-Match and If-None-Match. Empty unless the operation is `versioned`.
     """
 
     request: web.Request
@@ -220,7 +222,7 @@ class ApiRequest:
     query: Any
     body: Any
     permission: Permission = Permission.READ
-    conditions: Mapping[str, Sequence[str]] | None = None
+    conditions: Conditions = field(default_factory=Conditions)
 
     @property
     def tenants(self) -> frozenset[str] | None:
@@ -602,16 +604,15 @@ def _handler(
             await guard.authorize(request, operation, caller)
         url = request.rel_url
         path, query = arguments(operation, url.raw_path, url.raw_query_string)
+        conditions = Conditions.of(request, supported=operation.versioned)
         body: object = None
         if operation.takes:
             body = await _read_raw_body(operation.takes, operation.most, request, on_bytes)
         elif operation.body is not None:
             body = await _read_json_body(operation.body, operation.read_only, request, on_bytes)
-        return to_response(
-            await operation_handler(
-                ApiRequest(request, caller, path, query, body, operation.permission_for(caller))
-            )
-        )
+        permission = operation.permission_for(caller)
+        call = ApiRequest(request, caller, path, query, body, permission, conditions)
+        return to_response(await operation_handler(call))
 
     return handle
 

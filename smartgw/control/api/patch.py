@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 from aiohttp import web
 
 from smartgw.base.merge_patch import merge_patch
+from smartgw.control.api.conditions import Conditions
 from smartgw.control.api.models import Model
 from smartgw.control.api.operations import (
     ApiRequest,
@@ -20,8 +21,8 @@ from smartgw.control.api.operations import (
     json_object,
     validated,
 )
-from smartgw.control.api.resources import conditional_tags, conflict_error
-from smartgw.control.api.responses import ApiError, preconditions_hold, require_permission
+from smartgw.control.api.resources import conflict_error
+from smartgw.control.api.responses import ApiError, require_permission
 from smartgw.state.interface import StateStore
 
 _ATTEMPTS: Final = 10
@@ -98,7 +99,7 @@ class _Patcher:
                 kept = {name: value for name, value in current.body.items() if name in fields}
                 merged = merge_patch(kept, patch) | unknown
                 body = validated(self._model, json.dumps(merged).encode())
-                conditions = {"If-Match": [f'"{current.etag}"']}
+                conditions = Conditions(match=frozenset({f'"{current.etag}"'}))
                 try:
                     return await self._put(replace(call, body=body, conditions=conditions))
                 except ApiError as error:
@@ -110,10 +111,8 @@ class _Patcher:
         """Return the newest version. Raises ApiError if the caller expects another one."""
         if (store := self._store()) is not None:
             await store.sync()
-        current = await self._get(replace(call, conditions={}, query=self._query and self._query()))
+        query = self._query and self._query()
+        current = await self._get(replace(call, conditions=Conditions(), query=query))
         assert isinstance(current, Reply)
-        match = conditional_tags(call, "If-Match")
-        if not preconditions_hold(match, conditional_tags(call, "If-None-Match"), current.etag):
-            message = f"precondition failed: the current version is {current.etag}; read it again"
-            raise ApiError(412, "precondition_failed", message)
+        call.conditions.check("resource", current.etag)
         return current

@@ -32,14 +32,9 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.responses import (
     ApiError,
     BadBody,
-    Tags,
-    bad_parameter,
     parameter,
-    preconditions_hold,
     rfc3339,
-    tags,
     unavailable,
-    unchanged,
     unknown,
 )
 from smartgw.control.api.services import ApiServices
@@ -85,6 +80,7 @@ class Records:
         name: The noun used in errors and the audit log.
         shown: Returns a record's JSON representation.
         with_etag: Whether to add the `etag` field to that JSON.
+        exists: Returns False for a stored record that `If-None-Match: *` may replace.
     """
 
     def __init__(
@@ -95,12 +91,14 @@ class Records:
         shown: RecordSerializer,
         *,
         with_etag: bool = True,
+        exists: Callable[[Any], bool] = lambda _: True,
     ) -> None:
         self._context = context
         self._kind = kind
         self._name = name
         self._shown = shown
         self._with_etag = with_etag
+        self._exists = exists
         self._keys: list[str] = []
         self._sorted_keys: list[str] = []
         self._keys_version: object = None
@@ -125,7 +123,7 @@ class Records:
             raise self._unknown(subject, stored)
         etag = etag_of(stored)
         fields = self._age(store)
-        if cacheable and unchanged(conditional_tags(call, "If-None-Match"), etag):
+        if cacheable and call.conditions.excludes(etag):
             return Reply(body=None, status=304, etag=etag, headers=fields)
         return Reply(self.json(store.state, stored), 200, etag, fields)
 
@@ -204,18 +202,13 @@ class Records:
 
         `make` is called again after a concurrent change. `action` is recorded in the audit log.
         """
-        match = conditional_tags(call, "If-Match")
-        none_match = conditional_tags(call, "If-None-Match")
         resynced = False
         for attempt in range(_ATTEMPTS):
             store = self._writable_store()
             current = store.state.records.get(key)
             try:
                 record = self._build_record(call, make, current, subject)
-                is_unchanged = isinstance(current, Stored) and current.record == record
-                needs_resync = is_unchanged or not self._preconditions_hold(
-                    match, none_match, _readable(current)
-                )
+                needs_resync = isinstance(current, Stored) and current.record == record
             except ApiError:
                 needs_resync = True
             if needs_resync and not resynced:
@@ -226,20 +219,13 @@ class Records:
                 current = store.state.records.get(key)
             record = self._build_record(call, make, current, subject)
             before = _readable(current)
-            self._check_preconditions(match, none_match, before)
             if before is not None and before.record == record:
                 note_unchanged(store.state, (key,))
                 return self._write_reply(store, before, 200)
             try:
                 after = await store.write(record, 0 if current is None else current.revision)
             except Conflict as conflict:
-                await self._await_conflicting_change(
-                    condition=match or none_match,
-                    store=store,
-                    key=key,
-                    conflict=conflict,
-                    attempt=attempt,
-                )
+                await _await_conflicting_change(store, key, conflict, attempt)
                 continue
             except NameTaken as error:
                 raise name_taken(call, store.state, error, pointer_of(error.name)) from None
@@ -267,31 +253,20 @@ class Records:
         Args:
             cascade: Returns other records to change atomically with the deletion.
         """
-        match = conditional_tags(call, "If-Match")
-        resynced = False
         for attempt in range(_ATTEMPTS):
             store = self._writable_store()
+            await store.sync()
             current = store.state.records.get(key)
-            before = _readable(current)
-            if not resynced and (
-                before is None
-                or not self._preconditions_hold(match, none_match=None, current=before)
-            ):
-                await store.sync()
-                resynced = True
-                current = store.state.records.get(key)
             self._allow(call, current, next(iter(subject.values())))
             if is_newer(current):
                 raise newer_version(f"the {self._name}")
-            self._check_preconditions(match, none_match=None, stored=_readable(current))
+            self.check_conditions(call, _readable(current))
             if current is None:
                 raise self._unknown(next(iter(subject.values())))
             try:
                 deleted = await _delete(store, key, current.revision, cascade)
             except Conflict as conflict:
-                await self._await_conflicting_change(
-                    condition=match, store=store, key=key, conflict=conflict, attempt=attempt
-                )
+                await _await_conflicting_change(store, key, conflict, attempt)
                 continue
             action = f"{self._name}.delete"
             await self._write_audit(
@@ -300,9 +275,12 @@ class Records:
             return Reply(None, 204)
         raise conflict_error()
 
-    def check_match(self, call: ApiRequest, stored: Stored | None) -> None:
-        """Raise ApiError unless If-Match holds, for a handler that commits its own change."""
-        self._check_preconditions(conditional_tags(call, "If-Match"), None, stored)
+    def check_conditions(self, call: ApiRequest, stored: Stored | None) -> None:
+        """Raise ApiError unless the call's conditions hold. Use it in a handler's own plan."""
+        if stored is None:
+            call.conditions.check(self._name, None)
+        else:
+            call.conditions.check(self._name, etag_of(stored), exists=self._exists(stored.record))
 
     # ---- steps ----
 
@@ -335,6 +313,7 @@ class Records:
         if len(encode(record)) > MAX_BYTES:
             text = f"the {self._name} is larger than {MAX_BYTES} bytes; shorten its lists"
             raise BadBody(("", text))
+        self.check_conditions(call, before)
         return record
 
     def _writable_store(self) -> StateStore:
@@ -342,36 +321,6 @@ class Records:
         if store.age is None:
             raise StateUnavailable(_STATE_NOT_LOADED)
         return store
-
-    def _preconditions_hold(
-        self, match: Tags | None, none_match: Tags | None, current: Stored | None
-    ) -> bool:
-        return preconditions_hold(match, none_match, None if current is None else etag_of(current))
-
-    def _check_preconditions(
-        self, match: Tags | None, none_match: Tags | None, stored: Stored | None
-    ) -> None:
-        if not self._preconditions_hold(match, none_match, stored):
-            current = "does not exist" if stored is None else f"is at version {etag_of(stored)}"
-            message = f"precondition failed: the {self._name} {current}; read it again"
-            raise ApiError(412, "precondition_failed", message)
-
-    async def _await_conflicting_change(
-        self, condition: Tags | None, store: StateStore, key: str, conflict: Conflict, attempt: int
-    ) -> None:
-        """Wait until a conflicting change is visible on this gateway, so the write can be retried.
-
-        Raises ApiError instead if the request is conditional.
-        """
-        if condition is not None:
-            message = f"the {self._name} was changed concurrently; read it again"
-            raise ApiError(412, "precondition_failed", message)
-        deadline = time.monotonic() + _CATCH_UP_SECONDS * (attempt + 1)
-        while time.monotonic() < deadline:
-            current = store.state.records.get(key)
-            if (0 if current is None else current.revision) == conflict.revision:
-                return
-            await asyncio.sleep(_CATCH_UP_SECONDS / 5)
 
     def _write_reply(self, store: StateStore, stored: Stored, status: int) -> Reply:
         return Reply(self.json(store.state, stored), status, etag_of(stored))
@@ -509,6 +458,18 @@ def _filter(query: Page) -> Callable[[Any], bool]:
     return lambda record: all(getattr(record, name) == value for name, value in values.items())
 
 
+async def _await_conflicting_change(
+    store: StateStore, key: str, conflict: Conflict, attempt: int
+) -> None:
+    """Wait until a conflicting change is visible on this gateway, so the write can be retried."""
+    deadline = time.monotonic() + _CATCH_UP_SECONDS * (attempt + 1)
+    while time.monotonic() < deadline:
+        current = store.state.records.get(key)
+        if (0 if current is None else current.revision) == conflict.revision:
+            return
+        await asyncio.sleep(_CATCH_UP_SECONDS / 5)
+
+
 async def _delete(store: StateStore, key: str, expect: int, cascade: ChangePlan) -> Stored | None:
     """Like `StateStore.delete`, but with a cascade. Only a cascade requires atomic batches."""
 
@@ -518,7 +479,6 @@ async def _delete(store: StateStore, key: str, expect: int, cascade: ChangePlan)
             raise Conflict(0 if found is None else found.revision)
         return {**cascade(state), key: None}
 
-    await store.sync()
     if cascade(store.state):
         return (await store.commit(plan)).before.stored(key)
     return await store.delete(key, expect)
@@ -541,16 +501,6 @@ def _readable(found: Stored | Skipped | None) -> Stored | None:
 def updated_at(stored: Stored) -> str:
     """Return the time of the last write."""
     return rfc3339(stored.time)
-
-
-def conditional_tags(call: ApiRequest, name: str) -> Tags | None:
-    """Parse a conditional request header, or return None if it is absent. Raises ApiError."""
-    if call.conditions is not None:
-        return tags(call.conditions.get(name, ()))
-    try:
-        return tags(call.request.headers.getall(name, ()))
-    except ValueError as error:
-        raise bad_parameter(name, f"{name}: {error}") from None
 
 
 def name_taken(call: ApiRequest, state: ConfigState, error: NameTaken, pointer: str) -> ApiError:

@@ -5,9 +5,8 @@ All authentication failures get the same response, so that it does not reveal th
 
 import json
 import logging
-import re
 import secrets
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -296,68 +295,6 @@ def rfc3339(unix: float) -> str:
     unix = min(max(unix, 0.0), _END_OF_YEAR_9999)
     text = datetime.fromtimestamp(unix, UTC).isoformat(timespec="milliseconds")
     return text.removesuffix("+00:00") + "Z"
-
-
-_TAG = re.compile(r'[ \t]*(?:(W/)?("[!\x23-\x7e]*"))[ \t]*(?:,|\Z)')
-
-
-@dataclass(frozen=True, slots=True)
-class Tags:
-    """The entity tags in a conditional header.
-
-    `wildcard` is true for `*`. The tags keep their quotes.
-    """
-
-    wildcard: bool
-    strong: frozenset[str]
-    weak: frozenset[str]
-
-
-def tags(headers: Sequence[str]) -> Tags | None:
-    """Parse If-Match or If-None-Match. Return None if it is missing. Raises ValueError."""
-    if not headers:
-        return None
-    text = ", ".join(headers).strip(" \t")
-    if text == "*":
-        return Tags(wildcard=True, strong=frozenset(), weak=frozenset())
-    strong: set[str] = set()
-    weak: set[str] = set()
-    position = 0
-    while position < len(text):
-        match = _TAG.match(text, position)
-        if match is None:
-            raise ValueError('must be * or quoted entity tags, such as "5-18f"')
-        (weak if match[1] else strong).add(match[2])
-        position = match.end()
-    return Tags(wildcard=False, strong=frozenset(strong), weak=frozenset(weak))
-
-
-def preconditions_hold(
-    if_match: Tags | None, if_none_match: Tags | None, current: str | None
-) -> bool:
-    """Return whether the preconditions allow a change.
-
-    `current` is the current entity tag, without quotes. If-Match uses strong comparison (RFC 9110
-    8.8.3.2), so a weak tag never matches.
-    """
-    tag = None if current is None else f'"{current}"'
-    if if_match is not None and (tag is None or not (if_match.wildcard or tag in if_match.strong)):
-        return False
-    return if_none_match is None or not _matches(if_none_match, tag)
-
-
-def unchanged(if_none_match: Tags | None, current: str) -> bool:
-    """Return whether the response is 304, because the client has the current version.
-
-    This uses the weak comparison.
-    """
-    return if_none_match is not None and _matches(if_none_match, f'"{current}"')
-
-
-def _matches(candidates: Tags, tag: str | None) -> bool:
-    return tag is not None and (
-        candidates.wildcard or tag in candidates.strong or tag in candidates.weak
-    )
 
 
 def allow(

@@ -453,7 +453,7 @@ class CertificateControl(Endpoints, tag="certificates"):
         # Imported lazily, because the X.509 libraries use memory that most gateways do not need.
         from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused
 
-        if body.listener or body.labels or body.tenant or _is_conditional(call):
+        if body.listener or body.labels or body.tenant or call.conditions:
             message = "must be false to use listener, labels, tenant or preconditions"
             raise BadBody(("/renew", message))
         for field, limit in (("certificate", _MAX_CHAIN_CHARS), ("key", _MAX_KEY_CHARS)):
@@ -570,7 +570,7 @@ class CertificateControl(Endpoints, tag="certificates"):
     async def _delete_upload(self, call: ApiRequest, name: str) -> Reply:
         orders = self._certificates()
         deleted = None
-        if orders is not None and self._may_supply(call, None) and not _is_conditional(call):
+        if orders is not None and self._may_supply(call, None) and not call.conditions:
             try:
                 deleted = await orders.runner.delete_upload(name)
             except Conflict:
@@ -646,10 +646,6 @@ class CertificateControl(Endpoints, tag="certificates"):
         subject = {"certificate": name}
         owners = ChangeOwners({self._tenant_of(app_id)}, set() if app_id is None else {app_id})
         await self._context.audit.record(call, action, subject, before, after, owners=owners)
-
-
-def _is_conditional(call: ApiRequest) -> bool:
-    return "If-Match" in call.request.headers or "If-None-Match" in call.request.headers
 
 
 def _unknown(name: str) -> ApiError:

@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import contextlib
 import secrets
 import time
 from collections.abc import Callable, Mapping
@@ -13,7 +14,7 @@ from aiohttp import web
 from pydantic import Field
 
 from smartgw.base.hostnames import WILDCARD
-from smartgw.control.api.models import MAX_WAIT_SECONDS, Model, Page, Time, page_of
+from smartgw.control.api.models import MAX_WAIT_SECONDS, Flag, Model, Page, Time, page_of
 from smartgw.control.api.operations import (
     ApiRequest,
     BoundOperation,
@@ -26,7 +27,7 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.quotas import DnsQuota
-from smartgw.control.api.resources import Records, conflict_error, etag_of, loaded_store, no_state
+from smartgw.control.api.resources import Records, loaded_store, no_state
 from smartgw.control.api.responses import ApiError, require_app, rfc3339
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status, StatusView
@@ -50,7 +51,8 @@ from smartgw.features.domains.shared_target import shared_token
 from smartgw.features.domains.waiters import Waiters
 from smartgw.proxy.auth.jwt import Role
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import Conflict, NameTaken, StateStore
+from smartgw.state.effects import Effect
+from smartgw.state.interface import Conflict, StateStore
 from smartgw.state.kinds import Record, key_of
 from smartgw.state.service import reserved_names
 
@@ -104,6 +106,12 @@ class DomainQuery(Model):
             "out, so read `status.live`."
         ),
     )
+
+
+class DomainWriteQuery(Model):
+    """Confirms a change to a domain's labels."""
+
+    force: Flag = Field(default=False, description="Replace a claim's labels without `If-Match`.")
 
 
 class DomainWrite(Model):
@@ -195,7 +203,6 @@ class Domain(Model):
 if TYPE_CHECKING:
     from smartgw.features.domains.service import DomainWatcher
 
-_MAX_ATTEMPTS: Final = 6
 _MAX_SESSION_CLAIMS: Final = 1_000
 """Sessions cannot add claims once an app has this many, in any state."""
 _MAX_EXPLAINED_CLAIMS: Final = 5
@@ -217,7 +224,9 @@ class Domains(Endpoints, tag="domains"):
         self._gateway = gateway
         self._watcher = watcher
         self._audit = gateway.audit
-        self._records = Records(gateway, kind=DOMAINS, name="domain", shown=self._json)
+        self._records = Records(
+            gateway, kind=DOMAINS, name="domain", shown=self._json, exists=_is_claimed
+        )
 
     def routes(self) -> tuple[BoundOperation, ...]:
         session_operations = ("read_domain", "put_domain", "check_domain")
@@ -265,7 +274,12 @@ class Domains(Endpoints, tag="domains"):
         return reply
 
     @endpoint(
-        "GET", _PATH, Domain, ResponseSpec(429, "Too many requests are waiting."), for_domains=True
+        "GET",
+        _PATH,
+        Domain,
+        ResponseSpec(429, "Too many requests are waiting."),
+        versioned=True,
+        for_domains=True,
     )
     async def read_domain(self, call: ApiRequest, query: DomainQuery) -> Reply:
         """Get a custom domain.
@@ -294,15 +308,19 @@ class Domains(Endpoints, tag="domains"):
         ResponseSpec(200, "The domain was already claimed.", Domain),
         ResponseSpec(201, "Claimed.", Domain),
         ResponseSpec(403, "The request requires a service token."),
-        ResponseSpec(409, "Another app has the domain, and its proof is still valid."),
+        ResponseSpec(409, "Another app has the domain, or changing its labels needs `force`."),
+        versioned=True,
         for_domains=True,
     )
-    async def put_domain(self, call: ApiRequest, body: DomainWrite) -> Reply:
+    async def put_domain(
+        self, call: ApiRequest, query: DomainWriteQuery, body: DomainWrite
+    ) -> Reply:
         """Claim a domain for an app.
 
         Every gateway serves the domain within two seconds after ownership is proven. This operation
         is idempotent and returns the same records each time. If another app has the domain, it
-        moves once this app proves ownership through DNS.
+        moves once this app proves ownership through DNS. `If-None-Match: *` fails if this app
+        already claims the domain, unless that claim was released or has expired.
         """
         app_id, domain = await self._subject(call)
         watcher, store = self._require_state()
@@ -312,49 +330,43 @@ class Domains(Endpoints, tag="domains"):
         if call.service.role is Role.SESSION:
             exists = get_claim(store.state, domain, app_id) is not None
             _check_session(body, 0 if exists else watcher.claim_count(app_id))
-        for _ in range(_MAX_ATTEMPTS):
-            try:
-                if get_app(store.state, app_id) is None:
-                    await store.sync()
-                state = store.state
-                if get_app(state, app_id) is None:
-                    message = f"app {app_id} is not registered; run `smartgw apps create {app_id}`"
-                    raise ApiError(404, "unknown_app", message)
-                if body.source is not None and name_holder(state, domain) != app_id:
-                    await self._transfer(call, store, domain, body.source, app_id)
-                    state = store.state
-                stored = state.stored(key)
-                before = None if stored is None else stored.record
-                assert before is None or isinstance(before, DomainClaim)
-                if name_holder(state, domain) == app_id and (before is None or not before.served):
-                    raise _name_taken(
-                        f"{domain} is already one of the app's hostnames and needs no proof"
-                    )
-                await self._check_contested(watcher, before, mapped=body.mapped)
-                claim = requested_claim(
-                    before, domain, app_id, mapped=body.mapped, labels=body.labels
-                )
-                await self._refresh_addresses(claim)
-                if stored is not None and claim == before:
-                    return Reply(self._records.json(state, stored), 200, etag_of(stored))
-                after = await store.write(claim, 0 if stored is None else stored.revision)
-            except Conflict:
-                await store.sync()
-                continue
-            except NameTaken:
-                raise _name_taken(f"another app has {domain}") from None
-            watcher.check_soon(key)
-            old = None if stored is None else self._records.json(state, stored)
-            new = self._records.json(store.state, after)
-            subject = {"app_id": app_id, "domain": domain}
-            await self._audit.record(call, "domain.put", subject, old, new)
-            return Reply(new, 201 if stored is None else 200, etag_of(after))
-        raise conflict_error()
+        await store.sync()
+        if get_app(store.state, app_id) is None:
+            message = f"app {app_id} is not registered; run `smartgw apps create {app_id}`"
+            raise ApiError(404, "unknown_app", message)
+        if body.source is not None and await self._transfer(call, domain, body.source, app_id):
+            return await self._read(call, domain, app_id)
 
-    async def _transfer(
-        self, call: ApiRequest, store: StateStore, domain: str, source: str, app_id: str
-    ) -> None:
-        """Move a domain to another app. The token is preserved, so the DNS records stay valid.
+        def make(before: Record | None) -> DomainClaim:
+            assert before is None or isinstance(before, DomainClaim)
+            # A failed condition takes precedence over the advice to use force.
+            self._records.check_conditions(call, store.state.stored(key))
+            claim = requested_claim(before, domain, app_id, mapped=body.mapped, labels=body.labels)
+            _check_labels(call, before, claim)
+            return claim
+
+        before = get_claim(store.state, domain, app_id)
+        # Fail early, because `_check_contested` may release another app's claim.
+        claim = make(before)
+        if name_holder(store.state, domain) == app_id and (before is None or not before.served):
+            raise _name_taken(f"{domain} is already one of the app's hostnames and needs no proof")
+        # After a conflict, the write below finds out whether the domain is free.
+        with contextlib.suppress(Conflict):
+            await self._check_contested(watcher, before, mapped=body.mapped)
+        await self._refresh_addresses(claim)
+        subject = {"domain": domain, "app_id": app_id}
+        try:
+            reply = await self._records.change(call, key, make, subject, "put")
+        except ApiError as error:
+            if error.reason == "name_taken":  # The general error would identify the other app.
+                raise _name_taken(f"another app has {domain}") from None
+            raise
+        if claim != before:
+            watcher.check_soon(key)
+        return reply
+
+    async def _transfer(self, call: ApiRequest, domain: str, source: str, app_id: str) -> bool:
+        """Move a domain and its token to another app. Return False if that app already has it.
 
         Both claims are stored in one atomic change. With separate writes, a background check could
         update the new claim halfway through the move, which would leave the domain unserved.
@@ -362,14 +374,20 @@ class Domains(Endpoints, tag="domains"):
 
         def plan(state: ConfigState) -> StateChange:
             if name_holder(state, domain) == app_id:
-                return {}  # a concurrent request has already moved the domain
+                return {}
             claim, released = moved_claims(state, domain, source, app_id, {})
+            self._records.check_conditions(call, state.stored(key_of(claim)))
+            if call.body.labels is not None:
+                claim = replace(claim, labels=tuple(sorted(call.body.labels.items())))
+            for claimant in (source, app_id):
+                _check_labels(call, get_claim(state, domain, claimant), claim)
             return {key_of(released): released, key_of(claim): claim}
 
-        if not (await store.commit(plan)).change:
-            return
+        if not (await loaded_store(self._gateway).commit(plan)).change:
+            return False
         subject = {"app_id": app_id, "domain": domain}
         await self._audit.record(call, "domain.move", subject, {"app_id": source}, subject)
+        return True
 
     async def _check_contested(
         self, watcher: "DomainWatcher", claim: DomainClaim | None, *, mapped: bool
@@ -419,7 +437,13 @@ class Domains(Endpoints, tag="domains"):
             await self._gateway.statuses.recheck(domain)
         return await self._read(call, domain, app_id)
 
-    @endpoint("DELETE", _PATH, ResponseSpec(204, "The domain was released."), for_domains=True)
+    @endpoint(
+        "DELETE",
+        _PATH,
+        ResponseSpec(204, "The domain was released."),
+        versioned=True,
+        for_domains=True,
+    )
     async def delete_domain(self, call: ApiRequest) -> Reply:
         """Release a domain.
 
@@ -427,26 +451,15 @@ class Domains(Endpoints, tag="domains"):
         the same DNS records apply.
         """
         app_id, domain = await self._subject(call)
-        _, store = self._require_state()
-        key = domain_key(domain, app_id)
-        for _ in range(_MAX_ATTEMPTS):
-            await store.sync()
-            stored = store.state.stored(key)
-            if stored is None or not isinstance(stored.record, DomainClaim):
+
+        def release(claim: Record | None) -> DomainClaim:
+            if not isinstance(claim, DomainClaim):
                 raise ApiError(404, "unknown_domain", f"{app_id} has no domain {domain}")
-            claim = stored.record
-            released = released_claim(claim)
-            if released == claim:
-                return Reply(None, 204)
-            old = self._records.json(store.state, stored)
-            try:
-                await store.write(released, stored.revision)
-            except Conflict:
-                continue
-            subject = {"app_id": app_id, "domain": domain}
-            await self._audit.record(call, "domain.delete", subject, old, None)
-            return Reply(None, 204)
-        raise conflict_error()
+            return released_claim(claim)
+
+        subject = {"domain": domain, "app_id": app_id}
+        await self._records.change(call, domain_key(domain, app_id), release, subject, "delete")
+        return Reply(None, 204)
 
     def explain(self, hostname: str, is_selected: Callable[[str], bool]) -> list[dict[str, str]]:
         """Describe the selected apps' claims on an unknown hostname, and why none is served."""
@@ -548,6 +561,20 @@ class Domains(Endpoints, tag="domains"):
 
 def _zone_of(claim: DomainClaim) -> str:
     return claim.zone or registered_domain(proof_domain(claim.domain))
+
+
+def _is_claimed(claim: DomainClaim) -> bool:
+    return claim.state not in lifecycle.ENDED_STATES
+
+
+def _check_labels(call: ApiRequest, before: DomainClaim | None, after: DomainClaim) -> None:
+    """Raise ApiError if labels change unconfirmed, because they may name the domain's customer."""
+    is_confirmed = call.query.force or call.conditions.match is not None
+    if before and _is_claimed(before) and before.labels != after.labels and not is_confirmed:
+        text = f"{before.domain} is already claimed with other labels, which would be replaced"
+        effect = Effect(key_of(before), "removed", text, needs_force=True)
+        message = f"{text}; to confirm, send its ETag in If-Match, or set force"
+        raise ApiError(409, "needs_force", message, extra_fields={"warnings": [effect.as_json()]})
 
 
 def new_token() -> str:

@@ -152,7 +152,8 @@ def _add(args: argparse.Namespace) -> int:
         hint = hint or f"; to create it, run: smartgw apps create {args.app}"
         raise CommandError(f"there is no app {args.app}{hint}")
     body = {"from": args.source, "labels": dict(args.label) if args.label else None}
-    domains = [api.put(_path(args.app, domain), body) for domain in args.domains]
+    query = "?force=true" if args.force else ""
+    domains = [api.put(_path(args.app, domain) + query, body) for domain in args.domains]
     waiting = [claim for claim in domains if not _is_live(claim)]
     if not args.json:
         print_lines(_instructions(waiting, show_all=False))
@@ -284,6 +285,7 @@ COMMAND = Command(
                 action="append",
                 help="your own metadata, which replaces all labels (repeatable)",
             ),
+            argument("--force", action="store_true", help="replace an existing domain's labels"),
             argument(
                 "--no-wait", action="store_true", help="print the required DNS records and exit"
             ),

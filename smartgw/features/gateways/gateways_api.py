@@ -253,7 +253,7 @@ class GatewaysApi(Endpoints, tag="gateways"):
         name = call.path["gateway"]
         key = gateway_key(name)
         if not call.can_access(None) or (key in self._context.state.records and not query.cluster):
-            stored = self._registrations.read(replace(call, conditions={}), key, name)
+            stored = self._registrations.read(call, key, name)
             (remote,) = self._remote(call, [stored.body])
             return replace(stored, body=remote.model_dump())
         found = [

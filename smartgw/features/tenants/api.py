@@ -333,7 +333,7 @@ class TenantsApi(Endpoints, tag="tenants"):
         key, credentials = tenant_key(name), credentials_of(state, name)
         if is_newer(state.records.get(key)):
             raise newer_version("the tenant")
-        self._records.check_match(call, state.stored(key))
+        self._records.check_conditions(call, state.stored(key))
         records = records_of(state, name)
         if key not in state.records and not (credentials or records):
             raise unknown("tenant", name)

@@ -138,10 +138,7 @@ class WebhooksApi(Endpoints, tag="webhooks"):
         `delivery` shows how many events are waiting, and why.
         """
         webhook_id = _webhook_id(call)
-        # The record's ETag does not cover `delivery`, so the response is never a 304.
-        reply = self._records.read(
-            replace(call, conditions={}), webhook_key(webhook_id), webhook_id
-        )
+        reply = self._records.read(call, webhook_key(webhook_id), webhook_id)
         await self._add_delivery([reply.body])
         return Reply(reply.body)
 

@@ -19,15 +19,10 @@ from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
 from smartgw.control.api.audit import Audit
+from smartgw.control.api.conditions import Conditions
 from smartgw.control.api.operations import ApiRequest, Reply
-from smartgw.control.api.resources import conditional_tags, etag_of, newer_version, no_state
-from smartgw.control.api.responses import (
-    ApiError,
-    Tags,
-    not_stored,
-    preconditions_hold,
-    unavailable,
-)
+from smartgw.control.api.resources import etag_of, newer_version, no_state
+from smartgw.control.api.responses import ApiError, not_stored, unavailable
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.failover import DnsFailover
 from smartgw.features.dns.records import ZoneHead, head_key, part_key
@@ -157,10 +152,8 @@ class ZoneWrites:
     async def change(self, call: ApiRequest, change: ZoneChange) -> Reply:
         """Plan and commit a change if the request's conditions hold. Raises ApiError."""
         async with contextlib.nullcontext() if change.dry_run else self._zone_lock(change.origin):
-            match = conditional_tags(call, "If-Match")
-            none_match = conditional_tags(call, "If-None-Match")
             for _ in range(_MAX_ATTEMPTS):
-                attempt = await self._plan(change, match, none_match)
+                attempt = await self._plan(change, call.conditions)
                 before = attempt.before
                 if before is not None and attempt.plan.zone is before.zone and attempt.over is None:
                     return _reply(attempt, before)
@@ -169,19 +162,15 @@ class ZoneWrites:
                     return await self._work(attempt.large, _reply, attempt, before)
                 with contextlib.suppress(Conflict):
                     return await self._commit(call, attempt)
-                if match is not None or none_match is not None:
-                    message = "the zone was changed concurrently; read it again and retry"
-                    raise ApiError(412, "precondition_failed", message)
             raise ApiError(409, "conflict", _CONTENDED)
 
-    async def _plan(
-        self, change: ZoneChange, match: Tags | None, none_match: Tags | None
-    ) -> _Attempt:
+    async def _plan(self, change: ZoneChange, conditions: Conditions) -> _Attempt:
         """Plan a change against the newest version of its zone."""
         dns = self._writable()
         before = await self._newest(dns, change.origin, dry_run=change.dry_run)
         over = _unapplied_head(dns, change.origin, whole=change.whole)
-        _check_conditions(match, none_match, before, exists=change.exists(before))
+        etag = None if before is None else etag_of(before.head)
+        conditions.check("zone or record set", etag, exists=change.exists(before))
         try:
             plan = await self._work(change.large or _is_large(before, None), change.make, before)
         except ApiError as error:
@@ -428,18 +417,3 @@ def _audit_states(
         for version, when in ((before, "before"), (after, "after"))
     )
     return old, new
-
-
-def _check_conditions(
-    match: Tags | None, none_match: Tags | None, current: Version | None, *, exists: bool
-) -> None:
-    etag = None if current is None else etag_of(current.head)
-    if not preconditions_hold(match, if_none_match=None, current=etag):
-        detail = "does not exist" if etag is None else f"has the ETag {etag}"
-        raise ApiError(412, "precondition_failed", f"the zone {detail}; read it again")
-    if not preconditions_hold(
-        if_match=None, if_none_match=none_match, current=etag if exists else None
-    ):
-        raise ApiError(
-            412, "precondition_failed", "the zone or record set already exists; read it again"
-        )

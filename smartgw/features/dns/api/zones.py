@@ -20,8 +20,8 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import conditional_tags, etag_of
-from smartgw.control.api.responses import ApiError, BodyErrors, parameter, unchanged
+from smartgw.control.api.resources import etag_of
+from smartgw.control.api.responses import ApiError, BodyErrors, parameter
 from smartgw.features.dns.api import models as zone_forms
 from smartgw.features.dns.api.models import (
     SOA_TIMES,
@@ -153,7 +153,7 @@ class ZonesApi(Endpoints, tag="zones"):
         """
         version = self._version(path_origin(call))
         etag = etag_of(version.head)
-        if unchanged(conditional_tags(call, "If-None-Match"), etag):
+        if call.conditions.excludes(etag):
             return Reply(body=None, status=304, etag=etag)
         return Reply(zone_json(version), 200, etag)
 
@@ -274,7 +274,7 @@ class ZonesApi(Endpoints, tag="zones"):
         if entry is None or rrset is None:
             raise unknown_rrset(owner, rdtype)
         etag = etag_of(version.head)
-        if unchanged(conditional_tags(call, "If-None-Match"), etag):
+        if call.conditions.excludes(etag):
             return Reply(body=None, status=304, etag=etag)
         (rrset_data,) = await self._rrsets_json([(entry.owner, rrset)])
         return Reply(rrset_data, 200, etag)
@@ -376,7 +376,7 @@ class ZonesApi(Endpoints, tag="zones"):
         """
         version = self._version(path_origin(call))
         etag = etag_of(version.head)
-        if unchanged(conditional_tags(call, "If-None-Match"), etag):
+        if call.conditions.excludes(etag):
             return Reply(body=None, status=304, etag=etag)
         zone = version.zone
         # A zone that is split into parts is large in bytes, even if it has few records.

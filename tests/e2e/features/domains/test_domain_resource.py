@@ -102,7 +102,7 @@ def test_labels_are_bounded_kept_and_filtered(backend: Backend) -> None:
         assert len(backend.call("GET", f"domains?{query}")["domains"]) == count, query
     too_many = {"labels": {f"key{number}": "" for number in range(17)}}
     assert backend.platform.call("PUT", path, too_many).status == 400
-    cleared = backend.call("PUT", f"{path}?wait=3", {"labels": {}})
+    cleared = backend.call("PUT", f"{path}?wait=3&force=true", {"labels": {}})
     assert cleared["labels"] == {}
     backend.platform.call_ok("POST", "rollbacks", {"generation": cleared["generation"]})
     assert backend.call("GET", path)["labels"] == {"customer": "42"}

@@ -42,9 +42,10 @@ class Caller:
         self.address = address
 
     async def __call__(
-        self, role: str, method: str, path: str = PATH, body: object = None
+        self, role: str, method: str, path: str = PATH, body: object = None, **conditions: str
     ) -> tuple[int, Any]:
         headers = {"Authorization": f"Bearer {issuing.token(role)}"}
+        headers |= {name.replace("_", "-"): value for name, value in conditions.items()}
         url = f"http://{self.address}{path}"
         async with self._session.request(method, url, json=body, headers=headers) as response:
             return response.status, await response.json() if response.status != 204 else None
@@ -158,3 +159,34 @@ async def test_only_the_same_customer_gets_the_records_of_a_deleted_domain(
     await call.store.write(domains.released_claim(claim))
     _, second = await call("service", "PUT", body={"labels": {"customer": customer}})
     assert (second["target"] == first["target"]) is same_records
+
+
+async def test_a_claim_changes_customers_only_when_confirmed_or_released(call: Caller) -> None:
+    first, second = ({"labels": {"customer": customer}} for customer in ("42", "99"))
+    await call("service", "PUT", body=first)
+    assert (await call("service", "PUT", body=first))[0] == 200
+    assert (await call("service", "PUT", body=second, If_None_Match="*"))[0] == 412
+    status, rejection = await call("service", "PUT", body=second)
+    assert (status, rejection["error"]["reason"]) == (409, "needs_force")
+    _, claim = await call("service", "GET")
+    assert claim["labels"] == first["labels"]
+    assert (await call("service", "PUT", body=second, If_Match=f'"{claim["etag"]}"'))[0] == 200
+    assert (await call("service", "PUT", f"{PATH}?force=true", first))[0] == 200
+    stored = get_claim(call.store.state, DOMAIN, "shop")
+    assert stored is not None
+    await call.store.write(domains.released_claim(stored))
+    _, claim = await call("service", "PUT", body=second, If_None_Match="*")
+    assert (claim["state"], claim["labels"]) == ("pending", second["labels"])
+
+
+async def test_a_move_honors_conditions_and_labels(call: Caller) -> None:
+    for app_id in ("shop", "old"):
+        await call.store.write(register(app_id=app_id, tenant="acme"))
+    claim = domains.requested_claim(None, DOMAIN, "old", mapped=True, labels={"customer": "42"})
+    await call.store.write(replace(claim, state=lifecycle.ClaimState.ACTIVE))
+    move = {"from": "old", "labels": {"customer": "99"}}
+    assert (await call("service", "PUT", body=move, If_Match="*"))[0] == 412
+    assert (await call("service", "PUT", body=move))[0] == 409
+    assert get_claim(call.store.state, DOMAIN, "shop") is None
+    _, moved = await call("service", "PUT", f"{PATH}?force=true", move, If_None_Match="*")
+    assert (moved["state"], moved["labels"]) == ("active", move["labels"])
