@@ -5,6 +5,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import replace
 from typing import Final, TypeVar
 
@@ -22,28 +23,17 @@ _RETRY_DELAY: Final = 0.5
 
 def in_thread(work: Callable[[], T]) -> "asyncio.Future[T]":
     """Run `work` in a daemon thread, so that it does not block process exit."""
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[T] = loop.create_future()
-
-    def resolve(result: T | None, error: BaseException | None) -> None:
-        if future.done():
-            return
-        if error is None:
-            future.set_result(result)  # type: ignore[arg-type]
-        else:
-            future.set_exception(error)
+    future = Future[T]()
+    future.set_running_or_notify_cancel()  # a thread cannot be canceled
 
     def run() -> None:
-        result, exception = None, None
         try:
-            result = work()
+            future.set_result(work())
         except BaseException as error:
-            exception = error
-        if not loop.is_closed():
-            loop.call_soon_threadsafe(resolve, result, exception)
+            future.set_exception(error)
 
     threading.Thread(target=run, name="acme", daemon=True).start()
-    return future
+    return asyncio.wrap_future(future)
 
 
 class PreflightFailed(Exception):

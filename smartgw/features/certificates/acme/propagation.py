@@ -16,7 +16,7 @@ from typing import Final
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import decode, encode
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 GATEWAYS: Final = "gateways"
 REPORT_TIMEOUT: Final = 10.0
@@ -196,9 +196,7 @@ class PropagationTracker:
 
     async def _run(self) -> None:
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(HEARTBEAT_SECONDS):
-                    await self._wake.wait()
+            await wait_at_most(self._wake, HEARTBEAT_SECONDS)
             self._wake.clear()
             report = self._report
             await self._wait_for_workers()
