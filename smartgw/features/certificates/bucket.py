@@ -164,8 +164,10 @@ class RecordBucket:
         An API client can therefore read or replace what it has just written. Raises Conflict or
         StateUnavailable, like `write`.
         """
-        revision = await self.write(key, value, self.revision(key))
-        # The write is stored, even if the watch fails to deliver it.
+        await self.catch_up(await self.write(key, value, self.revision(key)))
+
+    async def catch_up(self, revision: int) -> None:
+        """Wait until the local copy has all writes up to a revision, or the watch fails."""
         with contextlib.suppress(TimeoutError, WatchInterrupted, NatsUnavailable, JetStreamError):
             async with asyncio.timeout(WRITE_TIMEOUT):
                 await self._follower.wait_for_revision(revision)

@@ -121,11 +121,18 @@ class CertificateService:
             nameserver, resolver, lambda: _external_zones(settings()), self._providers
         )
         accounts = self._accounts = CaAccounts(settings, self._bucket, encryptor, time.time)
+        inventory = CertificateInventory(self._bucket, state)
         orderer = Orderer(
-            settings, accounts, encryptor, proofs, preflight, self._propagation, time.time
+            settings,
+            inventory,
+            accounts,
+            encryptor,
+            proofs,
+            preflight,
+            self._propagation,
+            time.time,
         )
         self._windows = RenewalWindows(self._bucket, accounts, self._propagation, time.time)
-        inventory = CertificateInventory(self._bucket, state)
         self.runner = OrderRunner(
             settings,
             inventory,

@@ -10,11 +10,11 @@ import secrets
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Final
-from weakref import WeakValueDictionary
 
 from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.features.certificates.acme.accounts import LOCAL, PUBLIC_CAS, CaAccounts
 from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublisher
+from smartgw.features.certificates.acme.inventory import CertificateInventory
 from smartgw.features.certificates.acme.order_lease import OrderLease, PreflightFailed, in_thread
 from smartgw.features.certificates.acme.propagation import PropagationTracker
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
@@ -34,6 +34,7 @@ from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.identifier import identifier
 from smartgw_certs.schedule import CLOCK_TOLERANCE, DAY, NextAction, RetryDecision
 from smartgw_dns.authority import NameServerClient
+from smartgw_hosts.tasks import cancel_and_wait
 
 ACME_CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 PERSIST_LABEL: Final = "_validation-persist"
@@ -123,11 +124,12 @@ _log = logging.getLogger(__name__)
 
 
 class Orderer:
-    """Orders certificates. Several orders can run at once."""
+    """Orders certificates. Orders run concurrently unless they share a DNS challenge record."""
 
     def __init__(
         self,
         settings: Callable[[], Settings],
+        inventory: CertificateInventory,
         accounts: CaAccounts,
         encryptor: Encryptor,
         proofs: DnsChallengePublisher,
@@ -142,7 +144,7 @@ class Orderer:
         self._clock = clock
         self.preflight = preflight
         self._propagation = propagation
-        self._order_locks = WeakValueDictionary[str, asyncio.Lock]()
+        self._inventory = inventory
 
     async def order(
         self, order: OrderLease, site: Site, ca: str, usage: RateLimitUsage
@@ -178,13 +180,7 @@ class Orderer:
                 reason = error.summary(for_tenant=bool(order.record.tenant))
             updated = order.record.failed(reason, decision, int(self._clock()))
         finally:
-            for task in (lease_task, order_task):
-                task.cancel()
-            if order.txt_name is not None:
-                # A failed cleanup must not lose the certificate. The next order overwrites the
-                # record.
-                with contextlib.suppress(PreflightFailed, StateUnavailable):
-                    await self._proofs.put(order.txt_name, ())
+            await cancel_and_wait(lease_task, order_task)
         await order.write(updated)
         if updated.reason:
             _log.warning(
@@ -220,14 +216,17 @@ class Orderer:
             publishing = self._prove(order, proofs, site.txt_name)
             asyncio.run_coroutine_threadsafe(publishing, loop).result()
 
-        # A tenant's orders run one at a time, because two of its names can share a DNS challenge
-        # record. The tenant's servers control how long validation takes, so other tenants must not
-        # wait in the same queue.
-        queue = f"tenant {previous.tenant}"
-        if site.app_id is None:
-            queue = f"gateway {site.challenge_type}"  # a DNS provider can take minutes
-        async with self._order_locks.setdefault(queue, asyncio.Lock()):
+        if site.txt_name is None:
             return await in_thread(lambda: account.order(request, prove))
+        async with self._inventory.challenge_lock(site.txt_name, site.names[0]):
+            try:
+                return await in_thread(lambda: account.order(request, prove))
+            finally:
+                if order.txt_name is not None:
+                    # A failed cleanup must not lose the certificate. The next order overwrites the
+                    # record.
+                    with contextlib.suppress(PreflightFailed, StateUnavailable):
+                        await self._proofs.put(order.txt_name, ())
 
     # ---- before the order ----
 

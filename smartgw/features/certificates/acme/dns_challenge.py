@@ -56,6 +56,9 @@ class DnsChallengePublisher:
         self._nameserver = nameserver
         self._external_zones = external_zones
         self._resolver = resolver
+        # Concurrent changes of a hosted zone conflict, and some providers rewrite the whole zone.
+        self._zone_lock = asyncio.Lock()
+        self._provider_lock = asyncio.Lock()
 
     async def record_name(self, domain: str, allowed_alias: str | None = None) -> str | None:
         """Return the name of a domain's challenge record, or None if it cannot be written.
@@ -104,18 +107,21 @@ class DnsChallengePublisher:
             StateUnavailable: The change may not have been stored.
             PreflightFailed: An external name server or a DNS provider rejected the update.
         """
-        if self._has_provider(name):
-            try:
-                await self._put_at_provider(name, values)
-            except ProviderFailed as error:
-                raise PreflightFailed(f"dns_provider: {error}") from None
-            return
-        if (zone := self._external_zone(name)) is not None:
-            try:
+        try:
+            if self._has_provider(name):
+                async with self._provider_lock:
+                    await self._put_at_provider(name, values)
+            elif (zone := self._external_zone(name)) is not None:
                 await put_txt(zone, name, values, _TTL)
-            except UpdateRefused as error:
-                raise PreflightFailed(f"dns_update: {error}") from None
-            return
+            else:
+                async with self._zone_lock:
+                    await self._put_in_hosted_zone(name, values)
+        except ProviderFailed as error:
+            raise PreflightFailed(f"dns_provider: {error}") from None
+        except UpdateRefused as error:
+            raise PreflightFailed(f"dns_update: {error}") from None
+
+    async def _put_in_hosted_zone(self, name: str, values: Sequence[str]) -> None:
         owner = _wire(name)
         rdatas = tuple(bytes([len(value)]) + value.encode() for value in sorted(values))
         change = Change(owner, TXT, RRset(TXT, _TTL, rdatas) if rdatas else None)

@@ -1,7 +1,9 @@
 """The certificates that the gateways need, and their stored records."""
 
+import asyncio
 import contextlib
-from collections.abc import Callable
+import time
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
@@ -9,13 +11,21 @@ from typing import Final
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.queries import app_tenant
 from smartgw.features.certificates.bucket import RecordBucket
-from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.data.records import (
+    CertificateRecord,
+    certificate_key,
+    challenge_key,
+    decode,
+    encode,
+)
 from smartgw.features.certificates.sites import Site, TenantSites
 from smartgw.state.config_state import ConfigState
+from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.admission import LEASE_TTL_SECONDS, Obstacle
 
 PLATFORM: Final = ""
 """The pseudo-tenant for the gateway's own hostnames and for apps without a tenant."""
+_LOCK_POLL_SECONDS: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +112,28 @@ class CertificateInventory:
             Conflict: Another gateway has written the record in the meantime.
             StateUnavailable: The write may not have been stored.
         """
-        key = certificate_key(name)
         value = None if record is None else record.encode()
-        await self.bucket.overwrite(key, value)
+        await self.bucket.overwrite(certificate_key(name), value)
+
+    @contextlib.asynccontextmanager
+    async def challenge_lock(self, txt_name: str, name: str) -> AsyncIterator[None]:
+        """Wait until no other order on any gateway uses a DNS challenge record, and lock it.
+
+        The caller must hold the lease on the order for the certificate `name`. The lock contains
+        that name, so it needs no renewal and expires together with the lease.
+        """
+        key = challenge_key(txt_name)
+        while True:
+            entry = self.bucket.records.get(key)
+            user = name if entry is None else str(decode(entry.value or b"").get("name"))
+            if user == name or self.get(user).held_until <= time.time():
+                with contextlib.suppress(Conflict, StateUnavailable):
+                    expect = 0 if entry is None else entry.revision
+                    revision = await self.bucket.write(key, encode({"name": name}), expect)
+                    break
+            await asyncio.sleep(_LOCK_POLL_SECONDS)
+        try:
+            yield
+        finally:
+            with contextlib.suppress(Conflict, StateUnavailable):
+                await self.bucket.write(key, None, revision)

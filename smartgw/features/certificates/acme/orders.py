@@ -5,6 +5,7 @@ certificate's record names the gateway that is ordering it, and all gateways ser
 """
 
 import asyncio
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -58,65 +59,65 @@ class RecentOrders:
     """Tracks the orders of the last 7 days, to stay within the CA's rate limits."""
 
     def __init__(self) -> None:
-        self._times: dict[str, tuple[Sequence[int], Sequence[int], str]] = {}
-        self._in_progress: dict[str, tuple[str, float]] = {}
-        """The tenant of each gateway's running orders, and the time at which the lease expires."""
+        self._finished: dict[str, tuple[int, Sequence[int], Sequence[int], str]] = {}
+        """For each name: the time of its last order, its issuances and failures, and its tenant."""
+        self._in_progress: dict[str, tuple[str, float, float]] = {}
+        """For each running order: its tenant, when its lease expires, and its first revision."""
 
-    def in_progress(self, now: float) -> dict[str, str]:
-        """Return the tenant of each name that any gateway is ordering."""
+    def in_progress(self, now: float, before: float = math.inf) -> dict[str, str]:
+        """Return the tenant of each name that any gateway is ordering, up to revision `before`."""
         self._in_progress = {
-            name: (tenant, until)
-            for name, (tenant, until) in self._in_progress.items()
+            name: (tenant, until, started)
+            for name, (tenant, until, started) in self._in_progress.items()
             if until > now
         }
-        return {name: tenant for name, (tenant, _) in self._in_progress.items()}
+        orders = self._in_progress.items()
+        return {name: tenant for name, (tenant, _, started) in orders if started <= before}
 
-    def track(self, record: CertificateRecord, now: float) -> None:
-        """Track a certificate's recent issuances and failures, and its order in progress."""
+    def track(self, record: CertificateRecord, now: float, revision: float = math.inf) -> None:
+        """Track a certificate's recent orders. `revision` is that of the record, if it is known."""
+        name = record.names[0]
+        *_, started = self._in_progress.pop(name, (revision,))
         if record.holder:
-            self._in_progress[record.names[0]] = record.tenant, now + LEASE_TTL_SECONDS
-        else:
-            self._in_progress.pop(record.names[0], None)
-        if (
-            max((*record.issued_at, *record.recent_failures), default=0)
-            > now - _DOMAIN_WINDOW_SECONDS
-        ):
-            self._times[record.names[0]] = record.issued_at, record.recent_failures, record.tenant
+            self._in_progress[name] = record.tenant, now + LEASE_TTL_SECONDS, min(started, revision)
+        last = max((*record.issued_at, *record.recent_failures), default=0)
+        if last > now - _DOMAIN_WINDOW_SECONDS:
+            self._finished[name] = last, record.issued_at, record.recent_failures, record.tenant
 
     def usage(
-        self, name: str, now: float, tenant: str = "", *, shared: bool = False
+        self,
+        name: str,
+        now: float,
+        tenant: str = "",
+        *,
+        shared: bool = False,
+        before: float = math.inf,
     ) -> RateLimitUsage:
-        """Return the rate limit usage for a name. An empty `tenant` means the platform.
+        """Return the rate limit usage for a name, including the other orders in progress.
 
-        If the domain is `shared` between tenants, the usage includes orders in progress, and
-        limits the tenant to its share. The first call loads the public suffix list.
+        Args:
+            tenant: The tenant to charge, or empty for the platform.
+            shared: Whether tenants share the name's registered domain, so that each gets a share.
+            before: The revision at which the name's order began. Later orders are not counted,
+                because they count this order.
         """
-        domain = registered_domain(proof_domain(name))
-        orders = per_name = per_tenant = 0
-        by_tenant = Counter[str]()
-        for other, (issued, failed, ordered_for) in [*self._times.items()]:
-            times = (*issued, *failed)
-            if max(times) < now - _DOMAIN_WINDOW_SECONDS:
-                del self._times[other]
-                continue
-            recent = sum(at > now - ORDER_WINDOW_SECONDS for at in times)
-            orders += recent
-            if tenant and ordered_for == tenant:
-                per_tenant += recent
-            issues = sum(at > now - _DOMAIN_WINDOW_SECONDS for at in issued)
-            if f".{proof_domain(other)}".endswith(f".{domain}"):
-                by_tenant[ordered_for] += issues
-            if other == name:
-                per_name = issues
-        per_domain = by_tenant.total()
-        if shared:
-            by_tenant.update(
-                ordered_for
-                for other, ordered_for in self.in_progress(now).items()
-                if other != name and f".{other}".endswith(f".{domain}")
-            )
-            per_domain = shared_domain_usage(by_tenant, tenant)
-        return RateLimitUsage(orders, per_domain, per_name, per_tenant)
+        suffix = f".{registered_domain(proof_domain(name))}"
+        running = self.in_progress(now, before)
+        running.pop(name, None)
+        orders = Counter(running.values())
+        issues = Counter(owner for other, owner in running.items() if f".{other}".endswith(suffix))
+        per_name = 0
+        for other, (last, issued, failed, owner) in [*self._finished.items()]:
+            if last > now - ORDER_WINDOW_SECONDS:
+                orders[owner] += sum(at > now - ORDER_WINDOW_SECONDS for at in (*issued, *failed))
+            if last < now - _DOMAIN_WINDOW_SECONDS:
+                del self._finished[other]
+            elif f".{other}".endswith(suffix):
+                count = sum(at > now - _DOMAIN_WINDOW_SECONDS for at in issued)
+                issues[owner] += count
+                per_name += count if other == name else 0
+        per_domain = shared_domain_usage(issues, tenant) if shared else issues.total()
+        return RateLimitUsage(orders.total(), per_domain, per_name, orders[tenant] if tenant else 0)
 
 
 RECHECK_SECONDS: Final = 60.0
@@ -225,10 +226,9 @@ class OrderRunner:
                 inventory.obstacles[name] = Obstacle.NO_CHALLENGE
                 return RECHECK_SECONDS if changes == self.zone_changes else PROPAGATION_SECONDS
         inventory.obstacles.pop(name, None)
-        usage = RateLimitUsage()
-        if ca in PUBLIC_CAS:
-            usage = await self._usage(site, tenant, now)
-        if site.under_base and not stored.record.chain and limits_exhausted(usage):
+        # No other await until the order is tracked, so that concurrent attempts count each other.
+        is_new = site.under_base and not stored.record.chain
+        if is_new and limits_exhausted(await self._usage(site, tenant, ca)):
             # Any number of apps may be waiting, so they are turned down without a write.
             inventory.obstacles[name] = Obstacle.LIMITS
             return RECHECK_SECONDS if self.recent.in_progress(now) else COVERED_SECONDS
@@ -248,6 +248,9 @@ class OrderRunner:
         self.recent.track(started, time.time())
         try:
             await order.write(started)
+            # Another gateway may have begun an order that this gateway has not seen yet.
+            await inventory.bucket.catch_up(order.revision)
+            usage = await self._usage(site, tenant, ca, before=order.revision)
             decision = await self._orderer.order(order, site, ca, usage)
         except asyncio.CancelledError:
             await order.release()
@@ -279,16 +282,17 @@ class OrderRunner:
         attempts[name] = now
         return True
 
-    async def _usage(self, site: Site, tenant: str, now: float) -> RateLimitUsage:
+    async def _usage(
+        self, site: Site, tenant: str, ca: str, *, before: float = math.inf
+    ) -> RateLimitUsage:
         """Return the rate limit usage. Tenants share the registered domain of a base domain."""
+        if ca not in PUBLIC_CAS:
+            return RateLimitUsage()
         name = site.names[0]
         # In a thread, because the first call loads the public suffix list.
         domain = await asyncio.to_thread(registered_domain, proof_domain(name))
-        if domain in map(registered_domain, self._settings().base_domains):
-            # No await from here on, so that concurrent attempts count each other.
-            usage = self.recent.usage(name, now, tenant, shared=True)
-        else:
-            usage = await asyncio.to_thread(self.recent.usage, name, now, tenant)
+        shared = domain in map(registered_domain, self._settings().base_domains)
+        usage = self.recent.usage(name, time.time(), tenant, shared=shared, before=before)
         # Apps must not use up the limit for the wildcard certificate that would replace theirs.
         return with_reserve(usage) if site.app_id is None else usage
 

@@ -114,12 +114,8 @@ class RenewalWindows:
                 elif self._tracked.get(name) == id:
                     del self._tracked[name]
                 await asyncio.sleep(_REQUEST_GAP_SECONDS)
-                continue
-            try:
-                async with asyncio.timeout(wait):
-                    await self._wake.wait()
-            except TimeoutError:
-                continue
+            else:
+                await wait_at_most(self._wake, wait)
 
     async def _poll(self, name: str, id: str) -> float | None:
         """Update a renewal window. Return the seconds to the next poll, or None to stop polling."""
@@ -323,7 +319,7 @@ class OrderScheduler:
             del self._inventory.obstacles[name]  # another gateway has found a way
         self._schedule(name, stored=stored)
         if stored is not None:
-            self._runner.recent.track(stored.record, time.time())
+            self._runner.recent.track(stored.record, time.time(), stored.revision)
             self._windows.track(stored.record, fresh=fresh)
         self._serve_challenges(key, stored)
 

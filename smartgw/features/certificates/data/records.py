@@ -65,6 +65,11 @@ def provider_key(domain: str) -> str:
     return f"{PROVIDERS}.{domain.encode().hex()}"
 
 
+def challenge_key(txt_name: str) -> str:
+    """Return the record key of the lock on a DNS challenge record."""
+    return f"challenges.{txt_name.encode().hex()}"
+
+
 class NewerVersion(ValueError):
     """The record was written by a newer gateway version and must not be overwritten."""
 

@@ -6,7 +6,7 @@ No test calls a scheduler. Each one shortens the intervals it depends on and wai
 import asyncio
 import base64
 import contextlib
-import threading
+import json
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -21,6 +21,7 @@ import dns.message
 import dns.rdatatype
 import dns.rrset
 import pytest
+import requests
 
 from smartgw.features.apps.queries import ROUTING
 from smartgw.features.apps.records import app_key, register
@@ -34,6 +35,8 @@ from smartgw.features.certificates.data.records import (
     ACCOUNT,
     CertificateRecord,
     certificate_key,
+    challenge_key,
+    encode,
     root_key,
 )
 from smartgw.features.certificates.data.validity import CERTIFICATE_NEEDED
@@ -56,11 +59,13 @@ from smartgw_certs.local import LEAF_LIFETIME, new_local_ca
 from smartgw_certs.pending import PendingOrder
 from smartgw_certs.schedule import DAY, NextAction, RetryDecision
 from smartgw_certs.selection import Certificate
+from smartgw_dns.update import UpdatedZone, put_txt
 from smartgw_dns.zones.catalog import ZoneCatalog
 from tests.support.api.stores import MemoryStore
 from tests.support.certs.acme2certifier import Acme2Certifier
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
+from tests.support.dns.servers import KEY_NAME, SECRET, DynamicKnot
 from tests.support.gateway import seed_file, wait_until
 from tests.support.jetstream_api import jetstream_request
 from tests.support.servers import Nats, free_port
@@ -167,10 +172,12 @@ class Fleet:
 
     Attributes:
         resolves: Whether hostnames have an address. If not, the check before an order fails.
+        records: The values of other DNS records, by name and type.
     """
 
     def __init__(self, nats: Nats) -> None:
         self.resolves = True
+        self.records: dict[tuple[str, str], str] = {}
         self.resolver = Resolver(self._answer)
         self.running: list[Gateway] = []
         self._nats = nats
@@ -182,6 +189,9 @@ class Fleet:
         question = query.question[0]
         if question.rdtype == dns.rdatatype.A:
             answer.answer.append(dns.rrset.from_text(question.name, 0, "IN", "A", "127.0.0.1"))
+        kind = dns.rdatatype.to_text(question.rdtype)
+        if value := self.records.get((question.name.to_text(), kind)):
+            answer.answer.append(dns.rrset.from_text(question.name, 0, "IN", kind, value))
         return answer
 
     async def start(
@@ -693,35 +703,137 @@ async def test_an_overdue_renewal_is_reported(
         assert "unauthorized); next attempt at" in finding.facts["why"]
 
 
-# ---- tenants ----
+# ---- concurrent orders ----
 
 
-async def test_stalled_validations_of_a_tenant_delay_nobody_else(
-    fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+class StuckOrders:
+    """Keeps the orders for names that start with "stuck" in `processing`, which Pebble cannot do.
+
+    Attributes:
+        names: The names whose orders have got stuck.
+        released: Whether the orders may complete.
+    """
+
+    def __init__(self) -> None:
+        self.names: set[str] = set()
+        self.released = False
+
+    def rewrite(self, response: requests.Response) -> requests.Response:
+        if not self.released and "/my-order/" in response.url:
+            order = response.json()
+            if (name := order["identifiers"][0]["value"]).startswith("stuck"):
+                self.names.add(name)
+                response._content = json.dumps(order | {"status": "processing"}).encode()
+        return response
+
+
+@pytest.fixture
+def stuck(monkeypatch: pytest.MonkeyPatch) -> Iterator[StuckOrders]:
+    held = StuckOrders()
+    fetch = acme.client.ClientV2._post_as_get
+    monkeypatch.setattr(
+        acme.client.ClientV2, "_post_as_get", lambda *args: held.rewrite(fetch(*args))
+    )
+    yield held
+    held.released = True
+
+
+async def test_a_stuck_order_does_not_delay_others_of_its_tenant(
+    fleet: Fleet, pebble: Pebble, stuck: StuckOrders
 ) -> None:
-    """One tenant's stalled domain validations do not delay other tenants."""
-    stalled, released = threading.Event(), threading.Event()
-    poll = acme.client.ClientV2.poll_authorizations
+    gateway = await fleet.start(pebble, hostnames=["stuck.example.net"])
+    await gateway.add_app("saas", "stuck.example.com")
+    await until(lambda: len(stuck.names) == 2)
+    await gateway.add_app("saas", "customer.example.com")
+    gateway.serve_hostnames("stuck.example.net", NAME)
+    await gateway.certificate("customer.example.com")
+    await gateway.certificate(NAME)
+    assert (await gateway.listed("stuck.example.com"))["state"] == "ordering"
 
-    def stall(client: acme.client.ClientV2, order: Any, deadline: Any) -> Any:
-        if order.body.identifiers[0].value.startswith("noisy"):
-            stalled.set()
-            released.wait()
-        return poll(client, order, deadline)
+    stuck.released = True
+    assert not (await gateway.certificate("stuck.example.com")).recent_failures
 
-    monkeypatch.setattr(acme.client.ClientV2, "poll_authorizations", stall)
+
+async def test_a_tenants_stuck_orders_take_only_half_of_the_slots(
+    fleet: Fleet, pebble: Pebble, stuck: StuckOrders
+) -> None:
     gateway = await fleet.start(pebble, hostnames=[])
-    try:
-        for number in range(2 * scheduler.MAX_ATTEMPTS):
-            await gateway.add_app("noisy", f"noisy{number}.example.com")
-        await until(stalled.is_set)
-        await gateway.add_app("quiet", "quiet.example.com")
-        gateway.serve_hostnames(NAME)
-        assert (await gateway.certificate("quiet.example.com")).tenant == "quiet"
-        await gateway.certificate(NAME)
-    finally:
-        await fleet.stop(gateway)
-        released.set()
+    for number in range(2 * scheduler.MAX_ATTEMPTS):
+        await gateway.add_app("noisy", f"stuck{number}.example.com")
+    await until(lambda: len(stuck.names) >= scheduler.MAX_ATTEMPTS // 2)
+    await gateway.add_app("quiet", "quiet.example.com")
+    gateway.serve_hostnames(NAME)
+    assert (await gateway.certificate("quiet.example.com")).tenant == "quiet"
+    await gateway.certificate(NAME)
+    assert len(stuck.names) == scheduler.MAX_ATTEMPTS // 2
+
+
+async def test_concurrent_first_orders_share_one_account_and_the_weekly_limit(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each gateway knows different apps, so the gateways begin different orders at once."""
+    monkeypatch.setattr(admission, "LIMITS", RateLimitUsage(300, 5, 5))
+    monkeypatch.setattr(PreflightChecks, "check_http", AsyncMock(return_value=""))
+    names = [f"app{number}.example.com" for number in range(10)]
+    async with Pebble(PEBBLE_VA_ALWAYS_VALID="1") as ca:
+        monkeypatch.setitem(authorities.PUBLIC_CAS, ca.directory, ca.directory)
+        first = await fleet.start(ca, hostnames=[])
+        second = await fleet.start(ca, hostnames=[], name="second")
+        for gateway in (first, second):
+            await gateway.certificate(BASE_DOMAIN)
+        for number, name in enumerate(names):
+            await (first, second)[number % 2].add_app("saas", name)
+        for name in names:
+            await first.wait_for(lambda record: record.chain or record.reason == "limits", name)
+        assert ca.orders() == 4
+        assert first.orders.authorities.urls() == second.orders.authorities.urls() != {}
+
+
+@pytest.mark.parametrize("gateway_count", [1, 2])
+async def test_orders_that_share_a_challenge_record_take_turns(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, gateway_count: int
+) -> None:
+    """The CA validates both orders, and a lock that a dead gateway left does not block them."""
+    updates = AsyncMock(wraps=put_txt)
+    monkeypatch.setattr("smartgw.features.certificates.acme.dns_challenge.put_txt", updates)
+    bases, shared = ("one.example.com", "two.example.com"), "shared.example.com"
+    zone = "@ 60 SOA ns root 1 60 60 60 60\n@ 60 NS ns\nns 60 A 127.0.0.1\n"
+    fleet.records["example.com.", "NS"] = "ns.example.com."
+    for base in bases:
+        zone += f"_acme-challenge.{base}. 60 CNAME {shared}.\n"
+        fleet.records[f"_acme-challenge.{base}.", "CNAME"] = f"{shared}."
+    async with (
+        DynamicKnot({"example.com.": zone}) as primary,
+        Pebble(dns_port=primary.port) as ca,
+    ):
+        updated = UpdatedZone("example.com", ("127.0.0.1", primary.port), KEY_NAME, SECRET)
+        monkeypatch.setattr(
+            "smartgw.features.certificates.service._external_zones", lambda _: [updated]
+        )
+        gateways = [
+            await fleet.start(ca, hostnames=[], name=f"gw-{number}")
+            for number in range(gateway_count)
+        ]
+        for gateway in gateways:
+            await gateway.certificate(BASE_DOMAIN)
+        first = gateways[0]
+        await first.bucket.overwrite(challenge_key(shared), encode({"name": "dead.example.com"}))
+        for number, gateway in enumerate(gateways):
+            gateway.service._resolver._port = primary.port
+            gateway.service._resolver._permitted = lambda _: None
+            domains = bases[number::gateway_count]
+            gateway.settings = gateway.settings.model_copy(update={"base_domains": domains})
+            gateway.scheduler.configure()
+        for base in bases:
+            record = await first.wait_for(lambda record: record.chain or record.reason, base)
+            assert record.reason == ""
+        # Each order publishes two values, and removes them before the next order publishes.
+        assert [len(call.args[2]) for call in updates.call_args_list] == [2, 0, 2, 0]
+        assert ca.orders() == 2
+        assert first.bucket.records.get(challenge_key(shared)) is None
+
+
+# ---- tenants ----
 
 
 async def test_a_server_error_for_a_tenants_domain_pauses_only_that_tenant(

@@ -146,6 +146,20 @@ def test_a_share_includes_the_orders_of_other_gateways() -> None:
     assert not limits_exhausted(recent.usage("new.example.com", NOW + HOUR, "a", shared=True))
 
 
+def test_an_order_counts_the_running_orders_that_began_before_it() -> None:
+    """Of two orders that compete for the last certificate, exactly one gets it."""
+    recent = RecentOrders()
+    first, second, other = (
+        CertificateRecord((name,), holder="gw", tenant="a")
+        for name in ("first.example.com", "second.example.com", "example.net")
+    )
+    recent.track(second, NOW)  # this gateway's order, which is not stored yet
+    for revision, record in enumerate((first, other, second, first), start=1):
+        recent.track(record, NOW, revision)
+    assert recent.usage("first.example.com", NOW, "a", before=1) == RateLimitUsage()
+    assert recent.usage("second.example.com", NOW, "a", before=3) == RateLimitUsage(2, 1, 0, 2)
+
+
 def test_a_tenants_renewals_do_not_use_up_a_shared_domain() -> None:
     recent = RecentOrders()
     for number in range(60):
