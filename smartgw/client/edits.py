@@ -67,10 +67,7 @@ class Option:
         """Return the field's new value. Raises CommandError."""
         if removed := vars(args).get(f"remove_{self.dest}"):
             kept = edited_list(self.dest, old or (), removed=removed)
-            if self.field == "budget":
-                old = old | dict.fromkeys(removed)  # an omitted scope would get its default
-            else:
-                old = kept if isinstance(old, list) else {name: old[name] for name in kept}
+            old = kept if isinstance(old, list) else {name: old[name] for name in kept}
         if self.dest not in args:
             if self._unrestricted and not old:  # the gateway may take it for "no restriction"
                 raise CommandError(

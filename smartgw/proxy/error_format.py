@@ -13,7 +13,7 @@ from smartgw.proxy.error_page import visitor_page, wants_html
 from smartgw.transport import headers
 
 if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
+    from smartgw.transport.exchange import Exchange, PricedCall
 
 _UNPRINTABLE = re.compile("[^ -~]")
 
@@ -31,13 +31,13 @@ def is_model_api(exchange: "Exchange") -> bool:
 
 
 def openai_error_fields(
-    reason: Reason, answer: ErrorSpec, pointer: str, detail: str
+    reason: Reason, answer: ErrorSpec, call: "PricedCall | None", detail: str
 ) -> dict[str, object]:
     """Return the error fields that OpenAI API clients expect.
 
     `answer` describes the response, whose status may differ from the default for the reason.
-    `pointer` is the JSON pointer of the invalid field, or empty. `detail` is repeated in `message`,
-    because these clients may show nothing else in their exceptions.
+    `detail` is repeated in `message`, because these clients may show nothing else in their
+    exceptions.
     """
     status = answer.status
     kind = (
@@ -46,6 +46,9 @@ def openai_error_fields(
         else _OPENAI_ERROR_TYPES.get(status, "invalid_request_error")
     )
     code = "no_capacity" if reason is Reason.NO_UPSTREAM else reason.value
+    if reason is Reason.OVER_BUDGET and call is not None and call.format_name:
+        code = "context_length_exceeded"  # makes agents compact their conversation
+    pointer = "" if call is None else call.pointer
     fields: dict[str, object] = {"status": status, "type": kind}
     fields |= {"param": pointer[1:] or None, "code": code}
     text = _LLM_TEXTS.get(reason, answer.text)

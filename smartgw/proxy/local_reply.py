@@ -79,11 +79,10 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
         detail = detail or exchange.detail
     elif reason in _NO_RESPONSE and _is_grpc_over_http1(exchange):
         detail = "; ".join(filter(None, (detail, grpc_errors.HTTP2_ADVICE)))
-    vhost, call, extra_fields = exchange.vhost, exchange.call, None
+    vhost, extra_fields = exchange.vhost, None
     if is_model_api(exchange):
         as_html = False
-        pointer = "" if call is None else call.pointer
-        extra_fields = openai_error_fields(reason, answer, pointer, detail)
+        extra_fields = openai_error_fields(reason, answer, exchange.call, detail)
     request_id = exchange.request_id.decode()
     media_type, body = error_body(reason, request_id, detail, as_html, wait, extra_fields)
     if extra_fields is not None and request.target.startswith(b"/api/"):

@@ -150,7 +150,6 @@ class LlmPolicy:
     explicit: tuple[str, ...] = ()
 
 
-LLM_BUDGETS: Final = UnitBudgets(1_000_000, 250_000)
 LLM_MAX_BODY_BYTES: Final = 32 << 20
 LLM_RESPONSE_TIMEOUT: Final = 600
 LLM_IDLE_TIMEOUT: Final = 300

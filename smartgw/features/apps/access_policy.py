@@ -5,7 +5,7 @@ rules that JSON Schema cannot express, and builds the compact values that worker
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from functools import partial
 from itertools import starmap
 from typing import Annotated, Any, Final, Literal
@@ -19,7 +19,6 @@ from smartgw.control.api.models import Id, Model
 from smartgw.routing.access_policy import (
     BUDGET_SCOPES,
     CALLER_KINDS,
-    LLM_BUDGETS,
     LLM_MAX_BODY_BYTES,
     MAX_PERIOD_UNITS,
     MAX_TEXT,
@@ -255,10 +254,7 @@ class AccessPolicySpec(Model):
     budget: BudgetSpec | None = Field(
         default=None,
         examples=[{"caller": 1000}],
-        description=(
-            "If null, there is no budget, except that `llm` apps default to 1,000,000 units per "
-            "app and 250,000 per caller."
-        ),
+        description="If null, there is no budget.",
     )
     max_body: int | None = Field(
         default=None,
@@ -304,10 +300,9 @@ def parse_access_policy(spec: AccessPolicySpec) -> AccessPolicy | None:
     for name, value in (("llm", spec.llm), ("catalog", catalog)):
         if value is not None and not is_llm:
             raise ValueError(f'{name}: requires the protocol "llm"')
-    budget = LLM_BUDGETS if is_llm else None
+    budget = UnitBudgets() if is_llm else None
     if spec.budget is not None:
-        # An omitted bucket keeps its default capacity, but null removes the bucket.
-        budget = replace(budget or UnitBudgets(), **spec.budget.model_dump(exclude_unset=True))
+        budget = UnitBudgets(**spec.budget.model_dump())
     access = AccessPolicy(
         anyone="anyone" in spec.callers,
         keys="keys" in spec.callers,

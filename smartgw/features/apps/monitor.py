@@ -54,7 +54,7 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
         if app is None or app.access is None or not app.access.public or app.access.catalog:
             continue
         public[app_id] = app
-        if weakness := _missing_protection(app):
+        if weakness := _missing_protection(app, app_catalogs):
             yield _bypass_finding(
                 app,
                 app_catalogs,
@@ -64,10 +64,12 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
     # A route to another app's hosts bypasses that app's caller restrictions and budgets.
     for head in desired.all_of(RulesHead) if public else ():
         source = get_app(desired, head.app_id)
-        if source is None or (weakness := _missing_protection(source)) is None:
+        if source is None:
             continue
         for app_id in upstream_apps(get_rules(desired, head.app_id)).values():
-            if app_id in public and public[app_id].tenant == source.tenant:
+            if app_id not in public or public[app_id].tenant != source.tenant:
+                continue
+            if weakness := _missing_protection(source, catalogs[app_id]):
                 description = f'has a route to "{app_id}" and {weakness}'
                 yield _bypass_finding(
                     source, catalogs[app_id], description, _make_internal_command(app_id)
@@ -88,14 +90,23 @@ def _open_catalogs(deployed: str, catalogs: Sequence[App]) -> Iterator[Finding]:
             )
 
 
-def _missing_protection(app: App) -> str | None:
-    """Describe the protection that an app lacks, or return None if it is protected or inactive."""
+def _missing_protection(app: App, catalogs: Sequence[App] = ()) -> str | None:
+    """Describe the protection that an app lacks, or return None if it is protected or inactive.
+
+    A model app needs a budget only if one of `catalogs` has a budget.
+    """
     terms = app.access or OPEN_ACCESS
     if terms.internal or app.state is not AppState.ACTIVE:
         return None
     if terms.anyone:
         return "requires no key"
-    return "has no token budgets" if terms.llm is None else None
+    lacks_budget = not _has_budget(app) and any(map(_has_budget, catalogs))
+    return "has no token budgets" if terms.llm is None or lacks_budget else None
+
+
+def _has_budget(app: App) -> bool:
+    budget = (app.access or OPEN_ACCESS).budget
+    return budget is not None and budget.smallest is not None
 
 
 def _bypass_finding(app: App, catalogs: Sequence[App], description: str, fix: str) -> Finding:

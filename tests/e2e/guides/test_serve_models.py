@@ -87,7 +87,7 @@ def test_calls_need_a_key_and_a_budget(operator: Operator, tmp_path: Path) -> No
         key = create_key(operator, guide)
         export(operator, fill(guide.next("export"), "KEY", key))
         call = guide.next("chat/completions")
-        assert "x-ratelimit-identity-quota-limit: 100000" in operator.repeat(call, REPLY)
+        assert "x-ratelimit-identity-quota-limit: 50000000" in operator.repeat(call, REPLY)
         run_clients(operator, guide)
         assert key.split("_")[1] in operator.repeat(guide.next("usage"), " 150\n")
 

@@ -6,7 +6,7 @@ import pytest
 
 from smartgw.features.apps.access_policy import read_access_policy, write_access_policy
 from smartgw.features.apps.records import app_key, register
-from smartgw.routing.access_policy import LLM_BUDGETS, AccessPolicy, IssuerRule
+from smartgw.routing.access_policy import AccessPolicy, IssuerRule, UnitBudgets
 from smartgw.routing.policy import DEFAULT_POLICY
 from smartgw.state.kinds import UnreadableRecord, decode, encode, key_of
 
@@ -34,11 +34,10 @@ def test_default_app_has_no_policy() -> None:
     assert register(app_id="shop").routing_policy is DEFAULT_POLICY
 
 
-def test_llm_apps_have_budgets_and_longer_timeouts() -> None:
-    """LLM apps have budgets and longer timeouts by default."""
+def test_llm_apps_have_no_budgets_and_longer_timeouts() -> None:
     access = read_access_policy({"protocol": "llm"})
     assert access is not None
-    assert (access.budget, access.max_body) == (LLM_BUDGETS, 32 << 20)
+    assert (access.budget, access.max_body) == (UnitBudgets(), 32 << 20)
     policy = register(app_id="chat", timeouts={"idle": 5}, access=access).routing_policy
     assert (policy.response_timeout, policy.idle_timeout) == (600, 5)
 

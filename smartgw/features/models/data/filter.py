@@ -487,15 +487,7 @@ class CallMeter(CallHandler):
         call.charge_started = True
         limit = call.max_units
         if limit is not None and call.units > limit:
-            text = (
-                f"the request needs up to {_amount(call, call.units)}, but the limit is {limit:,}"
-            )
-            if call.plan is not None and call.plan.cap is not None:
-                text += (
-                    f"; shorten the prompt (estimated at {call.plan.prompt:,} tokens)"
-                    f" or lower the output limit ({call.plan.cap:,} tokens)"
-                )
-            self._proxy.fail(exchange, Reason.OVER_BUDGET, text)
+            self._proxy.fail(exchange, Reason.OVER_BUDGET, _over_budget_detail(call, limit))
             return False
         known = self.budgets(exchange, call)
         if not known.budgets:
@@ -965,6 +957,30 @@ def _amount(call: MeteredCall, units: int) -> str:
     llm = call.llm
     in_tokens = call.format is not None and llm is not None and llm.weights == TokenWeights()
     return pluralize(units, "token" if in_tokens else "unit")
+
+
+def _over_budget_detail(call: MeteredCall, limit: int) -> str:
+    """Describe a call that needs more than `limit` units, which is the size of a full budget.
+
+    Clients shorten a conversation only if they find their API's wording for a context overflow.
+    Some also parse its numbers, which must be tokens and have no separators.
+    """
+    text = f"the request needs up to {_amount(call, call.units)}, but the limit is {limit:,}"
+    planned = call.plan
+    if planned is None or call.format is None:
+        return text
+    tokens = planned.prompt + (planned.cap or 0) * planned.answers
+    max_tokens = tokens * limit // call.units
+    if call.format.style is EventStyle.MESSAGES:
+        text += f", so the prompt is too long: {tokens} tokens > {max_tokens} maximum"
+    else:
+        text += f", so this model's maximum context length is {max_tokens} tokens"
+    if planned.cap is not None:
+        text += (
+            f"; shorten the prompt (estimated at {planned.prompt:,} tokens)"
+            f" or lower the output limit ({planned.cap:,} tokens)"
+        )
+    return text
 
 
 def _forbidden_model(exchange: Exchange, model: str) -> Reason:

@@ -47,7 +47,7 @@ def test_reading_is_free_and_needs_no_scope_or_route(metered: BudgetGateway) -> 
 
 def test_the_path_never_reaches_a_host(metered: BudgetGateway) -> None:
     gateway = metered.gateway
-    host = metered.app(budget={"app": None, "caller": None})
+    host = metered.app()
     assert json.loads(gateway.request(host.hostname, PATH).body) == {"budgets": []}
     for response in (
         gateway.request(host.hostname, PATH, "DELETE"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -94,7 +95,6 @@ def test_stream_usage_event_is_hidden_unless_requested(metered: BudgetGateway) -
         (CHAT, {**CHAT_REQUEST, "max_tokens": 0}, (400, "invalid_request_body", "max_tokens")),
         (CHAT, b'{"a": 1, "a": 1}', (400, "invalid_request_body", "a")),
         (CHAT, b'{"a": ', (400, "invalid_request_body", None)),
-        (CHAT, {**CHAT_REQUEST, "max_tokens": 50_000}, (400, "over_budget", None)),
         (f"{CHAT}?Model=x", CHAT_REQUEST, (400, "invalid_request_body", None)),
         (CHAT, {"messages": "x" * 70_000}, (413, "body_too_large", None)),
     ],
@@ -109,6 +109,41 @@ def test_rejected_calls_never_reach_a_host(
     assert (response.status, error["reason"], error["param"]) == expected
     assert error["code"] == error["reason"]
     assert received_requests(host) == []
+
+
+@pytest.mark.parametrize(
+    ("path", "weight", "wording"),
+    [
+        (CHAT, 1, "this model's maximum context length is 20000 tokens"),
+        ("/v1/responses", 1, "this model's maximum context length is 20000 tokens"),
+        ("/v1/messages", 1, r"prompt is too long: 25\d{3} tokens > 20000 maximum"),
+        ("/v1/messages", 2, r"prompt is too long: 25\d{3} tokens > 10000 maximum"),
+    ],
+)
+def test_a_call_that_can_never_fit_gets_a_context_overflow_error(
+    metered: BudgetGateway, path: str, weight: int, wording: str
+) -> None:
+    """Agents match this code and wording, and then compact their conversation."""
+    weights = {"input": weight, "output": weight}
+    host = metered.app(budget={"caller": 20_000}, llm={"weights": weights})
+    response = metered.call(host, {"messages": [{"role": "user", "content": "x" * 50_000}]}, path)
+    error = json.loads(response.body)["error"]
+    assert (response.status, error["reason"]) == (400, "over_budget")
+    assert error["code"] == "context_length_exceeded"
+    assert re.search(wording, error["message"])
+    assert received_requests(host) == []
+
+
+def test_a_fixed_price_above_the_budget_is_not_a_context_overflow(metered: BudgetGateway) -> None:
+    host = metered.app(budget={"caller": 5}, llm={"paths": {"POST /v1/audio/speech": 6}})
+    response = metered.call(host, {}, "/v1/audio/speech")
+    assert (response.status, json.loads(response.body)["error"]["code"]) == (400, "over_budget")
+
+
+def test_no_call_is_too_large_without_a_budget(metered: BudgetGateway) -> None:
+    response = metered.call(metered.app(), {**CHAT_REQUEST, "max_tokens": 10_000_000})
+    assert response.status == 200
+    assert not response.header_values("x-ratelimit-limit-tokens")
 
 
 @pytest.mark.parametrize("chunked", [False, True])

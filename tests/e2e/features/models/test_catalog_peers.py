@@ -68,13 +68,13 @@ def test_peer_serves_call_when_no_local_host_is_available(clusters: Federation) 
     """Even a POST is forwarded, with the deployment and salts, regardless of the app's
     owner.
     """
-    hostname = catalog(clusters, "acme", REMOTE_DEPLOYMENT)
+    hostname = catalog(clusters, "acme", REMOTE_DEPLOYMENT, budget={"app": 1_000_000})
     call = {"max_tokens": 5, "prompt": "x" * 300_000, "model": "m"}
     body = json.dumps({"Cache_Salt": "mine", **call}).encode()
     for gateway in clusters.gateways.values():
         answer = gateway.request(hostname, CHAT, "POST", "OpenAI-Project: other", body=body)
         assert not answer.header_values("openai-organization") + answer.header_values("set-cookie")
-        assert answer.header("x-ratelimit-limit-tokens") == "250000"
+        assert answer.header("x-ratelimit-limit-tokens") == "1000000"
         payload = json.loads(answer.body)
         assert payload["project"] == []
         assert payload["call"].pop("cache_salt") == payload["salt"]

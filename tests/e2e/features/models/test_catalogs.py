@@ -167,7 +167,7 @@ def test_explain_shows_deployment(gateway: Gateway) -> None:
 @pytest.mark.slow
 def test_calls_are_split_by_weight_and_counted_per_deployment(gateway: Gateway) -> None:
     deployments = [{"id": "stable", "app": "llama", "weight": 9}, {"id": "canary", "app": "next"}]
-    register(gateway, "split", {"models": {"m": deployments}}, budget={"app": None, "caller": None})
+    register(gateway, "split", {"models": {"m": deployments}})
 
     def metrics() -> dict[str, int]:
         line = r'smartgw_upstream_requests_total\{app="split",route="m",upstream="(\w+)"\} (\d+)'

@@ -35,7 +35,7 @@ def test_large_prompts_are_forwarded_intact_or_rejected(tmp_path: Path) -> None:
     with BudgetGateway(tmp_path) as metered, ThreadPoolExecutor(200) as pool:
         host, hostname = metered.cluster.host(per_request(serve)), f"acme.{BASE_DOMAIN}"
         models = {"models": {"m": [{"id": "one", "app": host.app}]}}
-        metered.put("acme", catalog=models, budget={"app": None, "caller": None})
+        metered.put("acme", catalog=models)
         port, growth = metered.gateway.port, _growth(metered.gateway)
         duplicate_model_response = _post(port, hostname, b'{"model": "other", ' + body[1:])
         assert reason(duplicate_model_response) == "invalid_request_body"
@@ -55,7 +55,7 @@ def test_new_prompts_do_not_displace_those_that_have_begun(tmp_path: Path) -> No
     body = _prompt(300_000)
     settings = {"limits": {"buffered_body_bytes": 2 * MIB}}
     with BudgetGateway(tmp_path, settings) as metered, ExitStack() as stack:
-        host = metered.app(serve_echo, budget={"app": None, "caller": None})
+        host = metered.app(serve_echo)
         head = f"POST {CHAT} HTTP/1.1\r\nHost: {host.hostname}\r\nContent-Length: {len(body)}\r\n"
 
         for _ in range(2):  # the second round shows that the first has released its share

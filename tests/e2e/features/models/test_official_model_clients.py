@@ -46,7 +46,7 @@ def transcribe(connection: Connection) -> None:
 def test_clients_need_only_a_base_url_and_a_key(
     metered: BudgetGateway, environment: dict[str, str]
 ) -> None:
-    host = metered.app(callers=["keys"], limit=40)
+    host = metered.app(callers=["keys"], limit=40, budget={"caller": 250_000})
     _, key = make_key(metered.gateway, host.app)
     wait_until(lambda: grants_access(metered, host, key), description="the key to be applied")
     url = f"http://127.0.0.1:{metered.gateway.port}"

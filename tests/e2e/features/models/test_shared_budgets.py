@@ -49,7 +49,7 @@ def test_concurrent_calls_do_not_exceed_budget(metered: BudgetGateway) -> None:
         usage = b'{"usage": {"prompt_tokens": 20, "completion_tokens": 30}}'
         connection.reply(usage, "200 OK", "Content-Type: application/json")
 
-    host = metered.app(per_request(slow), budget={"app": None, "caller": None, "day": DAILY_BUDGET})
+    host = metered.app(per_request(slow), budget={"day": DAILY_BUDGET})
     gateways = metered.cluster.gateways
 
     def call(number: int) -> int:
@@ -96,7 +96,8 @@ def test_metered_calls_are_rejected_while_redis_is_down(
     """Calls to apps with budgets are rejected before reaching a host. Other apps keep
     working.
     """
-    host, unmetered_host = metered.app(), metered.cluster.host()
+    host = metered.app(budget={"caller": 10_000})
+    unmetered_host = metered.cluster.host()
     gateway = metered.gateway
     assert gateway.request(host.hostname, "/v1/models").status == 200
     requests_before = len(host.upstream.requests)
@@ -163,7 +164,7 @@ def test_fallback_replaces_the_reservation_in_redis(metered: BudgetGateway, valk
     ]
     app = metered.cluster.new_app("catalog")
     hostname = f"{app}.{BASE_DOMAIN}"
-    budget = {"app": None, "caller": None, "day": day}
+    budget = {"day": day}
     metered.put(app, catalog={"models": {"m": deployments}}, budget=budget)
 
     def call(number: int) -> None:

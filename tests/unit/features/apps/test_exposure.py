@@ -133,6 +133,14 @@ def test_catalog_bypasses_are_reported(other: App, bypass: str | None) -> None:
     assert [finding.facts["how"] for finding in found] == ([bypass] if bypass else [])
 
 
+@pytest.mark.parametrize("budget", [None, {"caller": 100}])
+def test_a_public_deployment_needs_a_budget_if_its_catalog_has_one(budget: object) -> None:
+    catalog = app("one", "gpu", callers=["keys"], budget={"day": 100})
+    deployed = app("gpu", exposure="public", callers=["keys"], protocol="llm", budget=budget)
+    found = [finding.facts["how"] for finding in find_bypasses(state(catalog, deployed))]
+    assert found == ([] if budget else ["is public and has no token budgets"])
+
+
 def test_a_warning_does_not_name_the_catalog_of_another_tenant() -> None:
     config_state = state(app("secret", "gpu", callers=["keys"]), app("free", "gpu", tenant="acme"))
     (finding,) = find_bypasses(config_state)
