@@ -238,24 +238,24 @@ class TimeChart extends HTMLElement {
   /** @param {Plot} plot */
   #drawMarkers(plot) {
     const { ctx, bbox } = plot;
-    const markers = this.#markers();
+    const groups = groupMarkers(
+      this.#markers(),
+      (time) => plot.valToPos(time, "x", true) / devicePixelRatio,
+    );
     ctx.save();
     ctx.strokeStyle = this.#color("muted")();
     ctx.lineWidth = devicePixelRatio;
     ctx.setLineDash([2, 4]);
     ctx.beginPath();
-    for (const { time } of markers) {
-      const x = plot.valToPos(time, "x", true);
+    // One line for each label, because a line for each marker could hide the series.
+    for (const group of groups) {
+      const x = group.x * devicePixelRatio;
       ctx.moveTo(x, 0);
       ctx.lineTo(x, bbox.top + bbox.height);
     }
     ctx.stroke();
     ctx.restore();
 
-    const groups = groupMarkers(
-      markers,
-      (time) => plot.valToPos(time, "x", true) / devicePixelRatio,
-    );
     const labels = this.#part(".chart-markers");
     render(
       groups.map((group) => markerLabel(group.markers)),

@@ -10,6 +10,8 @@ import { actionName, healthyOfTotal, optional } from "./common.js";
 /** @import { Change, HostCounts, Series, Stats } from "./types.js" */
 
 const MAX_MARKERS = 50;
+/** Changes to credentials and webhooks are frequent and rarely explain a change in traffic. */
+const UNMARKED_ACTIONS = /^(token|join_token|key|session|webhook)\.|^app\.(sign_in|deny)$/;
 
 /**
  * @param {Route} route
@@ -69,7 +71,8 @@ export function trafficStats(stats, hosts) {
 
 /** @param {{series: Series, changes: Change[]}} traffic */
 export function trafficCharts({ series, changes }) {
-  const markers = changes.map((change) => ({
+  const marked = changes.filter(({ action }) => !UNMARKED_ACTIONS.test(action));
+  const markers = marked.map((change) => ({
     time: Date.parse(change.time) / 1000,
     label: describeChange(change),
     href: href("changes", change.request_id),
