@@ -17,7 +17,7 @@ from pathlib import Path
 from smartgw.cli.config import load_config
 from smartgw.client.credentials import current_user_ids
 from smartgw.client.local_gateway import CONFIG_VARIABLE
-from smartgw.client.output import WIDTH, pack_lines, report
+from smartgw.client.output import report, with_label
 from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.dns.settings import DnsConfig
@@ -192,8 +192,8 @@ def _without_credentials(url: str) -> str:
     return re.sub(r"(?<=://).*@", "", url)
 
 
-def _labeled_lines(name: str, values: Iterable[object]) -> Iterator[str]:
-    return pack_lines(f"  {name:<10} ", map(str, values), ", ", WIDTH)
+def _labeled_lines(name: str, values: Iterable[object]) -> list[str]:
+    return with_label(f"  {name:<10} ", ", ".join(map(str, values)))
 
 
 COMMAND = Command(

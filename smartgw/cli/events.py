@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, connect
 from smartgw.client.errors import CommandError
-from smartgw.client.output import sanitize, width, with_label
+from smartgw.client.output import print_lines, with_label
 from smartgw.client.parser import Command, argument
 
 EXAMPLES = """\
@@ -41,8 +41,7 @@ def _show(api: ApiClient, last_seen: int, *, as_json: bool) -> int:
             print(json.dumps({**event, "gateway": api.gateway.address}))
             continue
         timestamp = f"{event['time'][:19].replace('T', ' ')}  "
-        for line in with_label(timestamp, sanitize(event["text"]), width()):
-            print(line)
+        print_lines(with_label(timestamp, event["text"]))
     sys.stdout.flush()
     return int(events[-1]["number"]) if events else last_seen
 

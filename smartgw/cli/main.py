@@ -326,7 +326,7 @@ SUBCOMMANDS: dict[str, Subcommand] = {
 
 DESCRIPTION = "Smart Gateway is a multi-cluster reverse proxy"
 FOOTER = """\
-See "smartgw COMMAND --help". Exit codes: 0 success, 1 failure, 2 usage error.
+See "smartgw help COMMAND". Exit codes: 0 success, 1 failure, 2 usage error.
 """
 _LINUX_ONLY = "this command runs only on Linux; run it on a gateway's machine"
 
@@ -360,8 +360,8 @@ def main(argv: Sequence[str]) -> int:
     try:
         while selected := parser.select(argv):
             parser, argv = selected
-            name = parser.get_default("command")
-            if not system.IS_LINUX and needs_linux(name):
+            name = parser.get_default("command") or ""
+            if name and not system.IS_LINUX and needs_linux(name):
                 raise CommandError(_LINUX_ONLY)
         args = parser.parse_args(argv)
         return int(args.run(args))

@@ -15,14 +15,12 @@ from smartgw.client.client import ApiClient, ApiEndpoint, Unreachable
 from smartgw.client.errors import CommandError
 from smartgw.client.output import (
     duration,
-    pack_lines,
     plural,
     print_lines,
     print_result,
     redraw,
-    sanitize,
     table,
-    width,
+    with_label,
 )
 from smartgw.client.parser import Command, argument
 from smartgw.client.tables import (
@@ -144,7 +142,7 @@ def _lines(
         if args.hosts:
             heading = f"{status['gateway']['id']} of cluster {status['gateway']['cluster']}"
             total = status["hosts"]["total"]
-            yield from ("", heading, *hosts_table(gateway["hosts"], total))
+            yield from ("", heading, *hosts_table(gateway["hosts"], total, MAX_ROWS))
 
 
 def fetch_status(endpoint: ApiEndpoint) -> dict[str, Any]:
@@ -265,8 +263,7 @@ def _counts(counts: Mapping[str, int]) -> list[str]:
 
 
 def _labeled_line(name: str, values: Iterable[object]) -> Iterable[str]:
-    parts = [sanitize(str(value)) for value in values]
-    return pack_lines(f"{name:<9} ", parts, " · ", width())
+    return with_label(f"{name:<9} ", " · ".join(map(str, values)))
 
 
 COMMAND = Command(

@@ -10,7 +10,6 @@ from smartgw.client.errors import CommandError
 
 CLUSTER_COLUMNS = ("CLUSTER", "STATE", "GATEWAYS", "HOSTS", "APPS", "REQUESTS", "5XX")
 GATEWAY_COLUMNS = ("GATEWAY", "STATE", "LAST SEEN", "RELEASE", "REDIS")
-MAX_ROWS = 60
 PATH = "/api/v3/gateways"
 
 Overview = Mapping[str, Any]
@@ -161,8 +160,8 @@ def gateways_table(overview: Overview) -> Iterable[str]:
         )
         for entry in gateways
     ]
-    yield from output.listing(GATEWAY_COLUMNS, rows, "No gateways have reported.", MAX_ROWS)
-    for entry in gateways[:MAX_ROWS]:
+    yield from output.listing(GATEWAY_COLUMNS, rows, "No gateways have reported.")
+    for entry in gateways:
         if entry["state"] == "not_ready" and entry["stats"] and entry["stats"]["missing"]:
             yield f"{entry['gateway']} is not ready ({entry['stats']['missing'][0]})."
 

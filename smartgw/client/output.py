@@ -1,4 +1,7 @@
-"""Formats output to the width of the terminal, and escapes control characters."""
+"""Formats output, and escapes control characters.
+
+On a terminal, prose is wrapped and table rows are shortened to fit. A pipe or file gets neither.
+"""
 
 import argparse
 import json
@@ -7,35 +10,28 @@ import re
 import sys
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import zip_longest
 from typing import Any, TextIO
 
 WIDTH = 80
-"""The line width when writing to a pipe or file."""
-MIN_WIDTH = 20
-MAX_ROWS = 200
+"""The width of help texts, and of a terminal that does not report its size."""
 _COLUMN_GAP = "  "
-_LAST_COLUMN_WIDTH = 12
-"""The maximum width reserved for the last column of a table."""
-_SHORT_CELL_LENGTH = 4
-_INDENT = "    "
-PROGRAMS = ("smartgw ", "sudo ", "systemctl ", "journalctl ", "kubectl ", "docker ", "kill ")
-"""How the commands that messages suggest begin."""
-_COMMAND = re.compile(rf"(?:(?<=`)|(?<=: )|(?<=  ))(?:{'|'.join(PROGRAMS)}).*?(?=`|[.,;:] |$)")
+_MIN_CELL_WIDTH = 24
+"""Cells are not shortened below this width, which fits generated IDs and timestamps."""
+_COMMAND = re.compile(
+    r"(?:(?<=`)|(?<=: )|(?<=  ))(?:smartgw|sudo|systemctl|journalctl|kubectl|docker|kill) "
+    r".*?(?=`|[.,;:] |$)"
+)
 """A command in backticks, after a colon or after indentation, up to the end of its clause."""
-_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d(:\d\d)?( UTC)?")
 _NO_BREAK = "\0"
 """A placeholder for a non-breaking space. `sanitize` removes it from all input."""
 
 
 def width(file: TextIO | None = None) -> int:
-    """Return the line width for a stream, which defaults to stdout."""
+    """Return the line width for a stream (stdout by default). Only a terminal has a limit."""
     try:
-        columns = os.get_terminal_size((file or sys.stdout).fileno()).columns
+        return os.get_terminal_size((file or sys.stdout).fileno()).columns or WIDTH
     except (OSError, ValueError):
-        return WIDTH
-    # The terminal would break longer lines mid-word. A terminal with no size reports 0 columns.
-    return max(MIN_WIDTH, columns) if columns else WIDTH
+        return sys.maxsize
 
 
 def sanitize(text: str) -> str:
@@ -44,9 +40,8 @@ def sanitize(text: str) -> str:
 
 
 def print_lines(lines: Iterable[str]) -> None:
-    """Print lines, wrapping them to the terminal width."""
-    for line in lines:
-        print("\n".join(wrap_line(sanitize(line), width())))
+    """Print lines to stdout."""
+    report(lines, sys.stdout)
 
 
 def redraw(lines: Iterable[str], reserved_lines: int) -> None:
@@ -81,176 +76,71 @@ def print_result(
     return 1 if failed else 0
 
 
+def print_secret(args: argparse.Namespace, value: object, secret: str, notes: Iterable[str]) -> int:
+    """Like `print_result`, but the notes go to stderr, so that the secret can be redirected."""
+    print(json.dumps(value) if args.json else secret, flush=True)
+    report(() if args.json else notes, sys.stderr)
+    return 0
+
+
 def print_error(program: str, text: str) -> None:
     """Print an error message to stderr."""
     report(f"{program}: {text}".splitlines(), sys.stderr)
 
 
 def report(lines: Iterable[str], file: TextIO) -> None:
-    """Print diagnostics. On a terminal, lines are wrapped, preferably between clauses."""
-    for line in map(sanitize, lines):
-        if file.isatty():
-            columns = min(WIDTH, width(file))
-            clauses = pack_lines("", line.split("; "), "; ", columns)
-            print(
-                "\n".join(part for clause in clauses for part in wrap_line(clause, columns)),
-                file=file,
-            )
-        else:
-            print(line, file=file)
+    """Print lines to a stream, wrapping them if it is a terminal."""
+    columns = width(file)
+    for line in lines:
+        print("\n".join(wrap_line(sanitize(line), columns)), file=file)
 
 
-def wrap_line(line: str, columns: int) -> list[str]:
-    """Wrap a line to `columns`, indenting the continuation lines.
+def wrap_line(line: str, columns: int, indent: int = 0) -> list[str]:
+    """Wrap a line to `columns`. Commands and long words are not split, so that they can be copied.
 
-    Commands, timestamps and long words are never split, so that they can be copied.
+    Continuation lines are indented by `indent`, or else by four more spaces than the line.
     """
     if len(line) <= columns:
         return [line]
-    text = _COMMAND.sub(lambda match: match[0].replace(" ", _NO_BREAK), line).lstrip()
-    margin = len(line) - len(text)
-    longest = _longest_word([text])
-    # Reduce the indentation if a long word would otherwise overflow the line.
-    available = max(0, columns - longest) if longest <= columns else columns
     lines = textwrap.wrap(
-        _protect_timestamps(text),
+        _COMMAND.sub(lambda match: match[0].replace(" ", _NO_BREAK), line),
         columns,
-        initial_indent=" " * min(margin, available),
-        subsequent_indent=" " * min(margin + 4, available),
+        subsequent_indent=" " * (indent or len(line) - len(line.lstrip()) + 4),
         break_on_hyphens=False,
         break_long_words=False,
     )
     return [part.replace(_NO_BREAK, " ") for part in lines]
 
 
-def with_label(label: str, text: str, columns: int | None = None) -> list[str]:
+def with_label(label: str, text: str) -> list[str]:
     """Return `text` wrapped and aligned to the right of a label."""
-    columns = width() if columns is None else columns
-    first, *rest = _wrap(sanitize(text), max(1, columns - len(label)))
-    return [(label + first).rstrip(), *(" " * len(label) + line for line in rest)]
-
-
-def _wrap(text: str, columns: int) -> list[str]:
-    """Wrap text without splitting words or timestamps. Always returns at least one line."""
-    lines = textwrap.wrap(
-        _protect_timestamps(text), columns, break_on_hyphens=False, break_long_words=False
-    )
-    return [line.replace(_NO_BREAK, " ") for line in lines] or [""]
-
-
-def _protect_timestamps(text: str) -> str:
-    return _TIMESTAMP.sub(lambda match: match[0].replace(" ", _NO_BREAK), text)
-
-
-def pack_lines(label: str, parts: Iterable[str], separator: str, columns: int) -> Iterator[str]:
-    """Join `parts` into lines without splitting any part. The first line starts with `label`."""
-    indent = " " * (len(label) or 2)
-    line = label
-    for number, part in enumerate(parts):
-        if number and len(line) + len(separator) + len(part) > columns:
-            yield line + separator.rstrip()
-            line = indent + part
-        else:
-            line += separator * (number > 0) + part
-    yield line
+    return wrap_line((label + sanitize(text)).rstrip(), width(), len(label))
 
 
 def table(rows: Sequence[Sequence[str]], columns: int | None = None) -> Iterator[str]:
-    """Yield the lines of a table.
+    """Yield one line for each row.
 
-    Cells wrap between words, so names and dates are never split. Columns that do not fit side by
-    side continue on an indented line. The last column holds free text, which is wrapped to
-    `columns` (by default, the full width).
+    If the table is wider than `columns` (by default, the width of stdout), its widest cells are
+    shortened first, and then the end of each row.
     """
-    columns = width() if columns is None else columns
+    columns = columns or width()
     cells = [[sanitize(str(cell)) for cell in row] for row in rows]
-    last_width = min(max(len(row[-1]) for row in cells), _LAST_COLUMN_WIDTH)
-    leading = list(zip(*(row[:-1] for row in cells), strict=True))
-    groups = _column_groups([_longest_word(column) for column in leading], columns)
-    widths = []
-    for number, group in enumerate(groups):
-        available = columns - (len(_INDENT) if number else 0)
-        if number == len(groups) - 1:
-            available -= len(_COLUMN_GAP) + last_width
-        widths.append(_column_widths(leading[group], available))
-    for *others, last in cells:
-        for number, group in enumerate(groups):
-            first, *more = _row_lines(others[group], widths[number], _INDENT if number else "")
-            if number == len(groups) - 1:
-                if len(first) + len(last) <= columns:
-                    first += last
-                elif last:
-                    more += with_label(_INDENT, last, columns)
-            yield from (line.rstrip() for line in (first, *more))
+    widths = [min(columns, max(map(len, column))) for column in zip(*cells, strict=True)]
+    available = columns - len(_COLUMN_GAP) * (len(widths) - 1)
+    while sum(widths) > available and max(widths) > _MIN_CELL_WIDTH:
+        widths[widths.index(max(widths))] -= 1
+    for row in cells:
+        padded = (_shorten(cell, size).ljust(size) for cell, size in zip(row, widths, strict=True))
+        yield _shorten(_COLUMN_GAP.join(padded).rstrip(), columns)
 
 
-def _column_groups(minimums: Sequence[int], columns: int) -> list[slice]:
-    """Split table columns with these minimum widths into groups that each fit on a line."""
-    groups = []
-    start = 0
-    used = 0
-    for index, minimum in enumerate(minimums):
-        if index > start and used + minimum > columns:
-            groups.append(slice(start, index))
-            start = index
-            used = len(_INDENT)
-        used += minimum + len(_COLUMN_GAP)
-    return [*groups, slice(start, len(minimums))]
+def _shorten(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[: length - 3]}..."
 
 
-def _row_lines(cells: Sequence[str], widths: Sequence[int], indent: str) -> list[str]:
-    """Return the padded lines of adjacent cells."""
-    parts = [_wrap(cell, cell_width) for cell, cell_width in zip(cells, widths, strict=True)]
-    return [
-        indent
-        + "".join(
-            part.ljust(cell_width) + _COLUMN_GAP
-            for part, cell_width in zip(line, widths, strict=True)
-        )
-        for line in zip_longest(*parts, fillvalue="")
-    ] or [indent]
-
-
-def listing(
-    headings: Sequence[str],
-    rows: Sequence[Sequence[str]],
-    empty_message: str,
-    max_rows: int = MAX_ROWS,
-) -> Iterator[str]:
-    """Yield a table with up to `max_rows` rows, or `empty_message` if there are no rows."""
-    if not rows:
-        yield empty_message
-        return
-    yield from table([headings, *rows[:max_rows]])
-    if len(rows) > max_rows:
-        yield f"... and {len(rows) - max_rows} more (--json shows all)"
-
-
-def _column_widths(cells: Sequence[Sequence[str]], available: int) -> list[int]:
-    """Return the width of each column in `cells`.
-
-    If the total exceeds `available`, the widest columns shrink, but not below their longest word.
-    """
-    widths = [max(1, *map(len, column)) for column in cells]
-    minimums = [_longest_word(column) for column in cells]
-    available -= len(_COLUMN_GAP) * (len(widths) - 1)
-    while (excess := sum(widths) - available) > 0:
-        shrinkable = [n for n in range(len(widths)) if widths[n] > minimums[n]]
-        if not shrinkable:
-            break
-        widest = max(shrinkable, key=widths.__getitem__)
-        others = max((widths[n] for n in shrinkable if n != widest), default=1)
-        widths[widest] -= max(1, min(excess, widths[widest] - max(minimums[widest], others)))
-    return widths
-
-
-def _longest_word(column: Sequence[str]) -> int:
-    return max((len(word) or 1 for cell in column for word in _words(cell)), default=1)
-
-
-def _words(cell: str) -> list[str]:
-    """Split a cell into unbreakable words. A short cell such as "13 m" stays in one piece."""
-    return _protect_timestamps(cell).split() if len(cell) > _SHORT_CELL_LENGTH else [cell]
+def listing(headings: Sequence[str], rows: Sequence[Sequence[str]], empty: str) -> Iterator[str]:
+    """Yield a table, or the message `empty` if there are no rows."""
+    yield from table([headings, *rows]) if rows else [empty]
 
 
 def plural(count: int, noun: str) -> str:
@@ -272,15 +162,14 @@ def abbreviate(values: Sequence[str], limit: int) -> str:
     return ", ".join(values[:limit]) + (", ..." if len(values) > limit else "")
 
 
-def cell_text(value: object, max_items: int = MAX_ROWS) -> str:
+def cell_text(value: object) -> str:
     """Format a JSON value for a person. An empty value is shown as "-"."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, dict):
         value = list(_assignments(value))
     if isinstance(value, list):
-        more = f", and {len(value) - max_items} more" if len(value) > max_items else ""
-        value = ", ".join(map(str, value[:max_items])) + more
+        value = ", ".join(map(str, value))
     return "-" if value in (None, "") else str(value)
 
 

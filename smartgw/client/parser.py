@@ -1,7 +1,7 @@
 """Argument parsing and help output for all commands.
 
-Help fits in 80 columns and lists command-specific options first. An error is one line that names
-the valid choices.
+Help fits in 80 columns and lists command-specific options first. An error is one line that suggests
+what to type instead.
 """
 
 import argparse
@@ -140,7 +140,11 @@ class Parser(argparse.ArgumentParser):
     def __init__(self, prog: str, summary: str = "", parent: "Parser | None" = None) -> None:
         self.summary = summary[:1].upper() + summary[1:]
         super().__init__(
-            prog, description=f"{self.summary}.", formatter_class=_Formatter, add_help=False
+            prog,
+            description=f"{self.summary}.",
+            formatter_class=_Formatter,
+            add_help=False,
+            allow_abbrev=False,
         )
         self.loader: Callable[[], Command] | None = None
         self.listed = True
@@ -190,6 +194,8 @@ class Parser(argparse.ArgumentParser):
             self.load()
         if word in self.subcommands:
             return self.subcommands[word], [*words[:index], *words[index + 1 :]]
+        if word == "help" and self._is_group:
+            return self, [*words[index + 1 :], "--help"]
         if not self.subcommands or word in ("-h", "--help"):
             return None
         if self._get_positional_actions() and not nearest(word, self.subcommands, cutoff=0.75):
@@ -213,10 +219,13 @@ class Parser(argparse.ArgumentParser):
         ]
         if places and self is self._root:
             return f"did you mean {' or '.join(places)}?"
-        choices = f"choose from {', '.join(self._listed())}"
-        match = nearest(word, self._listed(), cutoff=0.75, risky=_DESTRUCTIVE)
-        guesses = [match] if match else places
-        return f"{choices}; did you mean {guesses[0]}?" if guesses else choices
+        if match := nearest(word, self._listed(), cutoff=0.75, risky=_DESTRUCTIVE):
+            return f"did you mean {match}?"
+        if places:
+            return f"did you mean {places[0]}?"
+        if self is self._root:
+            return f"see {self.prog} --help"
+        return f"choose from {', '.join(self._listed())}"
 
     def add_argument(self, *flags: str, **settings: Any) -> argparse.Action:
         if note := settings.pop("note", ""):
@@ -261,9 +270,8 @@ class Parser(argparse.ArgumentParser):
             options = [flag for action in shown for flag in action.option_strings[-1:]]
             options += self._listed()
             name = unknown[0].partition("=")[0]
-            advice = f"; see {self.prog} --help"
-            if name.startswith("-"):
-                advice = did_you_mean(name, options) or f"; choose from {', '.join(options)}"
+            advice = did_you_mean(name, options) if name.startswith("-") else ""
+            advice = advice or f"; see {self.prog} --help"
             self.error(f"unrecognized arguments: {' '.join(unknown)}{advice}")
         return parsed, unknown
 
@@ -271,8 +279,8 @@ class Parser(argparse.ArgumentParser):
         if action.choices is None or value in action.choices:
             return
         choices = [str(choice) for choice in action.choices]
-        advice = did_you_mean(str(value), choices)
-        raise argparse.ArgumentError(action, f"{value} is not one of {', '.join(choices)}{advice}")
+        advice = did_you_mean(str(value), choices) or f"; choose from {', '.join(choices)}"
+        raise argparse.ArgumentError(action, f"invalid value {value}{advice}")
 
     def error(self, message: str) -> NoReturn:
         print_error(self.prog, f"error: {message}")

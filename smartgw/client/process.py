@@ -38,29 +38,19 @@ class _TextFormatter(logging.Formatter):
         full_message, lines = record.message, []
         copyable = getattr(record, "copy", "")
         for record.message in full_message.removesuffix(copyable).splitlines() or [""]:
-            lines += self.wrap(super().formatMessage(record).rstrip())
+            lines += wrap_line(super().formatMessage(record).rstrip(), width(sys.stderr))
         record.message = full_message
         return "\n".join([*lines, copyable] if copyable else lines)
-
-    def wrap(self, line: str) -> list[str]:
-        return [line]
-
-
-class _TerminalFormatter(_TextFormatter):
-    """Formats log records for a terminal, omitting the date and wrapping long lines."""
-
-    default_time_format, default_msec_format = "%H:%M:%S", None
-
-    def wrap(self, line: str) -> list[str]:
-        return wrap_line(line, width(sys.stderr))
 
 
 def log_to_stderr(level: str, *, as_json: bool) -> None:
     """Send log records at or above `level` to stderr, as text or JSON."""
-    text_formatter = _TerminalFormatter if sys.stderr.isatty() else _TextFormatter
+    time_format = "%H:%M:%S" if sys.stderr.isatty() else None
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(
-        _JsonFormatter() if as_json else text_formatter("%(asctime)s %(levelname)s %(message)s")
+        _JsonFormatter()
+        if as_json
+        else _TextFormatter("%(asctime)s %(levelname)s %(message)s", time_format)
     )
     logging.basicConfig(level=level.upper(), handlers=[handler])
 

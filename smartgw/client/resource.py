@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, print_list, segment
 from smartgw.client.errors import CommandError
 from smartgw.client.names import check_existence, not_found
-from smartgw.client.output import cell_text, field_lines, listing, print_result
+from smartgw.client.output import abbreviate, cell_text, field_lines, listing, print_result
 from smartgw.client.parser import Argument, Command, argument
 from smartgw.client.wait import connect_for_write, print_write_result
 
@@ -25,7 +25,7 @@ def item_table(
     """Yield a table of items, or `empty`. Columns in `optional` are omitted if they are blank."""
     cells = {heading: [_cell(item, cell) for item in items] for heading, cell in columns.items()}
     shown = {name: values for name, values in cells.items() if name not in optional or any(values)}
-    rows = [[cell_text(value, 3) for value in row] for row in zip(*shown.values(), strict=True)]
+    rows = [[cell_text(value) for value in row] for row in zip(*shown.values(), strict=True)]
     return listing(list(shown), rows, empty)
 
 
@@ -103,7 +103,7 @@ class Resource:
         if len(ids) > 1:
             raise CommandError(
                 f'{len(ids)} {self.plural} are named "{name}"; use one of these IDs: '
-                + cell_text(ids, 20)
+                + abbreviate(ids, 20)
             )
         return ids[0] if ids else None
 
@@ -136,14 +136,16 @@ class Resource:
         path = path or self.item_path(api, args.name, args.action)
         return api.update(path, checked_change, create=True, query=query, name=args.name)
 
-    def list_action(
-        self, *filters: Argument, lines: Callable[[Sequence[Item]], Iterable[str]] | None = None
-    ) -> Command:
-        """Return `list`. Each filter sets the query parameter that is named like its `dest`."""
+    def list_action(self, *filters: Argument, include: Callable[[Item], bool] = bool) -> Command:
+        """Return `list`, which prints the items that `include` accepts.
+
+        Each filter sets the query parameter that is named like its `dest`.
+        """
 
         def run(args: argparse.Namespace) -> int:
             page = connect(args).list_all(self.path, self.key, query_parameters(args, filters))
-            return print_list(args, page, (lines or self.table)(page[self.key]))
+            items = list(filter(include, page[self.key]))
+            return print_list(args, {**page, self.key: items}, self.table(items))
 
         return action(f"list {self.plural}", *filters, run=run)
 

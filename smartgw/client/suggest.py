@@ -34,7 +34,7 @@ def nearest(
         if synonym in folded:
             return folded[synonym]
     if text.startswith("--"):
-        cutoff = max(cutoff, 0.7)  # the dashes alone make any two options look alike
+        cutoff = max(cutoff, 0.75)  # the dashes alone make any two options look alike
     matches = difflib.get_close_matches(text.casefold(), folded, cutoff=cutoff)
     matches = [name for name in matches if name not in risky or sorted(name) == sorted(text)]
     # Prefer transposed letters, the most likely typo. difflib rates `esat` as equally close to

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from smartgw.client.output import PROGRAMS, abbreviate, duration, sanitize, table, width, with_label
+from smartgw.client.output import duration, table, with_label
 
 MAX_ROWS = 60
 MAX_PROBLEMS = 10
@@ -18,7 +18,6 @@ def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
     if not ordered:
         yield "Nothing is wrong."
         return
-    columns = width()
     counts = Counter(problem["id"] for problem in ordered)
     for position, problem in enumerate(ordered[:MAX_ROWS]):
         message = problem["message"]
@@ -26,9 +25,9 @@ def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
             # Name the gateway, because otherwise messages from different gateways would appear to
             # be duplicates.
             message = f"{problem['subject']['name']}: {message}"
-        yield from with_label(f"{problem['severity']:<9} ", sanitize(message), columns)
+        yield from with_label(f"{problem['severity']:<9} ", message)
         if position >= MAX_PROBLEMS:
-            yield from with_label(_INDENT, sanitize(problem["effect"]), columns)
+            yield from with_label(_INDENT, problem["effect"])
             continue
         since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['duration_seconds'])}."
         suffix = (
@@ -36,32 +35,22 @@ def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
             if problem["occurrences"] > 1
             else ""
         )
-        effect = f"{since}{suffix} {sanitize(problem['effect'])}"
-        yield from with_label(_INDENT, effect, columns)
-        yield from _next_step_lines(sanitize(problem["next_step"]), columns)
-        yield from with_label(_INDENT, f"More: {problem['runbook']}", columns)
+        yield from with_label(_INDENT, f"{since}{suffix} {problem['effect']}")
+        yield from with_label(_INDENT, f"Next: {problem['next_step']}")
+        yield from with_label(_INDENT, f"More: {problem['runbook']}")
     if len(ordered) > MAX_PROBLEMS:
         yield f"For all {len(ordered):,} problems with their next steps, add --json."
 
 
-def _next_step_lines(text: str, columns: int) -> Sequence[str]:
-    """Format the next step, moving a long command to its own line so that it can be copied."""
-    before, colon, command = text.rpartition(": ")
-    lines = with_label(_INDENT, f"Next: {text}", columns)
-    if len(lines) == 1 or not colon or not command.startswith(PROGRAMS):
-        return lines
-    # Never wrapped, because a shell would run each line separately.
-    return [*with_label(_INDENT, f"Next: {before}:", columns), f"{_INDENT}  {command}"]
-
-
-def hosts_table(hosts: Sequence[Mapping[str, Any]], total: int) -> Iterable[str]:
+def hosts_table(
+    hosts: Sequence[Mapping[str, Any]], total: int, max_rows: int | None = None
+) -> Iterable[str]:
     """Yield the host table. `hosts` may be only the first part of `total` hosts."""
     if not hosts:
         yield "No hosts. To add one, run: smartgw invite host --app APP"
         return
-    ordered = sorted(hosts, key=_attention_order)
     rows = [("HOST", "STATE", "FOR", "ADDRESS", "APPS", "REASON")]
-    for host in ordered[:MAX_ROWS]:
+    for host in sorted(hosts, key=_attention_order)[:max_rows]:
         address = (host["address"] or "-").removeprefix("http://")
         if host.get("pending_address"):
             address += f" -> {host['pending_address']}"
@@ -71,7 +60,7 @@ def hosts_table(hosts: Sequence[Mapping[str, Any]], total: int) -> Iterable[str]
                 host["state"],
                 " ".join(duration(host["since_seconds"]).split()[:2]),
                 address,
-                abbreviate(host["apps"], 4) or "-",
+                ", ".join(host["apps"]) or "-",
                 _reason(host),
             )
         )

@@ -53,7 +53,7 @@ def follow_demo_tutorial(demo: Demo) -> None:
         run("beta=1", '"version": "2.0"')
         run("apps rules delete")
 
-        run("domains show", r"shop\.example\.test: set this record")
+        run("domains show", r"shop\.example\.test: no changes are needed")
         run("Host: shop.example.test", '"app_id": "shop"')
         run("chat.header", "You said: hello there")
 

@@ -12,7 +12,6 @@ import json
 import os
 import socket
 import ssl
-import sys
 import time
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AsyncExitStack, aclosing, closing, suppress
@@ -89,13 +88,12 @@ async def print_steps(results: AsyncGenerator[CheckResult, None], *, as_json: bo
 def _lines(step: CheckResult) -> Iterator[str]:
     """Yield a step's result and fix. Terminal output is wrapped, except for text to copy."""
     label = f"{'failed' if step.fix else 'ok':<7} {step.name:<11} "
-    columns = width() if sys.stdout.isatty() else sys.maxsize
-    yield from with_label(label, step.text, columns)
+    yield from with_label(label, step.text)
     if step.fix:
         advice, _, command = step.fix.rstrip().partition("\n\n")
         yield ""
         for line in advice.splitlines():
-            yield from wrap_line(line, columns)
+            yield from wrap_line(line, width())
         yield from ("", command) if command else ()
 
 

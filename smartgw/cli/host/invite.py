@@ -10,7 +10,7 @@ from smartgw.cli.host.placement import Placement
 from smartgw.client.client import ApiClient, action, connect, segment
 from smartgw.client.durations import expires_option
 from smartgw.client.errors import CommandError
-from smartgw.client.output import print_error, print_result
+from smartgw.client.output import print_error, print_result, print_secret
 from smartgw.client.parser import Command, Parser, address, argument, argument_type, int_in_range
 from smartgw.features.apps.cli.access import (
     POLICY_HELP,
@@ -122,11 +122,8 @@ def _token(args: argparse.Namespace) -> int:
     result = _create(api, args)
     # A pod's image already has the program.
     installer = None if args.agent == "kubernetes" else result["installer"]
-    if not args.json:
-        # Printed directly, because wrapping would split the command when it is pasted.
-        program = installer or "smartgw"
-        agent_command = f"{program} host {args.agent} --join {result['join']}"
-        print(agent_command if args.agent else result["command"])
+    agent_command = f"{installer or 'smartgw'} host {args.agent} --join {result['join']}"
+    command = agent_command if args.agent else result["command"]
     lines = [
         "",
         *_INSTRUCTIONS[args.agent],
@@ -137,9 +134,9 @@ def _token(args: argparse.Namespace) -> int:
     ]
     if args.policy:
         lines.append(f"Policy {args.policy} guards every app of the host.")
-    elif args.agent:
-        return print_result(args, result, lines)  # a container's labels can still attach a policy
-    return print_result(args, result, chain(lines, access_notes(api, args.apps)))
+    # A container's labels can still attach a policy.
+    access = access_notes(api, args.apps) if args.policy or not args.agent else ()
+    return print_secret(args, result, command, chain(lines, access))
 
 
 def access_notes(api: ApiClient, apps: Sequence[str]) -> Iterator[str]:

@@ -143,21 +143,9 @@ def _read_pem(path: Path) -> str:
         raise CommandError(f"cannot read {path}: {error}") from None
 
 
-def _is_optional_wildcard(certificate: Item) -> bool:
-    has_wildcard = any(name.startswith("*.") for name in certificate["hostnames"])
-    return has_wildcard and not certificate["app_id"] and certificate["reason"] == "no_challenge"
-
-
-def _next_order(certificate: Item) -> str | None:
-    """Return the date of a renewal, or the time of a retry."""
-    at: str | None = certificate["next_order_at"]
-    if not at or _is_optional_wildcard(certificate):
-        return None
-    return at[:10] if certificate["state"] == "valid" else at[:16].replace("T", " ") + " UTC"
-
-
 def _reason(certificate: Item) -> object:
-    if _is_optional_wildcard(certificate):
+    has_wildcard = any(name.startswith("*.") for name in certificate["hostnames"])
+    if has_wildcard and not certificate["app_id"] and certificate["reason"] == "no_challenge":
         return "optional wildcard; needs a DNS provider"
     return certificate["reason"]
 
@@ -190,13 +178,10 @@ _CERTIFICATES = Resource(
         "NAME": "name",
         "STATE": "state",
         "SOURCE": "source",
-        "LISTENER": "listener",
-        "HOSTNAMES": lambda item: None if item["renew"] else item["hostnames"],
         "EXPIRES": lambda item: (item["not_after"] or "")[:10],
-        "NEXT ORDER": _next_order,
         "REASON": _reason,
     },
-    optional=("LISTENER", "HOSTNAMES", "NEXT ORDER", "REASON"),
+    optional=("REASON",),
     create_hint="smartgw certs upload --help",
 )
 COMMAND = Command(

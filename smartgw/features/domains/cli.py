@@ -224,7 +224,8 @@ def _instructions(domains: Sequence[Item], *, show_all: bool) -> Iterator[str]:
         if not required:
             continue
         phrase = "this record" if len(required) == 1 else "all of these records"
-        yield f"{claim['domain']}: set {phrase} in the zone {claim['zone']}"
+        advice = "no changes are needed. It works with" if _is_live(claim) else "set"
+        yield f"{claim['domain']}: {advice} {phrase} in the zone {claim['zone']}"
         yield ""
         yield from _record_lines(required)
         if show_all:
@@ -268,6 +269,8 @@ COMMAND = Command(
             argument(
                 "--status", choices=("live", "degraded", "pending", "down"), help="filter by status"
             ),
+            # A deleted domain keeps its record for a while, so that it can be added again.
+            include=lambda claim: claim["state"] != "released",
         ),
         "create": action(
             "add domains to an app and wait until they are live",

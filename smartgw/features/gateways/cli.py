@@ -7,7 +7,7 @@ from typing import Any
 from smartgw.client.client import ApiEndpoint, action, connect, response_body, segment
 from smartgw.client.edits import edited_list, remove_option
 from smartgw.client.errors import CommandError
-from smartgw.client.output import duration, field_lines, print_result, with_label
+from smartgw.client.output import duration, field_lines, print_result, print_secret, with_label
 from smartgw.client.parser import Argument, Command, argument
 from smartgw.client.resource import Columns, Item, item_table
 from smartgw.features.hosts.cli.drain import GATEWAY_ACTIONS
@@ -103,7 +103,7 @@ def _add(args: argparse.Namespace) -> int:
         hint = f"to get a new token, run: smartgw gateways rotate-token {args.gateway}"
         raise CommandError(f"{args.gateway} is already registered; {hint}")
     result = response_body(response, (201,))
-    return print_result(args, result, _settings(result, api.gateway))
+    return print_secret(args, result, result["token"], _settings(result, api.gateway))
 
 
 def _set(args: argparse.Namespace) -> int:
@@ -121,15 +121,13 @@ def _set(args: argparse.Namespace) -> int:
 def _rotate(args: argparse.Namespace) -> int:
     result = connect(args).post(f"{_path(args)}/rotate")
     lines = [
-        result["token"],
-        "",
         f"Save this token in state.token_file on {args.gateway}. No restart is needed.",
         (
             "The previous token expires when the new one is first used, or at "
             f"{result['rotating_until']}."
         ),
     ]
-    return print_result(args, result, lines)
+    return print_secret(args, result, result["token"], lines)
 
 
 def _remove(args: argparse.Namespace) -> int:
@@ -155,10 +153,9 @@ def _fields_from_args(args: argparse.Namespace) -> dict[str, object]:
 
 def _settings(registration: Mapping[str, Any], source: ApiEndpoint) -> Iterator[str]:
     url = source.address if "://" in source.address else f"http://{source.address}"
-    yield from (registration["token"], "")
     yield "This token is shown only once. Save it in a file that only the gateway can read."
-    yield "Copy host_networks and [nats] from another gateway"
-    yield from ("in the same cluster, and add these settings:", "")
+    yield "Copy host_networks and [nats] from another gateway in the same cluster."
+    yield from ("Then add these settings:", "")
     yield from (
         f'cluster = "{registration["cluster"]}"',
         f'gateway = "{registration["gateway"]}"',

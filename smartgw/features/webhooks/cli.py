@@ -4,7 +4,7 @@ import argparse
 from typing import Final
 
 from smartgw.client.client import action, connect
-from smartgw.client.output import print_result
+from smartgw.client.output import print_secret
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
 
@@ -34,8 +34,6 @@ WEBHOOKS: Final = Resource(
         "ID": "id",
         "URL": "url",
         "TENANT": "tenant",
-        "EVENTS": lambda webhook: webhook["events"] or "all",
-        "PENDING": lambda webhook: webhook.get("delivery", {}).get("pending"),
         "DROPPED": lambda webhook: webhook.get("delivery", {}).get("dropped"),
         "STATUS": _status,
     },
@@ -47,8 +45,8 @@ WEBHOOKS: Final = Resource(
 def _create(args: argparse.Namespace) -> int:
     body = {"url": args.url, "events": args.event or [], "tenant": args.tenant}
     webhook = connect(args).post(WEBHOOKS.path, body)
-    summary = f"Created webhook {webhook['id']}. Its signing secret is shown only once:"
-    return print_result(args, webhook, [summary, webhook["secret"]])
+    summary = f"Created webhook {webhook['id']}. Its signing secret is shown only once."
+    return print_secret(args, webhook, webhook["secret"], [summary])
 
 
 COMMAND = Command(

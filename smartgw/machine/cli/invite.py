@@ -5,7 +5,7 @@ from typing import Final
 
 from smartgw.client.client import action, connect
 from smartgw.client.durations import expires_option
-from smartgw.client.output import plural, print_result
+from smartgw.client.output import plural, print_secret
 from smartgw.client.parser import argument, int_in_range
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH, MAX_GATEWAY_TTL, MAX_GATEWAY_USES
 
@@ -14,9 +14,6 @@ def run(args: argparse.Namespace) -> int:
     body = {"role": "gateway", "uses": args.uses, "ttl_seconds": args.expires.seconds}
     result = connect(args).post(JOIN_TOKENS_PATH, body)
     cluster = result["cluster"]
-    if not args.json:
-        # Printed directly, because wrapping would split the command when it is pasted.
-        print(result["command"])
     lines = [
         "",
         f"Run this as root on the new machine, which joins cluster {cluster}. To join or create "
@@ -28,7 +25,7 @@ def run(args: argparse.Namespace) -> int:
         "Other users of the new machine can see the token in the process list during the "
         "installation. To prevent that, replace the token with --token-file FILE.",
     ]
-    return print_result(args, result, lines)
+    return print_secret(args, result, result["command"], lines)
 
 
 ACTION: Final = action(

@@ -130,6 +130,27 @@ def test_switching_the_policy_of_an_invited_app_needs_force(cli: Cli) -> None:
     cli("apps set invited --policy successor --force")
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        "tokens create piped",
+        "api-keys create --app piped",
+        "webhooks create https://backend.example.net/hooks",
+    ],
+)
+def test_only_the_secret_goes_to_stdout(cli: Cli, command: str) -> None:
+    assert len(cli(command).split()) == 1
+
+
+def test_a_deleted_domain_is_not_listed(cli: Cli) -> None:
+    cli("apps create sites")
+    cli("domains create kept.example.org gone.example.org --app sites --no-wait")
+    cli("domains delete gone.example.org")
+    for command in ("domains list", "domains list --json"):
+        assert "kept.example.org" in cli(command)
+        assert "gone.example.org" not in cli(command)
+
+
 def test_name_servers_can_be_replaced(cli: Cli) -> None:
     cli("zones create moved.example -n old.example.net")
     assert "new.example.net" in cli("zones set-nameservers moved.example -n new.example.net")

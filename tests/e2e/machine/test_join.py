@@ -75,9 +75,10 @@ def check(text: str, first: InstalledMachine, **changes: Any) -> None:
 def test_token_is_listed_stored_as_a_hash_and_revocable(
     first: InstalledMachine, second: InstalledMachine
 ) -> None:
-    code, output, _ = first.run("invite", "gateway", "--uses", "3")
+    code, output, notes = first.run("invite", "gateway", "--uses", "3")
     assert code == 0
-    assert "as powerful as root" in " ".join(output.split())
+    assert "as powerful as root" in notes
+    assert len(output.splitlines()) == 1
     token_id, _, secret = Invitation.find(output).token.partition(".")
     assert any(token_id in line and "0/3" in line for line in first.run("tokens")[1].split("\n"))
     stored = [path.read_bytes() for path in first.directory.root.rglob("*") if path.is_file()]

@@ -85,16 +85,16 @@ async def test_the_table_shows_problems_clusters_and_details(
     # Problems come first, each with its cause, duration, effect and next step.
     assert lines[0] == "critical  NATS is down: no connection to a:1 (refused)."
     assert re.fullmatch(
-        r" {10}Since \d\d:\d\d UTC, for 2 m \d s. 43 known hosts keep serving traffic. New",
+        r" {10}Since \d\d:\d\d UTC, for 2 m \d s. 43 known hosts keep serving traffic. "
+        "New hosts and changes must wait for NATS.",
         lines[1],
     )
-    assert lines[2:6] == [
-        "          hosts and changes must wait for NATS.",
+    assert lines[2:5] == [
         "          Next: Check that your NATS servers are running and reachable.",
         "          More: docs/reference/problems.md#nats_down",
         "",
     ]
-    assert [" ".join(line.split()) for line in lines[6:12]] == [
+    assert [" ".join(line.split()) for line in lines[5:11]] == [
         "CLUSTER STATE GATEWAYS HOSTS APPS REQUESTS 5XX",
         "east alone 1 of 1 ready 1501 of 1502 healthy 1 12 0",
         "",
@@ -102,7 +102,7 @@ async def test_the_table_shows_problems_clusters_and_details(
         "east/g1 ready (remote) now 1 -",  # the fake has no store, like a remote gateway
         "",
     ]
-    lines = lines[12:]
+    lines = lines[11:]
     assert lines[:6] == [
         "gateway   g1 of cluster east · version 0.1.0 · pid 7",
         "listens   127.0.0.1:8080 · internal 127.0.0.1:9080",
@@ -115,7 +115,6 @@ async def test_the_table_shows_problems_clusters_and_details(
     assert lines[7].startswith("h2")
     # A state's reason is shown, and a host cannot inject terminal escapes through it.
     assert lines[7].endswith("  verification: ?[31mtimeout (2 s)")
-    assert max(map(len, lines)) <= 80
     assert "... and 1442 more (--json shows all)" in lines
     assert lines[-1].split()[:3] == ["shop", "pending", "(not_registered)"]
 

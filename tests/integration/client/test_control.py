@@ -202,7 +202,7 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
     ]
     await run("apps", "set", "shop", "--callers", "keys")
     code, out, _ = await run("apps", "list")
-    assert [line.split()[-1] for line in out.splitlines()[:2]] == ["CALLERS", "keys"]
+    assert " private " in out
     assert await run("apps", "delete", "shop") == (0, "Deleted app shop.\n", "")
     code, _, err = await run("apps", "show", "shop")
     assert (code, err) == (1, "smartgw apps: app shop not found\n")
@@ -422,8 +422,7 @@ async def test_explain_shows_related_problems(run: Run, gateway: Gateway) -> Non
     lines = (await run("explain", "shop.smart-app.test"))[1].splitlines()
     assert lines[0] == "g1 of cluster east: 503 no_upstream"
     (problem,) = [line for line in lines if line.startswith(("critical", "info"))]
-    continuation = lines[lines.index(problem) + 1].strip()
-    assert f"{problem} {continuation}" == (
+    assert problem == (
         "info      shop rate limited 1 of 2 requests in the last minute; c sent 100% of them."
     )
 

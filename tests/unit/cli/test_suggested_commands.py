@@ -55,7 +55,7 @@ def errors_in(monkeypatch: pytest.MonkeyPatch) -> Check:
         raise UsageError(message)
 
     def unknown_options(argv: list[str]) -> list[str]:
-        # argparse accepts abbreviations, and reports missing arguments before unknown ones.
+        # argparse reports missing arguments before unknown ones.
         parser = root
         unknown = []
         for word in argv:

@@ -2,15 +2,9 @@
 
 import pytest
 
-from smartgw.client.output import print_lines, wrap_line
-from smartgw.client.tables import _next_step_lines
+from smartgw.client.output import wrap_line
 
 COMMAND = "smartgw certs dns-provider apps.example.com --provider cloudflare --credentials FILE"
-
-
-def test_the_command_of_a_problem_has_its_own_line(capsys: pytest.CaptureFixture[str]) -> None:
-    print_lines(_next_step_lines(f"To get a wildcard certificate, run: {COMMAND}", 80))
-    assert capsys.readouterr().out.splitlines()[-1].strip() == COMMAND
 
 
 @pytest.mark.parametrize("template", ["To fix it, run: {}", "run `{}`, and wait", "    {}"])

@@ -47,6 +47,16 @@ def test_help_fits_and_lists_specific_options_first(
             assert shared == (flags if part is common else []), prog
 
 
+@pytest.mark.parametrize("words", ["help", "help apps", "help apps rules set", "apps help set"])
+def test_the_help_command(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    def output(*argv: str) -> str:
+        with pytest.raises(SystemExit, match="0"):
+            main.main(argv)
+        return capsys.readouterr().out
+
+    assert output(*words.split()) == output(*words.replace("help", "").split(), "--help")
+
+
 def test_examples_can_be_copied() -> None:
     """Long examples wrap with a backslash, keeping each option with its value."""
     parser = Parser("smartgw x")
@@ -79,9 +89,11 @@ def test_examples_can_be_copied() -> None:
         ("gateways upgrade", "did you mean smartgw upgrade?"),
         ("gateways remote", "cluster-keys, listeners"),  # and not "did you mean remove?"
         ("backup", "missing command; choose from create, verify, restore"),
-        ("host dokcer", "choose from docker, kubernetes; did you mean docker?"),
+        ("host dokcer", "unknown command dokcer; did you mean docker?"),
         ("init --port web=80", "http, https, peers, nats, nats_routes, redis, internal"),
-        ("xyz", ", upgrade, serve"),
+        ("xyz", "unknown command xyz; see smartgw --help"),
+        ("help statsu", "unknown command statsu; did you mean status?"),
+        ("apps set --to http://a", "--to; see smartgw apps set --help"),
         ("apps suspned shop", "; did you mean suspend?"),
         ("apps remove shop", "; did you mean delete?"),
         ("api-keys delete bob", "; did you mean revoke?"),
@@ -91,12 +103,12 @@ def test_examples_can_be_copied() -> None:
         ("apps set shop --auth keys", "; did you mean --callers?"),
         ("zones exprot x", "; did you mean export?"),
         (
-            "hosts list --stat healthy --endpont x",
+            "hosts list --state healthy --endpont x",
             "arguments: --endpont x; did you mean --endpoint?",
         ),
-        ("invite gateway --cluster west", "--dir, --json"),
+        ("invite gateway --cluster west", "--cluster west; see smartgw invite gateway --help"),
         ("apps set shop --orgins x", "; did you mean --origins?"),
-        ("hosts list --state unhelthy", "drained; did you mean unhealthy?"),
+        ("hosts list --state unhelthy", "invalid value unhelthy; did you mean unhealthy?"),
         (
             "hosts show shop-1 shop-2",
             "unrecognized arguments: shop-2; see smartgw hosts show --help",

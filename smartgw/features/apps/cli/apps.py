@@ -70,12 +70,8 @@ APPS = Resource(
         "ACCESS": access_level,
         "PINNED TO": _owner_text,
         "SERVED AS": "served",
-        "LISTENER": "listener",
-        "LIMIT": "limit",
-        "ORIGINS": lambda app: "its own CORS" if app["cors_passthrough"] else app["origins"],
-        "CALLERS": _callers,
     },
-    optional=("TENANT", "PINNED TO", "LISTENER", "LIMIT", "ORIGINS", "CALLERS"),
+    optional=("TENANT", "PINNED TO"),
     create_hint="smartgw apps create APP",
 )
 

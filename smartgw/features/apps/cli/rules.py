@@ -55,7 +55,6 @@ _SECTIONS: Final = frozenset(
     )
 )
 """Top-level fields that are valid in a change document but not in a rules document."""
-_MAX_ROWS: Final = 50
 """Maximum number of distinct requests in the table. JSON output is not truncated."""
 
 
@@ -189,7 +188,7 @@ def _dry_run(args: argparse.Namespace, table: "RouteTable") -> int:
         for (request, before, after), count in rerouted.most_common()
     ]
     headings = ("COUNT", "REQUEST", "BEFORE", "AFTER")
-    lines = [*notes, *listing(headings, rows, "no requests would be routed differently", _MAX_ROWS)]
+    lines = [*notes, *listing(headings, rows, "no requests would be routed differently")]
     lines.append(f"{rerouted.total()} of {plural(total, 'requests')} would be routed differently")
     if uncertain:
         lines.append(

@@ -100,7 +100,7 @@ def _changes(args: argparse.Namespace) -> int:
         )
         for change in result["changes"]
     ]
-    lines = [*listing(("GENERATION", "TIME", "AUTHOR", "WHAT"), rows, "no changes", args.limit)]
+    lines = [*listing(("GENERATION", "TIME", "AUTHOR", "WHAT"), rows, "no changes")]
     if earlier := result["found"] - len(rows):
         lines.append(f"and {earlier} earlier; use --limit {result['found']} to show all")
     return print_result(args, result, lines)

@@ -8,7 +8,7 @@ from smartgw.base.permissions import Permission
 from smartgw.client.client import ApiClient, action, connect, print_list
 from smartgw.client.durations import expires_option
 from smartgw.client.errors import CommandError
-from smartgw.client.output import print_result, report
+from smartgw.client.output import print_result, print_secret, report
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
 from smartgw.client.suggest import did_you_mean
@@ -50,9 +50,9 @@ API_TOKENS: Final = Resource(
         "EXPIRES": lambda token: (
             "expired" if token["expired"] else (token["expires"] or "never")[:10]
         ),
-        "LAST USED": lambda token: (token["last_used"] or "never")[:10],
         "CREATED BY": "created_by",
     },
+    optional=("SCOPE",),
     create_hint="smartgw tokens create NAME",
 )
 JOIN_TOKENS: Final = Resource(
@@ -66,7 +66,6 @@ JOIN_TOKENS: Final = Resource(
         "APPS": "apps",
         "USED": lambda token: f"{token['used']}/{token['uses']}",
         "EXPIRES": lambda token: token["expires"][:16].replace("T", " ") + " UTC",
-        "CREATED BY": "created_by",
         "JOINED": lambda token: token["hosts"] + token["machines"],
     },
     optional=("JOINED",),
@@ -127,8 +126,6 @@ def _create(args: argparse.Namespace) -> int:
     if args.permissions:
         body["permissions"] = sorted(set(args.permissions))
     token = connect(args).post(API_TOKENS.path, body)
-    # Only the token goes to stdout, so that it can be redirected to a file or piped to `login`.
-    print_result(args, token, token["token"])
     scope = f" in {_scope(token)}" if token["tenant"] else ""
     notes = [
         f"Token {token['name']} has the permissions {', '.join(token['permissions'])}{scope}, and "
@@ -136,9 +133,7 @@ def _create(args: argparse.Namespace) -> int:
     ]
     if Permission.ADMIN in token["permissions"]:
         notes.append("The admin permission is as powerful as root on every gateway.")
-    if not args.json:
-        report(notes, sys.stderr)
-    return 0
+    return print_secret(args, token, token["token"], notes)
 
 
 def _revoke(args: argparse.Namespace) -> int:

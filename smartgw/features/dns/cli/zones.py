@@ -4,7 +4,6 @@ import argparse
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,6 @@ from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
 from smartgw.client.names import already_exists
 from smartgw.client.output import (
-    MAX_ROWS,
     print_lines,
     print_result,
     sanitize,
@@ -125,20 +123,13 @@ def _show(args: argparse.Namespace) -> int:
 
     for page in api.pages(f"{_path(args.zone)}/rrsets", filters, name=_dotted(args.zone)):
         rrsets += page["rrsets"]
-        if len(rrsets) > MAX_ROWS and not args.json:
-            break
     rows = [
         (rrset["name"], str(rrset["ttl"]), rrset["type"], rdata)
-        for rrset in rrsets[:MAX_ROWS]
+        for rrset in rrsets
         for rdata in rrset["rdata"]
     ]
-    truncation_note = (
-        [f"... and more; smartgw zones export {args.zone}"] if len(rrsets) > MAX_ROWS else []
-    )
     result = {"zone": _dotted(args.zone), "serial": page["serial"], "rrsets": rrsets}
-    return print_result(
-        args, result, chain(table(rows) if rows else ["no such records"], truncation_note)
-    )
+    return print_result(args, result, table(rows) if rows else ["no such records"])
 
 
 def _export(args: argparse.Namespace) -> int:

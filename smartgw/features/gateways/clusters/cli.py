@@ -28,7 +28,6 @@ examples:
   smartgw apps owner --forecast --add eu-2 --remove us-2 --apps-file apps.txt --json
 """
 
-MAX_ROWS = 60
 MAX_TYPO_CHECKS = 10
 MAX_LOOKUPS = 20
 """For more apps than this, listing all apps is cheaper than looking up each owner."""
@@ -150,7 +149,7 @@ def _print_forecast(
         )
     if moving:
         rows = [(move.app_id, move.owner, move.next_owner) for move in moving]
-        lines += ["", *listing(("APP", "OWNER", "NEW OWNER"), rows, "", MAX_ROWS)]
+        lines += ["", *listing(("APP", "OWNER", "NEW OWNER"), rows, "")]
     return print_result(args, result, lines)
 
 

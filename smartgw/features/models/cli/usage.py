@@ -64,7 +64,7 @@ def _table(report: Mapping[str, Any], *, grouped: bool) -> Iterator[str]:
         rows = [*rows, {columns[0]: "total", **report["total"]}]
     cells = [[_cell(name, row.get(name)) for name in columns] for row in rows]
     headings = [_HEADINGS.get(name, name.upper()) for name in columns]
-    yield from listing(headings, cells, "no usage recorded", len(cells))
+    yield from listing(headings, cells, "no usage recorded")
     if not report["complete"]:
         yield "some rows are missing; add a filter, choose fewer days or use --csv"
 

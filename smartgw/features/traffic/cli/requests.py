@@ -27,7 +27,7 @@ def run(args: argparse.Namespace) -> int:
     warn_about_coverage("requests", response)
     rows = [
         (
-            request["time"][:19],
+            request["time"][11:19],
             str(request["status"] or "-"),
             request["reason"],
             request["request_id"],

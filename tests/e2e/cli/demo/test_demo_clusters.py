@@ -176,11 +176,12 @@ def test_enroll_warns_about_a_suspicious_cluster(
     ],
 )
 def test_output_fits_in_80_columns(
-    demo: Demo, command: str, capsys: pytest.CaptureFixture[str]
+    demo: Demo, command: str, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only a name that cannot be split, such as the path of a socket, may be longer."""
+    """On a terminal, only a name such as the path of a socket may be longer."""
+    monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((80, 24)))
     code = main([*command.split(), "--dir", str(demo.folder / ".demo")])
-    output, errors = capsys.readouterr()
+    output, errors = capfd.readouterr()
     assert (code, errors) == (0, "")
     assert [line for line in output.splitlines() if len(line) > 80 and ".sock" not in line] == []
     assert "\x1b" not in output

@@ -141,7 +141,7 @@ def test_join_string_is_enough_to_run_a_host(
     assert main(["invite", "host", "--app", "joined", *endpoint_args]) == 0
     created = json.loads(capsys.readouterr().out)
     assert main(["invite", "host", "--app", "joined", *endpoint_args[:2]]) == 0
-    command = capsys.readouterr().out.partition("\n\n")[0]
+    command = capsys.readouterr().out
     # The printed command can be pasted into a shell as is.
     shell = f"smartgw() {{ printf '%s\\n' \"$@\"; }}; {command}"
     words = subprocess.run(["sh", "-c", shell], capture_output=True, text=True, check=True).stdout
@@ -330,10 +330,10 @@ def test_invite_creates_tokens_for_agents(
     assert main(invite) != 0
     assert "--docker" in capsys.readouterr().err
     assert main([*invite, "--docker"]) == 0
-    output = capsys.readouterr().out
-    assert "docs/guides/docker.md" in output
-    assert "as a container" in " ".join(output.split())
-    command, _, text = output.splitlines()[0].rpartition(" ")
+    output, notes = capsys.readouterr()
+    assert "docs/guides/docker.md" in notes
+    assert "as a container" in notes
+    command, _, text = output.strip().rpartition(" ")
     assert command == "smartgw host docker --join"
     assert JoinToken.parse(text).single_use
     assert main([*invite, "--kubernetes", "--json"]) == 0

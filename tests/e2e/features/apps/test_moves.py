@@ -164,10 +164,7 @@ def test_commands_show_a_held_move(
     federation: Federation,
     cli: Cli,
     capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("smartgw.client.output.WIDTH", 200)  # so that no cell wraps
-
     def output(*arguments: str, at: str = "c1") -> str:
         main([*arguments, "--endpoint", f"127.0.0.1:{federation.gateways[at].internal_port}"])
         return " ".join(capsys.readouterr().out.split())

@@ -40,7 +40,7 @@ def cli(
         endpoint = f"--endpoint=127.0.0.1:{clusters.gateways['c1'].internal_port}"
         assert main([*shlex.split(command), endpoint]) == code, capsys.readouterr()
         assert code or not stream.read()
-        output = " ".join("".join(reversed(capsys.readouterr())).split())
+        output = " ".join("".join(capsys.readouterr()).split())
         assert "$scrypt$" not in output or "show" in command
         return output
 

@@ -124,9 +124,9 @@ def test_the_first_post_works_with_a_join_token(
 
 def test_an_invitation_says_that_its_app_is_public(run: Run) -> None:
     app = new_app("east")
-    assert f'App "{app}" is public' in run("invite", "host", "--app", app)[1]
+    assert f'App "{app}" is public' in run("invite", "host", "--app", app)[2]
     assert run("apps", "set", app, "--callers", "keys")[0] == 0
-    assert "is public" not in run("invite", "host", "--app", app)[1]
+    assert "is public" not in run("invite", "host", "--app", app)[2]
 
 
 def test_a_wildcard_token_pins_only_apps_that_are_new(

@@ -320,11 +320,11 @@ def test_a_terminal_asks_before_domains_are_deleted(
 
 
 def test_apps_set_changes_only_what_it_names(api: ApiClient, cli: Cli) -> None:
-    cli("apps create chat --protocol llm --budget caller=20 day=100 --hostname a.example")
+    cli("apps create chat --protocol llm --budget caller=20 day=100 --hostnames a.example")
     cli("apps set chat --labels a=1 --labels b=2")
     cli("models set chat --llm-weights output=4")
     assert "budget.caller: 20 -> 30" in cli("apps set chat --budget caller=30")
-    cli("apps set chat --hostname b.example --labels c=3 --remove-labels a")
+    cli("apps set chat --hostnames b.example --labels c=3 --remove-labels a")
     cli("models set chat --llm-weights input=2")
     app = api.get(f"{V3}/apps/chat")
     assert (app["budget"]["day"], app["hostnames"]) == (100, ["a.example", "b.example"])

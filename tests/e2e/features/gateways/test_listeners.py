@@ -274,7 +274,9 @@ def test_commands(
     assert smartgw(platform, "gateways", "listeners") == smartgw(platform, "certs") == 0
     output = " ".join(capsys.readouterr().out.split())
     assert f"c1 {ports[0]} red https" in output
-    assert "a valid uploaded red *" in output
+    assert "a valid uploaded" in output
+    assert smartgw(platform, "certs", "show", "a") == 0
+    assert "listener red" in " ".join(capsys.readouterr().out.split())
     assert smartgw(platform, "gateways", "listeners", "delete", ports[0]) == 0
     assert smartgw(platform, "certs", "delete", "a") == 0
     assert platform.call_ok("GET", "listeners")["listeners"] == []

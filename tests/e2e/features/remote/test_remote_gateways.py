@@ -377,7 +377,9 @@ def test_report_affects_only_the_reporting_gateway(platform: Platform) -> None:
 
 def test_registration_commands(platform: Platform, capsys: pytest.CaptureFixture[str]) -> None:
     assert smartgw(platform, "gateways", "create", "edge-9", "--tenant", "acme") == 0
-    settings = tomllib.loads(capsys.readouterr().out.partition("settings:")[2])
+    token, notes = capsys.readouterr()
+    assert re.fullmatch(r"sgw_servicetoken_\S+\n", token)
+    settings = tomllib.loads(notes.partition("settings:")[2])
     assert settings["state"]["public_keys"] == [SIGNER.public_key.text]
     assert smartgw(platform, "gateways", "create", "edge-9", "--tenant", "acme") == 1
     for line, expected_text in (

@@ -1,7 +1,6 @@
 """`smartgw zones` and `smartgw debug dig` against the real API."""
 
 import json
-import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -83,7 +82,7 @@ async def test_files_are_imported_compared_and_exported(run: Run, tmp_path: Path
     code, out, _ = await run("zones", "diff", "example.com", str(path))
     soa = "example.com. 3600 SOA ns1.example.com. hostmaster.example.com."
     # Long output continues on the next line.
-    assert (code, re.sub(r"\n {6}", " ", out).splitlines()) == (
+    assert (code, out.splitlines()) == (
         0,
         [
             "example.com. would be at serial 8, 5 records",

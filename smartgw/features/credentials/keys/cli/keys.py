@@ -10,7 +10,7 @@ from smartgw.client.api_keys import KEYS
 from smartgw.client.client import action, connect, response_body
 from smartgw.client.durations import duration_option, parse_expiry
 from smartgw.client.edits import Option, changed_fields, option_arguments, or_unset
-from smartgw.client.output import print_result
+from smartgw.client.output import print_result, print_secret
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.resource import Item
 from smartgw.routing.access_policy import MAX_PERIOD_UNITS
@@ -32,7 +32,7 @@ def _create(args: argparse.Namespace) -> int:
         args.usage_error("the following arguments are required: --app")
     labels = {"labels": {"name": args.name}} if args.name else {}
     key = connect(args).post(KEYS.path, labels | changed_fields(_OPTIONS, args, {}))
-    return print_result(args, key, _secret_lines(key))
+    return print_secret(args, key, key["key"], _notes(key))
 
 
 def _set(args: argparse.Namespace) -> int:
@@ -45,12 +45,10 @@ def _rotate(args: argparse.Namespace) -> int:
     body = {} if args.overlap is None else {"overlap": args.overlap}
     key = api.post(f"{KEYS.item_path(api, args.name)}/rotate", body, name=args.name)
     until = f"The previous secret is valid until {key['rotating_until']}."
-    return print_result(args, key, [*_secret_lines(key), until])
+    return print_secret(args, key, key["key"], [*_notes(key), until])
 
 
-def _secret_lines(key: Item) -> Iterator[str]:
-    yield key["key"]
-    yield ""
+def _notes(key: Item) -> Iterator[str]:
     scope = "" if key["tenant"] == DEFAULT_TENANT else f" in tenant {key['tenant']}"
     yield f"Key {key['id']} grants access to {', '.join(key['apps'])}{scope}."
     yield "It is shown only once. Clients send it as `Authorization: Bearer KEY`."
