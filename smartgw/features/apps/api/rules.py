@@ -325,6 +325,8 @@ class RulesApi(Endpoints, tag="apps"):
         try:
             if parts:
                 # Check and review the whole document, because a dry run ends at its first write.
+                await durable.sync()
+                self._records.check_conditions(call, durable.state.stored(key_of(head)))
                 change = {key_of(record): record for record in (*parts, head)}
                 await durable.commit(lambda _: change, dry_run=True)
             for part in parts:
