@@ -19,7 +19,7 @@ from smartgw.features.certificates.data.records import (
     encode,
 )
 from smartgw.features.certificates.sites import Site, TenantSites
-from smartgw.state.config_state import ConfigState
+from smartgw.state.config_state import ConfigState, KeyValueEntry
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.admission import LEASE_TTL_SECONDS, Obstacle
 
@@ -54,6 +54,7 @@ class CertificateInventory:
         planned: The Unix time of each name's next check.
         obstacles: Why the last check of a name did not start an order.
         newer: The keys of records from a later gateway version, which must not be overwritten.
+        challenge_locks: The keys of the locks on DNS challenge records that may still exist.
     """
 
     def __init__(self, bucket: RecordBucket, state: Callable[[], ConfigState]) -> None:
@@ -64,6 +65,7 @@ class CertificateInventory:
         self.planned: dict[str, float] = {}
         self.obstacles: dict[str, Obstacle] = {}
         self.newer: set[str] = set()
+        self.challenge_locks: set[str] = set()
         # The health check reads the records of `own` every second.
         self._decode = lru_cache(maxsize=16)(CertificateRecord.decode)
 
@@ -125,8 +127,7 @@ class CertificateInventory:
         key = challenge_key(txt_name)
         while True:
             entry = self.bucket.records.get(key)
-            user = name if entry is None else str(decode(entry.value or b"").get("name"))
-            if user == name or self.get(user).held_until <= time.time():
+            if entry is None or self._lock_holder(entry) in (None, name):
                 with contextlib.suppress(Conflict, StateUnavailable):
                     expect = 0 if entry is None else entry.revision
                     revision = await self.bucket.write(key, encode({"name": name}), expect)
@@ -137,3 +138,20 @@ class CertificateInventory:
         finally:
             with contextlib.suppress(Conflict, StateUnavailable):
                 await self.bucket.write(key, None, revision)
+
+    async def delete_expired_locks(self) -> None:
+        """Delete the challenge locks that a crash or a restored backup has left behind."""
+        for key in [*self.challenge_locks]:
+            if (entry := self.bucket.records.get(key)) is None:
+                self.challenge_locks.discard(key)
+            elif self._lock_holder(entry) is None:
+                with contextlib.suppress(Conflict, StateUnavailable):
+                    await self.bucket.write(key, None, entry.revision)
+
+    def _lock_holder(self, lock: KeyValueEntry) -> str | None:
+        """Return the certificate whose order holds a lock, or None if it is expired or invalid."""
+        try:
+            name = str(decode(lock.value or b"").get("name"))
+        except ValueError:
+            return None
+        return name if self.get(name).held_until > time.time() else None

@@ -35,6 +35,7 @@ from smartgw.features.certificates.bucket import ANNOUNCE_DELAY_SECONDS, RecordB
 from smartgw.features.certificates.data.records import (
     ACCOUNT,
     CERTIFICATES,
+    CHALLENGES,
     PROVIDERS,
     CertificateRecord,
     NewerVersion,
@@ -300,6 +301,8 @@ class OrderScheduler:
             self._propagation.changed(key)
         if key == ACCOUNT and self._registering is not None and self._registering.done():
             self._registering = None  # a restore may have replaced the account
+        if key.startswith(f"{CHALLENGES}."):
+            self._inventory.challenge_locks.add(key)
         if key.startswith(f"{PROVIDERS}."):
             self._runner.zone_changes += 1
             base = hostname_from_key(key)
@@ -407,6 +410,8 @@ class OrderScheduler:
                 self._start_due(now)
                 if self._queue:
                     wait = min(wait, self._queue[0][0] - now)
+            if current:
+                await self._inventory.delete_expired_locks()
             await wait_at_most(self._wake, wait)
 
     def _register_accounts(self) -> None:

@@ -32,6 +32,7 @@ VERSION: Final = 1
 CERTIFICATES: Final = "certificates"
 ACCOUNT: Final = "account"
 PROVIDERS: Final = "providers"
+CHALLENGES: Final = "challenges"
 MAX_BYTES: Final = 60_000
 ORDER_WINDOW_SECONDS: Final = 3 * HOUR
 """How long an order counts toward the limit of a CA account."""
@@ -67,7 +68,7 @@ def provider_key(domain: str) -> str:
 
 def challenge_key(txt_name: str) -> str:
     """Return the record key of the lock on a DNS challenge record."""
-    return f"challenges.{txt_name.encode().hex()}"
+    return f"{CHALLENGES}.{txt_name.encode().hex()}"
 
 
 class NewerVersion(ValueError):

@@ -833,6 +833,14 @@ async def test_orders_that_share_a_challenge_record_take_turns(
         assert first.bucket.records.get(challenge_key(shared)) is None
 
 
+async def test_an_abandoned_challenge_lock_is_deleted(fleet: Fleet, pebble: Pebble) -> None:
+    gateway = await fleet.start(pebble, hostnames=[])
+    await gateway.certificate(BASE_DOMAIN)
+    key = challenge_key("_acme-challenge.gone.example.com")
+    await gateway.bucket.overwrite(key, encode({"name": "gone.example.com"}))
+    await until(lambda: gateway.bucket.records.get(key) is None)
+
+
 # ---- tenants ----
 
 
