@@ -567,13 +567,18 @@ def _is_claimed(claim: DomainClaim) -> bool:
     return claim.state not in lifecycle.ENDED_STATES
 
 
+def relabeling(before: DomainClaim | None, after: DomainClaim) -> Effect | None:
+    """Return the effect of replacing a claim's labels, which may name the domain's customer."""
+    if before is None or not _is_claimed(before) or before.labels == after.labels:
+        return None
+    text = f"{before.domain} is already claimed with other labels, which would be replaced"
+    return Effect(key_of(before), "removed", text, needs_force=True)
+
+
 def _check_labels(call: ApiRequest, before: DomainClaim | None, after: DomainClaim) -> None:
-    """Raise ApiError if labels change unconfirmed, because they may name the domain's customer."""
-    is_confirmed = call.query.force or call.conditions.match is not None
-    if before and _is_claimed(before) and before.labels != after.labels and not is_confirmed:
-        text = f"{before.domain} is already claimed with other labels, which would be replaced"
-        effect = Effect(key_of(before), "removed", text, needs_force=True)
-        message = f"{text}; to confirm, send its ETag in If-Match, or set force"
+    """Raise ApiError if a claim's labels change without confirmation."""
+    if (effect := relabeling(before, after)) and not call.query.force and not call.conditions.match:
+        message = f"{effect.message}; to confirm, send its ETag in If-Match, or set force"
         raise ApiError(409, "needs_force", message, extra_fields={"warnings": [effect.as_json()]})
 
 

@@ -50,6 +50,7 @@ from smartgw.features.dns.records import head_key, origin_of_key
 from smartgw.features.domains.api import (
     DomainWrite,
     moved_claims,
+    relabeling,
     released_claim,
     requested_claim,
     restored_claim,
@@ -331,6 +332,10 @@ class ChangeDocument:
             return {key: None if before is None else released_claim(before)}
         domain = requested.domain
         source = self.sources.get(key)
+        if self.expected.get(key) is None and key not in self.undone:
+            for claim in (before, get_claim(desired, domain, source) if source else None):
+                if effect := relabeling(claim, requested):
+                    warn(desired, effect)
         if source is not None and name_holder(desired, domain) == source != requested.app_id:
             claim, released = moved_claims(desired, domain, source, requested.app_id, self.contents)
             return {key_of(released): released, key: replace(claim, labels=requested.labels)}

@@ -127,6 +127,28 @@ def test_one_of_fifty_concurrent_claims_wins(platform: Platform) -> None:
     race("apps/race/domains/unconditional.example.org", {}, (409, "needs_force"))
 
 
+def test_a_change_replaces_labels_only_when_confirmed(platform: Platform) -> None:
+    path = "apps/applied/domains/applied.example.org"
+    platform.call_ok("PUT", "apps/applied", {})
+    platform.call_ok("PUT", path, labeled(42))
+
+    def apply(fields: dict[str, Any], **options: object) -> tuple[int, str]:
+        domains = {"applied.example.org": {"app": "applied", **fields}}
+        return platform.call("POST", "changes", {"domains": domains, **options}).outcome
+
+    assert apply(labeled(42)) == (200, "")
+    assert apply(labeled(99)) == apply({}) == (409, "needs_force")
+    assert apply(labeled(99), force=True) == (200, "")
+
+
+def test_a_dry_run_of_large_rules_honors_its_condition(platform: Platform) -> None:
+    platform.call_ok("PUT", "apps/large", {})
+    rules = {"routes": [{"name": f"r{n}", "match": [{"prefix": f"/{n:0200}"}]} for n in range(300)]}
+    path = "apps/large/rules?dry_run=true"
+    assert platform.call("PUT", path, rules, headers=CREATE).status == 200
+    assert platform.call("PUT", path, rules, headers={"If-Match": "*"}).status == 412
+
+
 def test_the_create_command_replaces_labels_only_with_force(
     platform: Platform, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
