@@ -12,6 +12,7 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.client.client import ApiClient, ApiResponse
+from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
 
 V3 = "/api/v3"
@@ -22,6 +23,7 @@ Cli = Callable[..., str]
 def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiClient]:
     with InstalledMachine(tmp_path_factory.mktemp("effects")) as machine:
         machine.init()
+        wait_until(lambda: machine.api.request("GET", "/readyz").status == 200)
         yield machine.api
 
 
