@@ -57,6 +57,7 @@ _LIST_ENDPOINTS = {
     "unknown_zone": ("/api/v3/dns/zones", "zones", "zone"),
 }
 """For each 404 reason, the endpoint that lists the valid names: path, list field and ID field."""
+LIST_HINT = "; use `list` to see the names"
 _RELAYED_PATHS = re.compile(r"/api/v3/(?:status|explain|hosts/[^/?]+)(?:\?.*)?")
 """Matches the operations that a gateway can relay to another gateway."""
 _ADDRESS = re.compile(
@@ -504,8 +505,10 @@ class ApiClient:
     def result(self, answer: ApiResponse, *, name: str | None = None) -> Any:
         """Return the body of a successful response."""
         reason = answer.detail("reason")
-        if name is not None and answer.status == 404 and reason in _LIST_ENDPOINTS:
-            raise CommandError(answer.error + suggestion(name, self.names(reason)))
+        if name is not None and answer.status == 404:
+            advice = suggestion(name, self.names(reason)) if reason in _LIST_ENDPOINTS else ""
+            fallback = LIST_HINT if answer.error.endswith("not found") else ""
+            raise CommandError(answer.error + (advice or fallback))
         return response_body(answer, (200, 201, 204))
 
     def get(

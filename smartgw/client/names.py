@@ -5,12 +5,13 @@ from contextlib import suppress
 from itertools import islice
 from operator import itemgetter
 from shlex import quote
+from string import digits
 from typing import Any, Final, NamedTuple
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.client.client import MAX_NAMES, ApiClient
+from smartgw.client.client import LIST_HINT, MAX_NAMES, ApiClient
 from smartgw.client.errors import CommandError
-from smartgw.client.suggest import did_you_mean
+from smartgw.client.suggest import did_you_mean, nearest
 
 
 class _Kind(NamedTuple):
@@ -64,6 +65,20 @@ def check_existence(api: ApiClient, action: str, noun: str, name: str, *, exists
         raise not_found(api, noun, name, action)
 
 
+def check_tenants(api: ApiClient, *tenants: str | None) -> None:
+    """Raise CommandError if a new tenant looks like a typo. Naming a tenant would create it."""
+    for tenant in filter(None, tenants):
+        # The gateway checks the tenants of a token that is limited to some.
+        names = set() if api.is_tenant() else existing_names(api, "tenant")
+        # Numbered tenants, such as team-1 and team-2, are meant to look alike.
+        others = (name for name in names if name.rstrip(digits) != tenant.rstrip(digits))
+        if tenant not in names and (match := nearest(tenant, others, cutoff=0.75)):
+            raise CommandError(
+                f"tenant {tenant} not found; did you mean {match}? "
+                f"To create it, run: smartgw tenants create {quote(tenant)}"
+            )
+
+
 def already_exists(noun: str, name: str, verb: str = "set") -> CommandError:
     """Return the error of a `create` that would overwrite something."""
     return CommandError(f"{noun} {name} already exists; to change it, use `{verb}` instead")
@@ -74,7 +89,7 @@ def not_found(api: ApiClient, noun: str, name: str, action: str = "") -> Command
     names = existing_names(api, noun)
     advice = " for this tenant; check --tenant." if name in names else did_you_mean(name, names)
     if action != "set":
-        return CommandError(f"{noun} {name} not found{advice}")
+        return CommandError(f"{noun} {name} not found{advice or LIST_HINT}")
     advice = advice or "."
     for other, kind in _KINDS.items():
         if other != noun and name in existing_names(api, other):

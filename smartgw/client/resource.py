@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, print_list, segment
 from smartgw.client.errors import CommandError
-from smartgw.client.names import check_existence, not_found
+from smartgw.client.names import check_existence, check_tenants, not_found
 from smartgw.client.output import abbreviate, cell_text, field_lines, listing, print_result
 from smartgw.client.parser import Argument, Command, argument
 from smartgw.client.wait import connect_for_write, print_write_result
@@ -126,8 +126,10 @@ class Resource:
         def checked_change(before: Item) -> Item:
             check_existence(api, args.action, self.noun, args.name, exists=bool(before))
             tenant = vars(args).get("tenant")
+            if not before:
+                check_tenants(api, tenant)
             # The gateway checks the tenants of a token that is limited to some.
-            if before and tenant and tenant != before["tenant"] and not api.is_tenant():
+            elif tenant and tenant != before["tenant"] and not api.is_tenant():
                 exists = api.request("GET", f"/api/v3/tenants/{segment(tenant)}").status == 200
                 check_existence(api, args.action, "tenant", tenant, exists=exists)
             return change(before)

@@ -133,7 +133,8 @@ def _app_of(api: ApiClient, domain: str) -> str:
     live = [claim for claim in claims if claim["state"] not in ("released", "expired")] or claims
     if not live:
         raise CommandError(
-            f"no app claims {domain}; run: smartgw domains create {domain} --app APP"
+            f"no app claims {domain}; see `smartgw apps` for the apps' own hostnames, or to add "
+            f"it, run: smartgw domains create {domain} --app APP"
         )
     if len(live) > 1:
         apps = ", ".join(claim["app_id"] for claim in live)

@@ -7,6 +7,7 @@ from typing import Any
 from smartgw.client.client import ApiEndpoint, action, connect, response_body, segment
 from smartgw.client.edits import edited_list, remove_option
 from smartgw.client.errors import CommandError
+from smartgw.client.names import check_tenants
 from smartgw.client.output import duration, field_lines, print_result, print_secret, with_label
 from smartgw.client.parser import Argument, Command, argument
 from smartgw.client.resource import Columns, Item, item_table
@@ -98,6 +99,7 @@ def _path(args: argparse.Namespace) -> str:
 
 def _add(args: argparse.Namespace) -> int:
     api = connect(args)
+    check_tenants(api, *args.tenant)
     response = api.create(_path(args), _fields_from_args(args))
     if response.status == 412:
         hint = f"to get a new token, run: smartgw gateways rotate-token {args.gateway}"
@@ -111,7 +113,9 @@ def _set(args: argparse.Namespace) -> int:
         tenants = edited_list("tenants", before["tenants"], args.tenant, args.remove_tenants)
         return _fields_from_args(args) | {"tenants": tenants}
 
-    response = connect(args).update(_path(args), change)
+    api = connect(args)
+    check_tenants(api, *args.tenant or ())
+    response = api.update(_path(args), change)
     result = response_body(response)
     return print_result(
         args, result, [f"{args.gateway} serves {', '.join(result['tenants'])}", *response.changes]

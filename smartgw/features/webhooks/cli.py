@@ -4,6 +4,7 @@ import argparse
 from typing import Final
 
 from smartgw.client.client import action, connect
+from smartgw.client.names import check_tenants
 from smartgw.client.output import print_secret
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
@@ -44,7 +45,9 @@ WEBHOOKS: Final = Resource(
 
 def _create(args: argparse.Namespace) -> int:
     body = {"url": args.url, "events": args.event or [], "tenant": args.tenant}
-    webhook = connect(args).post(WEBHOOKS.path, body)
+    api = connect(args)
+    check_tenants(api, args.tenant)
+    webhook = api.post(WEBHOOKS.path, body)
     summary = f"Created webhook {webhook['id']}. Its signing secret is shown only once."
     return print_secret(args, webhook, webhook["secret"], [summary])
 

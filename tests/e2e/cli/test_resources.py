@@ -87,6 +87,15 @@ def test_set_points_to_the_resource_that_was_meant(cli: Cli) -> None:
     assert "smartgw apps set ledger --budget" in cli("budgets set ledger --day 100", 1)
     assert "smartgw api-keys set auditor" in cli("budgets set auditor --day 100", 1)
     assert "did you mean finance?" in cli("apps set ledger --tenant finanse", 1)
+    for command in (
+        "apps create a",
+        "api-keys create --app a",
+        "secrets create a",
+        "tokens create a",
+    ):
+        assert "did you mean finance?" in cli(f"{command} --tenant finanse", 1)
+    cli("apps create ledger-2 --tenant finance2")
+    assert "not an LLM app" in cli("models create ledger big one=gpu", 1)
     assert "has no model" in cli("models set ledger big one=gpu", 1)
     assert "not exist" in cli("zones set-nameservers missing.example -n ns.example.net", 1)
 
@@ -103,6 +112,7 @@ def test_lists_grow_until_an_item_is_removed(cli: Cli) -> None:
     cli("api-keys create lister --app a")
     key = json.loads(cli("api-keys set lister --app b --scope 'GET /*' --model big --json"))
     assert (key["apps"], key["scopes"], key["models"]) == (["a", "b"], ["GET /*"], ["big"])
+    assert "allows these apps: a, b." in cli("api-keys set lister --app a")
     assert "did you mean big?" in cli("api-keys set lister --remove-model bgi", 1)
     assert "would be empty" in cli("api-keys set lister --remove-model big", 1)
 
@@ -119,6 +129,8 @@ def test_deployments_are_merged_by_id(cli: Cli) -> None:
     assert (spare["weight"], spare["priority"], spare["secret"]) == (2, 1, "provider")
     assert not deployments("spare=https://b.example")["spare"].get("secret")
     assert [*deployments("--remove-deployments gpu")] == ["spare"]
+    with pytest.raises(SystemExit, match="2"):
+        cli("models set merged qwen gpu=qwen-gpu:10%")
     assert "needs a deployment" in cli("models set merged qwen --remove-deployments spare", 1)
     assert "did you mean qwen?" in cli("models set merged qwne gpu=qwen-gpu", 1)
 

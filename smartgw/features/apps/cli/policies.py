@@ -9,7 +9,7 @@ from smartgw.client.client import action, connect, segment
 from smartgw.client.edits import diff_lines, edited_list, remove_option
 from smartgw.client.errors import CommandError
 from smartgw.client.files import read_source
-from smartgw.client.names import check_existence
+from smartgw.client.names import check_existence, check_tenants
 from smartgw.client.output import field_lines, print_result
 from smartgw.client.parser import Command, argument, argument_type
 from smartgw.client.resource import Resource, query_parameters
@@ -161,6 +161,7 @@ def _set(args: argparse.Namespace) -> int:
             "to replace the whole policy"
         )
     api, query = connect_for_write(args, forces=True)
+    check_tenants(api, args.tenant)
     current = api.request("GET", _path(args))
     old = [] if current.status == 404 else api.result(current)["plugins"]
     check_existence(api, args.action, "policy", args.name, exists=current.status != 404)

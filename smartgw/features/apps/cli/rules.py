@@ -55,7 +55,6 @@ _SECTIONS: Final = frozenset(
     )
 )
 """Top-level fields that are valid in a change document but not in a rules document."""
-"""Maximum number of distinct requests in the table. JSON output is not truncated."""
 
 
 def run(args: argparse.Namespace) -> int:

@@ -8,6 +8,7 @@ from smartgw.base.permissions import Permission
 from smartgw.client.client import ApiClient, action, connect, print_list
 from smartgw.client.durations import expires_option
 from smartgw.client.errors import CommandError
+from smartgw.client.names import check_tenants
 from smartgw.client.output import print_result, print_secret, report
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
@@ -125,7 +126,9 @@ def _create(args: argparse.Namespace) -> int:
     body = {"name": args.name, "tenant": args.tenant, "apps": args.apps, "ttl": ttl}
     if args.permissions:
         body["permissions"] = sorted(set(args.permissions))
-    token = connect(args).post(API_TOKENS.path, body)
+    api = connect(args)
+    check_tenants(api, *args.tenant or ())
+    token = api.post(API_TOKENS.path, body)
     scope = f" in {_scope(token)}" if token["tenant"] else ""
     notes = [
         f"Token {token['name']} has the permissions {', '.join(token['permissions'])}{scope}, and "

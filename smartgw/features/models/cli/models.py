@@ -72,6 +72,7 @@ def _check_names(api: ApiClient, args: argparse.Namespace, app: Item) -> None:
     if args.action == "create":
         if args.model in models:
             raise already_exists("model", args.model)
+        _check_protocol(args, app)  # a catalog would take the traffic away from the app's hosts
     elif not app:
         # With deployments, `set` defines a whole catalog, unless its name looks like a typo.
         advice = did_you_mean(args.app, existing_names(api, "app"))
@@ -80,6 +81,14 @@ def _check_names(api: ApiClient, args: argparse.Namespace, app: Item) -> None:
     elif args.model not in models:
         advice = did_you_mean(args.model, models) or "."
         raise CommandError(f"{args.app} has no model {args.model}{advice} {hint}")
+
+
+def _check_protocol(args: argparse.Namespace, app: Item) -> None:
+    if app and app["protocol"] != "llm":
+        raise CommandError(
+            f"{args.app} is not an LLM app; use another name, or convert it: "
+            f"smartgw apps set {args.app} --protocol llm"
+        )
 
 
 def _edited_deployments(args: argparse.Namespace, old: Sequence[Item]) -> list[Item]:
@@ -144,8 +153,7 @@ def _app_changes(args: argparse.Namespace, app: Item) -> Item:
     """Return the fields that `set` changes if it is given no model."""
     if args.price or args.default or args.remove_deployments or args.fallback_on is not None:
         args.usage_error("--price, --default, --fallback-on and --remove-deployments need a MODEL")
-    if app["protocol"] != "llm":
-        raise CommandError(f"not an LLM app; first run: smartgw apps set {args.app} --protocol llm")
+    _check_protocol(args, app)
     return changed_fields((CALLERS, BUDGET, *LLM_OPTIONS), args, app)
 
 
@@ -284,6 +292,10 @@ def _parse_target(text: str) -> dict[str, Any]:
         and int(weight) <= MAX_WEIGHT
     ):
         return {"id": deployment_id, kind: name, "weight": int(weight)}
+    if colon and kind == "app" and re.match(r"\d+\D", weight):
+        raise ValueError(
+            f"the weight {weight!r} must be a whole number; if it is part of the app's ID, add :1"
+        )
     return {"id": deployment_id, kind: target}
 
 

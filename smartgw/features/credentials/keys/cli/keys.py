@@ -10,7 +10,8 @@ from smartgw.client.api_keys import KEYS
 from smartgw.client.client import action, connect, response_body
 from smartgw.client.durations import duration_option, parse_expiry
 from smartgw.client.edits import Option, changed_fields, option_arguments, or_unset
-from smartgw.client.output import print_result, print_secret
+from smartgw.client.names import check_tenants
+from smartgw.client.output import cell_text, print_result, print_secret
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.resource import Item
 from smartgw.routing.access_policy import MAX_PERIOD_UNITS
@@ -31,13 +32,23 @@ def _create(args: argparse.Namespace) -> int:
     if "apps" not in args:
         args.usage_error("the following arguments are required: --app")
     labels = {"labels": {"name": args.name}} if args.name else {}
-    key = connect(args).post(KEYS.path, labels | changed_fields(_OPTIONS, args, {}))
+    api = connect(args)
+    check_tenants(api, vars(args).get("tenant"))
+    key = api.post(KEYS.path, labels | changed_fields(_OPTIONS, args, {}))
     return print_secret(args, key, key["key"], _notes(key))
 
 
 def _set(args: argparse.Namespace) -> int:
     response = KEYS.write(args, partial(changed_fields, (*_OPTIONS, _RENAME), args))
-    return print_result(args, response_body(response), response.changes)
+    key = response_body(response)
+    # These options add, so someone who meant to narrow the key must see what it still allows.
+    allowed = [
+        f"The key allows these {item}s: {cell_text(key[f'{item}s'])}. "
+        f"To remove one, use --remove-{item}."
+        for item in ("app", "scope", "model")
+        if f"{item}s" in args
+    ]
+    return print_result(args, key, [*response.changes, *allowed])
 
 
 def _rotate(args: argparse.Namespace) -> int:
