@@ -23,9 +23,7 @@ from smartgw.kubernetes.snippets import (
     Snippet,
     header_changes,
     header_template,
-    read_auth_snippet,
-    read_configuration_snippet,
-    read_server_snippet,
+    read_snippet,
     url_template,
 )
 from smartgw.kubernetes.unserved_annotations import check_foreign, check_unserved
@@ -45,10 +43,16 @@ UNSUPPORTED: Final = "UnsupportedAnnotation"
 INVALID: Final = "InvalidAnnotation"
 
 _GUARDS: Final = re.compile(r"auth-(type|secret|url)|.*-source-range|limit-rp[sm]|.*-snippet")
-_RESTRICTS: Final = re.compile(
-    r"\b(deny\s|internal\s*;|return\s+[45]|auth_|limit_|ssl_verify_client|access_by_|modsecurity)"
+_DETAILS: Final = re.compile(
+    r"proxy-(body-size|read-timeout|redirect-.*)|x-forwarded-prefix|affinity|ssl-redirect"
+    r"|enable-cors|cors-(allow-(methods|headers)|expose-headers|max-age)"
 )
-"""The nginx directives that refuse requests."""
+"""The annotations whose default exposes nothing, so that it can replace an unsupported value."""
+_RESTRICTS: Final = re.compile(
+    r"\b(deny\s|internal\s*;|return\s+[45]|auth_|limit_(req|except)|ssl_verify_client|include\s"
+    r"|(access|rewrite)_by_|modsecurity)"
+)
+"""The nginx directives that may refuse requests."""
 _SIZE_UNITS: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _EVERY_ADDRESS: Final = frozenset(("0.0.0.0/0", "::/0"))
 _WEBSOCKET_IDLE_SECONDS: Final = 600
@@ -102,7 +106,7 @@ class Options:
         public_cors: the plugin that allows every origin.
         ssl_redirect: whether plain HTTP is redirected if the hostname has a `tls` entry.
         protected: whether any annotation may restrict access, including the rejected ones.
-        hostname_guard: a rejected annotation that also guards the hostname's other Ingresses.
+        hostname_guard: a rejected annotation that may also guard the hostname's other Ingresses.
     """
 
     notes: list[Note] = field(default_factory=list)
@@ -218,7 +222,10 @@ class _Reader:
         try:
             return parse(text)
         except ValueError as error:
-            self._reject(name, str(error), reason)
+            if _DETAILS.fullmatch(name):
+                self._warn(name, f"ignored, because {error}")
+            else:
+                self._reject(name, str(error), reason)
             return None
 
     def _warn(self, name: str, message: str) -> None:
@@ -252,8 +259,6 @@ class _Reader:
                 self._options.guards.append(self._plugin(name, {"ip_filter": {action: networks}}))
 
     def _rate_limits(self) -> None:
-        if "limit-rps" not in self._unread and "limit-rpm" not in self._unread:
-            return
         # nginx allows bursts of several periods' requests. A longer window has the same effect.
         burst = self._take("limit-burst-multiplier", _number) or _DEFAULT_BURST
         for name, seconds in (("limit-rpm", 60), ("limit-rps", 1)):
@@ -312,7 +317,7 @@ class _Reader:
         if method := self._take("auth-method", str):
             login["method"] = method
         return_to = self._take("auth-request-redirect", header_template) or "{path}{query}"
-        snippet = self._snippet("auth-snippet", read_auth_snippet)
+        snippet = self._snippet("auth")
         login["headers"] = header_changes({"X-Auth-Request-Redirect": return_to} | snippet.request)
         if headers := self._take("auth-response-headers", _items):
             login["copy_headers"] = headers
@@ -362,23 +367,23 @@ class _Reader:
         old = self._take("proxy-redirect-from", _literal) or "off"
         new = self._take("proxy-redirect-to", _literal) or "off"
         if old.startswith("~"):
-            self._reject("proxy-redirect-from", "must be plain text", UNSUPPORTED)
+            self._warn("proxy-redirect-from", "ignored, because it must be plain text")
         elif old not in ("off", "default") and new != "off":
             replacements = {name: {"from": old, "to": new} for name in ("Location", "Refresh")}
             entry = {"headers": {"response": {"replace": replacements}}}
             self._options.plugins.append(self._plugin("proxy-redirect-from", entry))
             self._warn("proxy-redirect-from", "also replaced if the URL does not start with it")
 
-    def _snippet(self, name: str, parse: Callable[[str], Snippet]) -> Snippet:
-        snippet = self._take(name, parse, UNSUPPORTED) or Snippet()
-        if snippet.ignored:
-            self._warn(name, f"nginx tuning is ignored: {', '.join(sorted(snippet.ignored))}")
+    def _snippet(self, kind: str) -> Snippet:
+        name = f"{kind}-snippet"
+        snippet = self._take(name, partial(read_snippet, kind), UNSUPPORTED) or Snippet()
+        self._options.notes += [Note(PREFIX + name, text) for text in sorted(snippet.warnings)]
         return snippet
 
     def _snippets(self) -> None:
         options = self._options
-        own = self._snippet("configuration-snippet", read_configuration_snippet)
-        server = self._snippet("server-snippet", read_server_snippet)
+        own = self._snippet("configuration")
+        server = self._snippet("server")
         if options.login is None:
             own.request |= dict.fromkeys(own.copied, "")
         elif own.copied:
@@ -396,7 +401,7 @@ class _Reader:
     def _cors(self) -> None:
         if not self._take("enable-cors", _flag):
             return
-        origins = self._take("cors-allow-origin", _origins) or ("*",)
+        origins = _items(self._unread.pop("cors-allow-origin", "")) or ["*"]
         credentials = self._take("cors-allow-credentials", _flag)
         if "*" in origins:
             headers = {"Access-Control-Allow-Origin": "*"}
@@ -408,13 +413,17 @@ class _Reader:
             if credentials:
                 self._warn("cors-allow-credentials", "needs a list in cors-allow-origin")
             return
-        self._options.origins = origins
-        if credentials is False:
+        self._options.origins = tuple(sorted(set(filter(None, map(self._origin, origins)))))
+        if credentials is False and self._options.origins:
             message = "listed origins may always send credentials; remove it, or allow the origin *"
             self._reject("cors-allow-credentials", message, UNSUPPORTED)
-        for name in _PUBLIC_CORS:
-            if self._take(name, str) is not None:
-                self._warn(name, "ignored; listed origins may use every method and request header")
+
+    def _origin(self, text: str) -> str | None:
+        with suppress(ValueError):
+            return canonical_origin(text)
+        message = f"{safe_repr(text)} is not allowed; list each origin, as in https://app.example"
+        self._warn("cors-allow-origin", message)
+        return None
 
     def _backend(self) -> None:
         protocol = self._take("backend-protocol", str.upper) or "HTTP"
@@ -423,10 +432,6 @@ class _Reader:
             self._reject("backend-protocol", message, UNSUPPORTED)
         secret = self._unread.get("proxy-ssl-secret", "")
         tls = self._backend_tls() if protocol.endswith("S") else None
-        for name in [name for name in self._unread if name.startswith("proxy-ssl-")]:
-            if tls is None:
-                self._take(name, str)
-                self._warn(name, "ignored, because backend-protocol is not HTTPS or GRPCS")
         self._options.backend = BackendOptions(
             http2=protocol.startswith("GRPC"),
             sticky=self._take("affinity", _choice("cookie")) is not None,
@@ -442,9 +447,6 @@ class _Reader:
         name = self._take("proxy-ssl-name", lambda text: server_name(_literal(text))) or ""
         sends_name = self._take("proxy-ssl-server-name", _choice("on", "off")) == "on"
         ca = self._take("proxy-ssl-secret", self._backend_ca) or ""
-        for tuning in ("proxy-ssl-ciphers", "proxy-ssl-protocols", "proxy-ssl-verify-depth"):
-            if self._take(tuning, str):
-                self._warn(tuning, "ignored; agents use TLS 1.2 or 1.3 with their own defaults")
         if verify:
             return BackendTls(name, verify=True, ca=ca)
         return BackendTls(name if sends_name else "")
@@ -566,15 +568,6 @@ def _networks(text: str) -> list[str]:
     if not networks:
         raise ValueError("is empty; list networks such as 192.0.2.0/24, or remove it")
     return networks
-
-
-def _origins(text: str) -> tuple[str, ...]:
-    origins = _items(text)
-    if "*" in origins:
-        return ("*",)
-    if "*" in text:
-        raise ValueError("wildcard origins are not supported; list each origin")
-    return tuple(sorted(set(map(canonical_origin, origins))))
 
 
 def _auth_url(text: str) -> str:

@@ -560,14 +560,14 @@ class _Translator:
             if hostname in ingress.redirects:
                 continue
             try:
-                url = self._login_url(ingress, login["url"], hostname)
+                target = self._login_target(ingress, login["url"], hostname)
             except ValueError as error:
                 ingress.rejections.append((INVALID, f"{PREFIX}auth-url: {error}"))
             else:
-                ingress.logins[hostname] = plugin({"forward_auth": login | {"url": url}})
+                ingress.logins[hostname] = plugin({"forward_auth": login | target})
 
-    def _login_url(self, ingress: _Ingress, url: str, hostname: str) -> str:
-        """Return the URL that the gateway calls. Raises ValueError.
+    def _login_target(self, ingress: _Ingress, url: str, hostname: str) -> dict[str, str]:
+        """Return the settings of `forward_auth` that say what to call. Raises ValueError.
 
         A gateway cannot call itself, so a URL that an Ingress serves becomes that of its Service.
         """
@@ -578,7 +578,7 @@ class _Translator:
         host = parts.hostname or ""
         if (service := kubernetes_service(host)) is not None:
             self._check_login_service(ingress, service)
-            return url
+            return {"url": url}
         namespace = ingress.manifest.source.namespace
         entries = self._login_entries.get(host, []) if parts.port in (None, 80, 443) else []
         # Any namespace can claim an unreserved hostname, so that must not attract the logins.
@@ -594,7 +594,7 @@ class _Translator:
                 raise ValueError(f"only a Service can be called without https; {_USE_SERVICE}")
             if entries and self._offline:
                 raise ValueError(f"{host} is served by another namespace; {_USE_SERVICE}")
-            return url
+            return {"url": url}
         path = parts.path or "/"
         entry = next((each for each in entries if _serves(each, path, ingress, self._budget)), None)
         if entry is None or entry not in trusted or not _is_transparent(entry):
@@ -605,19 +605,26 @@ class _Translator:
         backend = entry.backend
         assert isinstance(backend, Backend)
         self._check_login_service(ingress, (backend.namespace, backend.service))
-        if backend.tls or backend.host_header:
-            raise ValueError(f"{host}{path} needs TLS or another Host header; {_USE_SERVICE}")
+        if backend.tls:
+            raise ValueError(f"{host}{path} needs TLS; {_USE_SERVICE}")
         address = f"{backend.service}.{backend.namespace}.svc:{backend.port}"
-        return parts._replace(scheme="http", netloc=address).geturl()
+        return {
+            "url": parts._replace(scheme="http", netloc=address).geturl(),
+            "host_header": backend.host_header or host,
+        }
 
     def _check_login_service(self, ingress: _Ingress, key: Key) -> None:
         """Raise ValueError if calling a Service could reach a server outside the tenant."""
         namespace, name = key
         if self._policy.tenant(namespace) != ingress.tenant:
             raise ValueError(f"the namespace {namespace} belongs to another tenant")
-        service = self._objects.services.get(key)
-        if service is not None and service.spec.get("type") == "ExternalName":
+        spec = self._objects.services[key].spec if key in self._objects.services else {}
+        if spec.get("type") == "ExternalName":
             raise ValueError(f"Service {name} has the type ExternalName; use its target's URL")
+        if spec.get("clusterIP") == "None" and not spec.get("selector"):
+            raise ValueError(
+                f"Service {name} is headless and selects no pods; use its target's URL"
+            )
 
     def _attach_canary(self, ingress: _Ingress) -> None:
         """Add a canary to the entries of its primaries. A rejected canary leaves them unchanged."""
@@ -753,8 +760,8 @@ def _reject_unguarded(entries: list[_Entry]) -> None:
     if owner is None:
         return
     message = (
-        f"{owner.options.hostname_guard} of {owner.manifest.source} is not supported, and guards "
-        f"all of {entries[0].hostname}; fix that Ingress"
+        f"{owner.options.hostname_guard} of {owner.manifest.source} is not supported, and may "
+        f"guard all of {entries[0].hostname}; fix that Ingress"
     )
     for ingress in ingresses:
         if not ingress.options.hostname_guard and not _is_solver(ingress):

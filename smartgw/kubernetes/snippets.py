@@ -1,14 +1,18 @@
 """Translates nginx variables, and the snippets that only change headers or send fixed responses.
 
-Everything else raises ValueError, because an unknown directive might restrict access.
+Directives that only affect capacity, caching or response details are ignored with a warning.
+Everything else raises ValueError, because it might restrict access or reroute requests.
 """
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from smartgw.base.header_names import is_managed_response_header
 from smartgw.kubernetes.model import Match
+from smartgw.kubernetes.unserved_annotations import IGNORED, look_up
 from smartgw.proxy.plugins.header_syntax import escape_placeholders
 from smartgw_hosts.protocol.ids import safe_repr
 
@@ -54,11 +58,16 @@ _ALWAYS_SENT: Final = {
     "Connection": ("upgrade", "$connection_upgrade", "$http_connection", "keep-alive", ""),
 }
 """The values that only restate what the gateway does."""
-_TUNING: Final = re.compile(
-    r"proxy_(buffer\w+|busy_buffers_size|request_buffering|max_temp_file_size|http_version)"
-    r"|\w+_timeout|gzip\w*|brotli\w*|client_\w+_buffer_size|large_client_header_buffers"
-    r"|access_log|log_not_found|server_tokens|chunked_transfer_encoding|proxy_cache_bypass"
+_BUILT_IN_VARIABLE: Final = re.compile(
+    r"\$((proxy|pass|http|cookie|arg)_.*|args|best_http_host|req_id|target|authHeader\d+"
+    r"|namespace|service_(name|port))",
+    re.IGNORECASE,
 )
+"""The variables that decide where ingress-nginx sends a request, and with which headers."""
+_PUBLIC_CORS: Final = re.compile(
+    r"Access-Control-(Allow-(Origin|Methods|Headers)|Expose-Headers|Max-Age)"
+)
+_USE_CORS: Final = "for CORS, use enable-cors and cors-allow-origin"
 _ADD_HEADER_STATUSES: Final = (200, 201, 204, 206, 301, 302, 303, 304, 307, 308)
 _TOKEN: Final = re.compile(
     r"""
@@ -102,7 +111,7 @@ class Snippet:
         added: the plugins that add a response header.
         copied: the headers to copy from the login service's response to the request.
         answer: the plugin that answers every request.
-        ignored: the names of the directives that only tune nginx.
+        warnings: what is ignored, and with which effect.
     """
 
     request: dict[str, str] = field(default_factory=dict)
@@ -111,7 +120,7 @@ class Snippet:
     copied: list[str] = field(default_factory=list)
     answer: Entry | None = None
     locations: list[Location] = field(default_factory=list)
-    ignored: set[str] = field(default_factory=set)
+    warnings: set[str] = field(default_factory=set)
 
     def header_plugins(self) -> Iterator[Entry]:
         # Responses pass through plugins in reverse order, so additions follow removals.
@@ -146,65 +155,71 @@ def header_template(text: str) -> str:
     return "".join(parts)
 
 
-def read_auth_snippet(text: str) -> Snippet:
-    """Translate `auth-snippet`, which configures the request to the login service."""
-    snippet = Snippet()
-    for statement in _statements(text):
-        match statement:
-            case ["proxy_set_header", "Content-Length", "", ";"]:
-                pass
-            case ["proxy_pass_request_body", "off", ";"]:
-                pass
-            case ["proxy_set_header", name, value, ";"]:
-                _set_request_header(snippet, name, value)
-            case _:
-                _ignore_tuning(snippet, statement)
-    return snippet
+def read_snippet(kind: str, text: str) -> Snippet:
+    """Translate a snippet. Raises ValueError.
 
-
-def read_configuration_snippet(text: str) -> Snippet:
-    """Translate `configuration-snippet`, which applies to the paths of its Ingress."""
+    Args:
+        kind: `auth` for the request to the login service, `configuration` for the paths of an
+            Ingress, or `server` for its whole hostnames.
+    """
     snippet = Snippet()
     from_login: dict[str, str] = {}
-    for statement in _statements(text):
-        match statement:
-            case ["auth_request_set", variable, value, ";"] if variable[1:] not in _PLACEHOLDERS:
+    statements = _statements(text)
+    for statement in statements:
+        match kind, statement:
+            case (
+                ("auth", ["proxy_set_header", "Content-Length", "", ";"])
+                | ("auth", ["proxy_pass_request_body", "off", ";"])
+                | (_, ["ssl_verify_client" | "proxy_ssl_verify", "off", ";"])
+            ):
+                pass
+            case _, [directive, *arguments] if directive.startswith("more_") and any(
+                argument.startswith("-") for argument in arguments
+            ):
+                _ignore(snippet, statement)  # Options such as -s make it conditional.
+            case "auth", ["proxy_set_header", name, value, ";"]:
+                _set_request_header(snippet, name, value)
+            case "configuration", ["auth_request_set", variable, value, ";"] if _is_own(variable):
                 from_login[variable] = value
-            case ["proxy_set_header" | "grpc_set_header", name, value, ";"]:
+            case "configuration", ["proxy_set_header" | "grpc_set_header", name, value, ";"]:
                 if from_login.get(value) == f"$upstream_http_{name.lower().replace('-', '_')}":
                     snippet.copied.append(name)
                 elif name.title() != "Host" or value not in HOST_VARIABLES:
                     _set_request_header(snippet, name, value)
-            case ["more_set_input_headers", *lines, ";"]:
-                for name, value in _header_lines(lines):
+            case "configuration", ["more_set_input_headers", *lines, ";"]:
+                for name, value in map(_split_header, lines):
                     _set_request_header(snippet, name, value)
-            case ["more_clear_input_headers", *names, ";"]:
-                snippet.request |= {name: "" for name, _ in _header_lines(names)}
-            case ["return" | "deny", *_]:
+            case "configuration", ["more_clear_input_headers", *names, ";"]:
+                snippet.request |= {name: "" for name, _ in map(_split_header, names)}
+            case "configuration", ["return" | "deny", *_]:
                 snippet.answer = _answer(statement, snippet.answer)
-            case _:
-                _change_response(snippet, statement)
-    return snippet
-
-
-def read_server_snippet(text: str) -> Snippet:
-    """Translate `server-snippet`, which applies to whole hostnames."""
-    snippet = Snippet()
-    statements = _statements(text)
-    for statement in statements:
-        match statement:
-            case ["ssl_verify_client", "off", ";"]:
-                pass
-            case ["location", "=" | "^~" | "~" | "~*" as modifier, path, "{"]:
-                snippet.locations.append(Location(modifier, path, _block(snippet, statements)))
-            case ["location", path, "{"] if path.startswith("/"):
-                snippet.locations.append(Location("", path, _block(snippet, statements)))
+            case "server", ["proxy_set_header", _, _, ";"]:
+                snippet.warnings.add("proxy_set_header is ignored here, as it is by ingress-nginx")
+            case "server", ["location", *modifiers, path, "{"]:
+                snippet.locations.append(_location(modifiers, path, _block(snippet, statements)))
+            case _, ["if", *condition, "{"]:
+                match "".join(condition), _block(snippet, statements):
+                    case "($request_method=OPTIONS)", {"respond": {"status": 200 | 204}}:
+                        snippet.warnings.add(f"the response to OPTIONS is ignored; {_USE_CORS}")
+                    case _, dict():
+                        raise _unsupported(statement)
+            case "auth", _:
+                _ignore(snippet, statement)
             case _:
                 _change_response(snippet, statement)
     if len(snippet.locations) > _MAX_LOCATIONS:
         raise ValueError(f"has too many locations; use at most {_MAX_LOCATIONS}")
     snippet.locations.sort(key=_precedence)
+    _ignore_private_cors(snippet)
     return snippet
+
+
+def _location(modifiers: list[str], path: str, answer: Entry | None) -> Location:
+    modifier = " ".join(modifiers)
+    is_known = modifier in ("=", "^~", "~", "~*") if modifiers else path.startswith("/")
+    if answer is None or not is_known:
+        raise ValueError("a location must match paths, and contain `deny all` or `return`")
+    return Location(modifier, path, answer)
 
 
 def _precedence(location: Location) -> tuple[int, int]:
@@ -231,19 +246,17 @@ def _statements(text: str) -> Iterator[list[str]]:
         raise ValueError("has an unfinished directive; end it with a semicolon")
 
 
-def _block(snippet: Snippet, statements: Iterator[list[str]]) -> Entry:
-    """Read the rest of a `location` block, and return its response."""
+def _block(snippet: Snippet, statements: Iterator[list[str]]) -> Entry | None:
+    """Read the rest of a `location` or `if` block, and return its response, if any."""
     answer = None
     for statement in statements:
         if statement == ["}"]:
-            if answer is None:
-                break
             return answer
         if statement[0] in ("return", "deny", "internal"):
             answer = _answer(statement, answer)
         else:
-            _ignore_tuning(snippet, statement)
-    raise ValueError("a location must contain `deny all` or `return`, and end with a brace")
+            _ignore(snippet, statement)
+    raise ValueError("has an unfinished block; add the closing brace")
 
 
 def _answer(statement: list[str], earlier: Entry | None) -> Entry:
@@ -267,50 +280,80 @@ def _answer(statement: list[str], earlier: Entry | None) -> Entry:
 
 
 def _set_request_header(snippet: Snippet, name: str, value: str) -> None:
-    if value.lower() not in _ALWAYS_SENT.get(name.title(), ()):
+    if value.lower() in _ALWAYS_SENT.get(name.title(), ()):
+        return
+    if value.lower() == f"$http_{name.lower().replace('-', '_')}" and name.title() != "Host":
+        snippet.warnings.add(f"the request header {safe_repr(name)} is sent as usual")
+    else:
         snippet.request[name.title()] = header_template(value)
 
 
 def _change_response(snippet: Snippet, statement: list[str]) -> None:
     match statement:
         case ["more_set_headers", *lines, ";"]:
-            for name, value in _header_lines(lines):
-                snippet.response[name] = header_template(value)
+            for name, value in map(_split_header, lines):
+                snippet.response |= _response_header(snippet, name, value)
         case ["more_clear_headers", *names, ";"]:
-            snippet.response |= {name: "" for name, _ in _header_lines(names)}
+            for name, _ in map(_split_header, names):
+                snippet.response |= _response_header(snippet, name, "")
         case ["proxy_hide_header", name, ";"]:
-            snippet.response.setdefault(name.title(), "")
+            snippet.response = _response_header(snippet, name.title(), "") | snippet.response
         case ["add_header", name, value, *flags, ";"] if flags in ([], ["always"]):
             if name.title().startswith("Access-Control-"):
                 # The gateway accepts CORS headers only if they are set together.
-                snippet.response[name.title()] = header_template(value)
-            elif value:
+                snippet.response |= _response_header(snippet, name.title(), value)
+            elif value and (header := _response_header(snippet, name, value)):
                 condition = {} if flags else {"status": list(_ADD_HEADER_STATUSES)}
-                changes = {"add": {name: header_template(value)}, **condition}
-                snippet.added.append({"headers": {"response": changes}})
+                snippet.added.append({"headers": {"response": {"add": header, **condition}}})
         case _:
-            _ignore_tuning(snippet, statement)
+            _ignore(snippet, statement)
 
 
-def _header_lines(arguments: list[str]) -> Iterator[tuple[str, str]]:
-    for argument in arguments:
-        if argument.startswith("-"):
-            raise ValueError(f"the option {safe_repr(argument[:2])} is not supported; remove it")
-        name, _, value = argument.partition(":")
-        yield name.strip().title(), value.strip()
+def _response_header(snippet: Snippet, name: str, value: str) -> dict[str, str]:
+    """Return a header with its template, or warn and return nothing if no plugin can set it."""
+    with suppress(ValueError):
+        if _PUBLIC_CORS.fullmatch(name) or not is_managed_response_header(name.encode()):
+            return {name: header_template(value)}
+    snippet.warnings.add(
+        f"the response header {safe_repr(name)} is left unchanged, because the gateway manages it "
+        "or its value has an unsupported variable"
+    )
+    return {}
 
 
-def _ignore_tuning(snippet: Snippet, statement: list[str]) -> None:
-    if statement[-1] != ";" or not _TUNING.fullmatch(statement[0]):
+def _ignore_private_cors(snippet: Snippet) -> None:
+    """Drop the CORS headers, unless they are set for every origin."""
+    is_public = snippet.response.get("Access-Control-Allow-Origin") == "*"
+    for name in list(filter(_PUBLIC_CORS.fullmatch, snippet.response)):
+        if not (is_public and snippet.response[name]):
+            del snippet.response[name]
+            snippet.warnings.add(f"the response header {name!r} is left unchanged; {_USE_CORS}")
+
+
+def _split_header(line: str) -> tuple[str, str]:
+    name, _, value = line.partition(":")
+    return name.strip().title(), value.strip()
+
+
+def _is_own(variable: str) -> bool:
+    """Return whether a variable matters only where the snippets use it."""
+    return variable[1:] not in _PLACEHOLDERS and not _BUILT_IN_VARIABLE.fullmatch(variable)
+
+
+def _ignore(snippet: Snippet, statement: list[str]) -> None:
+    """Warn about a directive. Raises ValueError unless it is known to be safe to ignore."""
+    directive = statement[0]
+    effect = look_up(IGNORED, directive)
+    if effect is None or statement[-1] != ";" or (directive == "set" and not _is_own(statement[1])):
         raise _unsupported(statement)
-    snippet.ignored.add(statement[0])
+    snippet.warnings.add(f"{directive} is ignored, {effect}")
 
 
 def _unsupported(statement: list[str]) -> ValueError:
     # The arguments are left out because they may contain credentials.
     return ValueError(
-        f"this use of {safe_repr(statement[0])} is not supported; snippets can only change headers "
-        "and send fixed responses, so use another annotation or a policy"
+        f"this use of {safe_repr(statement[0])} is not supported, and may restrict or reroute "
+        "requests; use another annotation or a policy"
     )
 
 

@@ -1,10 +1,14 @@
-"""Decides whether an annotation that is not translated is harmless, or rejects its Ingress.
+"""Decides whether an annotation or directive that is not translated rejects its Ingress.
+
+It does if it restricts access, changes where a request goes, or has a meaning that we cannot see.
+What only affects capacity, caching or response details is ignored with a warning.
 
 With the translated annotations, these tables cover all that ingress-nginx has. It ignores any
 other name.
 """
 
 import re
+from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import Final
 
@@ -30,32 +34,73 @@ _NO_EFFECT: Final = {
     "use-port-in-redirects": ("false",),
 }
 """The values that ask for what the gateway does anyway."""
-_TUNING: Final = (
+_WITH_POLICY: Final = "name a policy in smartgw.policy with the plugin"
+IGNORED: Final = {
     r"proxy-buffer.*|proxy-busy-buffers-size|proxy-request-buffering|proxy-max-temp-file-size"
     r"|client-body-buffer-size|proxy-(connect|send)-timeout|proxy-http-version"
     r"|proxy-next-upstream.*|load-balance|connection-proxy-header|auth-cache-.*|auth-keepalive.*"
     r"|enable-(access-log|rewrite-log|opentelemetry)|opentelemetry-.*|http2-push-preload"
-)
-_DEPENDENT: Final = (
-    r"canary-.*|cors-(allow-(origin|methods|headers|credentials)|expose-headers|max-age)"
+    r"|(proxy|grpc)_(buffer\w+|next_upstream\w*|socket_keepalive)|keepalive_\w+|http2_\w+"
+    r"|proxy_(busy_buffers_size|request_buffering|\w*temp_file\w+|http_version|headers_hash_\w+)"
+    r"|proxy_(ignore_\w+|force_ranges|ssl_session_reuse)|client_\w+_buffer_size|resolver"
+    r"|large_client_header_buffers|chunked_transfer_encoding|sendfile\w*|tcp_no\w+|server_tokens"
+    r"|(access|error|rewrite)_log|log_not_found|open(telemetry|tracing)\w*"
+    r"|underscores_in_headers|ignore_invalid_headers": "because it only tunes nginx",
+    r"canary-.*|cors-allow-(origin|credentials)|auth-request-redirect"
     r"|auth-(realm|secret-type|response-headers|signin|signin-redirect-param|method|snippet)"
-    r"|auth-request-redirect|(permanent|temporal)-redirect-code|limit-burst-multiplier"
-    r"|limit-rate-after|modsecurity-transaction-id|fastcgi-.*|x-forwarded-prefix"
-)
-_IGNORED: Final = {
-    _TUNING: "because it only tunes nginx",
-    _DEPENDENT: "because the feature that it configures is not enabled",
-    "custom-http-errors": "so clients get the backend's own error responses",
-    "default-backend": "so clients get 503 while the Service has no ready pods",
-    "upstream-hash-by.*": "so requests go to any pod; for sticky sessions, use affinity: cookie",
+    r"|(permanent|temporal)-redirect-code|modsecurity-transaction-id|fastcgi-.*"
+    r"|x-forwarded-prefix": "because the feature that it configures is not enabled",
+    "cors-(allow-(methods|headers)|expose-headers|max-age)": (
+        "because it needs enable-cors with the origin *; listed origins may use every method and "
+        "request header"
+    ),
+    "proxy-ssl-(ciphers|protocols|verify-depth)": "so the agents' TLS settings apply",
+    "proxy-ssl-.*": "because backend-protocol is not HTTPS or GRPCS",
+    r"limit-(connections|rate|rate-after)|limit_(conn|rate)\w*": (
+        "so connections and bandwidth are not limited; to limit requests, use limit-rps"
+    ),
+    r"\w+_timeout": "so the gateway's timeouts apply; for slow responses, use proxy-read-timeout",
+    "client_max_body_size": "so it doesn't change the body limit; use proxy-body-size",
+    r"proxy_cache\w*|proxy_no_cache": "so every request reaches the backend",
+    r"(gzip|brotli)\w*": f"so responses are not compressed; {_WITH_POLICY} compress = {{}}",
+    r"proxy-cookie-(domain|path)|proxy_cookie_\w+": (
+        f"so cookies are left unchanged; to edit them, {_WITH_POLICY} "
+        'headers.response.replace.Set-Cookie = { from = "OLD", to = "NEW" }'
+    ),
+    "custom-headers|expires|etag|charset|default_type|proxy_(pass|hide)_header|add_header"
+    "|more_(set|clear)_headers": (
+        f"so it doesn't change the response headers; to set one, {_WITH_POLICY} "
+        'headers.response.set = { "NAME" = "VALUE" }'
+    ),
+    "proxy_redirect": "so redirects are left unchanged; use proxy-redirect-from and -to",
+    r"subs?_filter\w*": "so response bodies are left unchanged",
+    "custom-http-errors|error_page|proxy_intercept_errors": (
+        "so clients get the backend's own error responses"
+    ),
+    "default-backend": (
+        "so clients get the gateway's 503 while the Service has no ready pods; to replace that "
+        f'page, {_WITH_POLICY} error = {{ 503 = "TEXT" }}'
+    ),
+    "upstream-hash-by.*": (
+        "so requests with the same key go to any pod; if different clients must reach the same "
+        "pod, run only one, because affinity: cookie pins each client separately"
+    ),
     "session-cookie-.*|affinity-(mode|canary-behavior)": "so affinity uses the gateway's cookie",
     "service-upstream": "so requests go directly to the pods",
-    "mirror-.*": "so requests are not mirrored",
+    "mirror.*": "so requests are not mirrored",
+    "stream-snippet": "so its TCP and UDP ports are not served; expose those Services separately",
     "limit-(allow|white)list": "so rate limits apply to these clients too",
-    "ssl-ciphers|ssl-prefer-server-ciphers": "so the gateway's TLS settings apply",
+    r"ssl-(ciphers|prefer-server-ciphers)"
+    r"|ssl_(protocols|ciphers|prefer_server_ciphers|ecdh_curve|session_\w+|stapling\w*)": (
+        "so the gateway's TLS settings apply"
+    ),
     "preserve-trailing-slash": "so redirects keep a trailing slash",
-    "use-port-in-redirects|relative-redirects": "so redirects use their URLs as written",
+    "use-port-in-redirects|relative-redirects|(absolute|port_in)_redirect": (
+        "so redirects use their URLs as written"
+    ),
+    "set": "because snippets cannot define variables",
 }
+"""The effect of ignoring an annotation (with hyphens) or an nginx directive (with underscores)."""
 _REJECTED: Final = {
     "ssl-passthrough": (
         "the gateway always terminates TLS, so use only backend-protocol: HTTPS, or expose the "
@@ -63,14 +108,10 @@ _REJECTED: Final = {
     ),
     "auth-tls-.*": "client certificates are not verified, so expose the Service separately",
     "satisfy": "every guard must pass, so remove it or keep only one guard",
-    "custom-headers": "use more_set_headers in configuration-snippet",
     "auth-proxy-set-headers": "use proxy_set_header in auth-snippet",
-    "limit-(connections|rate)|global-rate-limit.*": "use limit-rps or limit-rpm",
+    "global-rate-limit.*": "use limit-rps or limit-rpm",
     "enable-(modsecurity|owasp-core-rules)|modsecurity-snippet|lua-resty-waf.*": (
         "put a web application firewall in front of the gateways, and remove it"
-    ),
-    "stream-snippet|proxy-cookie-(domain|path)": (
-        "remove it if the Ingress works and is safe without it"
     ),
 }
 _GUARDS: Final = (
@@ -81,7 +122,6 @@ _GUARDS: Final = (
     "auth-url",
     "denylist-source-range",
     "enable-modsecurity",
-    "limit-connections",
     "limit-rpm",
     "limit-rps",
     "whitelist-source-range",
@@ -95,18 +135,21 @@ _FOREIGN: Final = re.compile(
 _FOREIGN_GUARD: Final = re.compile(rf"auth|jwt|cidrs|middlewares|plugins|snippet|{_ADDRESS_LIST}")
 
 
+def look_up(table: Mapping[str, str], name: str) -> str | None:
+    """Return the text of the first pattern that matches the whole name."""
+    return next((text for pattern, text in table.items() if re.fullmatch(pattern, name)), None)
+
+
 def check_unserved(name: str, value: str) -> str | None:
     """Return the warning for an annotation, if any. Raises ValueError if it cannot be ignored."""
     if value.lower() in _NO_EFFECT.get(name, ()):
         return None
     if not value:
         return "ignored, because it is empty"
-    for pattern, consequence in _IGNORED.items():
-        if re.fullmatch(pattern, name):
-            return f"ignored, {consequence}"
-    for pattern, fix in _REJECTED.items():
-        if re.fullmatch(pattern, name):
-            raise ValueError(f"not supported; {fix}")
+    if effect := look_up(IGNORED, name):
+        return f"ignored, {effect}"
+    if fix := look_up(_REJECTED, name):
+        raise ValueError(f"not supported; {fix}")
     if similar := get_close_matches(name.lower(), _GUARDS, n=1, cutoff=_TYPO_SIMILARITY):
         raise ValueError(f"not supported; did you mean {similar[0]}?")
     if re.search(_ADDRESS_LIST, name.lower()) or re.search(r"\bdeny\s", value):

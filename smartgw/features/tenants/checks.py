@@ -158,13 +158,13 @@ def _check_urls(
     key: str, before: bytes | None, after: bytes | None, *, allow_services: bool
 ) -> None:
     """Reject new plain HTTP URLs and Host overrides, which could bypass other apps' protection."""
-    new = _urls(after) - _urls(before)
+    new = _targets(after) - _targets(before)
     if allow_services:
-        new = {url for url in new if kubernetes_service(urlsplit(url).hostname or "") is None}
-    _check_https(key, new)
+        new = {each for each in new if kubernetes_service(urlsplit(each[0]).hostname or "") is None}
+    _check_https(key, {url for url, _ in new} - {url for url, _ in _targets(before)})
     # Servers in an allowed network may trust a Host header such as localhost.
-    if added := _host_headers(after) - _host_headers(before):
-        message = f"only the operator can set host_header for {min(added)[0]}"
+    if overridden := {url for url, host_header in new if host_header}:
+        message = f"only the operator can set host_header for {min(overridden)}"
         raise NotAllowed("not_allowed", f"{describe_key(key)}: {message}")
 
 
@@ -177,23 +177,16 @@ def _check_https(key: str, urls: set[str]) -> None:
         raise NotAllowed("not_allowed", f"{describe_key(key)}: {message}")
 
 
-def _host_headers(document: bytes | None) -> set[tuple[str, str]]:
-    """Return a (URL, Host header) pair for each upstream URL that sets `host_header`."""
-    upstreams = json.loads(document or b"{}").get("upstreams") or {}
-    return {
-        (url, upstream["host_header"])
-        for upstream in upstreams.values()
-        if upstream.get("host_header")
+def _targets(document: bytes | None) -> set[tuple[str, str | None]]:
+    """Return the URL and the `host_header` of each upstream server and login service."""
+    upstreams = (json.loads(document or b"{}").get("upstreams") or {}).values()
+    _, entries = rules_in(document)
+    logins = [entry["forward_auth"] for entry in entries if "forward_auth" in entry]
+    return {(login["url"], login.get("host_header")) for login in logins} | {
+        (url, upstream.get("host_header"))
+        for upstream in upstreams
         for url in upstream.get("urls") or ()
     }
-
-
-def _urls(document: bytes | None) -> set[str]:
-    upstreams = json.loads(document or b"{}").get("upstreams") or {}
-    urls = [url for upstream in upstreams.values() for url in upstream.get("urls") or ()]
-    _, entries = rules_in(document)
-    urls += (entry["forward_auth"]["url"] for entry in entries if "forward_auth" in entry)
-    return set(urls)
 
 
 def _new_names(desired: ConfigState, app: App) -> set[str]:

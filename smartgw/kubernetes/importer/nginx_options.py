@@ -4,6 +4,7 @@ import re
 from typing import Final
 
 from smartgw.kubernetes.importer.findings import USE_POLICY
+from smartgw.kubernetes.unserved_annotations import look_up
 
 CLASS_ANNOTATIONS: Final = re.compile(
     r"(force-)?ssl-redirect|(white|deny)list-source-range|proxy-(body-size|read-timeout)|app-root"
@@ -81,7 +82,5 @@ def difference(name: str, value: str) -> str | None:
     neutral = _NEUTRAL_VALUES.get(name, "false")
     if _HARMLESS.fullmatch(name) or set(value.split()) == set(neutral.split()):
         return None
-    for pattern, advice in _ADVICE.items():
-        if re.fullmatch(pattern, name):
-            return f"not carried over; {advice}"
-    return "not carried over"
+    advice = look_up(_ADVICE, name)
+    return f"not carried over; {advice}" if advice else "not carried over"

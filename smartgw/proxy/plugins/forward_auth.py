@@ -15,7 +15,7 @@ from smartgw.base.header_names import (
     is_managed_response_header,
     without_names,
 )
-from smartgw.base.hostnames import kubernetes_service
+from smartgw.base.hostnames import hostname_of, kubernetes_service
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.proxy.plugins.header_syntax import read_names
 from smartgw.proxy.plugins.headers import HeaderChanges, HeaderRules, change_request
@@ -113,6 +113,9 @@ class ForwardAuthPlugin(Plugin):
             scheme == "https", host.strip("[]").lower(), int(port or default), path or "/"
         )
         self._is_service = kubernetes_service(self._url.host) is not None
+        self._host_header = settings.text("host_header", _MAX_URL, "")
+        if self._host_header and hostname_of(self._host_header.encode()) is None:
+            settings.refuse("host_header", "must be a hostname with an optional port")
         entries = settings.texts("copy_headers", _MAX_HEADERS)
         self._copy_headers = read_names(settings, entries, is_managed_request_header)
         self._original_headers = settings.flag("original_headers")
@@ -149,6 +152,8 @@ class ForwardAuthPlugin(Plugin):
             lines = without_names(lines, (_ORIGINAL_URI,)) + _original_lines(exchange, routed)
         if not self._headers.is_empty:
             lines = self._headers.changes(exchange, routed, lines).apply(lines)
+        if self._host_header:
+            lines.append(b"Host: " + self._host_header.encode())
         assert exchange.vhost is not None
         policy = exchange.vhost.policy
         networks = None if self.is_platform else policy.networks_for((self._url,))

@@ -164,7 +164,9 @@ class LoginServices:
         """Return the permitted IP addresses. Raises OSError if there are none."""
         dialer = self._dialer
         try:
-            permitted = dialer.allowed(auth_request.url, addresses, auth_request.networks)
+            permitted = dialer.allowed(
+                auth_request.url, addresses, auth_request.networks, allow_cluster_ips=True
+            )
         except ValueError as refusal:
             raise _ForbiddenAddress(str(refusal)) from None
         allowed = [ip for ip in permitted if not dialer.is_own_listener(ip, auth_request.url.port)]

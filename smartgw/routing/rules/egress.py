@@ -8,15 +8,42 @@ installation reject them.
 
 import re
 from collections.abc import Container, Sequence
-from ipaddress import IPv4Network, IPv6Network, ip_address
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Final
 
+from smartgw.base.hostnames import kubernetes_service
 from smartgw_hosts.protocol.addresses import check_external_ip, check_host_ip
 
 Networks = tuple[IPv4Network | IPv6Network, ...]
 
 _PSEUDONYM: Final = b"smartgw-tenant"
 _ELEMENT: Final = re.compile(_PSEUDONYM + rb" \(([^ ()]{1,256}) ([^ ()]{0,256})\)")
+_NEVER_CLUSTER_IPS: Final = tuple(
+    ip_network(network)
+    for network in (
+        "127.0.0.0/8",
+        "::1",
+        "169.254.0.0/16",
+        "fe80::/10",
+        # The metadata services of Alibaba, Azure, Oracle, AWS and Google.
+        "100.100.100.200",
+        "168.63.129.16",
+        "192.0.0.192",
+        "fd00:ec2::/32",
+        "fd20:ce::254",
+    )
+)
+
+
+def cluster_ip_networks(hostname: str, ip: str) -> Networks:
+    """Return `ip` as a network if it can be the cluster IP of the Service that `hostname` names.
+
+    A cluster can take these addresses from any range, even a public one as on GKE.
+    """
+    if kubernetes_service(hostname) is None:
+        return ()
+    is_excluded = any(ip_address(ip) in network for network in _NEVER_CLUSTER_IPS)
+    return () if is_excluded else (ip_network(ip),)
 
 
 def tenant_refusal(

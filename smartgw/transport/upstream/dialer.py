@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from smartgw.base.os import descriptors
 from smartgw.base.os.exhaustion import exhausted
 from smartgw.routing.rules.document import UpstreamUrl
-from smartgw.routing.rules.egress import Networks, tenant_refusal, tenant_via
+from smartgw.routing.rules.egress import Networks, cluster_ip_networks, tenant_refusal, tenant_via
 from smartgw.routing.table import HostUpdate
 from smartgw.settings.keys import load_cluster_identity, load_remote_identity
 from smartgw.transport.exchange import ExchangeHandler
@@ -291,32 +291,40 @@ class Dialer:
         )
 
     def allowed(
-        self, url: UpstreamUrl, addresses: Iterable[str], networks: Networks | None
+        self,
+        url: UpstreamUrl,
+        addresses: Iterable[str],
+        networks: Networks | None,
+        *,
+        allow_cluster_ips: bool = False,
     ) -> Sequence[str]:
         """Return the IP addresses of an upstream URL that may be dialed. Raises AddressRefused.
 
         `networks` are those granted to the tenant that owns the URL, or None for a platform URL.
+        With `allow_cluster_ips`, a Kubernetes Service's address counts as part of `host_networks`.
         """
         chosen: list[str] = []
         refusals: dict[str, None] = {}
         for ip in addresses:
+            cluster_ips = cluster_ip_networks(url.host, ip) if allow_cluster_ips else ()
+            host_networks = (*self._networks, *cluster_ips)
             if networks is not None:
                 refusal = tenant_refusal(
                     ip,
                     url.port,
                     https=url.https,
                     granted=networks,
-                    host_networks=self._networks,
+                    host_networks=host_networks,
                     external_networks=self._external_networks,
                     gateways=self._gateways,
                 )
             elif url.https:
                 external = self._external_networks
                 refusal = check_external_ip(
-                    ip, url.port, self._networks, own=self._gateways, allowed=external
+                    ip, url.port, host_networks, own=self._gateways, allowed=external
                 )
             else:
-                refusal = check_host_ip(ip, url.port, self._networks, self._gateways)
+                refusal = check_host_ip(ip, url.port, host_networks, self._gateways)
             if refusal is None:
                 chosen.append(ip)
             else:

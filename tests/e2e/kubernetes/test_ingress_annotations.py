@@ -230,6 +230,8 @@ def test_auth_url_to_a_service(site: Site, url: str) -> None:
         assert (refused.status, refused.header("location")) == (302, location)
         [asked] = login.requests
         assert asked.raw_target == b"/oauth2/auth"
+        host = url.format(port=login.port).split("/")[2].replace("$host", site.hostname)
+        assert asked.header("host") == host
         assert asked.header("x-original-url") == f"http://{site.hostname}/orders?page=2"
         headers = site.echo("/", "Cookie: session=1", "X-User: root", "X-Groups: all")["headers"]
         assert (headers["x-user"], headers.get("x-groups")) == ("anna", None)

@@ -378,8 +378,23 @@ def test_differences_of_accepted_ingresses_are_named() -> None:
     rule["host"] = "*.a.example"
     rule["http"]["paths"][0]["path"] = "/docs/"
     text = str(report(read_items([app])))
-    for difference in ("429", "any depth", "not redirected to /docs/", "%2F", "1 MiB"):
+    for difference in (
+        "429",
+        "any depth",
+        "redirected to /docs/",
+        "%2F",
+        "1 MiB",
+        "proxy.upgrades",
+    ):
         assert difference in text
+
+
+@pytest.mark.parametrize(
+    ("origin", "difference"), [("*", "every request header"), ("https://a.example", "are removed")]
+)
+def test_cors_differences_are_named(origin: str, difference: str) -> None:
+    results, _ = check(ingress("app", {"enable-cors": "true", "cors-allow-origin": origin}))
+    assert difference in results["Ingress app"]
 
 
 @pytest.mark.parametrize("default", [{}, {"denylist-source-range": "10.0.0.0/8"}])

@@ -1,5 +1,6 @@
 """Translating Ingresses: classes, conflicts, tenants, TLS and what is rejected."""
 
+import json
 from dataclasses import replace
 from typing import Any
 
@@ -123,7 +124,22 @@ def test_digest_does_not_depend_on_the_age_of_unrelated_paths() -> None:
         ("set-real-ip-from", "10.0.0.0/8", "as it is by ingress-nginx"),
         ("custom-http-errors", "404", "the backend's own error"),
         ("upstream-hash-by", "$remote_addr", "any pod"),
-        ("configuration-snippet", "gzip on;", "gzip"),
+        ("limit-connections", "25", "connections and bandwidth are not limited"),
+        ("custom-headers", "shop/headers", "headers.response.set"),
+        ("proxy-cookie-path", "/ /app", "replace.Set-Cookie"),
+        ("proxy-body-size", "8 MB", "must be a size"),
+        ("proxy-redirect-from", "http://$host/", "without variables"),
+        ("configuration-snippet", "gzip on;", "compress = {}"),
+        ("configuration-snippet", "proxy_pass_header Server;", "proxy_pass_header is ignored"),
+        ("configuration-snippet", "proxy_cache one; proxy_cache_lock on;", "reaches the backend"),
+        ("configuration-snippet", "more_set_headers -s 404 'A: b';", "more_set_headers is"),
+        ("configuration-snippet", "set $a b; add_header A $a;", "'A' is left unchanged"),
+        ("configuration-snippet", "add_header X-Request-ID $req_id;", "is left unchanged"),
+        ("configuration-snippet", "add_header Access-Control-Allow-Origin a.test;", "enable-cors"),
+        ("configuration-snippet", "if ($uri ~* \\.(js|css)) { expires 30d; }", "expires is"),
+        ("configuration-snippet", "if ($request_method = 'OPTIONS') { return 204; }", "OPTIONS"),
+        ("configuration-snippet", "proxy_set_header Cookie $http_cookie;", "sent as usual"),
+        ("server-snippet", "proxy_set_header A b;", "as it is by ingress-nginx"),
         ("nginx.org/websocket-services", "a", "another controller"),
     ],
 )
@@ -144,7 +160,16 @@ def test_harmless_annotations_are_served(name: str, value: str, warning: str) ->
         ("configuration-snippet", "allow 192.0.2.1; deny all;"),
         ("configuration-snippet", 'add_header A "b; deny all;'),
         ("configuration-snippet", "add_header A b#; auth_basic x;"),
-        ("configuration-snippet", "more_set_headers -s 404 'A: b';"),
+        ("configuration-snippet", "if ($http_x) { return 204; }"),
+        ("configuration-snippet", "if ($request_method = OPTIONS) { return 405; }"),
+        ("configuration-snippet", "if ($http_x) { proxy_set_header A b; }"),
+        ("configuration-snippet", "if ($http_x) { expires 1d; } limit_req zone=a;"),
+        ("configuration-snippet", "if ($http_x) { expires 1d;"),
+        ("configuration-snippet", "set $proxy_upstream_name other;"),
+        ("configuration-snippet", "set $a b; proxy_set_header A $a;"),
+        ("configuration-snippet", "more_clear_input_headers -t text/html A;"),
+        ("configuration-snippet", "rewrite ^/a /b break;"),
+        ("configuration-snippet", "include guards.conf;"),
         ("configuration-snippet", "proxy_set_header A $ssl_client_s_dn;"),
         ("configuration-snippet", "proxy_set_header A secret:key;"),
         ("server-snippet", "location /a { proxy_pass http://b; }"),
@@ -286,9 +311,7 @@ def test_hostname_of_another_tenant_or_namespace() -> None:
         ({"auth-url": "http://login", "auth-method": "TRACE"}, "one of GET"),
         ({"rewrite-target": "/", "x-forwarded-prefix": "secret:key"}, "secret:"),
         ({"limit-rps": "-1"}, "whole number"),
-        ({"proxy-body-size": "8 MB"}, "must be a size"),
         ({"backend-protocol": "FCGI"}, "GRPC or GRPCS"),
-        ({"enable-cors": "true", "cors-allow-origin": "https://*.example"}, "wildcard"),
         ({"permanent-redirect": "https://a.example", "permanent-redirect-code": "200"}, "status"),
         ({"rewrite-target": "/$arg_a"}, "rewrite-target"),
         ({"canary": "yes"}, '"true" or "false"'),
@@ -375,6 +398,26 @@ def test_canary_with_a_header_value() -> None:
     lines = (b"X-Team: q*", b"X-Team: qa", b"X-Team: always")
     assert [result.serves("/", line) for line in lines] == ["b", "a", "a"]
     assert result.problem("second").startswith("Conflicted")
+
+
+@pytest.mark.parametrize("listed", [(), ("https://app.example",)])
+def test_an_unsupported_origin_allows_no_other(listed: tuple[str, ...]) -> None:
+    origins = ", ".join(("https://*.example", *listed))
+    result = Result(ingress("x", {"/": "a"}, {"enable-cors": "true", "cors-allow-origin": origins}))
+    assert (result.serves("/"), result.site.origins) == ("a", listed)
+    assert "Access-Control" not in str(result.site.rules)
+    assert "'https://*.example' is not allowed" in result.problem("x", "Warning")
+
+
+def test_an_ignored_response_header_leaves_the_others() -> None:
+    snippet = """
+        more_set_headers "X-Upstream: $upstream_addr" "X-Frame-Options: DENY";
+        add_header Access-Control-Allow-Origin *;
+        add_header Access-Control-Allow-Credentials true;
+    """
+    [rule] = Result(ingress("x", {"/": "a"}, {"configuration-snippet": snippet})).site.rules
+    headers = {"X-Frame-Options": "DENY", "Access-Control-Allow-Origin": "*"}
+    assert [*map(json.loads, rule.plugins)] == [{"headers": {"response": {"set": headers}}}]
 
 
 def test_origins_apply_only_if_every_ingress_of_the_host_allows_them() -> None:
@@ -485,7 +528,7 @@ def test_status() -> None:
         ("auth-ulr", "did you mean auth-url?"),
         ("whitelist-source-ranges", "did you mean whitelist-source-range?"),
         ("auth-tls-secret", "client certificates"),
-        ("limit-rate", "use limit-rps"),
+        ("global-rate-limit", "use limit-rps"),
     ],
 )
 def test_only_a_misspelled_annotation_gets_a_suggestion(name: str, fix: str) -> None:

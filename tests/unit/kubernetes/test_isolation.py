@@ -158,6 +158,7 @@ def test_subdomains_are_reserved_with_their_apps(host: str) -> None:
         ("http://web.hr/", "without https"),
         ("https://WEB.hr.svc.cluster.local./", "another tenant"),
         ("http://alias.shop.svc/", "ExternalName"),
+        ("http://manual.shop.svc/", "selects no pods"),
         ("https://$host/login", "no Ingress of this namespace"),
     ],
 )
@@ -165,6 +166,7 @@ def test_login_urls_that_lead_elsewhere_are_rejected(url: str, message: str) -> 
     assert message in rejections(
         replace(POLICY, tenants={"hr": "acme"}),
         manifest("Service", "shop", "alias", type="ExternalName"),
+        manifest("Service", "shop", "manual", clusterIP="None"),
         service("web"),
         ingress("open", {"/": "web"}),
         ingress("login", {"/login": "web"}, namespace="rival"),
@@ -253,6 +255,7 @@ def test_a_guard_with_excess_expressions_is_closed(monkeypatch: pytest.MonkeyPat
     [
         ({"server-snippet": "location /admin { allow 10.0.0.0/8; deny all; }"}, False),
         ({"auth-tls-secret": "shop/ca"}, False),
+        ({"server-snippet": "include guards.conf;"}, False),
         ({"server-snippet": "sub_filter a b;"}, True),
     ],
 )

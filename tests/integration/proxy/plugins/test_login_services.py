@@ -1,8 +1,10 @@
-"""Tests for memory retention and logging of requests to a login service."""
+"""Tests for the addresses, memory retention and logging of requests to a login service."""
 
 import asyncio
 import gc
 import weakref
+from contextlib import nullcontext
+from ipaddress import ip_network
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,6 +13,7 @@ import pytest
 from smartgw.proxy.plugins.forward_auth import AuthRequest, ServiceFailure
 from smartgw.proxy.plugins.login_services import LoginServices
 from smartgw.routing.rules.document import UpstreamUrl
+from smartgw.transport.upstream.dialer import Dialer
 from tests.support.servers import free_port
 
 
@@ -24,7 +27,7 @@ class FakeExchange:
 async def test_a_service_that_is_down_retains_no_request() -> None:
     """A login service that is down retains no request, which would pin its connection."""
     dialer: Any = SimpleNamespace(
-        allowed=lambda _, addresses, __: addresses,
+        allowed=lambda _, addresses, __, **___: addresses,
         is_own_listener=lambda *_: False,
         tls_for_urls=lambda _: True,
     )
@@ -68,7 +71,7 @@ async def test_the_log_names_the_service_and_the_cause(
         writer.close()
 
     dialer: Any = SimpleNamespace(
-        allowed=lambda _, addresses, __: addresses,
+        allowed=lambda _, addresses, __, **___: addresses,
         is_own_listener=lambda *_: False,
         tls_for_urls=lambda _: True,
     )
@@ -84,3 +87,30 @@ async def test_the_log_names_the_service_and_the_cause(
     assert result == ServiceFailure(cause)
     assert f"127.0.0.1:{port} {cause}" in caplog.text
     assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("host", "ip", "granted", "is_allowed"),
+    [
+        ("login.shop.svc", "34.118.224.7", None, True),
+        ("login.shop.svc", "100.64.0.7", None, True),
+        ("login.shop.svc", "34.118.224.7", ["34.118.224.0/20"], True),
+        ("login.shop.svc", "34.118.224.7", [], False),
+        ("login.example", "34.118.224.7", None, False),
+        ("login.shop.svc", "127.0.0.1", None, False),
+        ("login.shop.svc", "169.254.169.254", None, False),
+        ("login.shop.svc", "::ffff:169.254.169.254", None, False),
+        ("login.shop.svc", "100.100.100.200", None, False),
+    ],
+)
+async def test_a_service_can_have_any_cluster_ip(
+    host: str, ip: str, granted: list[str] | None, is_allowed: bool
+) -> None:
+    dialer = Dialer.__new__(Dialer)
+    dialer._networks = (ip_network("10.0.0.0/8"),)
+    dialer._external_networks = ()
+    dialer.set_gateway_addresses(frozenset(), frozenset())
+    networks = None if granted is None else tuple(map(ip_network, granted))
+    request = AuthRequest(UpstreamUrl(False, host, 4180), (), networks)
+    with nullcontext() if is_allowed else pytest.raises(OSError, match=r"host_networks|plain HTTP"):
+        assert LoginServices(dialer)._allowed(request, [ip]) == [ip]

@@ -177,6 +177,11 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
         rules(upstreams={"u": {"urls": ["https://a/"], "host_header": "localhost"}}),
         "not_allowed",
     ),
+    "host header for a login": (
+        app() | rules(plugins=[{"forward_auth": {"url": "https://a/"}}]),
+        rules(plugins=[{"forward_auth": {"url": "https://a/", "host_header": "localhost"}}]),
+        "not_allowed",
+    ),
     "https upstream": (app(), rules(upstreams={"u": {"urls": ["https://a/"]}}), OK),
     "delete app with its rules": (app() | rules(), deleted(app() | rules()), OK),
     "delete app but not its rules": (app() | rules(), deleted(app()), "in_use"),
