@@ -23,7 +23,7 @@ from smartgw_hosts.containers.docker_inventory import (
     has_labels,
     own_container_id,
 )
-from smartgw_hosts.containers.foreign_labels import find_guarded_entry_points
+from smartgw_hosts.containers.foreign_labels import read_traefik_settings
 from smartgw_hosts.containers.model import Inventory, LabelProblem
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
@@ -35,7 +35,7 @@ _RETRY_DELAY: Final = 1.0
 _REQUEST_TIMEOUT: Final = 10.0
 _CONCURRENT_REQUESTS: Final = 8
 _MAX_EVENT_BYTES: Final = 1 << 20
-_MAX_ENTRY_POINTS: Final = 100
+_MAX_TRAEFIK_SETTINGS: Final = 2_000
 _DEFAULT_SOCKET: Final = "/var/run/docker.sock"
 _MALFORMED: Final = (ValueError, LookupError, TypeError, AttributeError)
 """What reading an unexpected JSON document raises."""
@@ -91,7 +91,7 @@ class DockerSource:
         """The labeled containers that are running, and the agent's own container, by id."""
         self._signals: dict[str, dict[int, float]] = {}
         """When each container last received each signal."""
-        self._guarded_entry_points: set[str] = set()
+        self._traefik: set[str] = set()
         """Kept when Traefik stops, which must not publish the containers that it guarded."""
         self._stale: set[str] = set()
         self._wake = asyncio.Event()
@@ -203,11 +203,10 @@ class DockerSource:
 
     async def _inspect(self, session: aiohttp.ClientSession, container_id: str) -> None:
         document = await _get(session, f"/containers/{container_id}/json")
-        if document and _is_traefik(document["Config"]):
-            settings = [*(document.get("Args") or ()), *(document["Config"].get("Env") or ())]
-            for name in find_guarded_entry_points(settings):
-                if len(self._guarded_entry_points) < _MAX_ENTRY_POINTS:
-                    self._guarded_entry_points.add(name)
+        config = document["Config"] if document else {}
+        if _is_traefik(config) and len(self._traefik) < _MAX_TRAEFIK_SETTINGS:
+            arguments = [*(document.get("Args") or ()), *(config.get("Env") or ())]
+            self._traefik |= read_traefik_settings(arguments, config.get("Labels") or ())
         if document and document["State"]["Running"]:
             mode, _, owner = document["HostConfig"]["NetworkMode"].partition(":")
             network_owner = None
@@ -261,7 +260,7 @@ class DockerSource:
             signals=self._signals,
             location=location,
             now=time.time(),
-            guarded_entry_points=self._guarded_entry_points,
+            traefik=self._traefik,
         )
         if inventory != self._published:
             self._published = inventory

@@ -1,6 +1,7 @@
 """Decides which Docker containers are ready, and at which address the agent reaches each one."""
 
 import re
+from collections import defaultdict
 from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -8,12 +9,12 @@ from ipaddress import ip_address
 from itertools import chain
 from typing import Any, Final, Self
 
-from smartgw_hosts.containers.foreign_labels import uses_traefik
+from smartgw_hosts.containers.foreign_labels import Difference
 from smartgw_hosts.containers.labels import (
-    CONSENT_LABEL,
     NETWORK_LABEL,
     PREFIX,
     LabelError,
+    lost_settings,
     parse_labels,
 )
 from smartgw_hosts.containers.model import Container, Inventory, LabelProblem, Labels
@@ -36,12 +37,8 @@ _SIGNALS: Final = {
     "RTMIN+3": 37,
 }
 _HOSTNAME_MOUNT: Final = re.compile(r"/([0-9a-f]{64})/(?:userdata/)?hostname /etc/hostname ")
-_UNCHECKED_TRAEFIK: Final = LabelProblem(
-    source="containers with Traefik labels",
-    message="served without the entry-point settings and routers in Traefik's own configuration, "
-    "such as a global login or headers; replace any with smartgw.policy, and then remove the "
-    f"Traefik labels or add {CONSENT_LABEL}=true",
-)
+_WARNING_SOURCE: Final = "containers with another proxy's labels"
+"""Warnings share one source, so that they cannot crowd refused containers out of the status."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,24 +145,27 @@ def build_inventory(
     signals: Mapping[str, Mapping[int, float]],
     location: AgentLocation,
     now: float,
-    guarded_entry_points: Set[str] = frozenset(),
+    traefik: Set[str] = frozenset(),
 ) -> Inventory:
-    """Return the containers to serve and the problems with the others.
+    """Return the containers to serve and the problems with them and the others.
 
     Args:
         running: the running containers by id.
         signals: by container id, when each signal was last sent, in seconds since the epoch.
+        traefik: the result of `read_traefik_settings`.
     """
     containers: dict[str, list[Container]] = {}
     problems = []
-    is_unchecked = False
+    warnings = defaultdict[Difference, set[str]](set)
     # A replacement can have its predecessor's name before that is known to be gone, and it wins.
     for container_id, details in sorted(running.items(), key=lambda item: item[1].started_at):
         if _is_stopping(details, signals.get(container_id, {}), now):
             continue
         source = f"container {details.name}"
         try:
-            parsed = parse_labels(details.labels, guarded_entry_points=guarded_entry_points)
+            parsed = parse_labels(details.labels, traefik=traefik)
+            for difference in lost_settings(details.labels, parsed, traefik):
+                warnings[difference].update(labels.app for labels in parsed)
             if not details.ready:
                 # A path needs its route early, or else the frontend would get its requests.
                 parsed = [labels for labels in parsed if labels.path and details.starting]
@@ -179,12 +179,11 @@ def build_inventory(
                     )
                     for labels in parsed
                 ]
-                has_consent = details.labels.get(CONSENT_LABEL, "").lower() == "true"
-                is_unchecked |= uses_traefik(details.labels) and not has_consent
         except LabelError as error:
             problems.append(LabelProblem(source=source, message=str(error)))
-    if is_unchecked:
-        problems.append(_UNCHECKED_TRAEFIK)
+    for (name, fix, _), apps in sorted(warnings.items()):
+        message = f"served without {safe_repr(name)}; {fix} (apps: {', '.join(sorted(apps))})"
+        problems.append(LabelProblem(source=_WARNING_SOURCE, message=message))
     return Inventory(containers=tuple(chain(*containers.values())), problems=tuple(problems))
 
 

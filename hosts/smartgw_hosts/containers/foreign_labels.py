@@ -1,136 +1,235 @@
-"""Finds the Traefik and Caddy labels whose effect a container's own labels do not reproduce.
+"""Finds the Traefik and Caddy settings whose effect a container's own labels do not reproduce.
 
-Any label that is not known to be harmless counts, because it may restrict access.
+A setting that is not known to be harmless counts as a guard, because it may restrict access.
 """
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence, Set
-from typing import Final
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from typing import Final, NamedTuple
 
 from smartgw_hosts.containers.model import Labels
-from smartgw_hosts.protocol.ids import safe_repr
 
-_FOREIGN: Final = re.compile(r"traefik\.|caddy(?:_\d+)?(?:\.|$)")
-_NAMED: Final = re.compile(r"traefik\.http\.(routers|services|middlewares)\.([^.]+)\.(.+)")
-_HARMLESS: Final = re.compile(
-    r"traefik\.(?:enable|docker\.network)"
+_FOREIGN: Final = re.compile(r"(?i)traefik\.|caddy(?:_\d+)?(?:\.|$)")
+_NAMED: Final = re.compile(
+    r"traefik\.http\.(routers|services|middlewares)\.([^.]+)\.(?:loadbalancer\.)?(([^.]+).*)"
+)
+_NOTHING_LOST: Final = re.compile(
+    r"traefik\.(?:(?!protocol)[^.]+|docker\..*|swarm\..*)"
     r"|routers\.(?:tls|tls\.certresolver|tls\.domains.*|observability\..*)"
-    r"|middlewares\.(?:compress|redirectscheme|retry)(?:\..*)?"
-    r"|services\.loadbalancer\.healthcheck\.(?:interval|timeout)"
-    r"|caddy\.encode"
+    r"|middlewares\.(?:redirectscheme\..*|retry\..*|stripprefix\.forceslash)"
+    r"|services\.healthcheck\.(?:interval|timeout)"
+    r"|routers\.(?:entrypoints|middlewares)"  # compared for each router
 )
+_HARMLESS: Final = {
+    r"middlewares\.headers\.accesscontrol": "for CORS, run: smartgw apps set APP --origins ORIGIN",
+    # Other request headers may overwrite an identity that a client has forged.
+    r"middlewares\.headers\.customrequestheaders\."
+    r"(?:x-forwarded-(?:proto|port|host|ssl|scheme)|connection|upgrade)$": (
+        "the gateway sets X-Forwarded-Proto and X-Forwarded-Host, and relays WebSockets"
+    ),
+    r"middlewares\.headers\.(?!customrequestheaders|allowedhosts)|caddy\.header(?!_up)": (
+        'add { headers.response.set = { NAME = "VALUE" } } to a policy'
+    ),
+    r"middlewares\.compress|caddy\.encode": "add { compress = {} } to a policy",
+    r"middlewares\.buffering": "add { body_limit = { max_bytes = N } } to a policy",
+    r"middlewares\.errors": "the error plugin replaces only the gateway's own error pages",
+    r"services\.sticky": "run: smartgw apps set APP --sticky cookie",
+    r"services\.healthcheck": "set smartgw.health-path",
+    r"services\.passhostheader": "set smartgw.host-header",
+    r"routers\.priority": "the longest matching smartgw.path wins",
+    r"traefik\.(?:tcp|udp)\.(?:routers|services)\.(?!.*\.tls\.options)": "only HTTP is served",
+    r"middlewares\.(?:inflightreq|circuitbreaker|contenttype)|caddy\.(?:log\b|tls$|tls\.dns)"
+    r"|services\.(?:serverstransport|responseforwarding|strategy)": "the gateway's defaults apply",
+}
+"""The options that affect only capacity or response details, with what to use instead."""
+_GUARDS: Final = {
+    r".*\.basic_?auth": "use a policy with the basic_auth plugin",
+    r".*\.forward_?auth": "use a policy with the forward_auth plugin",
+    r"middlewares\.ip(?:allow|white)list": "use a policy with the ip_filter plugin",
+    r"middlewares\.ratelimit": "use a policy with the rate_limit plugin",
+    r"middlewares\.headers": "use a policy with the headers plugin",
+    r"middlewares\.redirectregex": "use the redirect plugin",
+    r"middlewares\.stripprefix\.": "set smartgw.path and smartgw.strip-path=true",
+    r"routers\.rule": "set smartgw.path, or use rules",
+    r"services\.server\.port|traefik\.port|caddy\.reverse_proxy$": "set smartgw.port",
+    r"services\.server\.scheme": "set smartgw.https or smartgw.http2",
+    r"": "use a policy or rules",
+}
+_PLAIN_ENTRY_POINTS: Final = frozenset({"http", "web"})
 _PUBLIC_ENTRY_POINT: Final = re.compile(r"https?|web(?:[-_]?secured?)?")
-_MATCHER: Final = re.compile(r"(Host|PathPrefix)\(([^()]*)\)")
+_WEB_ENTRY_POINT: Final = re.compile(
+    r"(?!.*(?:int|lan|local|priv|vpn|tail|wg|admin|office|home|mtls)).*(?:http|web|secure|public)"
+)
+_GUARDED_ENTRY_POINT: Final = re.compile(
+    r"(?:--|\btraefik_)entrypoints[._]([\w-]{1,64})[._](?:http[._](?:middlewares|tls[._]options)"
+    r"|address=(?!0\.0\.0\.0|\[::\])\S+:(?:80|443)\b)"
+)
+_MATCHER: Final = re.compile(r'(Host|HostRegexp|PathPrefix)\(((?:`[^`]*`|"[^"]*"|[\s,])*)\)')
 _SIMPLE_RULE: Final = re.compile(
-    r"Host(?:\|\|Host)*"
-    r"|\(?(?:Host|\(Host(?:\|\|Host)*\))(?:&&(?:PathPrefix|\(PathPrefix(?:\|\|PathPrefix)*\)))?\)?"
+    r"H(?:\|\|H)*|P(?:\|\|P)*|P&&H|\(?(?:H|\(H(?:\|\|H)*\))(?:&&(?:P|\(P(?:\|\|P)*\)))?\)?"
 )
-"""A rule, without its arguments, that matches any of some prefixes on any of some hostnames."""
+"""A rule that matches any of some prefixes (P) on any of some hostnames (H)."""
 _CADDY_UPSTREAMS: Final = re.compile(r"\{\{ *upstreams(?: +(\d+))? *\}\}")
-_ENTRY_POINT_GUARD: Final = re.compile(
-    r"(?:--|\btraefik_)entrypoints[._]([\w-]{1,64})[._]http[._](?:middlewares|tls[._]options)"
-)
 
 
-def find_guarded_entry_points(settings: Iterable[str]) -> set[str]:
-    """Return the entry points with middlewares or TLS options in Traefik's flags and variables."""
-    return {name for text in settings for name in _ENTRY_POINT_GUARD.findall(text.lower())}
+class Difference(NamedTuple):
+    """A setting that has no effect here. It never contains a label's value, such as a password."""
+
+    name: str
+    fix: str
+    is_harmless: bool = False
 
 
-def uses_traefik(labels: Mapping[str, str]) -> bool:
-    """Return whether the labels ask Traefik to serve a container."""
+class _Setting(NamedTuple):
+    """A label. Its `option` omits the `owner`, which is a router, service or middleware."""
+
+    name: str
+    owner: str
+    option: str
+    value: str
+
+
+def read_traefik_settings(arguments: Iterable[str], labels: Iterable[str]) -> set[str]:
+    """Return the guarded entry points and the middleware labels of Traefik's own container."""
+    guarded = _GUARDED_ENTRY_POINT.findall(" ".join(arguments).lower())
+    shared = {label for label in labels if label.lower().startswith("traefik.http.middlewares.")}
+    return shared | {f"entrypoints.{name}" for name in guarded}
+
+
+def find_differences(
+    labels: Mapping[str, str], ours: Sequence[Labels], traefik: Set[str]
+) -> Iterator[Difference]:
+    """Yield what would be lost. `traefik` is the result of `read_traefik_settings`."""
+    own = [_parse(label, value) for label, value in labels.items() if _FOREIGN.match(label)]
+    routers = defaultdict[str, dict[str, str]](dict)
+    for each in own:
+        if each.option.startswith("routers."):
+            routers[each.owner][each.option.removeprefix("routers.")] = each.value
     is_disabled = labels.get("traefik.enable", "").lower() == "false"
-    return not is_disabled and any(label.lower().startswith("traefik.") for label in labels)
-
-
-def find_untranslated(
-    labels: Mapping[str, str], ours: Sequence[Labels], guarded_entry_points: Set[str]
-) -> list[str]:
-    """Describe everything in other proxies' labels that would be lost, without their values."""
-    defined = {(named[1], named[2]) for label in labels if (named := _NAMED.match(label.lower()))}
-    lost = [
-        f"the middlewares or TLS options of Traefik's entry point {safe_repr(name)}"
-        for name in sorted(guarded_entry_points)
-        if uses_traefik(labels) and _uses_entry_point(name, labels, defined)
+    if not is_disabled and any(label.lower().startswith("traefik.") for label in labels):
+        fix = "check its files for entry-point middlewares, and for routers to this container"
+        yield Difference("traefik.yml", fix, is_harmless=True)
+        routers = routers or defaultdict(dict, default={})
+    # The gateway redirects plain HTTP, so a plain copy of an HTTPS router would get no requests.
+    secure = {router.get("rule") for router in routers.values() if not _is_plain(router)}
+    unused = {
+        name for name, each in routers.items() if _is_plain(each) and each.get("rule") in secure
+    }
+    own = [
+        each for each in own if not (each.owner in unused and each.option.startswith("routers."))
     ]
-    options = defaultdict[str, set[str]](set)
-    # Middlewares go first, because they hold most guards and a long list gets truncated.
-    for label in sorted(labels, key=lambda label: ("middlewares" not in label, label)):
-        if _FOREIGN.match(label.lower()):
-            option = re.sub(r"^caddy_\d+", "caddy", _NAMED.sub(r"\1.\3", label.lower()))
-            options[option].update(_items(labels[label].lower()))
-            if not _is_translated(option, labels[label], ours, defined):
-                lost.append(safe_repr(label))
-    is_routed = bool(defined) or "true" in options["traefik.enable"]
-    if is_routed and not options["routers.rule"] and not any(each.hostnames for each in ours):
-        lost.append("Traefik's defaultRule (set smartgw.hostnames)")
-    if options["routers.entrypoints"] in ({"http"}, {"web"}):
-        lost.append("plain HTTP without a redirect (run: smartgw apps set APP --plain-http yes)")
-    return lost
+    used = {
+        name for each in own if each.option.endswith(".middlewares") for name in _names(each.value)
+    }
+    shared = [_parse(label, "") for label in traefik if own and label not in labels]
+    middlewares = [each for each in (*own, *shared) if each.option.startswith("middlewares.")]
+    for name in used - {each.owner for each in middlewares}:
+        yield Difference(name, "its definition is not visible, so copy its effect to a policy")
+    for each in (*own, *(each for each in shared if each.owner in used)):
+        if not _is_translated(each, ours):
+            fixes = _HARMLESS | _GUARDS
+            pattern = next(pattern for pattern in fixes if re.match(pattern, each.option))
+            yield Difference(each.name, fixes[pattern], is_harmless=pattern in _HARMLESS)
+        for name in set(_hostnames(each)).difference(*(our.hostnames for our in ours)):
+            yield Difference(name, "add the hostname to smartgw.hostnames", is_harmless=True)
+    redirects = {each.owner for each in middlewares if ".redirectscheme." in each.option}
+    for name, router in routers.items():
+        if _serves_plain_http(router) and redirects.isdisjoint(_names(router.get("middlewares"))):
+            fix = "it is redirected to HTTPS unless you run: smartgw apps set APP --plain-http yes"
+            yield Difference("plain-http", fix, is_harmless=True)
+        if name not in unused:
+            yield from _compare_router(name, router, traefik)
 
 
-def _uses_entry_point(name: str, labels: Mapping[str, str], defined: set[tuple[str, str]]) -> bool:
-    lowered = {label.lower(): value.lower() for label, value in labels.items()}
-    # A router uses all entry points unless it lists some, and so does the implicit router.
-    listed = [
-        lowered.get(f"traefik.http.routers.{router}.entrypoints") or name
-        for kind, router in defined
-        if kind == "routers"
-    ]
-    return not listed or any(name in _items(text) for text in listed)
+def _compare_router(
+    name: str, router: Mapping[str, str], traefik: Set[str]
+) -> Iterator[Difference]:
+    rule = router.get("rule", "")
+    if "Host(" not in rule or "HostRegexp(" in rule:
+        fix = "set smartgw.hostnames, or for a wildcard run: smartgw apps set APP --hostnames NAME"
+        yield Difference(f"{name}.hostnames", fix, is_harmless=True)
+    listed = _names(router.get("entrypoints"))
+    if listed and not any(map(_PUBLIC_ENTRY_POINT.fullmatch, listed)):
+        fix = "if the entry point is private, use a policy with the ip_filter plugin"
+        is_web = any(map(_WEB_ENTRY_POINT.match, listed))
+        yield Difference(f"{name}.entrypoints", fix, is_harmless=is_web)
+    for setting in traefik:
+        kind, _, entry_point = setting.partition(".")
+        # A router uses all entry points unless it lists some.
+        if kind == "entrypoints" and (entry_point in listed or not listed):
+            yield Difference(setting, "copy its middlewares, TLS options or address to a policy")
 
 
-def _is_translated(
-    option: str, value: str, ours: Sequence[Labels], defined: set[tuple[str, str]]
-) -> bool:
-    """Check one label. `option` is its name without that of a router, service or middleware."""
-    names = [name.removesuffix("@docker") for name in _items(value.lower())]
-    match option:
+def _parse(label: str, value: str) -> _Setting:
+    if named := _NAMED.fullmatch(label := label.lower()):
+        return _Setting(f"{named[2]}.{named[4]}", named[2], f"{named[1]}.{named[3]}", value)
+    name = ".".join(label.split(".")[:3])
+    return _Setting(name, "", re.sub(r"^caddy_\d+", "caddy", label), value)
+
+
+def _is_plain(router: Mapping[str, str]) -> bool:
+    return _PLAIN_ENTRY_POINTS.issuperset(_names(router.get("entrypoints") or "all"))
+
+
+def _serves_plain_http(router: Mapping[str, str]) -> bool:
+    has_tls = any(key.startswith("tls") and value != "false" for key, value in router.items())
+    listed = _names(router.get("entrypoints") or "http")
+    return not has_tls and not _PLAIN_ENTRY_POINTS.isdisjoint(listed)
+
+
+def _is_translated(setting: _Setting, ours: Sequence[Labels]) -> bool:
+    """Check one label. The value is empty if the label is on Traefik's own container."""
+    value = setting.value
+    match setting.option:
         case "routers.rule":
-            is_translated = _serves_rule(value, ours)
-        case "routers.entrypoints":
-            is_translated = all(map(_PUBLIC_ENTRY_POINT.fullmatch, names))
+            shape = "".join(_MATCHER.sub(lambda matcher: matcher[1][0], value).split())
+            paths = _arguments(value, "PathPrefix") or ["/"]
+            is_translated = bool(_SIMPLE_RULE.fullmatch(shape)) and _serves(setting, paths, ours)
+        case "caddy":
+            has_only_hostnames = not re.search("[/:]", re.sub("https?://", "", value))
+            is_translated = has_only_hostnames and _serves(setting, ["/"], ours)
         case "routers.service":
-            is_translated = not any("@" in name for name in names)
-        case "routers.middlewares" | "middlewares.chain.middlewares":
-            is_translated = all(("middlewares", name) in defined for name in names)
+            is_translated = "@" not in value.removesuffix("@docker")
+        case "middlewares.chain.middlewares":
+            is_translated = bool(value)
         case "middlewares.stripprefix.prefixes":
             stripped = {each.path for each in ours if each.strip_path}
-            is_translated = {path.rstrip("/") for path in _items(value)} <= stripped
-        case "services.loadbalancer.server.port":
+            is_translated = all(path.strip().rstrip("/") in stripped for path in value.split(","))
+        case "services.server.port" | "traefik.port":
             is_translated = any(str(each.port) == value for each in ours)
-        case "services.loadbalancer.server.scheme":
-            schemes = ("https" if each.tls else "h2c" if each.http2 else "http" for each in ours)
-            is_translated = value in schemes
-        case "services.loadbalancer.healthcheck.path":
-            is_translated = any(each.health_path == value for each in ours)
-        case "services.loadbalancer.passhostheader":
-            is_translated = names == ["true"] or any(each.host_header for each in ours)
-        case "caddy":
-            is_translated = all(_serves(name, "/", ours) for name in names)
         case "caddy.reverse_proxy" if upstreams := _CADDY_UPSTREAMS.fullmatch(value):
             is_translated = any(str(each.port) == (upstreams[1] or "80") for each in ours)
+        case "services.server.scheme":
+            schemes = ("https" if each.tls else "h2c" if each.http2 else "http" for each in ours)
+            is_translated = value in schemes
+        case "services.healthcheck.path":
+            is_translated = any(each.health_path == value for each in ours)
+        case "services.passhostheader":
+            is_translated = value.lower() == "true" or any(each.host_header for each in ours)
         case _:
-            is_translated = bool(_HARMLESS.fullmatch(option))
+            is_translated = bool(_NOTHING_LOST.fullmatch(setting.option))
     return is_translated
 
 
-def _serves_rule(rule: str, ours: Sequence[Labels]) -> bool:
-    if not _SIMPLE_RULE.fullmatch("".join(_MATCHER.sub(r"\1", rule).split())):
-        return False
-    arguments: dict[str, list[str]] = {"Host": [], "PathPrefix": []}
-    for matcher, text in _MATCHER.findall(rule):
-        arguments[matcher] += _items(text)
-    hostnames = {name.lower() for name in arguments["Host"]}
-    paths = set(arguments["PathPrefix"]) or {"/"}
-    return all(_serves(hostname, path, ours) for hostname in hostnames for path in paths)
+def _serves(rule: _Setting, paths: Iterable[str], ours: Sequence[Labels]) -> bool:
+    """Return whether the apps with a rule's hostnames, or else any apps, have all of its paths."""
+    apps = {each.app for each in ours if set(each.hostnames).intersection(_hostnames(rule))}
+    served = {each.path.rstrip("/") for each in ours if each.app in apps or not apps}
+    return all(path.rstrip("/") in served for path in paths)
 
 
-def _serves(hostname: str, path: str, ours: Sequence[Labels]) -> bool:
-    apps = {each.app for each in ours if hostname in each.hostnames}
-    return any(each.app in apps and each.path.rstrip("/") == path.rstrip("/") for each in ours)
+def _hostnames(setting: _Setting) -> list[str]:
+    if setting.option == "caddy":
+        return _names(setting.value.replace("https://", ""))
+    names = _arguments(setting.value, "Host") if setting.option == "routers.rule" else ()
+    return [name.lower() for name in names]
 
 
-def _items(text: str) -> list[str]:
+def _arguments(rule: str, matcher: str) -> list[str]:
+    text = ",".join(text for name, text in _MATCHER.findall(rule) if name == matcher)
     return re.findall(r'[^\s,`"]+', text)
+
+
+def _names(text: str | None) -> list[str]:
+    return [name.removesuffix("@docker") for name in re.findall(r"[^\s,]+", (text or "").lower())]

@@ -2,11 +2,11 @@
 
 import difflib
 import re
-from collections.abc import Callable, Collection, Mapping, Set
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from itertools import permutations
 from typing import Any, Final
 
-from smartgw_hosts.containers.foreign_labels import find_untranslated
+from smartgw_hosts.containers.foreign_labels import Difference, find_differences
 from smartgw_hosts.containers.model import BackendTls, Labels
 from smartgw_hosts.protocol.ids import ID_PATTERN, check_path, is_dns_label, safe_repr
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
@@ -24,7 +24,6 @@ MAX_TARGETS: Final = 16
 _GROUPED: Final = re.compile(r"smartgw\.([a-z0-9-]{1,32})\.([^.]+)")
 _INHERITED: Final = ("app", "network", "policy", "version", "weight")
 _PORT_OPTIONS: Final = ("port", "https", "http2", "health_path", "host_header")
-_MAX_LISTED: Final = 20
 _NUMBER: Final = re.compile(r"[0-9]{1,9}")
 _PORT_NAME: Final = re.compile(r"(?=.*[a-z])[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 
@@ -37,18 +36,18 @@ def parse_labels(
     labels: Mapping[str, str],
     *,
     unsupported: Collection[str] = (),
-    guarded_entry_points: Set[str] = frozenset(),
+    traefik: Set[str] = frozenset(),
 ) -> list[Labels]:
     """Parse the `smartgw.*` labels into one item for each group and path.
 
     Args:
         labels: all labels of a container or Service.
         unsupported: labels that mean nothing to this source, such as `NETWORK_LABEL`.
-        guarded_entry_points: the Traefik entry points that may restrict access.
+        traefik: the result of `read_traefik_settings`.
 
     Raises:
         LabelError: if a label is unknown or invalid, if `smartgw.app` is missing, or if another
-            proxy's label would lose its effect.
+            proxy's setting that may restrict access or reroute requests would lose its effect.
     """
     known = [label for label in _PARSERS if label not in unsupported]
     groups: dict[str, dict[str, Any]] = {}
@@ -69,19 +68,31 @@ def parse_labels(
     main = groups.get("", {})
     if "app" not in main:
         raise LabelError(f"label {APP_LABEL} is missing; set it to the id of the app to serve")
-    has_consent = main.pop("ignore_other_proxies", False)
+    main.pop("ignore_other_proxies", None)
     parsed = [
         each for name in sorted(groups) for each in _by_path(name, _inherit(main, groups[name]))
     ]
     _check_combination(parsed)
-    if not has_consent and (lost := find_untranslated(labels, parsed, guarded_entry_points)):
-        # The consent covers all of them, so the message must not stop at the first.
+    lost = lost_settings(labels, parsed, traefik)
+    if guards := [f"{safe_repr(each.name)} ({each.fix})" for each in lost if not each.is_harmless]:
         raise LabelError(
-            f"the labels of another proxy have no effect here; add the equivalent {PREFIX}* "
-            f"labels, or use {POLICY_LABEL} or rules and then add {CONSENT_LABEL}=true; "
-            f"{len(lost)} to replace: {', '.join(lost[:_MAX_LISTED])}"
+            "not served, because another proxy may restrict or reroute its requests; replace these "
+            f"settings, and list any that a policy or rules replace in {CONSENT_LABEL}: "
+            + "; ".join(guards)
         )
     return parsed
+
+
+def lost_settings(
+    labels: Mapping[str, str], parsed: Sequence[Labels], traefik: Set[str]
+) -> list[Difference]:
+    """Return the settings of other proxies that have no effect and are not listed as ignored."""
+    ignored = labels.get(CONSENT_LABEL, "").lower().replace(",", " ").split()
+    if not parsed or ignored == ["true"]:
+        return []
+    return sorted(
+        {each for each in find_differences(labels, parsed, traefik) if each.name not in ignored}
+    )
 
 
 def _inherit(main: dict[str, Any], group: dict[str, Any]) -> dict[str, Any]:
@@ -221,5 +232,5 @@ _PARSERS: Final[Mapping[str, Callable[[str], object]]] = {
     "smartgw.hostnames": _hostnames,
     "smartgw.deployment": _identifier,
     POLICY_LABEL: _identifier,
-    CONSENT_LABEL: _boolean,
+    CONSENT_LABEL: str,
 }

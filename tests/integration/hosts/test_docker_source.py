@@ -179,7 +179,7 @@ async def test_a_stopped_traefik_still_shows_its_middlewares(engine: Engine) -> 
     task = asyncio.create_task(DockerSource(f"unix://{engine.socket}").run(observer.history.append))
     try:
         await observer.wait_for()
-        assert "entry point 'web'" in observer.history[0].problems[0].message
+        assert "'entrypoints.web'" in observer.history[0].problems[0].message
     finally:
         await cancel_and_wait(task)
         engine.remove_containers()

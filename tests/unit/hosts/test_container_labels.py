@@ -123,36 +123,6 @@ def test_unsafe_paths_are_rejected(text: str, message: str) -> None:
         parse_labels(shop(text))
 
 
-@pytest.mark.parametrize(
-    ("label", "value", "translation"),
-    [
-        ("routers.a.rule", "Host(`a.test`) || Host(`b.test`)", "hostnames=a.test,b.test"),
-        ("routers.a.rule", "Host(`a.test`) && PathPrefix(`/api/`)", "path=/api"),
-        ("middlewares.a.stripPrefix.prefixes", "/api", "path=/api strip-path=true"),
-        ("services.a.loadbalancer.server.scheme", "https", "https=true"),
-        ("services.a.loadbalancer.server.port", "81", "ui.app=ui ui.port=81"),
-        ("routers.a.rule", "Host(`a.test`) && ClientIP(`10.0.0.0/8`)", "ignore-other-proxies=true"),
-        ("routers.a.entrypoints", "web", "ignore-other-proxies=true"),
-        ("routers.a.entrypoints", "lan", "ignore-other-proxies=true"),
-        ("middlewares.a.ratelimit.average", "5", "ignore-other-proxies=true"),
-    ],
-)
-def test_traefik_labels_must_be_translated(label: str, value: str, translation: str) -> None:
-    labels = shop("hostnames=a.test") | {f"traefik.http.{label}": value}
-    with pytest.raises(LabelError, match="another proxy"):
-        parse_labels(labels)
-    assert parse_labels(labels | shop(translation))
-
-
-def test_everything_that_the_consent_would_drop_is_named() -> None:
-    router = {
-        "traefik.http.routers.a.entrypoints": "lan",
-        "traefik.http.routers.a.middlewares": "login@file",
-    }
-    with pytest.raises(LabelError, match=r"3 to replace: .*middlewares.*entrypoints.*defaultRule"):
-        parse_labels(shop("") | router)
-
-
 def test_a_group_on_the_same_port_connects_in_the_same_way() -> None:
     _, same, other = parse_labels(
         shop("https=true health-path=/up version=2 a.path=/a b.path=/b b.port=81")

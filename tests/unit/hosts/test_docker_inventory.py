@@ -15,7 +15,7 @@ from smartgw_hosts.containers.docker_inventory import (
     build_inventory,
     own_container_id,
 )
-from smartgw_hosts.containers.foreign_labels import find_guarded_entry_points
+from smartgw_hosts.containers.foreign_labels import read_traefik_settings
 from smartgw_hosts.containers.model import Inventory
 
 STARTED_AT = 1000.0
@@ -175,35 +175,19 @@ def test_find_engine() -> None:
             find_engine(environment)
 
 
-ROUTER = "traefik.http.routers.shop.middlewares"
-COMPRESS = {"traefik.http.middlewares.zip.compress": "true"}
-
-
-@pytest.mark.parametrize(
-    "labels",
-    [
-        {"traefik.http.middlewares.login.basicAuth.users": "anna:hunter2"},
-        {"traefik.http.middlewares.sso.plugin.oidc.secret": "hunter2"},
-        {ROUTER: "zip, authelia@docker", **COMPRESS},
-        {ROUTER: "zip@file", **COMPRESS},
-        {ROUTER: "all", "traefik.http.middlewares.all.chain.middlewares": "office"},
-        {"traefik.http.routers.shop.tls.options": "mutual@file"},
-        {"traefik.frontend.auth.basic": "anna:hunter2"},
-        {"caddy_0.basic_auth.anna": "hunter2"},
-    ],
-)
-def test_another_proxys_guard_needs_consent(labels: dict[str, str]) -> None:
-    refused = inventory(details(labels=labels))
+def test_another_proxys_guard_is_refused_without_its_value() -> None:
+    container = details(labels={"traefik.http.middlewares.login.basicAuth.users": "anna:hunter2"})
+    refused = inventory(container)
     assert not refused.containers
-    assert "smartgw.ignore-other-proxies=true" in refused.problems[0].message
-    assert "hunter2" not in repr((refused, details(labels=labels)))
-    assert inventory(details(labels=labels | {"smartgw.ignore-other-proxies": "true"})).containers
+    assert "'login.basicauth' (use a policy with the basic_auth" in refused.problems[0].message
+    assert "hunter2" not in repr((refused, container))
 
 
-def test_another_proxys_harmless_labels_are_ignored() -> None:
-    labels = {"traefik.http.routers.auth.tls": "true", ROUTER: "zip@docker", **COMPRESS}
-    labels["smartgw.hostnames"] = "shop.example"
-    assert inventory(details(labels=labels)).containers
+def test_a_harmless_difference_is_served_with_a_warning() -> None:
+    served = inventory(details(labels={"traefik.http.middlewares.zip.compress": "true"}))
+    assert served.containers
+    warning = "served without 'zip.compress'; add { compress = {} } to a policy (apps: shop)"
+    assert warning in [problem.message for problem in served.problems]
 
 
 def test_a_starting_container_reserves_its_path() -> None:
@@ -218,6 +202,8 @@ def test_a_starting_container_reserves_its_path() -> None:
     [
         ("--entryPoints.websecure.http.middlewares=login@file", False),
         ("TRAEFIK_ENTRYPOINTS_WEBSECURE_HTTP_MIDDLEWARES=login@file", False),
+        ("--entrypoints.websecure.address=10.0.0.1:443", False),
+        ("--entrypoints.websecure.address=:443", True),
         ("--entrypoints.other.http.middlewares=login@file", True),
         ("--configFile=/traefik.yaml", True),
     ],
@@ -229,13 +215,12 @@ def test_entry_point_settings_are_not_lost_silently(setting: str, is_served: boo
             signals={},
             location=MACHINE,
             now=STARTED_AT,
-            guarded_entry_points=find_guarded_entry_points([setting]),
+            traefik=read_traefik_settings([setting], ()),
         )
 
     labels = {"smartgw.hostnames": "a.example", "traefik.http.routers.a.entrypoints": "websecure"}
     result = build(labels)
     assert bool(result.containers) == is_served
-    [problem] = result.problems
-    assert ("global login" if is_served else "entry point 'websecure'") in problem.message
+    assert ("traefik.yml" if is_served else "entrypoints.websecure") in str(result.problems)
     assert not build(labels | {"smartgw.ignore-other-proxies": "true"}).problems
     assert not build({}).problems

@@ -52,7 +52,7 @@ WORKLOAD_REJECTED: Final = ProblemType(
     id="workload_rejected",
     severity=Severity.WARNING,
     message="{source}: {message}",
-    effect="Some or all of its requests are not served.",
+    effect="Some or all of its requests are not served, or not as its labels ask.",
     next="To list all problems that its agent reports: smartgw hosts show {agent}",
 )
 _MAX_REPORTED_SOURCES: Final = 30
