@@ -50,6 +50,7 @@ def listing_engine(**labels: Mapping[str, str]) -> Script:
     for name, own in labels.items():
         documents[f"/containers/{name}/json"] = {
             "Name": f"/{name}",
+            "Created": "2026-01-01T00:00:00Z",
             "Config": {"Labels": own},
             "State": {"Running": True, "Status": "running", "StartedAt": "2026-01-01T00:00:00Z"},
             "HostConfig": {"NetworkMode": "host"},

@@ -49,6 +49,7 @@ _ROUTING_FIELDS: Final = (
     "policy",
     "path",
     "strip_path",
+    "created",
 )
 """The fields of a container that do not affect its connections. Any other change reconnects."""
 
@@ -100,6 +101,7 @@ class _Backend:
             policy=container.policy,
             path=container.path,
             strip_path=container.strip_path,
+            created=container.created,
             unready_reason=APP_UNHEALTHY if container.starting else reason,
         )
 

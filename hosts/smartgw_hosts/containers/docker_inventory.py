@@ -70,6 +70,7 @@ class Details:
     labels: Mapping[str, str] = field(repr=False)
     ready: bool
     starting: bool
+    created_at: float
     started_at: float
     stop_signals: frozenset[int]
     host_network: bool
@@ -98,6 +99,7 @@ class Details:
             labels=labels if has_labels(labels) and not one_off else {},
             ready=state["Status"] == "running" and health not in ("starting", "unhealthy"),
             starting=health == "starting",
+            created_at=datetime.fromisoformat(document["Created"]).timestamp(),
             started_at=datetime.fromisoformat(state["StartedAt"]).timestamp(),
             stop_signals=frozenset({_SIGNALS["KILL"], _signal_number(config.get("StopSignal"))}),
             host_network=network_owner["HostConfig"]["NetworkMode"] == "host",
@@ -176,6 +178,7 @@ def build_inventory(
                         address=_address(details, labels, location),
                         source=source,
                         starting=details.starting,
+                        created=int(details.created_at * 1000) if labels.policy else 0,
                     )
                     for labels in parsed
                 ]

@@ -110,7 +110,8 @@ def find_differences(
     if not is_disabled and any(label.lower().startswith("traefik.") for label in labels):
         fix = "check its files for entry-point middlewares, and for routers to this container"
         yield Difference("traefik.yml", fix, is_harmless=True)
-        routers = routers or defaultdict(dict, default={})
+        routers = routers or defaultdict(dict, default={})  # Traefik's implicit router
+
     # The gateway redirects plain HTTP, so a plain copy of an HTTPS router would get no requests.
     secure = {router.get("rule") for router in routers.values() if not _is_plain(router)}
     unused = {
@@ -119,6 +120,8 @@ def find_differences(
     own = [
         each for each in own if not (each.owner in unused and each.option.startswith("routers."))
     ]
+
+    # A router or chain can use the middlewares of its own container and of Traefik's.
     used = {
         name for each in own if each.option.endswith(".middlewares") for name in _names(each.value)
     }
@@ -133,6 +136,7 @@ def find_differences(
             yield Difference(each.name, fixes[pattern], is_harmless=pattern in _HARMLESS)
         for name in set(_hostnames(each)).difference(*(our.hostnames for our in ours)):
             yield Difference(name, "add the hostname to smartgw.hostnames", is_harmless=True)
+
     redirects = {each.owner for each in middlewares if ".redirectscheme." in each.option}
     for name, router in routers.items():
         if _serves_plain_http(router) and redirects.isdisjoint(_names(router.get("middlewares"))):

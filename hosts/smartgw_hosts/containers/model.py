@@ -41,6 +41,7 @@ class Container:
         path: the only path prefix that the container serves, or empty.
         strip_path: whether gateways remove that prefix from requests.
         starting: whether the container only reserves its path, and gets no requests yet.
+        created: Unix milliseconds, or 0 if unknown. The newest container chooses the policy.
     """
 
     name: str
@@ -60,6 +61,7 @@ class Container:
     path: str = ""
     strip_path: bool = False
     starting: bool = False
+    created: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +104,7 @@ class Labels:
         source: str,
         region: str = "",
         starting: bool = False,
+        created: int = 0,
     ) -> Container:
         """Return the container that these labels describe at `address`."""
         return Container(
@@ -122,6 +125,7 @@ class Labels:
             path=self.path,
             strip_path=self.strip_path,
             starting=starting,
+            created=created,
         )
 
 

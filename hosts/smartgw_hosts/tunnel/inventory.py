@@ -51,8 +51,8 @@ MAX_POLL_BYTES: Final = 256 << 10
 
 _MAX_SOURCE_LENGTH: Final = 200
 _MAX_HOSTNAME_LENGTH: Final = 253
-_MAX_JSON_VALUES: Final = 46 * MAX_CONTAINERS
-"""An entry has up to 38 strings, including the field names. Problems need room too."""
+_MAX_JSON_VALUES: Final = 48 * MAX_CONTAINERS
+"""An entry has up to 39 strings, including the field names. Problems need room too."""
 _MAX_CONTAINER_BYTES: Final = MAX_INVENTORY_BYTES - MAX_POLL_BYTES
 _SEPARATOR: Final = "."
 _NAME: Final = re.compile(ID_PATTERN)
@@ -69,6 +69,7 @@ class ContainerEntry:
         unready_reason: a key of `UNREADY_REASONS` while the container is down, otherwise "".
         policy: the named policy that must guard the container, or "".
         path: the only path prefix that the container serves, or "".
+        created: when the container was created, in Unix milliseconds, or 0 if that is unknown.
     """
 
     name: str
@@ -84,6 +85,7 @@ class ContainerEntry:
     policy: str = ""
     path: str = ""
     strip_path: bool = False
+    created: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +187,7 @@ def read_inventory(data: bytes) -> tuple[InventoryMessage, tuple[ContainerProble
         ValueError: The message as a whole is invalid.
     """
     document = _parse(data, MAX_INVENTORY_BYTES)
-    version = _read_version(document, minimum=1)
+    version = _read_integer(document.get("version"), "version", minimum=1)
     containers: dict[str, ContainerEntry] = {}
     invalid: list[ContainerProblem] = []
     for number, fields in enumerate(_read_objects(document, "containers", MAX_CONTAINERS), 1):
@@ -217,7 +219,7 @@ def read_poll(data: bytes) -> Poll:
     if not isinstance(urls, dict) or len(urls) > MAX_URLS:
         raise ValueError(f"urls: must be an object with at most {MAX_URLS} fields")
     return Poll(
-        version=_read_version(document, minimum=0),
+        version=_read_integer(document.get("version"), "version", minimum=0),
         rejected=_read_problems(document, "rejected"),
         urls={app: _printable(url, MAX_MESSAGE_LENGTH) for app, url in urls.items()},
     )
@@ -238,6 +240,7 @@ def _entry_to_json(entry: ContainerEntry) -> dict[str, object]:
         "policy": entry.policy,
         "path": entry.path,
         "strip_path": entry.strip_path,
+        "created": entry.created,
         "unready": entry.unready_reason,
     }
     present = {name: value for name, value in optional.items() if value}
@@ -260,11 +263,10 @@ def _parse(data: bytes, max_bytes: int) -> dict[str, object]:
     return parse_object(data, _MAX_JSON_VALUES)
 
 
-def _read_version(document: Mapping[str, object], minimum: int) -> int:
-    version = document.get("version")
-    if type(version) is not int or version not in COUNTER_RANGE[minimum:]:
-        raise ValueError(f"version: must be an integer from {minimum} to 2**53 - 1")
-    return version
+def _read_integer(value: object, name: str, minimum: int) -> int:
+    if type(value) is not int or value not in COUNTER_RANGE[minimum:]:
+        raise ValueError(f"{name}: must be an integer from {minimum} to 2**53 - 1")
+    return value
 
 
 def _read_objects(document: Mapping[str, object], name: str, limit: int) -> list[dict[str, object]]:
@@ -308,6 +310,7 @@ def _read_entry(fields: Mapping[str, object], source: str) -> ContainerEntry:
         policy=policy and check_id("policy", policy),
         path=check_path(fields["path"]) if "path" in fields else "",
         strip_path=_read_flag(fields, "strip_path"),
+        created=_read_integer(fields.get("created", 0), "created", minimum=0),
     )
 
 

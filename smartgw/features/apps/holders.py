@@ -1,4 +1,4 @@
-"""The labels with which Kubernetes controllers share an app.
+"""The labels that record which Kubernetes controllers or containers manage an app.
 
 They are defined here because gateways report disagreements without loading the controller.
 """
@@ -9,6 +9,8 @@ from typing import Final
 
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
+LABELED_POLICY: Final = "smartgw/labeled-policy"
+"""The app label that names a policy that a container label attached, rather than an operator."""
 SITE_PREFIX: Final = "site."
 """Starts the ID of each app that serves a hostname for a controller."""
 LABEL_PREFIX: Final = "k8s/"

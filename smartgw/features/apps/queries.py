@@ -10,12 +10,11 @@ from smartgw.base.hostnames import hostname_key, is_wildcard, wildcard_of, wildc
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, find_secret_references, secret_key
 from smartgw.features.apps.expansion import LeakingPolicy, UnusablePolicy, expand, policy_names
-from smartgw.features.apps.holders import SITE_PREFIX, Disagreement
+from smartgw.features.apps.holders import LABELED_POLICY, SITE_PREFIX, Disagreement
 from smartgw.features.apps.labeled_paths import read_paths
 from smartgw.features.apps.records import (
     APPS,
     LABELED_HOSTNAMES,
-    LABELED_POLICY,
     PLATFORM,
     POLICIES,
     RULES,
@@ -300,7 +299,7 @@ def bypasses_policy(source: App | None, target: App | None) -> bool:
 
 def _check_secrets(app: App, policy: Policy) -> None:
     """Raise UnusablePolicy if an app would get secrets from a policy that its own backend chose."""
-    if policy.name == app.policy and (LABELED_POLICY, policy.name) in app.labels:
+    if policy.name == app.labeled_policy:
         chooser = f"a container that chose it; to allow that, remove the app's {LABELED_POLICY}"
     elif policy.name != app.policy and app.app_id.startswith(SITE_PREFIX):
         chooser = "a Kubernetes object that chose it; put them in another policy"
@@ -344,13 +343,12 @@ def apps_to_validate(desired: ConfigState, change: StateChange) -> set[str]:
     stands for the rest.
     """
     apps: set[str] = set()
-    representatives: dict[tuple[str | None, bool], str] = {}
+    representatives: dict[tuple[str | None, str | None], str] = {}
     for app_id in apps_with_policies(desired, change):
         if rules_key(app_id) in desired.records or app_key(app_id) in change:
             apps.add(app_id)
         elif (app := get_app(desired, app_id)) is not None:
-            is_labeled = (LABELED_POLICY, app.policy) in app.labels
-            representatives[app.policy_key, is_labeled] = app_id
+            representatives[app.policy_key, app.labeled_policy] = app_id
     apps.update(representatives.values())
     for key, record in change.items():
         if isinstance(record, RulesHead):

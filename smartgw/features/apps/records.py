@@ -37,7 +37,7 @@ from smartgw.features.apps.access_policy import (
     read_access_policy,
     write_access_policy,
 )
-from smartgw.features.apps.holders import SITE_PREFIX, is_controller_app
+from smartgw.features.apps.holders import LABELED_POLICY, SITE_PREFIX, is_controller_app
 from smartgw.routing.access_policy import (
     LLM_IDLE_TIMEOUT,
     LLM_RESPONSE_TIMEOUT,
@@ -63,8 +63,6 @@ LABELED_HOSTNAMES: Final = "hostnames"
 APPS: Final = "apps"
 REGISTERED_BY: Final = "smartgw/registered-by"
 """The app label that names the join token, or else the host, that registered the app."""
-LABELED_POLICY: Final = "smartgw/labeled-policy"
-"""The app label that names a policy that a container label attached, rather than an operator."""
 MAX_LABELS: Final = 64
 MAX_OWNER_EPOCH: Final = (1 << 32) - 1
 MAX_HOSTNAMES: Final = 1_000
@@ -322,6 +320,11 @@ class App:
         return None if self.policy is None else policy_key(self.effective_tenant, self.policy)
 
     @property
+    def labeled_policy(self) -> str | None:
+        """The app's `policy` if a container label attached it, so that labels may replace it."""
+        return self.policy if (LABELED_POLICY, self.policy) in self.labels else None
+
+    @property
     def has_placement(self) -> bool:
         """Whether the app has an `owner`, is moving, or has ever started a move."""
         return self.owner is not None or self.owner_epoch > 0 or self.moving_to is not None
@@ -457,13 +460,16 @@ def register(
     **other_fields: Any,
 ) -> App:
     """Build an app in canonical form from the validated fields of an API request."""
+    labels = dict(labels or {})
+    if labels.get(LABELED_POLICY) != other_fields.get("policy"):
+        labels.pop(LABELED_POLICY, None)  # the caller has chosen another policy
     return App(
         app_id,
         label=None if label is None else canonical_label(label),
         hostnames=tuple(sorted(set(map(canonical_pattern, hostnames)))),
         state=AppState(state),
         origins=tuple(sorted(set(map(canonical_origin, origins)))),
-        labels=tuple(sorted((labels or {}).items())),
+        labels=tuple(sorted(labels.items())),
         timeouts=Timeouts(**timeouts) if timeouts else _DEFAULT_TIMEOUTS,
         sticky=read_sticky(sticky),
         **other_fields,

@@ -1,7 +1,8 @@
 """Decides when the policy of a join token or a container label is attached to an app.
 
-A host can only add a policy to an app that has none. Safety does not depend on when that is stored,
-because the routing table keeps the host out of any app that lacks the policy.
+A host adds its policy to an app that has none, and `labels.policies` handles changed labels. Safety
+does not depend on when that is stored, because the routing table keeps the host out of any app that
+lacks the policy.
 """
 
 from collections.abc import Iterator
@@ -10,10 +11,10 @@ from typing import NamedTuple
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.deleted import CONTROLLER_PREFIXES
+from smartgw.features.apps.holders import LABELED_POLICY
 from smartgw.features.apps.policies import require_policy
 from smartgw.features.apps.queries import app_tenant, create_policy_command, get_app
 from smartgw.features.apps.records import (
-    LABELED_POLICY,
     MAX_LABELS,
     App,
     Policy,
@@ -44,7 +45,7 @@ class RequiredPolicy(NamedTuple):
             return f"policy {name} does not exist; run: {create_policy_command(tenant, name)}"
         if app.policy == name:
             return ""
-        if app.policy is not None:
+        if app.policy is not None and not (self.by_label and app.labeled_policy):
             fix = "change the label" if self.by_label else "invite the host with that policy"
             return f"{{app}} has policy {app.policy} instead of {name}; {fix}, or run: {attach}"
         if app.app_id.startswith(CONTROLLER_PREFIXES):
@@ -53,6 +54,11 @@ class RequiredPolicy(NamedTuple):
             return f"policy {name} passes secrets to its apps; to allow that, run: {attach}"
         if self.by_label and len(app.labels) >= MAX_LABELS:
             return f"{{app}} has no room for the label {LABELED_POLICY}; run: {attach}"
+        if app.policy is not None:
+            return (
+                f"{{app}} has policy {app.policy} instead of {name}, and follows the label of its "
+                "newest healthy container; remove or recreate this one"
+            )
         return ""
 
     def attach(self, app: App) -> App:

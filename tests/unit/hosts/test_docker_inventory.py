@@ -37,6 +37,7 @@ def details(
     bindings = None if published_on is None else [{"HostIp": published_on, "HostPort": "32768"}]
     document = {
         "Name": "/shop-1",
+        "Created": "1970-01-01T00:00:01.5Z",
         "Config": {
             "Labels": {"smartgw.app": "shop", **(labels or {})},
             "ExposedPorts": {"80/tcp": {}, "53/udp": {}},
@@ -149,6 +150,10 @@ def test_a_stop_signal_is_forgotten_after_a_restart_or_a_timeout() -> None:
         location=MACHINE,
         now=STARTED_AT + 2 + STOP_TIMEOUT,
     ).containers
+
+
+def test_a_container_with_a_policy_reports_when_it_was_created() -> None:
+    assert inventory(details(labels={"smartgw.policy": "staff"})).containers[0].created == 1500
 
 
 def test_the_environment_is_not_kept() -> None:

@@ -15,6 +15,7 @@ from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, print_write_result
 from smartgw.features.apps.cli.access import access_level, prepare_policy
 from smartgw.features.apps.cli.move import MOVE
 from smartgw.features.apps.cli.options import DEFAULTS, OPTIONS, STATES
+from smartgw.features.apps.holders import LABELED_POLICY
 
 EXAMPLES = """\
 After `create`, connect the app's server with `smartgw invite host`. `set` changes only the settings
@@ -133,6 +134,9 @@ def _write(args: argparse.Namespace) -> int:
             if option := fields.get("policy"):
                 tenant = {**before, **fields}.get("tenant")
                 fields["policy"] = prepare_policy(api, option, args.name, tenant=tenant)
+                # Even if a container chose the same policy, labels can no longer replace it.
+                fields["labels"] = dict({**before, **fields}.get("labels") or {})
+                fields["labels"].pop(LABELED_POLICY, None)
             return fields | ({"llm": None} if fields.get("protocol") in ("http", "v2") else {})
         return {"state": _STATES[args.action]}
 

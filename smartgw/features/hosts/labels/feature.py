@@ -21,7 +21,7 @@ from smartgw.control.health.heartbeat import MAX_UNUSED_HOSTNAMES
 from smartgw.features.apps.labeled_hostnames import KIND, LabeledHostname
 from smartgw.features.apps.records import LABELED_HOSTNAMES, app_key
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.hosts.labels.paths import PathPlanner, RulesUpdate
+from smartgw.features.hosts.labels.paths import AppUpdate, PathPlanner
 from smartgw.features.hosts.labels.plan import (
     Agent,
     Plan,
@@ -84,7 +84,7 @@ class LabelsFeature(Feature):
         self._state: ConfigState | None = None
         self._plan = Plan()
         self._paths = PathPlanner()
-        self._rules: Mapping[str, RulesUpdate] = {}
+        self._updates: Mapping[str, AppUpdate] = {}
         self._timers = UnusedHostnames()
         self._failures: dict[Write, tuple[str, float]] = {}
         self._writer: asyncio.Task[None] | None = None
@@ -111,10 +111,10 @@ class LabelsFeature(Feature):
             self._state = state
             self._inputs = agents, policy
             self._plan = plan_labels(agents, state, policy)
-            self._rules = self._paths.plan(agents, state, self._plan)
+            self._updates = self._paths.plan(agents, state, self._plan)
         due = self._timers.due(self._plan, state, policy, now)
         self.unused = sorted(due, key=lambda held: held.hostname)[:MAX_UNUSED_HOSTNAMES]
-        writes = {("", app_id): update.request for app_id, update in self._rules.items()}
+        writes = {("", app_id): update.request for app_id, update in self._updates.items()}
         writes |= self._plan.to_claim
         store = self.context.store
         if store is None:
@@ -162,7 +162,7 @@ class LabelsFeature(Feature):
         }
         for (hostname, app_id), (message, _) in self._failures.items():
             request = writes[hostname, app_id]
-            text = f"smartgw.{'hostnames' if hostname else 'path'}: {message}"
+            text = f"smartgw.{'hostnames' if hostname else self._updates[app_id].label}: {message}"
             problems[request.agent_id].append(ContainerProblem(request.source, text))
         for agent_id, rejected in problems.items():
             self._hosts.reject(agent_id, [*self._policy_problems(agent_id), *rejected])
@@ -173,7 +173,7 @@ class LabelsFeature(Feature):
             ContainerProblem(entry.source, f"smartgw.policy: {refusal.message(app_id)}")
             for host_id, entry in self._hosts.containers(agent_id).items()
             for app_id, refusal in self._registrar.refusals(host_id).items()
-            if refusal.reason == POLICY_REFUSED
+            if refusal.reason == POLICY_REFUSED and app_id not in self._updates
         )
 
     async def _write(
@@ -193,7 +193,7 @@ class LabelsFeature(Feature):
                     if hostname:
                         await self._claim(store, hostname, app_id, request)
                     else:
-                        await self._write_rules(store, app_id)
+                        await self._write_update(store, app_id)
         except Exception:  # the next round must still run
             _log.exception("failed to apply container labels; retrying shortly")
 
@@ -204,7 +204,7 @@ class LabelsFeature(Feature):
         except (ChangeRefused, NameTaken, Conflict) as error:
             self._failures[write] = str(error), time.monotonic() + _RETRY_SECONDS
         except StateUnavailable as error:
-            message = f"{write[0] or 'the path'} cannot be registered yet: {error}"
+            message = f"{write[0] or 'the label'} cannot be registered yet: {error}"
             self._failures[write] = message, time.monotonic() + _RETRY_SECONDS
         else:
             self._failures.pop(write, None)
@@ -220,10 +220,10 @@ class LabelsFeature(Feature):
         if (await store.commit(plan)).change:
             _log.info("agent %s added %s to app %a", request.agent_id, hostname, app_id)
 
-    async def _write_rules(self, store: StateStore, app_id: str) -> None:
-        update = self._rules.get(app_id)
+    async def _write_update(self, store: StateStore, app_id: str) -> None:
+        update = self._updates.get(app_id)
         if update is not None and (await store.commit(update.change)).change:
-            _log.info("labels changed the paths of app %a", app_id)
+            _log.info("the label smartgw.%s changed app %a", update.label, app_id)
 
     async def _release(self, store: StateStore, policy: Policy) -> None:
         siblings = self._tunnels.siblings

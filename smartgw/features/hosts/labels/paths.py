@@ -1,4 +1,4 @@
-"""Decides how `smartgw.path` labels change the rules of apps.
+"""Decides how `smartgw.path` and `smartgw.policy` labels change the rules and policies of apps.
 
 A route outlives its containers, so that its requests never go to the containers of another path.
 Safety does not depend on when a route is stored, because a container with a path gets requests only
@@ -21,11 +21,14 @@ from smartgw.features.apps.records import (
     App,
     Policy,
     RulesHead,
+    app_key,
     injects_secrets,
     policy_key,
     rules_key,
 )
 from smartgw.features.hosts.labels.plan import Agent, Plan, Request
+from smartgw.features.hosts.labels.policies import Choice, PolicyChooser, Scope
+from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.kinds import claims_of
@@ -36,20 +39,22 @@ _Wanted = Mapping[LabeledPath, Set[Request]]
 
 
 @dataclass(frozen=True, slots=True)
-class RulesUpdate:
-    """New rules for an app, and a container to which a failure is reported."""
+class AppUpdate:
+    """A change to an app or its rules. A failure is reported for `label` and `request`."""
 
     app: App
-    old: bytes | None
-    new: bytes | None
+    old_rules: bytes | None
+    records: StateChange
+    label: str
     request: Request
 
     def change(self, state: ConfigState) -> StateChange:
         """Return the change, which is empty if the app or its rules have changed meanwhile."""
         app_id = self.app.app_id
-        if get_app(state, app_id) != self.app or get_rules(state, app_id) != self.old:
-            return {}
-        return {rules_key(app_id): None if self.new is None else RulesHead(app_id, self.new)}
+        is_current = (
+            get_app(state, app_id) == self.app and get_rules(state, app_id) == self.old_rules
+        )
+        return self.records if is_current else {}
 
 
 @dataclass(slots=True)
@@ -57,20 +62,27 @@ class PathPlanner:
     """Remembers who last requested each route, to tell a removed label from a stopped container."""
 
     _requesters: dict[str, _Wanted] = field(default_factory=dict)
+    _policies: PolicyChooser = field(default_factory=PolicyChooser)
 
-    def plan(
-        self, agents: Iterable[Agent], state: ConfigState, plan: Plan
-    ) -> dict[str, RulesUpdate]:
-        """Return the rules to write by app ID, and add the rejected labels to `plan.problems`."""
+    def plan(self, agents: Iterable[Agent], state: ConfigState, plan: Plan) -> dict[str, AppUpdate]:
+        """Return the changes by app ID, and add the rejected labels to `plan.problems`."""
         by_id = {agent.agent_id: agent for agent in agents}
+        switches = self._policies.switches(by_id.values(), state)
+        updates = {}
+        for (app_id, path), choice in switches.items():
+            if not path and (app := get_app(state, app_id)) is not None:
+                switched = RequiredPolicy(choice.policy, by_label=True).attach(app)
+                old = get_rules(state, app_id)
+                updates[app_id] = AppUpdate(
+                    app, old, {app_key(app_id): switched}, "policy", choice.request
+                )
         apps = {entry.app for agent in by_id.values() for entry in agent.containers if entry.path}
         apps.update(self._requesters)
         if not apps:
-            return {}
+            return updates
         wanted = _wanted_paths(by_id.values(), apps, state)
         hostnames = _labeled_hostnames(state, plan)
         domains = cache(partial(_custom_domains, state))  # needed only when a path changes
-        updates = {}
         for app_id in apps:
             app = get_app(state, app_id)
             old = get_rules(state, app_id)
@@ -83,11 +95,12 @@ class PathPlanner:
             else:
                 paths = {route.path: route for route in stored}
                 names = hostnames[app_id].union(app.hostnames)
-                routes = _Routes(state, app, names, domains, paths, dropped)
+                routes = _Routes(state, app, names, domains, paths, dropped, switches)
                 errors = routes.update(wanted[app_id], by_id)
                 if (new := write_paths(paths.values())) != old:
                     request = min(wanted[app_id][max(wanted[app_id])])
-                    updates[app_id] = RulesUpdate(app, old, new, request)
+                    records = {rules_key(app_id): None if new is None else RulesHead(app_id, new)}
+                    updates.setdefault(app_id, AppUpdate(app, old, records, "path", request))
             for request, error in errors:
                 problem = ContainerProblem(request.source, f"smartgw.path: {error}")
                 plan.problems.setdefault(request.agent_id, []).append(problem)
@@ -109,7 +122,7 @@ class PathPlanner:
 
 @dataclass(slots=True)
 class _Routes:
-    """The next routes of an app. A label never removes or replaces the policy of a path."""
+    """The next routes of an app. A label never removes the policy of a path."""
 
     state: ConfigState
     app: App
@@ -117,6 +130,7 @@ class _Routes:
     domains: Callable[[], Mapping[str, Set[str]]]
     paths: dict[str, LabeledPath]
     dropped: _Wanted
+    switches: Mapping[Scope, Choice]
 
     def update(self, wanted: _Wanted, agents: Mapping[str, Agent]) -> list[tuple[Request, str]]:
         """Apply the labels, and return the containers that get no requests, with the reasons."""
@@ -148,7 +162,11 @@ class _Routes:
             if len(self.paths) >= MAX_PATHS:
                 return f"an app has at most {MAX_PATHS} labeled paths; use another app, {reset}"
         elif held.policy not in ("", route.policy):
-            return f"{route.path} has policy {held.policy}; set smartgw.policy to that, {reset}"
+            choice = self.switches.get((self.app.app_id, route.path))
+            if choice is None or choice.policy != route.policy:
+                return self._policy_error(route.policy) or (
+                    f"{route.path} has policy {held.policy}; set smartgw.policy to that, {reset}"
+                )
         elif held.policy == route.policy and held not in self.dropped:
             return f"{route.path} keeps its earlier smartgw.strip-path; change the label, {reset}"
         error = self._policy_error(route.policy)

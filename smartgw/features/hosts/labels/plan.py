@@ -1,6 +1,6 @@
 """Decides what container labels require of the shared state.
 
-Containers are not part of the shared state, so a write is needed only for a new hostname or path.
+Containers are not part of the shared state, so a write is needed only when labels change.
 """
 
 from collections import Counter, defaultdict
@@ -35,7 +35,7 @@ APP_STOPPED_SECONDS: Final = 300.0
 """How long a hostname is kept when its app has no containers, as during a restart."""
 
 Write = tuple[str, str]
-"""A hostname and its app. An empty hostname stands for the rules of the app's paths."""
+"""A hostname and its app. An empty hostname stands for the app's paths and policy."""
 
 
 @dataclass(frozen=True, slots=True)

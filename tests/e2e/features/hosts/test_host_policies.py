@@ -138,12 +138,38 @@ def test_a_label_waits_for_its_policy_while_other_replicas_serve(
     assert stamps(server) == {"late"}
 
 
-def test_a_label_neither_replaces_nor_removes_a_policy(
+def test_a_changed_label_switches_the_policy_between_replicas(
+    clusters: Federation, gateway: Gateway, agent: ScriptedAgent, server: Upstream
+) -> None:
+    app = clusters.app("c1")
+    guard = {"ip_filter": {"deny": ["192.0.2.0/24"]}}
+    put(gateway, "policies/office", {"plugins": [guard, *stamp("office")["plugins"]]})
+    old = container("a", app, server, policy="office", created=1)
+    agent.publish(old)
+    wait_served(gateway, app, server)
+    with closing(Upstream(serve)) as replacement:
+
+        def has_switched() -> bool:
+            assert gateway.request(clusters.hostname(app)).status == 200
+            return bool(replacement.requests)
+
+        agent.publish(old, container("b", app, replacement, policy="weak", created=2))
+        wait_until(has_switched)
+        wait_rejected(agent, "container a: smartgw.policy: not served")
+        agent.publish(old)
+        wait_served(gateway, app, server)
+        assert stamps(replacement) == {"weak"}
+    assert stamps(server) == {"office"}
+
+
+def test_a_label_neither_replaces_an_operators_policy_nor_removes_one(
     clusters: Federation, gateway: Gateway, agent: ScriptedAgent, server: Upstream
 ) -> None:
     app = clusters.app("c1")
     agent.publish(container("a", app, server, policy="staff"))
     wait_served(gateway, app, server)
+    endpoint = f"--endpoint=127.0.0.1:{gateway.internal_port}"
+    assert main(["apps", "set", app, "--policy=staff", "--wait", endpoint]) == 0
     agent.publish(container("a", app, server, policy="weak"))
     wait_rejected(agent, "has policy staff instead of weak")
     wait_until(

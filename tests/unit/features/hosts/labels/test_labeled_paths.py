@@ -77,6 +77,18 @@ def test_a_label_adds_a_policy_but_never_removes_it() -> None:
     assert not is_unconfigured(site.state, "shop")
 
 
+def test_the_newest_container_switches_the_policy_of_its_path() -> None:
+    site = Site()
+    site.write({replace(STAFF, name="lan").key: replace(STAFF, name="lan")})
+    old = entry("old", "/api", policy="staff", created=1)
+    site.run(old)
+    assert "does not exist" in site.run(old, entry("new", "/api", policy="typo", created=2))
+    assert "has policy lan" in site.run(old, entry("new", "/api", policy="lan", created=2))
+    assert site.paths == [LabeledPath("/api", "lan")]
+    assert not site.run(old)
+    assert site.paths == [LabeledPath("/api", "staff")]
+
+
 def test_a_label_cannot_obtain_secrets() -> None:
     site = Site()
     site.run(entry("api", "/api", policy="staff"))
