@@ -400,7 +400,7 @@ def test_inline_commands_exist() -> None:
         for command in re.findall(r"`((?:\./run|smartgw|python -m) [^`]+)`", path.read_text()):
             name = command.split()[2 if command.startswith("python") else 1]
             if command.startswith("smartgw"):
-                assert name in {*COMMANDS, "--help", "--version", "COMMAND", "X"}, (
+                assert name in {*COMMANDS, "help", "--help", "--version", "COMMAND", "X"}, (
                     f"{path.name}: {command}"
                 )
             elif command.startswith("./run"):
