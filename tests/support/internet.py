@@ -52,6 +52,9 @@ cat /proc/sys/kernel/random/uuid >"$boot_id"
 chmod 444 "$boot_id"
 mount --bind "$boot_id" /proc/sys/kernel/random/boot_id
 rm -f "$boot_id"
+# The gateway's user cannot enter the test's folder, where the root certificates are.
+touch "$2/trust.pem"
+mount --bind "$3" "$2/trust.pem"
 mount --rbind "$2" /var/lib
 if [ -d /run/systemd/system ]; then mount -t tmpfs none /run/systemd; fi
 echo booted
@@ -118,6 +121,7 @@ class LinuxMachine:
         self.network = network
         self.router: Machine | None = None
         self.disk = disk
+        self.trust = trust
         for folder in ("home", "tmp", "jobs"):
             (disk / folder).mkdir(parents=True)
         (disk / "resolv.conf").write_text(f"nameserver {_SERVICES_ADDRESS}\n")
@@ -125,7 +129,7 @@ class LinuxMachine:
             "PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}",
             "HOME": "/var/lib/home",
             "TMPDIR": "/var/lib/tmp",
-            "SSL_CERT_FILE": str(trust),
+            "SSL_CERT_FILE": "/var/lib/trust.pem",
             "PYTHONUNBUFFERED": "1",
         }
         self._init: subprocess.Popen[bytes] | None = None
@@ -139,7 +143,7 @@ class LinuxMachine:
         with self.network.inside():
             _run("tc qdisc replace dev eth0 root pfifo limit 1000")
             init = subprocess.Popen(
-                [*unshare, "sh", "-c", _BOOT, "init", self.name, str(self.disk)],
+                [*unshare, "sh", "-c", _BOOT, "init", self.name, self.disk, self.trust],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
             )
@@ -244,14 +248,13 @@ class SystemdMachine(LinuxMachine):
             "PYTHONPYCACHEPREFIX": sys.pycache_prefix or "",
             "PYTHONUNBUFFERED": "1",
         }
-        self._trust = trust
         self._cgroup = _own_cgroup() / f"smartgw-test-{secrets.token_hex(4)}"
         self._parent_of_init = 0
 
     def power_on(self) -> None:
         """Boot the machine, and return once systemd is starting the enabled services."""
         script = Path(__file__).with_name("boot_systemd.sh")
-        paths = [self._cgroup, self.root, self.disk, self._trust, *sorted(self.shared)]
+        paths = [self._cgroup, self.root, self.disk, self.trust, *sorted(self.shared)]
         console = self.disk / "console.log"
         with self.network.inside(), console.open("ab") as output:
             _run("tc qdisc replace dev eth0 root pfifo limit 1000")
