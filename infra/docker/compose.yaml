@@ -23,15 +23,16 @@ x-smartgw: &smartgw
 
 services:
   # Runs the gateway, NATS and Valkey, and writes the agent's join token to /tokens/agent.
+  # Each file policies/NAME.toml declares a policy.
   gateway:
     <<: *smartgw
     build:
       context: ../..
       dockerfile: infra/docker/Dockerfile
-    command: init --domain ${DOMAIN:-apps.localhost} --address gateway --token-store /tokens
+    command: init --domain ${DOMAIN:-apps.localhost} --address gateway --token-store /tokens --policy-dir /policies
     hostname: gateway
     ports: ["80:80", "443:443"]
-    volumes: ["gateway:/var/lib/smartgw", "tokens:/tokens"]
+    volumes: ["gateway:/var/lib/smartgw", "tokens:/tokens", "./policies:/policies:ro"]
     networks: [gateway]
 
   agent:

@@ -5,9 +5,11 @@ from typing import Any, Final
 
 from infra.generate.paths import REPO
 from smartgw.kubernetes.model import IngressClass
+from smartgw.routing.rules.plugin_entry import POLICY_NAME
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import setting_scopes
 from smartgw.settings.values import MAX_POOL_PORTS
+from smartgw_hosts.protocol.ids import ID_PATTERN
 
 FOLDER: Final = REPO / "infra/helm"
 SCHEMA: Final = FOLDER / "values.schema.json"
@@ -140,6 +142,14 @@ def schema() -> str:
         "imagePullSecrets": {"type": "array", "items": _closed({"name": {"type": "string"}})},
         "replicas": {"type": "integer", "minimum": 1},
         "settings": settings,
+        "policies": {
+            "type": "object",
+            "propertyNames": {"pattern": f"^({ID_PATTERN}/)?{POLICY_NAME}$"},
+            "additionalProperties": {
+                **_closed({"plugins": {**objects, "minItems": 1}}),
+                "required": ["plugins"],
+            },
+        },
         "keys": {"type": "string"},
         "files": {"type": "string"},
         **{port: {"type": "boolean"} for port in ("https", "peers", "dns")},

@@ -95,6 +95,13 @@ controller:
 # settings only with `smartgw config set`. See docs/features/manual-setup.md.
 settings: {}
 
+# Policies by NAME or TENANT/NAME, as in docs/features/policies.md, such as:
+#   policies:
+#     office:
+#       plugins: [{ ip_filter: { allow: [192.0.2.0/24] } }]
+# Changes apply within two minutes, without a restart. A policy that you remove here stays stored.
+policies: {}
+
 # The name of a Secret whose keys become files in /keys. They are read when a gateway starts.
 keys: ""
 # The name of a ConfigMap whose keys become files in /files. Changes apply within minutes.

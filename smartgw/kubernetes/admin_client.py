@@ -1,15 +1,18 @@
 """The controller's client for the gateways' API."""
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import urlencode
 
 from smartgw.base.permissions import TENANT_HEADER
-from smartgw.client.client import LIST_PAGE_SIZE, ApiClient, ApiResponse, Body
+from smartgw.client.client import LIST_PAGE_SIZE, ApiClient, ApiResponse, Body, send_api_request
 from smartgw.client.errors import CommandError
 from smartgw.features.apps.records import injects_secrets
+
+logger = logging.getLogger(__name__)
 
 _TIMEOUT: Final = 45.0
 
@@ -41,7 +44,7 @@ class AdminClient:
         *,
         tenant: str | None = None,
     ) -> ApiResponse:
-        """Send a request and return the response.
+        """Send a request, log its warnings, and return the response.
 
         Args:
             tenant: The tenant whose permissions and quotas apply. Its 429 is returned like any
@@ -53,10 +56,14 @@ class AdminClient:
         if tenant is not None:
             headers = {**(headers or {}), TENANT_HEADER: tenant}
         try:
-            client = self._connect().with_timeout(self._timeout)
-            response = await asyncio.to_thread(client.request, method, path, body, headers)
+            gateway = self._connect().with_timeout(self._timeout).gateway
+            response = await asyncio.to_thread(
+                send_api_request, gateway, method, path, body, headers
+            )
         except CommandError as error:
             raise Unavailable(str(error)) from None
+        for warning in response.warnings if method != "GET" else ():
+            logger.warning("%s", warning["message"])
         is_limited = response.status == HTTPStatus.TOO_MANY_REQUESTS and tenant is None
         if is_limited or response.status == HTTPStatus.UNAUTHORIZED or response.status >= 500:
             raise _unavailable(method, path, response)

@@ -18,6 +18,7 @@ from smartgw.kubernetes.ingress import missing_secrets
 from smartgw.kubernetes.lease import Lease
 from smartgw.kubernetes.model import Backend, Outcome, Policy, Translation
 from smartgw.kubernetes.objects import Objects
+from smartgw.kubernetes.references import names_unknown_policy
 from smartgw.kubernetes.release import Release
 from smartgw.kubernetes.reporter import Report, Reporter, rejections
 from smartgw.kubernetes.translation import translate
@@ -32,6 +33,7 @@ logger = logging.getLogger(__name__)
 
 _COALESCE_SECONDS: Final = 0.05
 _RESYNC_SECONDS: Final = 10.0
+_MISSING_POLICY_POLL_SECONDS: Final = 2.0
 _RETRY_SECONDS: Final = 1.0
 _PROBE_SECONDS: Final = 5.0
 _MAX_FAILED_PROBES: Final = 3
@@ -127,6 +129,7 @@ class Leader:
         self._tls_policies = TlsPolicies(Objects())
         self._applier: Applier | None = None
         self._policy = options.policy
+        self._lacks_policy = False
         self._input: tuple[Objects, Policy] | None = None
         self._translation = Translation()
         self._outcome: Outcome | None = None
@@ -149,7 +152,10 @@ class Leader:
                         resync_at = time.monotonic() + _RESYNC_SECONDS
                     backoff.reset()
                     if not (self._outcome and self._outcome.pending):
-                        await wait_at_most(changed, resync_at - time.monotonic())
+                        limit = (
+                            _MISSING_POLICY_POLL_SECONDS if self._lacks_policy else _RESYNC_SECONDS
+                        )
+                        await wait_at_most(changed, min(limit, resync_at - time.monotonic()))
                     await asyncio.sleep(_COALESCE_SECONDS)
                 else:
                     # A write may have been applied although it failed, so read everything again.
@@ -180,6 +186,10 @@ class Leader:
         if resync or self._applier is None:
             self._applier = await self._refresh()
         objects = self._watch.objects()
+        # Read after the objects, so that a policy created before its annotation is never missing.
+        self._lacks_policy = names_unknown_policy(objects, self._policy)
+        if resync or self._lacks_policy:
+            self._policy = replace(self._policy, named_policies=await self._api.named_policies())
         policy = replace(
             self._policy,
             local_gateways=(self._options.namespace, self._options.release) in objects.services,
@@ -250,11 +260,7 @@ class Leader:
 
     async def _refresh(self) -> Applier:
         gateway = await self._api.get("/api/v3/listener-pool")
-        self._policy = replace(
-            self._policy,
-            base_domains=tuple(gateway["base_domains"]),
-            named_policies=await self._api.named_policies(),
-        )
+        self._policy = replace(self._policy, base_domains=tuple(gateway["base_domains"]))
         applier = self._applier or Applier(
             self._api, holder=self._options.holder or gateway["cluster"]
         )

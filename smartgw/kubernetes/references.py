@@ -42,6 +42,26 @@ def _resembles_policy(key: str) -> bool:
     return bool(get_close_matches(key.lower().removeprefix("smartgw"), ["policy"]))
 
 
+def named_policies(route: Manifest) -> set[str]:
+    """Return the names of our policies that a route or an Ingress uses."""
+    names = {route.annotations.get(POLICY_LABEL, ""), route.labels.get(POLICY_LABEL, "")}
+    for rule in route.spec.get("rules") or ():
+        for entry in rule.get("filters") or ():
+            if entry.get("extensionRef", {}).get("group") == "smartgw.io":
+                names.add(entry["extensionRef"]["name"])
+    return names - {""}
+
+
+def names_unknown_policy(objects: Objects, policy: Policy) -> bool:
+    """Return whether an Ingress or a route names a policy that `policy.named_policies` lacks."""
+    return any(
+        (policy.tenant(route.source.namespace), name) not in policy.named_policies
+        for routes in (objects.ingresses, objects.http_routes, objects.grpc_routes)
+        for route in routes.values()
+        for name in named_policies(route)
+    )
+
+
 def check_policy(policy: Policy, namespace: str, name: str) -> None:
     """Raise Invalid unless the objects of a namespace can use a named policy."""
     tenant = policy.tenant(namespace)

@@ -107,6 +107,7 @@ spec:
             - --address=$(POD_NAME).{{ include "smartgw.gateways" . }}
             - --token-store=secret:{{ .Release.Name }}
             - --auto-join
+            - --policy-dir=/policies
             {{- if .Values.multicluster.enabled }}
             - --peer-service=$(POD_NAME)
             {{- end }}
@@ -198,6 +199,9 @@ spec:
           volumeMounts:
             - { name: state, mountPath: /var/lib/smartgw }
             - { name: scratch, mountPath: /tmp }
+            {{- if $embedded }}
+            - { name: policies, mountPath: /policies, readOnly: true }
+            {{- end }}
             {{- if .Values.multicluster.tokenSecret }}
             - { name: join, mountPath: /join, readOnly: true }
             {{- end }}
@@ -210,6 +214,10 @@ spec:
       volumes:
         - name: scratch
           emptyDir: { medium: Memory, sizeLimit: 64Mi }
+        {{- if $embedded }}
+        - name: policies
+          secret: { secretName: {{ .Release.Name }}-policies }
+        {{- end }}
         {{- with .Values.multicluster.tokenSecret }}
         # Optional, so that the Secret can be deleted once its token has been used.
         - name: join

@@ -17,7 +17,7 @@ from smartgw.kubernetes.importer.nginx import (
     merge_settings,
     read_controllers,
 )
-from smartgw.kubernetes.importer.stand_ins import named_policies, with_stand_in_cas, with_stand_ins
+from smartgw.kubernetes.importer.stand_ins import with_stand_in_cas, with_stand_ins
 from smartgw.kubernetes.importer.values import (
     class_owners,
     class_values,
@@ -32,6 +32,7 @@ from smartgw.kubernetes.ingress import SEPARATOR, translate_ingresses
 from smartgw.kubernetes.ingress_classes import CHART_CLASS, Classes
 from smartgw.kubernetes.model import DEFAULT_TENANT, Policy, Translation
 from smartgw.kubernetes.objects import ENVOY_GROUP, Objects
+from smartgw.kubernetes.references import named_policies
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 
 _LISTED_KINDS: Final = (*ROUTED_KINDS, "Gateway")

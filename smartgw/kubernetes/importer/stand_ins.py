@@ -10,7 +10,6 @@ from smartgw.kubernetes.importer.findings import Findings
 from smartgw.kubernetes.model import CONTROLLER_NAME, Source
 from smartgw.kubernetes.objects import Key, Manifest, Objects
 from smartgw_certs.local import new_local_ca
-from smartgw_hosts.containers.labels import POLICY_LABEL
 
 
 def with_stand_ins(objects: Objects, findings: Findings) -> Objects:
@@ -65,16 +64,6 @@ def backend_ports(route: Manifest) -> Iterator[tuple[Key, int | None]]:
     for backend in backends:
         if "service" in backend:
             yield (namespace, backend["service"]["name"]), None
-
-
-def named_policies(route: Manifest) -> set[str]:
-    """Return the names of our policies that a route or an Ingress uses."""
-    names = {route.annotations.get(POLICY_LABEL, ""), route.labels.get(POLICY_LABEL, "")}
-    for rule in route.spec.get("rules", ()):
-        for entry in rule.get("filters", ()):
-            if entry.get("extensionRef", {}).get("group") == "smartgw.io":
-                names.add(entry["extensionRef"]["name"])
-    return names - {""}
 
 
 def _missing_gateways(

@@ -15,8 +15,9 @@ from smartgw.kubernetes.foreign_policies import (
 )
 from smartgw.kubernetes.importer.findings import GUARD_LOST, USE_POLICY, Findings
 from smartgw.kubernetes.importer.items import ROUTED_KINDS, Item
-from smartgw.kubernetes.importer.stand_ins import backend_ports, named_policies
+from smartgw.kubernetes.importer.stand_ins import backend_ports
 from smartgw.kubernetes.objects import ENVOY_GROUP, Manifest, Objects, selects
+from smartgw.kubernetes.references import named_policies
 
 _VENDORS: Final = re.compile(
     r"(.*\.)?(traefik\.io|containo\.us|(networking|security|extensions)\.istio\.io|konghq\.com"

@@ -46,6 +46,7 @@ def sharing_from(args: argparse.Namespace) -> TokenSharing | None:
         controller=args.controller_token,
         controller_tenants=args.controller_tenant or [],
         peer_service=args.peer_service,
+        policy_dir=args.policy_dir and str(args.policy_dir.absolute()),
     )
 
 

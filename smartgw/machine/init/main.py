@@ -45,8 +45,8 @@ def run(args: argparse.Namespace) -> int:
         args.usage_error("--dns-provider and --dns-credentials must be used together")
     if args.token_store is None and (args.agent_app or args.agent_hostname or args.auto_join):
         args.usage_error("--agent-app, --agent-hostname and --auto-join need --token-store")
-    if args.token_store is None and args.controller_token:
-        args.usage_error("--controller-token needs --token-store")
+    if args.token_store is None and (args.controller_token or args.policy_dir):
+        args.usage_error("--controller-token and --policy-dir need --token-store")
     if args.controller_tenant and not args.controller_token:
         args.usage_error("--controller-tenant needs --controller-token")
     if (args.peer_service or args.join_file) and not args.auto_join:
@@ -160,6 +160,12 @@ COMMAND = Command(
             action="append",
             type=argument_type(canonical_hostname_pattern),
             help="in a container: hostnames that agents may request (repeatable)",
+        ),
+        argument(
+            "--policy-dir",
+            metavar="DIR",
+            type=Path,
+            help="in a container: store each NAME.toml in DIR as a policy whenever it changes",
         ),
         argument("--controller-token", action="store_true", help=argparse.SUPPRESS),
         argument(

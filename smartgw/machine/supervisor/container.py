@@ -1,20 +1,26 @@
 """The steps for a machine that runs in a container, as `smartgw init --token-store` starts it."""
 
 import asyncio
+import json
+import logging
 import secrets
 import sys
 import time
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.permissions import DEFAULT_TENANT, TENANT_HEADER
-from smartgw.client.client import ApiClient, ApiEndpoint, Unreachable
+from smartgw.client.client import ApiClient, ApiEndpoint, Unreachable, segment, send_api_request
+from smartgw.client.errors import CommandError
+from smartgw.client.files import is_toml, read_source
 from smartgw.control.api.models import parse_unix_time
 from smartgw.features.apps.holders import SERVED_LABEL
 from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.local.directory import MachineDirectory
+from smartgw.features.gateways.local.keys import write_if_changed
 from smartgw.features.gateways.membership import MEMBERSHIP_PATH
 from smartgw.features.gateways.sealing import seal
 from smartgw.features.hosts.tokens import (
@@ -37,6 +43,8 @@ SYNC_SECONDS: Final = 4.0
 """Less than the time between two idle rounds, so that each of them syncs."""
 GATEWAY_TOKEN_SECONDS: Final = 300
 _MAX_ECHO_BYTES: Final = 1 << 20
+
+_log = logging.getLogger(__name__)
 
 
 class _BackgroundStep(ABC):
@@ -83,13 +91,14 @@ class LoadBalancerStep(_BackgroundStep):
             MembershipOverrides(machine.directory).set_addresses(changed, recorded=record.address)
 
 
-class TokenStoreStep(_BackgroundStep):
-    """Keeps the tokens in the token store valid, and answers requests to join.
+class TokensAndPoliciesStep(_BackgroundStep):
+    """Keeps the token store's tokens valid, answers requests to join, and stores policy files.
 
-    Each cluster has its own store, which the cluster's oldest machine maintains.
+    Each cluster has its own store and files, which only its oldest machine handles. Kubernetes
+    updates each pod's copy of the files at a different time, so several writers would conflict.
     """
 
-    name = "token store"
+    name = "tokens and policies"
 
     async def _sync(self, machine: LocalMachine, sharing: TokenSharing) -> None:
         record = machine.record
@@ -116,6 +125,58 @@ class TokenStoreStep(_BackgroundStep):
         renewed = await asyncio.to_thread(_renew_controller_token, machine, sharing, api_token)
         if renewed is not None:
             await store.write("controller", renewed)
+        if sharing.policy_dir:  # last, so that an invalid file does not hold up the tokens
+            await asyncio.to_thread(_store_changed_policies, machine, Path(sharing.policy_dir))
+
+
+def _store_changed_policies(machine: LocalMachine, folder: Path) -> None:
+    """Store the files that have changed, so that a restart never undoes `smartgw policies set`.
+
+    Raises:
+        CommandError: Some files were not stored. Their policies are as they were before.
+        OSError: The folder cannot be read.
+    """
+    record = machine.directory.policy_files
+    previous = json.loads(record.read_bytes()) if record.exists() else {}
+    texts = {}
+    errors = []
+    for path in sorted(folder.iterdir()):
+        if path.suffix in (".toml", ".json") and not path.name.startswith("."):
+            try:
+                texts[path.name] = _store_policy(machine.api, path, previous.pop(path.name, None))
+            except CommandError as error:
+                errors.append(str(error))
+    for name in previous:
+        _log.warning("%s was removed, but its policy stays until `smartgw policies delete`", name)
+    write_if_changed(record, json.dumps(texts))
+    if errors:
+        raise CommandError("; ".join(errors))
+
+
+def _store_policy(api: ApiEndpoint, path: Path, previous_text: str | None) -> str:
+    """Store a file `[TENANT.]NAME.*` if it has changed. Return its text. Raises CommandError."""
+    _, text = read_source(str(path))
+    if text != previous_text:
+        prefix, _, name = path.stem.rpartition(".")
+        tenant = prefix or DEFAULT_TENANT
+        # Without `force`, so that a truncated or mistaken file cannot take a guard from an app.
+        response = send_api_request(
+            api,
+            "PUT",
+            f"/api/v3/policies/{segment(name)}?tenant={segment(tenant)}",
+            text.encode(),
+            {
+                "Content-Type": "application/toml"
+                if is_toml(path.name, text)
+                else "application/json"
+            },
+        )
+        if response.status not in (200, 201):
+            message = f"{path}: {response.error}"
+            if response.detail("reason") == "needs_force":
+                message += f"; run: smartgw policies set {name} --tenant {tenant} -f {path} --force"
+            raise CommandError(message)
+    return text
 
 
 def _is_live(api: ApiEndpoint) -> bool:

@@ -28,7 +28,11 @@ from smartgw.machine.supervisor import native, upgrade
 from smartgw.machine.supervisor.address_change import AddressFollower
 from smartgw.machine.supervisor.backup_step import BackupKeyStep
 from smartgw.machine.supervisor.cluster_list import ClusterListStep
-from smartgw.machine.supervisor.container import LoadBalancerStep, LogEchoStep, TokenStoreStep
+from smartgw.machine.supervisor.container import (
+    LoadBalancerStep,
+    LogEchoStep,
+    TokensAndPoliciesStep,
+)
 from smartgw.machine.supervisor.credentials import CredentialsStep, ReceiptStep
 from smartgw.machine.supervisor.local_hosts import LocalHostsStep
 from smartgw.machine.supervisor.nats.step import NatsStep
@@ -57,7 +61,7 @@ STEPS: Final[Sequence[Callable[[], Step]]] = (
     BackupKeyStep,
     LocalHostsStep,
     LoadBalancerStep,
-    TokenStoreStep,
+    TokensAndPoliciesStep,
     LogEchoStep,
 )
 

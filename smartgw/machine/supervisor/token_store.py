@@ -119,6 +119,7 @@ class TokenSharing:
         controller: Whether the store has an API token for `smartgw controller`.
         controller_tenants: The tenants that this token acts for, besides the default tenant.
         peer_service: The Kubernetes Service through which other clusters reach this machine.
+        policy_dir: The absolute directory of the files that declare policies.
     """
 
     location: str
@@ -128,6 +129,7 @@ class TokenSharing:
     controller: bool = False
     controller_tenants: list[str] = field(default_factory=list)
     peer_service: str | None = None
+    policy_dir: str | None = None
 
     @property
     def store(self) -> TokenStore:

@@ -105,6 +105,13 @@ def run_with_compose(guide: Guide, operator: Operator, engine: Engine) -> None:
     page = operator.run(request)
     assert any(page_of(engine, name) in page for name in ("wiki-wiki-3", "wiki-wiki-4"))
 
+    hashed = operator.run(in_project("hash-password"), stdin="password\n").split()[-1]
+    policy = "infra/docker/policies/staff.toml"
+    operator.save("docker-1", policy, re.sub(r'\$scrypt[^"]+', hashed, guide.file(policy)))
+    engine.run("sed -i '/smartgw.app:/a\\      smartgw.policy: staff' wiki/compose.yaml")
+    operator.run(in_project("--scale"))
+    operator.repeat(guide.next("curl"), " 401")
+
 
 def connect_to_a_gateway(guide: Guide, operator: Operator, engine: Engine) -> None:
     operator.internet.add_record("*.apps.example.com", "A", operator["gw-1"].address, replace=True)

@@ -159,6 +159,17 @@ def test_an_ingress_is_served_until_it_is_deleted(ingress_stack: Stack) -> None:
     assert status_at(ingress_stack.gateway.port, "stable") == 200
 
 
+def test_a_new_policy_is_never_reported_as_missing(ingress_stack: Stack) -> None:
+    stack = ingress_stack
+    office = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
+    assert stack.gateway.internal("/api/v3/policies/office", "PUT", office)[0] == 201
+    stack.api.apply(ingress("private", annotations={"smartgw.policy": "office"}))
+    wait_served(stack, "private", 403)
+    assert "policy 'office'" not in str(stack.api.items("Event", "shop"))
+    stack.api.delete("Ingress", "shop", "private")
+    wait_served(stack, "private", 404)
+
+
 def test_each_rejected_ingress_is_a_problem_until_it_is_deleted(ingress_stack: Stack) -> None:
     def rejected() -> dict[str, str]:
         return {

@@ -324,7 +324,9 @@ def test_a_deleted_tenant_does_not_block_the_next_token(controller: Controller) 
     sharing.save(machine.directory)
 
 
-def test_an_ingress_is_closed_until_its_tenant_has_the_policy(controller: Controller) -> None:
+def test_an_ingress_is_closed_until_its_tenant_has_the_policy(
+    controller: Controller, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
     api = controller.machine.api
     guarded = site("wiki", "shop")
     guarded["metadata"]["annotations"] = {"smartgw.policy": "office"}
@@ -335,8 +337,13 @@ def test_an_ingress_is_closed_until_its_tenant_has_the_policy(controller: Contro
     assert route["plugins"] == [{"respond": {"status": 503}}]
 
     api.put("/api/v3/policies/office?tenant=acme", office)
+    capsys.readouterr()
     assert not controller.sync(guarded)
     wait_until(lambda: controller.status("wiki.example") == 403)
+    # Warnings go through the log, which has the format that `--json` selects.
+    assert "lose the guard respond" in caplog.text
+    assert "lose the guard" not in capsys.readouterr().err
+    assert "not-found" not in api.get("/api/v3/apps/site.wiki.example")["access"]["message"]
 
     api.put("/api/v3/secrets/key?tenant=acme", {"value": "hunter2hunter2"})
     leak = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:key"}}}}]}

@@ -1,12 +1,15 @@
 """`smartgw init --token-store`, the command for a gateway in a container."""
 
+import json
 import signal
 import stat
 from pathlib import Path
 
 import pytest
 
+from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.records import NO_DOMAIN
+from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password
 from smartgw_hosts.joining.token import JoinToken
 from tests.support.gateway import wait_until
 from tests.support.installation import InstalledMachine
@@ -98,6 +101,53 @@ def test_only_changed_set_options_are_applied(tmp_path: Path) -> None:
         values = restart("limits.headers=50", "timeouts.keepalive=30", "acme.directories=[]")
         assert values == [6000, 60, 30, []]
         assert restart("limits.headers=70") == [6000, 70, 75, ["local"]]
+
+
+def test_policy_files_are_stored_when_they_change_and_never_open_an_app(tmp_path: Path) -> None:
+    store = tmp_path / "tokens"
+    folder = tmp_path / "policies"
+    store.mkdir()
+    folder.mkdir()
+    options = (f"--token-store={store}", f"--policy-dir={folder}")
+    hashed = hash_password(b"password", bytes(SALT_BYTES))
+    staff = [{"basic_auth": {"users": {"anna": hashed}}}]
+    unguarded = [{"headers": {"request": {"remove": ["Authorization"]}}}]
+    office = '[[plugins]]\nip_filter = {{ allow = ["{}"] }}\n'
+    (folder / "acme.office.toml").write_text(office.format("192.0.2.0/24"))
+    (folder / "staff.json").write_text(json.dumps({"plugins": staff}))
+    (folder / "broken.toml").write_text(f'[[plugins]]\nbasic_auth.users.bo = "x{hashed}"\n')
+    with InstalledMachine(tmp_path) as machine:
+
+        def stored() -> dict[str, object]:
+            policies = machine.api.get("/api/v3/policies")["policies"]
+            return {f"{item['tenant']}/{item['name']}": item["plugins"] for item in policies}
+
+        def errors() -> str:
+            status = read_status(machine.directory)
+            assert status is not None
+            return status.describe_errors()
+
+        machine.init(*options)
+        wait_until(lambda: "broken.toml: " in errors(), description=errors)
+        assert stored().keys() == {"acme/office", "default/staff"}
+        machine.api.put("/api/v3/apps/wiki", {"policy": "staff"})
+
+        (folder / "broken.toml").unlink()
+        (folder / "staff.json").write_text(json.dumps({"plugins": unguarded}))
+        (folder / "acme.office.toml").write_text(office.format("10.0.0.0/8"))
+        wait_until(lambda: "smartgw policies set staff" in errors(), description=errors)
+        wait_until(lambda: "10.0.0.0/8" in str(stored()["acme/office"]))
+        assert stored()["default/staff"] == staff
+        assert machine.process is not None
+        logs = [path.read_text() for path in machine.directory.logs.iterdir()]
+        assert hashed.rpartition("$")[2] not in "".join([machine.process.errors, *logs])
+
+        machine.api.put("/api/v3/policies/office?tenant=acme", {"plugins": staff})
+        machine.stop(signal.SIGINT)
+        (folder / "staff.json").rename(folder / "renamed.json")
+        machine.init(*options)
+        expected = {"acme/office": staff, "default/staff": staff, "default/renamed": unguarded}
+        wait_until(lambda: stored() == expected, description=stored)
 
 
 def test_a_second_cluster_has_its_own_tokens_and_applies_its_options(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """The Helm chart renders valid Kubernetes objects and gateway configuration."""
 
+import base64
 import json
 import re
 import subprocess
@@ -55,6 +56,7 @@ COMMON_VALUES: Final = {
     "service": {"loadBalancerSourceRanges": ["10.0.0.0/8"], "nodePorts": {"http": 30080}},
     "global": {"of": "a chart around this one"},
 }
+OFFICE: Final = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
 MISSPELLED_VALUES: Final[tuple[dict[str, Any], ...]] = (
     {"replica": 2, "settings": SETTINGS},
     {"settings": SETTINGS | {"clutser": "eu-1"}},
@@ -63,6 +65,8 @@ MISSPELLED_VALUES: Final[tuple[dict[str, Any], ...]] = (
     {"settings": SETTINGS | {"processes": {"workers": 0}}},
     {"domain": "apps.example.com", "agent": {"namespace": {"prod": ["shop"]}}},
     {"domain": "apps.example.com", "controller": {"enable": True}},
+    {"domain": "apps.example.com", "policies": {"office": {"plugin": OFFICE["plugins"]}}},
+    {"domain": "apps.example.com", "policies": {"acme.office": OFFICE}},
 )
 IMMUTABLE_FIELDS: Final = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
 """Immutable StatefulSet fields. Changing any of them makes upgrades and rollbacks fail."""
@@ -244,6 +248,7 @@ def test_prometheus_may_reach_the_port_of_the_service_monitor() -> None:
         ({"settings": None}, "settings has no value"),
         ({"service": {"labels": None}}, "service.labels has no value"),
         ({"service": {"nodePorts": {"dns": 30053}}}, "dns=true"),
+        ({"domain": "", "settings": SETTINGS, "policies": {"office": OFFICE}}, "smartgw apply"),
         ({"hostNetwork": True}, "hostPort.enabled=true"),
         ({"metrics": {"serviceMonitor": {"enabled": True}}}, "prometheusNamespace"),
         ({"podLabels": {"app.kubernetes.io/name": "other"}}, "from podLabels"),
@@ -299,6 +304,18 @@ def test_shared_settings_become_options_of_init() -> None:
         "--set=rate_limits.requests=1000000",
     ]
     assert "RATE_LIMITS" not in json.dumps(container["env"])
+
+
+def test_policies_change_only_a_secret_that_the_gateways_mount() -> None:
+    values = {"domain": "apps.example.com", "settings": {}, "controller": {"enabled": True}}
+    before = rendered(FOLDER, 3, values)
+    after = rendered(FOLDER, 3, values | {"policies": {"office": OFFICE, "acme/lan": OFFICE}})
+    (secret,) = (entry for entry in after if entry not in before)
+    files = {name: json.loads(base64.b64decode(text)) for name, text in secret["data"].items()}
+    assert files == {"office.json": OFFICE, "acme.lan.json": OFFICE}
+    (gateways,) = (entry for entry in after if entry["kind"] == "StatefulSet")
+    volume = {"name": "policies", "secret": {"secretName": secret["metadata"]["name"]}}
+    assert volume in gateways["spec"]["template"]["spec"]["volumes"]
 
 
 def test_shared_settings_are_rejected_with_an_external_nats() -> None:

@@ -5,6 +5,7 @@ import pytest
 from smartgw.kubernetes.compiler import compile_site
 from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, IngressClass, Policy, plugin
 from smartgw.kubernetes.objects import Objects
+from smartgw.kubernetes.references import names_unknown_policy
 from smartgw.kubernetes.translation import translate
 from tests.support.kubernetes.ingresses import CLASS_NAME, Object, ingress, service
 
@@ -101,3 +102,12 @@ def test_a_policy_that_would_be_ignored_is_rejected() -> None:
         "InvalidAnnotation" in outcome(ingress("main", {"/": "web"}), annotated(canary, STAFF))[1]
     )
     assert not outcome(annotated(GATEWAY, STAFF), route())[0]
+
+
+@each_kind
+@pytest.mark.parametrize(("name", "unknown"), [("staff", False), ("new", True), ("foreign", True)])
+def test_an_unknown_policy_is_noticed_before_translation(
+    item: Object, name: str, unknown: bool
+) -> None:
+    objects = Objects.from_items([annotated(item, {"smartgw.policy": name})])
+    assert names_unknown_policy(objects, POLICY) is unknown

@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 from smartgw.client.client import action, connect, segment
 from smartgw.client.edits import diff_lines, edited_list, remove_option
 from smartgw.client.errors import CommandError
-from smartgw.client.files import read_source
+from smartgw.client.files import is_toml, read_source
 from smartgw.client.names import check_existence, check_tenants
 from smartgw.client.output import field_lines, print_result
 from smartgw.client.parser import Command, argument, argument_type
@@ -175,8 +175,8 @@ def _set(args: argparse.Namespace) -> int:
         plugins, changes = (_edit_users if edits_users else _edit_sign_in)(old, args)
         document = {"plugins": plugins}
         text = json.dumps(document)
-    is_toml = args.file and args.file.endswith(".toml")
-    headers["Content-Type"] = "application/toml" if is_toml else "application/json"
+    sends_toml = args.file and is_toml(args.file, text)
+    headers["Content-Type"] = "application/toml" if sends_toml else "application/json"
     # The options name whom they admit, and the output says who can sign in.
     intended = "" if args.file or args.exempt else "exposed"
     response = api.request("PUT", _path(args, query), text.encode(), headers, intended=intended)
@@ -205,7 +205,7 @@ _SET_ARGUMENTS: Final = (
         argument(flag, dest=field, metavar=metavar, nargs="+", action="extend", help=text)
         for field, (flag, metavar, text) in _SIGN_IN.items()
     ),
-    argument("-f", "--file", metavar="FILE", help="TOML or JSON file with a `plugins` list"),
+    argument("-f", "--file", metavar="FILE", help="TOML or JSON `plugins` list, or - for stdin"),
     _TENANT,
     *WAIT_OPTIONS,
 )

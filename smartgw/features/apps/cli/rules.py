@@ -25,8 +25,7 @@ EXAMPLES = """\
 `show` prints an app's route matches in evaluation order; the first match wins. `set` replaces the
 app's rules on every gateway within two seconds.
 
-FILE is TOML if its name ends in .toml, and JSON otherwise; use - to read JSON from stdin. It
-contains either just the app's rules or a document for `smartgw apply`, in which case only
+FILE contains either just the app's rules or a document for `smartgw apply`, in which case only
 rules.APP is used.
 
 `test` changes nothing. With --log, it lists the logged requests that the new rules would route

@@ -20,7 +20,7 @@ FILES = argument(
     "files",
     metavar="FILE|DIR",
     nargs="+",
-    help="JSON or TOML files or directories, or - for JSON on stdin",
+    help="JSON or TOML files or directories, or - for stdin",
 )
 NOTE = argument("--note", metavar="TEXT", help="reason for the change, recorded in the audit log")
 PRUNING: Final = (

@@ -173,6 +173,11 @@ class MachineDirectory:
         return self.managed / "set-options.json"
 
     @property
+    def policy_files(self) -> Path:
+        """The text of each file in `smartgw init --policy-dir` when it was last stored."""
+        return self.managed / "policy-files.json"
+
+    @property
     def domain_option(self) -> Path:
         """The value of a container's `smartgw init --domain` that was last applied."""
         return self.managed / "domain-option"
