@@ -48,11 +48,6 @@ _DETAILS: Final = re.compile(
     r"|enable-cors|cors-(allow-(methods|headers)|expose-headers|max-age)"
 )
 """The annotations whose default exposes nothing, so that it can replace an unsupported value."""
-_RESTRICTS: Final = re.compile(
-    r"\b(deny\s|internal\s*;|return\s+[45]|auth_|limit_(req|except)|ssl_verify_client|include\s"
-    r"|(access|rewrite)_by_|modsecurity)"
-)
-"""The nginx directives that may refuse requests."""
 _SIZE_UNITS: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _EVERY_ADDRESS: Final = frozenset(("0.0.0.0/0", "::/0"))
 _WEBSOCKET_IDLE_SECONDS: Final = 600
@@ -208,11 +203,10 @@ class _Reader:
 
     def _hostname_guard(self) -> None:
         rejected = {note.annotation for note in self._options.notes if note.reason}
-        snippet = PREFIX + "server-snippet"
-        if PREFIX + "auth-tls-secret" in rejected:
-            self._options.hostname_guard = "auth-tls-secret"
-        elif snippet in rejected and _RESTRICTS.search(self._ingress.annotations[snippet]):
-            self._options.hostname_guard = "server-snippet"
+        # Any directive that we cannot honor may be a guard, so the snippet's text doesn't matter.
+        for name in ("server-snippet", "auth-tls-secret"):
+            if PREFIX + name in rejected:
+                self._options.hostname_guard = name
 
     def _take(self, name: str, parse: Callable[[str], _T], reason: str = INVALID) -> _T | None:
         """Return an annotation's parsed value, or None if it is absent or invalid."""

@@ -60,10 +60,11 @@ _ALWAYS_SENT: Final = {
 """The values that only restate what the gateway does."""
 _BUILT_IN_VARIABLE: Final = re.compile(
     r"\$((proxy|pass|http|cookie|arg)_.*|args|best_http_host|req_id|target|authHeader\d+"
-    r"|namespace|service_(name|port))",
+    r"|namespace|service_(name|port)|\w*ssl_redirect|auth_(path|response_headers)"
+    r"|full_x_forwarded_for|connection_upgrade)",
     re.IGNORECASE,
 )
-"""The variables that decide where ingress-nginx sends a request, and with which headers."""
+"""The variables that decide whether and where ingress-nginx sends a request, and its headers."""
 _PUBLIC_CORS: Final = re.compile(
     r"Access-Control-(Allow-(Origin|Methods|Headers)|Expose-Headers|Max-Age)"
 )
@@ -71,11 +72,11 @@ _USE_CORS: Final = "for CORS, use enable-cors and cors-allow-origin"
 _ADD_HEADER_STATUSES: Final = (200, 201, 204, 206, 301, 302, 303, 304, 307, 308)
 _TOKEN: Final = re.compile(
     r"""
-      \s+ | \#[^\n]*
+      [ \t\r\n]+ | \#[^\n]*  # In nginx, other spaces are part of a word, and so is a # after them.
     | (?P<end>[;{}])
     | "(?P<double>(?:\\.|[^"\\])*)"
     | '(?P<single>(?:\\.|[^'\\])*)'
-    | (?P<bare>(?!["'])(?:\\.|\$\{|[^\s;{\\])+)
+    | (?P<bare>(?!["'])(?:\\.|\$\{|[^ \t\r\n;{\\])+)
     | (?P<invalid>.)
     """,
     re.VERBOSE | re.DOTALL,

@@ -132,7 +132,9 @@ _FOREIGN: Final = re.compile(
     r"(([a-z]+\.)?ingress\.kubernetes\.io|nginx\.(org|com)|haproxy\.(org|com)|konghq\.com"
     r"|haproxy-ingress\.github\.io)/"
 )
-_FOREIGN_GUARD: Final = re.compile(rf"auth|jwt|cidrs|middlewares|plugins|snippet|{_ADDRESS_LIST}")
+_FOREIGN_GUARD: Final = re.compile(
+    rf"auth|jwt|cidrs|security-groups|waf|modsecurity|middlewares|plugins|snippet|{_ADDRESS_LIST}"
+)
 
 
 def look_up(table: Mapping[str, str], name: str) -> str | None:

@@ -165,6 +165,8 @@ def test_harmless_annotations_are_served(name: str, value: str, warning: str) ->
         ("configuration-snippet", "if ($http_x) { proxy_set_header A b; }"),
         ("configuration-snippet", "if ($http_x) { expires 1d; } limit_req zone=a;"),
         ("configuration-snippet", "if ($http_x) { expires 1d;"),
+        ("configuration-snippet", "proxy_cache_key a\xa0#; deny 192.0.2.1;\ngzip on;"),
+        ("configuration-snippet", "set $force_ssl_redirect true;"),
         ("configuration-snippet", "set $proxy_upstream_name other;"),
         ("configuration-snippet", "set $a b; proxy_set_header A $a;"),
         ("configuration-snippet", "more_clear_input_headers -t text/html A;"),
@@ -297,6 +299,7 @@ def test_hostname_of_another_tenant_or_namespace() -> None:
         ({"satisfy": "any", **GUARD, **BASIC}, "satisfy: not supported"),
         ({"ingress.kubernetes.io/auth-type": "basic"}, "another controller"),
         ({"traefik.ingress.kubernetes.io/router.middlewares": "sso"}, "another controller"),
+        ({"alb.ingress.kubernetes.io/wafv2-acl-arn": "arn"}, "another controller"),
         ({"allowlist-source-range": ""}, "is empty"),
         ({"allowlist-source-range": "10.0.0.0/8,office"}, "office"),
         ({**BASIC, "auth-type": "digest"}, 'must be "basic"'),
@@ -498,7 +501,7 @@ def test_another_tenants_regular_expression_widens_nothing() -> None:
 def test_status() -> None:
     served = ingress("served", {"/": "missing"})
     refused = ingress("refused", {"/a": "a"})
-    rejected = ingress("rejected", {"/b": "a"}, {"server-snippet": "x"})
+    rejected = ingress("rejected", {"/b": "a"}, {"configuration-snippet": "x"})
     source = parse("Ingress", refused).manifest.source
     outcome = Outcome(failures={source: rejection(source, "Refused", "")})
     translation = Result(served, refused, rejected).translation

@@ -256,6 +256,8 @@ def test_a_guard_with_excess_expressions_is_closed(monkeypatch: pytest.MonkeyPat
         ({"server-snippet": "location /admin { allow 10.0.0.0/8; deny all; }"}, False),
         ({"auth-tls-secret": "shop/ca"}, False),
         ({"server-snippet": "include guards.conf;"}, False),
+        ({"server-snippet": 'if ($cookie_id = "") { return 302 https://sso.test; }'}, False),
+        ({"server-snippet": 'if ($http_key != a) { return "403"; }'}, False),
         ({"server-snippet": "sub_filter a b;"}, True),
     ],
 )
