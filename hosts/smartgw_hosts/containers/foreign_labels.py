@@ -6,13 +6,16 @@ A setting that is not known to be harmless counts as a guard, because it may res
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from itertools import product
 from typing import Final, NamedTuple
 
 from smartgw_hosts.containers.model import Labels
 
 _FOREIGN: Final = re.compile(r"(?i)traefik\.|caddy(?:_\d+)?(?:\.|$)")
 _NAMED: Final = re.compile(
-    r"traefik\.http\.(routers|services|middlewares)\.([^.]+)\.(?:loadbalancer\.)?(([^.]+).*)"
+    r"(?i)traefik\.http\.(routers|services|middlewares)\.([^.]+)\.(?:loadbalancer\.)?"
+    # Possible guards get their own names, so that ignoring response headers does not cover them.
+    r"((headers\.(?:customrequestheaders|allowedhosts).*|[^.]+).*)"
 )
 _NOTHING_LOST: Final = re.compile(
     r"traefik\.(?:(?!protocol)[^.]+|docker\..*|swarm\..*)"
@@ -51,7 +54,8 @@ _GUARDS: Final = {
     r"middlewares\.headers": "use a policy with the headers plugin",
     r"middlewares\.redirectregex": "use the redirect plugin",
     r"middlewares\.stripprefix\.": "set smartgw.path and smartgw.strip-path=true",
-    r"routers\.rule": "set smartgw.path, or use rules",
+    r"routers\.service": "its requests go to another service, so label that one instead",
+    r"routers\.rule": "set smartgw.path, or use rules, because paths apply to all hostnames",
     r"services\.server\.port|traefik\.port|caddy\.reverse_proxy$": "set smartgw.port",
     r"services\.server\.scheme": "set smartgw.https or smartgw.http2",
     r"": "use a policy or rules",
@@ -59,12 +63,14 @@ _GUARDS: Final = {
 _PLAIN_ENTRY_POINTS: Final = frozenset({"http", "web"})
 _PUBLIC_ENTRY_POINT: Final = re.compile(r"https?|web(?:[-_]?secured?)?")
 _WEB_ENTRY_POINT: Final = re.compile(
-    r"(?!.*(?:int|lan|local|priv|vpn|tail|wg|admin|office|home|mtls)).*(?:http|web|secure|public)"
+    r"(?!.*(?:int|lan|local|priv|vpn|tail|wg|admin|office|home|mtls))(?:.*[-_])?"
+    r"(?:https?|web|websecure|secure|public|external|tls|ssl)$"
 )
 _GUARDED_ENTRY_POINT: Final = re.compile(
-    r"(?:--|\btraefik_)entrypoints[._]([\w-]{1,64})[._](?:http[._](?:middlewares|tls[._]options)"
-    r"|address=(?!0\.0\.0\.0|\[::\])\S+:(?:80|443)\b)"
+    r"(?:--|\btraefik_)entrypoints[._]([\w-]{1,64})(?:[._]http[._](?:middlewares|tls[._]options)"
+    r"|(?<!traefik)(?<!metrics)(?<!ping)[._]address[= ](?!0\.0\.0\.0|\[::\])\S+:\d)"
 )
+_REDIRECT_NAME: Final = re.compile(r"(?i)redir|https|ssl")
 _MATCHER: Final = re.compile(r'(Host|HostRegexp|PathPrefix)\(((?:`[^`]*`|"[^"]*"|[\s,])*)\)')
 _SIMPLE_RULE: Final = re.compile(
     r"H(?:\|\|H)*|P(?:\|\|P)*|P&&H|\(?(?:H|\(H(?:\|\|H)*\))(?:&&(?:P|\(P(?:\|\|P)*\)))?\)?"
@@ -110,10 +116,12 @@ def find_differences(
     if not is_disabled and any(label.lower().startswith("traefik.") for label in labels):
         fix = "check its files for entry-point middlewares, and for routers to this container"
         yield Difference("traefik.yml", fix, is_harmless=True)
+        if not routers and any(each.name == "traefik.tcp.routers" for each in own):
+            yield Difference("traefik.tcp", "copy any restrictions of its TCP routers to a policy")
         routers = routers or defaultdict(dict, default={})  # Traefik's implicit router
 
     # The gateway redirects plain HTTP, so a plain copy of an HTTPS router would get no requests.
-    secure = {router.get("rule") for router in routers.values() if not _is_plain(router)}
+    secure = {router.get("rule") for router in routers.values() if not _serves_plain_http(router)}
     unused = {
         name for name, each in routers.items() if _is_plain(each) and each.get("rule") in secure
     }
@@ -128,14 +136,17 @@ def find_differences(
     shared = [_parse(label, "") for label in traefik if own and label not in labels]
     middlewares = [each for each in (*own, *shared) if each.option.startswith("middlewares.")]
     for name in used - {each.owner for each in middlewares}:
-        yield Difference(name, "its definition is not visible, so copy its effect to a policy")
+        yield Difference(name.lower(), "its definition is not visible, so copy it to a policy")
     for each in (*own, *(each for each in shared if each.owner in used)):
-        if not _is_translated(each, ours):
+        if not _is_translated(each, ours, own):
             fixes = _HARMLESS | _GUARDS
             pattern = next(pattern for pattern in fixes if re.match(pattern, each.option))
             yield Difference(each.name, fixes[pattern], is_harmless=pattern in _HARMLESS)
         for name in set(_hostnames(each)).difference(*(our.hostnames for our in ours)):
-            yield Difference(name, "add the hostname to smartgw.hostnames", is_harmless=True)
+            fix = "add a hostname to smartgw.hostnames; an IP address needs the app's hostname '*'"
+            yield Difference(name, fix, is_harmless=True)
+    for name in _widened_rules(own, ours):
+        yield Difference(name, _GUARDS[r"routers\.rule"])
 
     redirects = {each.owner for each in middlewares if ".redirectscheme." in each.option}
     for name, router in routers.items():
@@ -153,7 +164,7 @@ def _compare_router(
     if "Host(" not in rule or "HostRegexp(" in rule:
         fix = "set smartgw.hostnames, or for a wildcard run: smartgw apps set APP --hostnames NAME"
         yield Difference(f"{name}.hostnames", fix, is_harmless=True)
-    listed = _names(router.get("entrypoints"))
+    listed = _names(router.get("entrypoints", "").lower())
     if listed and not any(map(_PUBLIC_ENTRY_POINT.fullmatch, listed)):
         fix = "if the entry point is private, use a policy with the ip_filter plugin"
         is_web = any(map(_WEB_ENTRY_POINT.match, listed))
@@ -166,23 +177,46 @@ def _compare_router(
 
 
 def _parse(label: str, value: str) -> _Setting:
-    if named := _NAMED.fullmatch(label := label.lower()):
-        return _Setting(f"{named[2]}.{named[4]}", named[2], f"{named[1]}.{named[3]}", value)
-    name = ".".join(label.split(".")[:3])
-    return _Setting(name, "", re.sub(r"^caddy_\d+", "caddy", label), value)
+    if named := _NAMED.fullmatch(label):
+        option = f"{named[1]}.{named[3]}".lower()
+        # A router that names the middleware "Auth" does not get the one called "auth".
+        owner = named[2].lower() if option.startswith("routers.") else named[2]
+        return _Setting(f"{owner}.{named[4]}".lower(), owner, option, value)
+    name = ".".join(label.lower().split(".")[:3])
+    return _Setting(name, "", re.sub(r"^caddy_\d+", "caddy", label.lower()), value)
+
+
+def _widened_rules(own: Sequence[_Setting], ours: Sequence[Labels]) -> set[str]:
+    """Return the rules with a hostname that would serve a path that its routers do not match."""
+    prefixes = defaultdict[str, tuple[str, ...]](tuple)
+    for rule in own:
+        for name in _hostnames(rule):
+            prefixes[name] += tuple(_arguments(rule.value, "PathPrefix") or ["/"])
+    widened = {
+        name
+        for named, each in product(ours, ours)
+        for name in prefixes.keys() & named.hostnames
+        if each.app == named.app and not f"{each.path}/".startswith(prefixes[name])
+    }
+    return {rule.name for rule in own if widened.intersection(_hostnames(rule))}
 
 
 def _is_plain(router: Mapping[str, str]) -> bool:
-    return _PLAIN_ENTRY_POINTS.issuperset(_names(router.get("entrypoints") or "all"))
+    """Return whether a router has only plain HTTP, and at most redirects it, judging by names."""
+    return (
+        _serves_plain_http(router)
+        and _PLAIN_ENTRY_POINTS.issuperset(_names(router.get("entrypoints", "all").lower()))
+        and all(map(_REDIRECT_NAME.search, _names(router.get("middlewares"))))
+    )
 
 
 def _serves_plain_http(router: Mapping[str, str]) -> bool:
     has_tls = any(key.startswith("tls") and value != "false" for key, value in router.items())
-    listed = _names(router.get("entrypoints") or "http")
+    listed = _names(router.get("entrypoints", "").lower() or "http")
     return not has_tls and not _PLAIN_ENTRY_POINTS.isdisjoint(listed)
 
 
-def _is_translated(setting: _Setting, ours: Sequence[Labels]) -> bool:
+def _is_translated(setting: _Setting, ours: Sequence[Labels], own: Sequence[_Setting]) -> bool:
     """Check one label. The value is empty if the label is on Traefik's own container."""
     value = setting.value
     match setting.option:
@@ -194,7 +228,8 @@ def _is_translated(setting: _Setting, ours: Sequence[Labels]) -> bool:
             has_only_hostnames = not re.search("[/:]", re.sub("https?://", "", value))
             is_translated = has_only_hostnames and _serves(setting, ["/"], ours)
         case "routers.service":
-            is_translated = "@" not in value.removesuffix("@docker")
+            services = (each.owner for each in own if each.option.startswith("services."))
+            is_translated = value.removesuffix("@docker") in services
         case "middlewares.chain.middlewares":
             is_translated = bool(value)
         case "middlewares.stripprefix.prefixes":
@@ -225,7 +260,7 @@ def _serves(rule: _Setting, paths: Iterable[str], ours: Sequence[Labels]) -> boo
 
 def _hostnames(setting: _Setting) -> list[str]:
     if setting.option == "caddy":
-        return _names(setting.value.replace("https://", ""))
+        return _names(setting.value.lower().replace("https://", ""))
     names = _arguments(setting.value, "Host") if setting.option == "routers.rule" else ()
     return [name.lower() for name in names]
 
@@ -236,4 +271,4 @@ def _arguments(rule: str, matcher: str) -> list[str]:
 
 
 def _names(text: str | None) -> list[str]:
-    return [name.removesuffix("@docker") for name in re.findall(r"[^\s,]+", (text or "").lower())]
+    return [name.removesuffix("@docker") for name in re.findall(r"[^\s,]+", text or "")]

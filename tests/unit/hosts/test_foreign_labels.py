@@ -44,6 +44,8 @@ def warnings(text: str) -> list[str]:
         "routers.a.rule=PathPrefix(`/api`)&&Host(`a.test`) routers.a.middlewares=s",
         "services.a.loadbalancer.server.scheme=https smartgw.https=true",
         "services.a.loadbalancer.server.port=81 smartgw.ui.app=ui smartgw.ui.port=81",
+        "services.Web.loadbalancer.server.port=80 routers.a.service=Web@docker",
+        "middlewares.Again.retry.attempts=2 routers.a.middlewares=Again",
         "caddy=a.test caddy.reverse_proxy={{upstreams}}",
     ],
 )
@@ -56,12 +58,16 @@ def test_nothing_is_lost(text: str) -> None:
     [
         ("middlewares.h.headers.stsSeconds=1 routers.a.middlewares=h", "h.headers"),
         ("middlewares.h.headers.accessControlAllowOriginList=*", "h.headers"),
-        ("middlewares.h.headers.customRequestHeaders.X-Forwarded-Proto=https", "h.headers"),
+        (
+            "middlewares.h.headers.customRequestHeaders.X-Forwarded-Proto=https",
+            "h.headers.customrequestheaders.x-forwarded-proto",
+        ),
         ("routers.a.middlewares=gzip", "gzip.compress"),
         ("routers.a.entrypoints=map_websecure", "a.entrypoints"),
         ("routers.a.entrypoints=web routers.a.tls=false", "plain-http"),
         (
-            "routers.b.rule=Host(`a.test`) routers.b.entrypoints=web routers.b.middlewares=x@file",
+            "routers.b.rule=Host(`a.test`) routers.b.entrypoints=web "
+            "routers.b.middlewares=https-redirect@file",
             "plain-http",
         ),
         ("routers.a.rule=Host(`a.test`)||Host(`b.test`)", "b.test"),
@@ -82,7 +88,10 @@ def test_a_harmless_setting_causes_a_warning(text: str, name: str) -> None:
         ("middlewares.m.basicAuth.users=anna:x", "m.basicauth"),
         ("middlewares.m.plugin.oidc.secret=x", "m.plugin"),
         ("middlewares.m.ratelimit.average=5", "m.ratelimit"),
-        ("middlewares.m.headers.customRequestHeaders.Remote-User=", "m.headers"),
+        (
+            "middlewares.m.headers.customRequestHeaders.Remote-User=",
+            "m.headers.customrequestheaders.remote-user",
+        ),
         ("middlewares.m.redirectregex.regex=www", "m.redirectregex"),
         ("middlewares.m.stripprefix.prefixes=/api", "m.stripprefix"),
         ("middlewares.m.chain.middlewares=gzip,office", "office"),
@@ -91,6 +100,19 @@ def test_a_harmless_setting_causes_a_warning(text: str, name: str) -> None:
         ("routers.a.middlewares=admin", "admin.basicauth"),
         ("routers.a.middlewares=secured", "secured.chain"),
         ("routers.b.rule=Host(`b.test`) routers.b.entrypoints=web routers.b.middlewares=x", "x"),
+        ("routers.b.rule=Host(`a.test`) routers.b.entrypoints=web routers.b.middlewares=x", "x"),
+        (
+            "routers.a.entrypoints=web routers.a.middlewares=ssl routers.b.rule=Host(`a.test`)",
+            "ssl",
+        ),
+        ("routers.a.middlewares=Gzip", "gzip"),
+        ("routers.a.service=login-proxy", "a.service"),
+        ("routers.a.entrypoints=https-zerotier", "a.entrypoints"),
+        (
+            "routers.b.rule=Host(`b.test`)&&PathPrefix(`/hook`) smartgw.path=/,/hook "
+            "smartgw.hostnames=a.test,b.test",
+            "b.rule",
+        ),
         ("routers.a.tls.options=mutual@file", "a.tls"),
         ("routers.a.entrypoints=lan", "a.entrypoints"),
         ("routers.a.entrypoints=websecure-internal", "a.entrypoints"),
@@ -109,3 +131,16 @@ def test_a_possible_guard_is_refused_until_it_is_listed(text: str, name: str) ->
         warnings(f"{text} {CONSENT_LABEL}=other")
     assert name not in warnings(f"{text} {CONSENT_LABEL}=other,{name}")
     assert warnings(f"{text} {CONSENT_LABEL}=true") == []
+
+
+def test_a_container_with_only_tcp_routers_is_refused() -> None:
+    with pytest.raises(LabelError, match=r"'traefik\.tcp'"):
+        parse_labels({"smartgw.app": "a", "traefik.tcp.routers.a.rule": "ClientIP(`10.0.0.1`)"})
+
+
+def test_an_entry_point_on_one_address_counts_as_a_guard() -> None:
+    arguments = (
+        "--entryPoints.a.address 10.0.0.1:8443 --entrypoints.b.address :443 "
+        "--entrypoints.metrics.address=127.0.0.1:8082"
+    )
+    assert read_traefik_settings(arguments.split(), ()) == {"entrypoints.a"}
