@@ -37,7 +37,7 @@ def test_a_deployment_is_served_over_https() -> None:
         cloud.type(f"{guide.next('helm upgrade').line} --reuse-values")  # keeps the test's CA
         cloud.type("sed -i '/smartgw.app:/a\\    smartgw.policy: staff' shop.yaml")
         cloud.run(guide.next("kubectl apply"))
-        cloud.repeat(guide.next("curl"), " 401")
+        cloud.repeat(guide.next("curl"), "HTTP/2 401")  # not a number in the progress meter
 
         for command in documented_commands(section("features/kubernetes.md", "### Take a backup")):
             cloud.run(command)
