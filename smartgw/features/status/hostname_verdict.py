@@ -127,6 +127,11 @@ def _missing_proof(
     return "ownership_pending" if is_waiting else "ownership_incorrect", why, step
 
 
+def is_without_tls(coverage: Coverage | None) -> bool:
+    """Return whether a hostname has no certificate, and none is going to be ordered."""
+    return coverage is None or not (coverage.managed or coverage.not_after or coverage.key_error)
+
+
 def check_routing(routing: Routing, coverage: Coverage | None, now: float) -> Status:
     """Check where a hostname leads. `coverage` is None if the gateways do not terminate TLS."""
     is_invalid = coverage is not None and coverage.not_after and not coverage.is_valid(now)

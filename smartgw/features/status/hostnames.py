@@ -344,6 +344,9 @@ class HostnameStatuses:
             return verdict.internal_app(entry.added)
         routing = self._probes.results.get(name.hostname, _UNPROBED)
         coverage = self._certificates.coverage(name.hostname)
+        app = get_app(self._context.state, name.app_id)
+        if app is not None and app.plain_http and verdict.is_without_tls(coverage):
+            coverage = None
         routed = verdict.check_routing(routing, coverage, now)
         if claim is not None:
             routed = verdict.with_dns_step(

@@ -110,7 +110,7 @@ def run_with_compose(guide: Guide, operator: Operator, engine: Engine) -> None:
     operator.save("docker-1", policy, re.sub(r'\$scrypt[^"]+', hashed, guide.file(policy)))
     engine.run("sed -i '/smartgw.app:/a\\      smartgw.policy: staff' wiki/compose.yaml")
     operator.run(in_project("--scale"))
-    operator.repeat(guide.next("curl"), " 401")
+    operator.repeat(guide.next("curl"), "HTTP/2 401")
 
 
 def connect_to_a_gateway(guide: Guide, operator: Operator, engine: Engine) -> None:

@@ -44,3 +44,24 @@ def test_expired_certificates_are_one_critical_problem(tmp_path: Path) -> None:
             wait_until(lambda: not messages(operator))
         finally:
             cluster.stop()
+
+
+def test_a_plain_http_app_needs_no_certificate(tmp_path: Path) -> None:
+    unrelated = write_certificate(tmp_path, "other", ["other.example.org"])
+    settings = https_settings(tmp_path, files=[unrelated])[1]
+    with Nats(jetstream=True) as nats:
+        cluster = Cluster(nats=nats)
+        try:
+            gateway = cluster.gateway(settings)
+            call(gateway, "PUT", "apps/shop", {})
+            cluster.host(app="shop")
+
+            def status() -> tuple[str, str | None]:
+                found = call(gateway, "GET", "apps/shop")["status"]
+                return found["state"], found["reason"]
+
+            wait_until(lambda: status()[1] == "certificate_missing", description=status)
+            call(gateway, "PUT", "apps/shop?force=true", {"plain_http": True})
+            wait_until(lambda: status() == ("live", None), description=status)
+        finally:
+            cluster.stop()
