@@ -1,15 +1,20 @@
-"""Generates the tables of errors and problems.
+"""Generates the tables of errors, status reasons and problems.
 
-The code provides the rows. The last column is written by hand in the page itself, and stays empty
-for a new error or problem, which fails tests/e2e/project/test_docs.py.
+The code provides the rows. For errors and problems, the last column is written by hand in the page
+itself, and stays empty for a new one, which fails tests/e2e/project/test_docs.py.
 """
 
 import re
+from typing import get_args
 
 from infra.generate import dashboard_help
+from infra.generate.formatting import table
 from smartgw.app import feature_classes
 from smartgw.base.errors import ERROR_SPECS
 from smartgw.control.api.services import problem_types
+from smartgw.features.certificates.advice import FIXES
+from smartgw.features.certificates.coverage import sentence
+from smartgw.telemetry import status_reasons
 
 
 def errors() -> str:
@@ -20,6 +25,28 @@ def errors() -> str:
         fix = advice.get(reason, "")
         rows.append(f"| `{reason}` | {spec.status} | {spec.source} | {spec.text} | {fix} |")
     return "\n".join(rows)
+
+
+def statuses() -> str:
+    """Render the reasons of a status, in the order of the checks."""
+    checks = {
+        "Ownership": status_reasons.OwnershipReason,
+        "Routing": status_reasons.RoutingReason,
+        "Certificate": status_reasons.CertificateReason,
+        "App": status_reasons.AppReason,
+        "Not checked yet": status_reasons.UncheckedReason,
+    }
+    rows = [
+        (check, ", ".join(f"`{reason}`" for reason in get_args(reasons)))
+        for check, reasons in checks.items()
+    ]
+    return table(("Check", "Reasons"), rows)
+
+
+def failures() -> str:
+    """Render the fix that the gateway suggests for each failure of a probe or an order."""
+    rows = [(f"`{code}`", sentence(fix)) for code, fix in sorted(FIXES.items()) if fix]
+    return table(("Reason", "What to do"), rows)
 
 
 def problems() -> str:

@@ -172,7 +172,11 @@ PARTS: dict[str, dict[str, Callable[[], str]]] = {
         "metrics": partial(metrics, per_app=False),
         "app-metrics": partial(metrics, per_app=True),
     },
-    "reference/errors.md": {"errors": diagnostics.errors},
+    "reference/errors.md": {
+        "errors": diagnostics.errors,
+        "status-reasons": diagnostics.statuses,
+        "failures": diagnostics.failures,
+    },
     "reference/problems.md": {"problems": diagnostics.problems},
     "features/frameworks.md": {
         "flask": app("flask", "flask_app.py"),

@@ -10,9 +10,14 @@ from pydantic import Field
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.responses import rfc3339
 from smartgw.routing.model_catalog import Deployment
+from smartgw.telemetry.status_reasons import AppReason, StatusReason
 
-HOST_FAULTS: Final = ("app_unreachable", "app_unhealthy", "hosts_unreachable")
-HOST_REASONS: Final = (
+HOST_FAULTS: Final[tuple[AppReason, ...]] = (
+    "app_unreachable",
+    "app_unhealthy",
+    "hosts_unreachable",
+)
+HOST_REASONS: Final[tuple[AppReason, ...]] = (
     "hosts_drained",
     *HOST_FAULTS,
     "no_matching_hosts",
@@ -36,7 +41,7 @@ class StatusView(Model):
 
     live: bool = Field(description="Whether a visitor's reads and writes reach the app.")
     state: LiveState = Field(examples=["down"])
-    reason: str | None = Field(
+    reason: StatusReason | None = Field(
         examples=["certificate_expired"], description="The cause, or null if `state` is `live`."
     )
     message: str = Field(examples=["The certificate has expired."])
@@ -54,7 +59,7 @@ class Status:
     """
 
     state: LiveState
-    reason: str | None = None
+    reason: StatusReason | None = None
     message: str
     next_step: str | None = None
     since: float

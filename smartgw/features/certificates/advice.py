@@ -65,7 +65,7 @@ _CODE_ONLY: Final[dict[str, str | None]] = {
     PAUSED: "wait for the next attempt",
     _WITHHELD: "the order is retried automatically; the operator sees the cause in `smartgw certs`",
 }
-_FIXES: Final[dict[str, str | None]] = {
+FIXES: Final[dict[str, str | None]] = {
     **_ABOUT_DOMAIN,
     **_CODE_ONLY,
     # Only the operator can act on these.
@@ -93,7 +93,7 @@ def advise(reason: str, *, for_operator: bool = True) -> Advice:
     """Return the advice for a failure, for the operator or else for a tenant and its customers."""
     if not for_operator and _code(reason) not in _ABOUT_DOMAIN:
         reason = failure_code(reason)
-    return Advice(reason, _FIXES.get(_code(reason)))
+    return Advice(reason, FIXES.get(_code(reason)))
 
 
 def _code(reason: str) -> str:

@@ -5,7 +5,7 @@ seconds.
 """
 
 from dataclasses import replace
-from typing import Final
+from typing import Final, cast
 
 from smartgw.control.live_status import LiveState, Status
 from smartgw.features.certificates.advice import advise
@@ -19,6 +19,7 @@ from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.proofs import ProofFailure, cname_target
 from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.features.domains.records import DomainClaim
+from smartgw.telemetry.status_reasons import OwnershipReason, RoutingReason
 
 ORDER_SECONDS: Final = 300.0
 """How long a first certificate may take before it counts as missing."""
@@ -88,7 +89,7 @@ def check_ownership(
     return Status(state=state, reason=reason, message=message, next_step=step, since=claim.since)
 
 
-def _ended_claim(claim: DomainClaim, *, held_by_other: bool) -> tuple[str, str, str]:
+def _ended_claim(claim: DomainClaim, *, held_by_other: bool) -> tuple[OwnershipReason, str, str]:
     """Return the reason, message and next step."""
     if claim.taken or (held_by_other and claim.proof is not None):
         message = "Another app has since proven the domain."
@@ -103,7 +104,7 @@ def _ended_claim(claim: DomainClaim, *, held_by_other: bool) -> tuple[str, str, 
 
 def _missing_proof(
     claim: DomainClaim, base: str, quorum: int, shared_token: str
-) -> tuple[str, str, str]:
+) -> tuple[OwnershipReason, str, str]:
     """Return the reason, a phrase that explains it, and the next step."""
     failed = {cluster: check for cluster, check in claim.checks if check.finding.reason}
     verified = [cluster for cluster, _ in claim.checks if cluster not in failed]
@@ -150,7 +151,7 @@ def check_routing(routing: Routing, coverage: Coverage | None, now: float) -> St
         text = "Only some of the name's addresses lead to the gateways"
     return Status(
         state=state,
-        reason=routing.failure,
+        reason=cast(RoutingReason, routing.failure),
         message=f"{text} ({routing.detail})." if routing.detail else f"{text}.",
         next_step=sentence(advise(routing.failure).fix or "check the CDN's settings"),
         since=routing.since,

@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
+from smartgw.telemetry.status_reasons import CertificateReason
 from smartgw_certs.schedule import CLOCK_TOLERANCE
 
 EXPIRY_WARNING_SECONDS: Final = 14 * 86_400
@@ -52,7 +53,7 @@ class Validity:
         """Return whether clients accept the certificate, and its renewal is not overdue."""
         return self.is_valid(now) and now < self.expiring_at
 
-    def condition(self, now: float) -> tuple[str, str]:
+    def condition(self, now: float) -> tuple[CertificateReason, str]:
         """Return the reason and a sentence without its period for a certificate to be replaced."""
         if self.key_error:
             return "certificate_unreadable", "The certificate's private key cannot be decrypted"

@@ -31,6 +31,7 @@ from smartgw.routing.policy import AppState
 from smartgw.routing.rules.document import StatusUpstream, glob_matches
 from smartgw.state.config_state import ConfigState
 from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR, Outcomes, Requests, path_digest
+from smartgw.telemetry.status_reasons import AppReason
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 HEALTHY: Final = "healthy"
@@ -71,7 +72,7 @@ _FAILURES: Final = {
     # The error's own text is for clients, who see it only if no part of the response was sent.
     Reason.UPSTREAM_RESET.value: "the connection to the app closed before a complete response",
 }
-_TEXTS: Final = {
+_TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
     "tenant_suspended": ('Tenant "{tenant}" is suspended.', "Ask the operator to resume it."),
     "app_suspended": ('App "{app}" is suspended.', "Run: smartgw apps resume {quoted}"),
     "app_retired": ('App "{app}" is retired.', "Run: smartgw apps resume {quoted}"),
@@ -173,7 +174,9 @@ def _live(message: str) -> Status:
 SERVED: Final = _live("Requests reach the app.")
 
 
-def fault(reason: str, app_id: str, state: LiveState = LiveState.DOWN, **facts: object) -> Status:
+def fault(
+    reason: AppReason, app_id: str, state: LiveState = LiveState.DOWN, **facts: object
+) -> Status:
     """Return the status for a reason. As everywhere in this module, the caller sets `since`."""
     facts |= {"app": app_id, "quoted": shlex.quote(app_id)}
     message, next_step = (text.format_map(facts) for text in _TEXTS[reason])
@@ -245,7 +248,7 @@ def with_outcomes(
     if serving.live and failed.newest > routable_seconds - _COUNTING_SECONDS:
         return None
     state, cause = _verdict(served, failed, by_reason.keys())
-    if state is LiveState.LIVE:
+    if cause is None:
         return None
     if not serving.live:
         return replace(serving, state=LiveState.DOWN)
@@ -258,24 +261,26 @@ def with_outcomes(
     return fault(cause, app_id, state, detail=detail, example=example)
 
 
-def _verdict(served: Requests, failed: Requests, reasons: Collection[str]) -> tuple[LiveState, str]:
+def _verdict(
+    served: Requests, failed: Requests, reasons: Collection[str]
+) -> tuple[LiveState, AppReason | None]:
     """Return an app's state, and the reason unless it is live."""
     rate = failed.count / max(1, failed.count + served.count)
     is_sustained = failed.oldest - failed.newest >= SUSTAINED_SECONDS
     has_recovered = served.newest < failed.newest and failed.newest >= SUSTAINED_SECONDS
     if failed.count < MIN_FAILURES or rate < DEGRADED_RATE or has_recovered or not is_sustained:
-        return LiveState.LIVE, ""
+        return LiveState.LIVE, None
     is_silent = served.newest - failed.newest >= _SILENT_SECONDS
     other_urls_work = not served.paths <= failed.paths
     if len(failed.paths) == 1 and _CAUSED_BY_URL.issuperset(reasons):
         is_same_url = failed.paths <= served.paths
         if set(reasons) == {ABANDONED} and is_same_url and failed.seconds < served.seconds:
-            return LiveState.LIVE, ""  # the clients did not wait as long as a response takes
+            return LiveState.LIVE, None  # the clients did not wait as long as a response takes
         # While its home page fails, nobody gets to an app's other URLs.
         if other_urls_work and not (is_silent and _HOME_PAGE in failed.paths):
             # A URL that also succeeds is in real use, and may be all that an API has.
             matters = (rate >= _DOWN_RATE or is_same_url) and ABANDONED not in reasons
-            return (LiveState.DEGRADED, URL_FAILING) if matters else (LiveState.LIVE, "")
+            return (LiveState.DEGRADED, URL_FAILING) if matters else (LiveState.LIVE, None)
     if is_silent or (rate >= _DOWN_RATE and not other_urls_work):
         return LiveState.DOWN, REQUESTS_FAILING
     return LiveState.DEGRADED, REQUESTS_FAILING
@@ -314,7 +319,8 @@ def _is_fixed(destination: Destination) -> bool:
 def _inactive(app: App, facts: Facts) -> Status | None:
     if is_tenant_suspended(facts.state, app.effective_tenant):
         return fault("tenant_suspended", app.app_id, tenant=app.effective_tenant)
-    return None if app.state is AppState.ACTIVE else fault(f"app_{app.state}", app.app_id)
+    reason: AppReason = "app_retired" if app.state is AppState.RETIRED else "app_suspended"
+    return None if app.state is AppState.ACTIVE else fault(reason, app.app_id)
 
 
 def _destination(app: App, destination: Destination, facts: Facts) -> Status:
@@ -347,7 +353,7 @@ def _target(app: App, target: Target, facts: Facts) -> Status:
     if other.app_id != app.app_id and not target.deployment and (is_foreign or is_deployed):
         return fault("upstream_missing", app.app_id)
     if bypasses_policy(app, other):
-        reason = "deployment_down" if is_foreign else "policy_bypassed"
+        reason: AppReason = "deployment_down" if is_foreign else "policy_bypassed"
         return fault(reason, app.app_id, other=other.app_id, policy=other.policy)
     status = _inactive(other, facts) or _hosts(other, target, facts, is_deployed=is_deployed)
     if is_foreign:
@@ -402,7 +408,7 @@ def _in_clusters(
         return fault("some_hosts_down", app.app_id, LiveState.DEGRADED)
     if unknown := clusters.difference(facts.reported):
         return fault("hosts_unknown", app.app_id, LiveState.DEGRADED, cluster=min(unknown))
-    reason = next((reason for reason in HOST_REASONS if reason in found), "no_hosts")
+    reason: AppReason = next((reason for reason in HOST_REASONS if reason in found), "no_hosts")
     cluster = min(clusters) if facts.view.peers and len(clusters) == 1 else ""
     return fault(
         reason,

@@ -1,6 +1,6 @@
 """GATEWAYS records follow the health of real gateways.
 
-Run the slow test with `-s` to see the times that docs/internals/dns-server.md reports.
+Run the slow test with `-s` to see how long answers take to become correct.
 """
 
 import contextlib

@@ -1,6 +1,7 @@
 """From a probe's observations and a certificate to a status and its problems."""
 
 from dataclasses import replace
+from typing import get_args
 
 import pytest
 
@@ -14,6 +15,7 @@ from smartgw.features.domains.records import ClusterCheck, DomainClaim
 from smartgw.features.status import hostname_verdict as verdict
 from smartgw.features.status.hostname_problems import HostnameProblems, Name, OrderFailure
 from smartgw.telemetry.problem import Problem, Subject, render_finding
+from smartgw.telemetry.status_reasons import RoutingReason
 
 OWN = "93.184.216.1"
 OTHER = "93.184.216.2"
@@ -164,3 +166,7 @@ def test_a_foreign_server_is_no_evidence_of_hairpin_nat() -> None:
         answer = replace(ANSWER, address=address)
         routing = evaluate_probe(TICKET, [answer], own_addresses={OWN}, hairpins=False)
         assert routing.hairpins is expected
+
+
+def test_the_api_declares_every_routing_reason() -> None:
+    assert set(get_args(RoutingReason)) == verdict.ROUTING_REASONS

@@ -6,6 +6,7 @@ from smartgw.control.live_status import LiveState, Status
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.webhooks.sources import HOST_OUTAGE_SECONDS, DomainEvents
+from smartgw.telemetry.status_reasons import StatusReason
 
 CLAIM = DomainClaim(
     "shop.example", "shop", "a" * 32, ClaimState.ACTIVE, mapped=True, since=0, requested_at=0
@@ -19,7 +20,7 @@ async def test_an_outage_of_hosts_is_reported_once_after_a_delay() -> None:
     now = 0.0
     source = DomainEvents(context, lambda: now).source
 
-    async def observe(reason: str) -> tuple[str | None, str]:
+    async def observe(reason: StatusReason) -> tuple[str | None, str]:
         status = Status(state=LiveState.DOWN, reason=reason, message="", since=now)
         context.statuses.hostname.return_value = status
         observation = await anext(source.observe({None}))
