@@ -1010,7 +1010,8 @@ class RateLimitsConfig(Section):
         default=600,
         description=(
             "Maximum requests per window from one caller to one app, unless the app sets its own "
-            "limit. Many users may share an address behind NAT."
+            "limit. `smartgw init` and the demo set this to 6,000, because a page can load "
+            "hundreds of files and many users may share an address."
         ),
     )
     unknown_hostname_requests: Requests = Field(
