@@ -7,6 +7,7 @@ import asyncio
 import http.client
 import json
 import os
+import re
 import signal
 import time
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ from smartgw_hosts.ownership.clusters import owner, parse
 from tests.support.demo import demo_request, demo_request_with_headers, leaked_resources, pids
 from tests.support.demo_tutorial import follow_demo_tutorial
 from tests.support.gateway import wait_until
+from tests.support.guides import Guide
 from tests.support.plain_app import EXPECTED_APP_RESULTS, PlainApp, exercise_app
 from tests.support.programs import run
 from tests.support.servers import WAIT_TIMEOUT, alive, free_port
@@ -29,6 +31,7 @@ pytestmark = pytest.mark.timeout(300)
 
 IDS = ["east", "north", "west"]
 FAILOVER = "x-failover-cluster"
+DESIGN_PAGE = "concepts/design.md"
 
 
 @pytest.fixture(scope="module")
@@ -187,6 +190,25 @@ def test_output_fits_in_80_columns(
     assert "\x1b" not in output
 
 
+def wait_for_output(demo: Demo, line: str, pattern: str) -> None:
+    wait_until(lambda: re.search(pattern, demo.type(line)[1]), description=lambda: demo.type(line))
+
+
+@pytest.mark.needs("curl")
+def test_the_commands_on_the_design_page(demo: Demo) -> None:
+    """The last two commands stop hosts, so the test of failover runs them."""
+    patterns = (
+        r"west-1 +healthy .*127\.0\.0\.1.*\nwest-2 +healthy .*tunnel",
+        r"(?s)verified_at +\d.*key +ed25519:",
+        '"app_id": "shop"',
+        "shop +west",
+        "NOERROR, flags: aa",
+        r"(?s)REFUSED.* queries left in the daily quota",
+    )
+    for command, pattern in zip(Guide(DESIGN_PAGE).remaining[:-2], patterns, strict=True):
+        wait_for_output(demo, command.line, pattern)
+
+
 def test_choosing_a_cluster_pins_a_new_app(demo: Demo) -> None:
     """A host waits for its app, which then takes writes through every cluster."""
     assert owner("mine-2", IDS) != "north"
@@ -247,14 +269,16 @@ def _cluster_of(demo: Demo) -> tuple[str, str | None]:
     return json.loads(body)["cluster"] if status == 200 else str(status), headers[FAILOVER]
 
 
+@pytest.mark.needs("curl")
 def test_reads_fail_over_while_the_owners_hosts_are_down(demo: Demo) -> None:
     """Writes never fail over, and SIGUSR1 restarts only the stopped processes."""
     facts = demo.manifest()
     hosts = facts["clusters"][2]["pids"]["hosts"].values()
-    for pid in hosts:
-        os.kill(pid, signal.SIGKILL)
+    kill, read = Guide(DESIGN_PAGE).remaining[-2:]
+    demo.type(kill.line.replace("HOST_PIDS", " ".join(map(str, hosts))))
     wait_until(lambda: not any(map(alive, hosts)))
     wait_until(lambda: _cluster_of(demo) != ("west", None))
+    assert f"{FAILOVER}: east" in demo.type(read.line)[1].lower()
     before = demo_request(facts, "/counter")[1]
     for _ in range(5):
         assert _cluster_of(demo) == ("east", "east")
