@@ -19,7 +19,6 @@ DATA = "docs/assets/performance.json"
 CHART = "docs/assets/performance.svg"
 PAGE = "docs/concepts/performance.md"
 HISTORY = "docs/internals/performance-history.md"
-README = "README.md"
 
 Key = tuple[str, str]
 """The case and the proxy of a row."""
@@ -162,7 +161,6 @@ def render(root: Path) -> dict[Path, str]:
         ("conditions", _conditions),
     ):
         page = _replace(page, name, section(results) if rows else _NO_RESULTS)
-    summary = _summary(results) if rows else _NO_RESULTS
     releases = (root / HISTORY).read_text()
     if rows:
         releases = history.with_release(releases, results.run["release"], rows)
@@ -170,17 +168,12 @@ def render(root: Path) -> dict[Path, str]:
         root / CHART: plot.svg(rows),
         root / PAGE: page,
         root / HISTORY: releases,
-        root / README: _replace((root / README).read_text(), "results", summary),
     }
 
 
 def _replace(page: str, name: str, text: str) -> str:
     markers = (f"<!-- {name}: begin -->", f"<!-- {name}: end -->")
     return report.replace_section(page, f"{text}\n", markers)
-
-
-def _chart(path: str) -> str:
-    return f"![CPU time per request of {', '.join(plot.PROXIES.values())}]({path})"
 
 
 def _microseconds(value: float | None) -> str:
@@ -191,24 +184,14 @@ def _multiple(value: float | None, base: float | None) -> str:
     return f"{value / base:.2f}x" if value and base else _MISSING
 
 
-def _summary(results: Results) -> str:
-    others = {proxy: name for proxy, name in plot.PROXIES.items() if proxy != OURS}
-    lines = []
-    for setup in plot.SETUPS:
-        ours = results.cpu_us(setup.key(OURS))
-        ratios = [_multiple(ours, results.cpu_us(setup.key(proxy))) for proxy in others]
-        lines.append([setup.title, *ratios])
-    table = report.table(["Smart Gateway's CPU time, relative to", *others.values()], lines)
-    return f"{_chart(CHART)}\n\n{table}"
-
-
 def _results(results: Results) -> str:
     lines = [
         [setup.title, *(_microseconds(results.cpu_us(setup.key(proxy))) for proxy in plot.PROXIES)]
         for setup in plot.SETUPS
     ]
+    chart = os.path.relpath(CHART, Path(PAGE).parent)
     parts = [
-        _chart(os.path.relpath(CHART, Path(PAGE).parent)),
+        f"![CPU time per request of {', '.join(plot.PROXIES.values())}]({chart})",
         report.table(["CPU time per request", *plot.PROXIES.values()], lines),
     ]
     if caveats := results.caveats():

@@ -1,6 +1,5 @@
 """Follows the README's way to production."""
 
-import re
 from dataclasses import replace
 
 import pytest
@@ -11,8 +10,10 @@ from tests.support.visitors import browse, visit
 
 pytestmark = MARKS
 
+POLICY = "--policy user:anna"
 
-def test_three_commands_serve_an_app_over_https(operator: Operator) -> None:
+
+def test_the_app_is_public_without_the_policy(operator: Operator) -> None:
     operator.start_app("shop-1")
     with follow("README.md") as guide:
         # The demo has its own tests, and `.ci/run` runs the second command.
@@ -20,21 +21,21 @@ def test_three_commands_serve_an_app_over_https(operator: Operator) -> None:
         assert guide.next("test").line == "./run test"
 
         operator.run(guide.next("./install init"))
-        operator.run(guide.next("smartgw invite host"))
+        invite = guide.next(POLICY)
+        assert f"leave out `{POLICY}`" in guide.text
+        operator.run(replace(invite, line=invite.line.replace(POLICY, "")))
         operator.run(guide.next("smartgw host"))
     operator.wait_until_served({"shop.apps.example.com": "shop-1"})
 
 
 @pytest.mark.needs("chromium")
-def test_one_more_option_requires_a_password(operator: Operator) -> None:
+def test_three_commands_serve_a_private_app(operator: Operator) -> None:
     app = operator.start_app("shop-1")
-    guide = Guide("README.md")
-    init, invite, host = guide.remaining[-3:]
-    (option,) = re.findall(r"`(--policy \S+)` to the second command", guide.text)
+    init, invite, host = Guide("README.md").remaining[-3:]
     operator.run(init)
     operator.type("gw-1", "smartgw invite gateway")
     operator.type("gw-2", "smartgw join TOKEN")
-    operator.run(replace(invite, line=f"{invite.line} {option}"), "sesame\n")
+    operator.run(invite, "sesame\n")
     operator.run(host)
     hostname = "shop.apps.example.com"
 

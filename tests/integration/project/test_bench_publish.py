@@ -21,7 +21,7 @@ from tests.support.paths import REPO
 
 pytestmark = pytest.mark.extended
 
-FILES = (publish.DATA, publish.CHART, publish.PAGE, publish.HISTORY, publish.README)
+FILES = (publish.DATA, publish.CHART, publish.PAGE, publish.HISTORY)
 CPU_US = {
     "nginx": 50.0,
     "envoy": 160.0,
@@ -93,20 +93,17 @@ def test_the_chart_run_measures_exactly_the_published_rows(root: Path) -> None:
 
 
 def test_one_run_updates_every_figure(root: Path) -> None:
-    """The chart, the tables, the targets, the history and the README."""
+    """The chart, the tables, the targets and the history."""
     assert run_chart(ROWS) == 0
     files = contents(root)
     page = files[publish.PAGE]
     assert "| Direct host, TLS, 2 workers | 50 µs | 100 µs | 120 µs | 160 µs |" in page
-    assert "1 gateway, 32 connections | 3.00x | 3.00x | 1.50x |" in files[publish.README]
-    assert "3 gateways, 32 connections | 6.00x | 6.00x | 3.00x |" in files[publish.README]
     assert "to nginx | 100 µs | 50 µs | 2.00x | 2.00x | yes |" in page
     assert "to Envoy | 100 µs | 160 µs | 0.62x | 0.50x | no |" in page
     assert "in a row | 240 µs | 400 µs | 0.60x | 0.75x | yes |" in page
     assert "| Direct host, plain HTTP/1.1 | 5,000 | 80 MiB |" in page
     assert "250 µs instead of 100 µs (2.50x)" in page
     assert "`./run bench --chart`." in page
-    assert "| Direct host, TLS, 2 workers | 2.40x | 1.20x | 0.75x |" in files[publish.README]
     assert " 2.40 |" in files[publish.HISTORY]
     assert "120 (2.4x)" in files[publish.CHART]
     assert not any("no result" in text.lower() for text in files.values())
@@ -124,7 +121,7 @@ def test_rendering_is_repeatable_without_measuring(root: Path) -> None:
 
 
 def test_the_data_file_is_written_even_if_rendering_fails(root: Path) -> None:
-    (root / publish.README).write_text("no markers")
+    (root / publish.PAGE).write_text("no markers")
     with pytest.raises(ValueError, match="results: begin"):
         run_chart(ROWS)
     assert len(json.loads((root / publish.DATA).read_text())["rows"]) == len(ROWS)
