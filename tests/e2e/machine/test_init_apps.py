@@ -11,16 +11,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-import dns.message
-import dns.rdatatype
-import dns.rrset
 import pytest
 
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.cli.options import DEFAULT_PORTS
 from tests.support.certs.pebble import Pebble
 from tests.support.demo import is_open
-from tests.support.dns.resolvers import Resolver
+from tests.support.dns.resolvers import Resolver, respond_with_loopback
 from tests.support.gateway import wait_until
 from tests.support.installation import InstalledMachine
 from tests.support.process_logs import ProcessLog
@@ -31,15 +28,6 @@ from tests.support.upstreams import Upstream, serve
 
 DOMAIN = "apps.example.com"
 NAME = f"shop.{DOMAIN}"
-
-
-def _resolve_to_loopback(query: dns.message.Message) -> dns.message.Message:
-    """Resolve every name to this machine."""
-    answer = dns.message.make_response(query, recursion_available=True)
-    question = query.question[0]
-    if question.rdtype == dns.rdatatype.A:
-        answer.answer.append(dns.rrset.from_text(question.name, 60, "IN", "A", "127.0.0.1"))
-    return answer
 
 
 def _machine_options(folder: Path, **ports: int) -> list[str]:
@@ -53,7 +41,7 @@ class Machine:
     def __init__(self) -> None:
         self.http = free_port()
         self.https = free_port()
-        self.resolver = Resolver(_resolve_to_loopback)
+        self.resolver = Resolver(respond_with_loopback)
         self.pebble = Pebble(dns_port=self.resolver.address[1])
         self.pebble.set_http01_port(self.http)
         self.pebble.start()

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 import dns.message
 import dns.rcode
+import dns.rdatatype
 import dns.rrset
 
 QueryHandler = Callable[[dns.message.Message], dns.message.Message | None]
@@ -52,6 +53,15 @@ def respond_with_address(query: dns.message.Message) -> dns.message.Message:
     name = query.question[0].name
     response.answer.append(dns.rrset.from_text(name, 77, "IN", "A", "198.51.100.7"))
     return response
+
+
+def respond_with_loopback(query: dns.message.Message) -> dns.message.Message:
+    """Resolve every name to this machine."""
+    answer = dns.message.make_response(query, recursion_available=True)
+    question = query.question[0]
+    if question.rdtype == dns.rdatatype.A:
+        answer.answer.append(dns.rrset.from_text(question.name, 60, "IN", "A", "127.0.0.1"))
+    return answer
 
 
 def respond_nxdomain(query: dns.message.Message) -> dns.message.Message:
