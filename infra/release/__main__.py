@@ -23,6 +23,8 @@ from infra.release.artifacts import Builder, call
 from smartgw.base.build import record
 
 SUMS, REPORT = "SHA256SUMS", "vulnerabilities.txt"
+SIGNATURE = f"{SUMS}.sigstore.json"
+"""The file that the release workflow adds."""
 EXAMPLES = """\
 examples:
   ./run release build
@@ -101,7 +103,7 @@ def verify(folder: Path) -> None:
         raise ValueError(f"{folder} has no {SUMS}; name a folder that `./run release build` made")
     built = set((folder / SUMS).read_text().splitlines())
     found = set(record.checksums(record.hash_files(folder, folder)).splitlines())
-    if changed := {line.partition("  ")[2] for line in built ^ found} - {SUMS, REPORT}:
+    if changed := {line.partition("  ")[2] for line in built ^ found} - {SUMS, REPORT, SIGNATURE}:
         raise ValueError(f"{folder}: not as built: {', '.join(sorted(changed))}")
 
 
