@@ -90,4 +90,5 @@ class MovesFeature(Feature):
         self._mark_running()
 
     async def release_files(self) -> None:
+        self._reporter.hand_over()
         self._marker = None

@@ -1,10 +1,12 @@
 """Confirms to the other gateways that a moving app has no more writes in flight here."""
 
 import asyncio
+import json
 import os
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from smartgw.control.context import Context
@@ -49,14 +51,26 @@ def _pid_namespace() -> str:
     return ""
 
 
+def _remove(path: Path | None) -> None:
+    if path is not None:
+        with suppress(OSError):
+            path.unlink()
+
+
 class DrainReporter:
-    """Lists a moving app in this gateway's reports until every process has drained its writes."""
+    """Lists a moving app in this gateway's reports until every process has drained its writes.
+
+    A replaced process sends no reports, but still applies changes. It lists the apps that it has
+    drained in a file next to the handover socket, so that its other streams do not delay a move.
+    If it cannot, its successor waits until it has exited.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._drained: dict[str, int] = {}
         self._predecessors: list[Predecessor] = []
         self._unknown_until = 0.0
+        self._own_file: Path | None = None
         self._task: asyncio.Task[None] | None = None
         context.heartbeat.reporters.append(lambda: {"draining": draining_digests(self._draining())})
 
@@ -76,6 +90,12 @@ class DrainReporter:
     async def stop(self) -> None:
         """Stop polling."""
         await cancel_and_wait(self._task)
+        _remove(self._own_file)
+
+    def hand_over(self) -> None:
+        """Report to the next process from now on."""
+        self._own_file = self._file_of(os.getpid(), _pid_namespace())
+        self._report()
 
     def processes(self) -> list[tuple[int, str]]:
         """Return the id and PID namespace of this process and of its running predecessors."""
@@ -83,7 +103,7 @@ class DrainReporter:
         return [(os.getpid(), _pid_namespace()), *earlier]
 
     def succeed(self, processes: Iterable[Any]) -> None:
-        """Confirm no move until these `processes` of the previous gateway have exited."""
+        """Confirm a move only after these `processes` of the previous gateway have drained it."""
         config = self._context.settings.processes
         until = time.time() + max(config.drain_timeout, config.stream_drain_timeout) + _EXIT_SECONDS
         self._predecessors = [Predecessor(pid, namespace, until) for pid, namespace in processes]
@@ -92,8 +112,30 @@ class DrainReporter:
 
     def _running_predecessors(self) -> list[Predecessor]:
         now = time.time()
-        self._predecessors = [item for item in self._predecessors if item.may_be_running(now)]
+        for item in [item for item in self._predecessors if not item.may_be_running(now)]:
+            self._predecessors.remove(item)
+            _remove(self._file_of(item.pid, item.namespace))  # left behind by a crash
         return self._predecessors
+
+    def _file_of(self, pid: int, namespace: str) -> Path:
+        number = "".join(filter(str.isdigit, namespace))
+        return Path(f"{self._context.settings.processes.handover_socket}.drained-{number}-{pid}")
+
+    def _drained_by(self, predecessor: Predecessor) -> dict[str, int] | None:
+        """Return a predecessor's `DRAINED_APPS`, or None if its file is missing or incomplete."""
+        try:
+            return dict(
+                json.loads(self._file_of(predecessor.pid, predecessor.namespace).read_text())
+            )
+        except (OSError, ValueError):
+            return None
+
+    def _report(self) -> None:
+        if self._own_file is None:
+            self._context.heartbeat.report_now()
+        else:
+            with suppress(OSError):
+                self._own_file.write_text(json.dumps(self._drained))
 
     def _moving(self) -> Mapping[str, int]:
         return dict(self._context.state.index(MOVING).items())
@@ -104,10 +146,11 @@ class DrainReporter:
     async def _poll(self) -> None:
         while before := self._draining():
             answers = await self._context.data_plane.call_all(DRAINED_APPS, None)
-            if time.monotonic() >= self._unknown_until and not self._running_predecessors():
+            answers += map(self._drained_by, self._running_predecessors())
+            if time.monotonic() >= self._unknown_until:
                 for app_id, epoch in self._moving().items():
                     if all(answer and answer.get(app_id) == epoch for answer in answers):
                         self._drained[app_id] = epoch
             if self._draining() != before:
-                self._context.heartbeat.report_now()
+                self._report()
             await asyncio.sleep(_POLL_SECONDS)

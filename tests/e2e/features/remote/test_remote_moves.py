@@ -108,23 +108,28 @@ def test_gateway_that_crashed_gives_its_writes_time_to_finish(
     gateway.stop()
 
 
-def test_move_waits_for_the_process_that_a_handover_replaced(platform: Platform) -> None:
+def test_move_waits_only_for_its_own_writes_in_a_replaced_process(platform: Platform) -> None:
     before = gateway_with_handover(
         platform.cluster,
         {"identity": platform.settings["identity"], "processes": {"drain_timeout": 60}},
     )
     after = Successor(before)
     try:
-        app = SlowApp(platform)
-        with before.downstream() as client:
+        app, other = SlowApp(platform), SlowApp(platform)
+        with before.downstream() as client, before.downstream() as other_client:
             client.send(app.post.encode())
-            wait_until(app.received.is_set)
+            other_client.send(other.post.encode())
+            wait_until(lambda: app.received.is_set() and other.received.is_set())
             after.start()
             draining = [{"gateway": gateway_name(before), "reason": "draining"}]
             assert move(platform, app.id)["unconfirmed"] == draining
             app.release.set()
             assert client.read_response("POST").status == 200
+            wait_until(lambda: move(platform, app.id)["phase"] == "moved")
+            assert move(platform, other.id)["unconfirmed"] == draining
+            other.release.set()
+            assert other_client.read_response("POST").status == 200
         assert exit_code(before) == 0
-        assert move(platform, app.id)["phase"] == "moved"
+        assert move(platform, other.id)["phase"] == "moved"
     finally:
         clean_up_gateways(before, after)
