@@ -139,6 +139,10 @@ class RecordBucket:
         bucket = self._follower.bucket
         if self.fault or bucket is None:
             raise StateUnavailable(self.fault or "the certificate bucket is not being watched yet")
+        if not self._tasks:
+            # A replaced process encrypts with the key that it started with, and a rotation may drop
+            # that key as soon as the next process has converted the records that it knows.
+            raise StateUnavailable("this gateway process is shutting down")
         headers = jetstream.put_headers(key_revision=expect)
         if value is None:
             headers = jetstream.delete_headers(bucket, key_revision=expect)

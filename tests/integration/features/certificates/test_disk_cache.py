@@ -18,7 +18,7 @@ from smartgw.features.certificates.bucket_file import RecordCache, RecordReader
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state import jetstream, watcher
 from smartgw.state.config_state import FullSync, KeyValueEntry
-from smartgw.state.interface import Conflict
+from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.watcher import BucketFollower
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.jetstream_api import back_up, restore_bucket
@@ -285,3 +285,23 @@ async def test_a_replica_that_lacks_records_does_not_cause_an_overwrite(
         monkeypatch.setattr(jetstream, "create_consumer_request", find_nothing_once)
         with pytest.raises(Conflict):
             await create_root(server.url, "second")
+
+
+async def test_nothing_is_written_after_a_handover(tmp_path: Path) -> None:
+    """The replaced process is still connected, but a rotation may drop its encryption key."""
+    records = RecordCache(tmp_path / "records.db")
+    async with Nats(jetstream=True) as server:
+        nats_client = NatsClient((server.url,), name="gw", on_state=lambda up: bucket.on_bus(up))
+        bucket = RecordBucket(nats_client, "_INBOX.gw", BUCKET, 1, 3_600.0, records, lambda _: None)
+        bucket.start()
+        await nats_client.start()
+        try:
+            await until(lambda: bucket.loaded)
+            await bucket.overwrite("key", b"before")
+            await bucket.stop()
+            with pytest.raises(StateUnavailable, match="shutting down"):
+                await bucket.overwrite("key", b"after")
+        finally:
+            await bucket.stop()
+            await nats_client.stop()
+            records.close()
