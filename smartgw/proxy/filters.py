@@ -348,7 +348,7 @@ class Filters:
             exchange.vhost is self._targets.own_vhost and exchange.request.target != b"/"
         )
         exempt = is_gateway_api or client.private or client.edge is not None
-        return None if exempt else self.https.check_redirect(exchange)
+        return None if exempt else self.https.check_redirect(exchange, self.platform)
 
     def preflight(self, exchange: Exchange) -> None:
         """Prepare the response to a CORS preflight, unless the app handles CORS itself.

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 from smartgw.base.errors import Reason
 from smartgw.base.hostnames import ACME_PATH
+from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.transport.exchange import Exchange, FilterAction
 
 if TYPE_CHECKING:
@@ -83,8 +84,14 @@ class HttpsRules:
         client.covered = hostname
         return False
 
-    def check_redirect(self, exchange: Exchange) -> Reason | None:
-        """Return the reason to redirect to HTTPS, or None. The new location is in `detail`."""
+    def check_redirect(
+        self, exchange: Exchange, platform: tuple[PluginEntry, ...] | None
+    ) -> Reason | None:
+        """Return the reason to redirect to HTTPS, or None. The new location is in `detail`.
+
+        Args:
+            platform: The platform-wide plugins, or None if they are unreadable.
+        """
         request, vhost = exchange.request, exchange.vhost
         client = exchange.downstream.client_address
         https_only = vhost is not None and vhost.policy.https_only
@@ -104,7 +111,13 @@ class HttpsRules:
             or request.target == b"*"
         ):
             return None
-        if not https_only and not self._has_certificate(exchange.hostname.decode()):
+        rules = None if vhost is None else vhost.policy.rules
+        # Without a certificate, the redirect leads to an error. That is better than a prompt that
+        # makes the browser send a password unencrypted.
+        prompts = (rules is not None and rules.prompts) or any(
+            [plugin.prompts for plugin in platform or ()]
+        )
+        if not (https_only or prompts or self._has_certificate(exchange.hostname.decode())):
             return None
         location = b"https://%b%b%b" % (exchange.hostname, port, request.target)
         exchange.detail = location.decode("latin-1")

@@ -54,6 +54,7 @@ class BasicAuthPlugin(Plugin):
     """Requires HTTP Basic credentials, which are also passed on to the app."""
 
     guard = True
+    prompts = True
     depends_on = "whether the password is correct"
 
     def __init__(self, settings: PluginSettings) -> None:

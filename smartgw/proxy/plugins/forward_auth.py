@@ -96,6 +96,7 @@ class ForwardAuthPlugin(Plugin):
     """
 
     guard = True
+    prompts = True
     depends_on = "the login service's decision"
 
     def __init__(self, settings: PluginSettings) -> None:

@@ -25,6 +25,7 @@ class PluginEntry:
         text: the entry as canonical JSON. Entries with equal text are the same guard.
         guard: whether the plugin can reject a request.
         signs_in: whether the plugin needs the visitor's session.
+        prompts: whether the plugin can make a browser prompt for a password.
         rewrites: whether the plugin can change the request path.
         upstream: the only upstream whose requests the plugin applies to, or empty.
         advice: a warning about a setting that is valid but probably unintended, or empty.
@@ -32,6 +33,7 @@ class PluginEntry:
 
     guard: bool = False
     signs_in: bool = False
+    prompts: bool = False
     rewrites: bool = False
     upstream: str = ""
     advice: str = ""

@@ -165,6 +165,7 @@ class RouteTable:
             This keeps a new version from getting more than its share of callers.
         index: the rows indexed by path.
         sign_ins: the `sign_in` plugins of the app and all of its routes.
+        prompts: whether any of the plugins can make a browser prompt for a password.
     """
 
     def __init__(self, app_id: str, rules: Rules | None) -> None:
@@ -174,6 +175,7 @@ class RouteTable:
         self.rules = rules = rules or Rules()
         plugins = [*rules.plugins, *[each for route in rules.routes for each in route.plugins]]
         self.sign_ins = tuple([plugin for plugin in plugins if plugin.signs_in])
+        self.prompts = any([plugin.prompts for plugin in plugins])
         self.upstreams = dict(rules.upstreams)
         self.statuses: dict[str, int] | None = {
             name: upstream.status

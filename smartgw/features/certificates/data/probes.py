@@ -73,4 +73,4 @@ def _needs_https(plane: LocalDataPlane, exchange: Exchange) -> bool:
     rules = plane.proxy.filters.https
     if rules is None or exchange.downstream.client_address.listener:
         return False
-    return rules.check_redirect(exchange) is not None
+    return rules.check_redirect(exchange, plane.proxy.filters.platform) is not None

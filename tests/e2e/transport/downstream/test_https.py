@@ -12,10 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.gateway import BASE_DOMAIN, Cluster, MakeHost, wait_until
 from tests.support.policy_gateway import PolicyGateway
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.tenant_gateways import run_platform
 from tests.support.tls import TlsDownstream, client_context, https_get, write_certificate
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
@@ -124,6 +126,21 @@ def test_plain_http_is_redirected(site: Site, make_host: MakeHost) -> None:
     result = json.loads(site.gateway.internal(f"/api/v3/explain?host={host.hostname}")[1])
     steps = {step["step"]: step["result"] for step in result["steps"]}
     assert steps["secure"].endswith(f"https://{host.hostname}:{site.port}/")
+
+
+def test_no_password_prompt_over_plain_http_without_a_certificate(tmp_path: Path) -> None:
+    files = [write_certificate(tmp_path, names=["other.test"])]
+    listen = {"https": [f"127.0.0.1:{free_port()}"]}
+    rules = {"plugins": [{"basic_auth": {"users": {"anna": hash_password(b"secret", bytes(16))}}}]}
+    with run_platform(listen=listen, certs={"files": files}) as platform:
+
+        def status_after(path: str, body: object) -> int:
+            platform.call_ok("PUT", f"{path}?wait=30&force=true", body)
+            return platform.gateway.request(f"shop.{BASE_DOMAIN}").status
+
+        assert status_after("apps/shop", {}) == 503  # not redirected, and without hosts
+        assert status_after("apps/shop/rules", rules) == 308
+        assert status_after("apps/shop", {"plain_http": True}) == 401
 
 
 def test_app_can_allow_plain_http(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
