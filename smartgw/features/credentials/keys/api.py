@@ -252,7 +252,8 @@ class KeysApi(Endpoints, tag="keys"):
     async def revoke_key(self, call: ApiRequest) -> Reply:
         """Revoke an API key.
 
-        Within two seconds, every gateway rejects the key and closes its WebSocket connections.
+        Within two seconds, or 30 after a NATS failure, every gateway rejects the key and closes its
+        WebSocket connections.
         """
         now = time.time()
 

@@ -341,9 +341,10 @@ class TokensApi(Endpoints, tag="tokens"):
     async def delete_api_token(self, call: ApiRequest) -> Reply:
         """Revoke an API token.
 
-        Within two seconds, every gateway rejects the token and ends its streams. The same change
-        revokes the unused credentials that it created, also through other tokens. The warnings list
-        the used ones, which stay valid. `user:NAME` also ends the person's sessions in apps.
+        Within two seconds, or 30 after a NATS failure, every gateway rejects the token and ends its
+        streams. The same change revokes the unused credentials that it created, also through other
+        tokens. The warnings list the used ones, which stay valid. `user:NAME` also ends the
+        person's sessions in apps.
         """
         name = call.path["token_name"]
         store = store_of(self._context)

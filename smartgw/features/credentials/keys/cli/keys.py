@@ -18,7 +18,7 @@ from smartgw.routing.access_policy import MAX_PERIOD_UNITS
 
 EXAMPLES = """\
 API keys work for apps that accept them: `smartgw apps set chat --callers keys`. A key's secret is
-shown only once, when it is created. Changes reach every gateway within two seconds.
+shown only once, when it is created. Changes normally apply within two seconds.
 
 examples:
   smartgw api-keys create alice --app chat
