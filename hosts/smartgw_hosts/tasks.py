@@ -1,4 +1,4 @@
-"""Helpers for canceling background tasks, and the graceful shutdown timeouts."""
+"""Helpers for running and canceling background tasks, and the graceful shutdown timeouts."""
 
 import asyncio
 import contextlib
@@ -12,6 +12,25 @@ async def cancel_and_wait(*tasks: "asyncio.Task[object] | None") -> None:
     for task in running:
         task.cancel()
     await asyncio.gather(*running, return_exceptions=True)
+
+
+class BackgroundService:
+    """A base class for services that keep at most one background task, in `_task`."""
+
+    _task: asyncio.Task[None] | None = None
+
+    async def stop(self) -> None:
+        """Cancel the background task, if there is one, and wait for it to finish."""
+        await cancel_and_wait(self._task)
+
+
+def spawn(
+    tasks: set[asyncio.Task[None]], work: Coroutine[object, None, None], name: str | None = None
+) -> None:
+    """Start a task and keep it in `tasks` until it ends, because the event loop does not."""
+    task = asyncio.create_task(work, name=name)
+    tasks.add(task)
+    task.add_done_callback(tasks.discard)
 
 
 async def run_cleanup(cleanup: Coroutine[object, None, None]) -> None:

@@ -5,8 +5,10 @@ of their intervals, like those of GLib's `g_timeout_add_seconds`.
 """
 
 import asyncio
+import logging
 import random
 import time
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 _PHASE: Final = random.uniform(0, 60)
@@ -23,3 +25,15 @@ def until_tick(interval: float, now: float) -> float:
 async def next_tick(interval: float) -> None:
     """Sleep until the next of the ticks that are `interval` seconds apart."""
     await asyncio.sleep(until_tick(interval, time.monotonic()))
+
+
+async def repeat(
+    work: Callable[[], Awaitable[None]], interval: float, log: logging.Logger, failure: str
+) -> None:
+    """Run `work` now and at every tick. An error is logged as `failure`, and ends only one run."""
+    while True:
+        try:
+            await work()
+        except Exception:
+            log.exception(failure)
+        await next_tick(interval)

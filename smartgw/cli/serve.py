@@ -5,7 +5,7 @@ import asyncio
 import logging
 import os
 import signal
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,7 +14,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.parser import Command, argument
 from smartgw.client.process import cancel_on_signal, log_to_stderr, rate_limit_loop_errors
 from smartgw_hosts.system import on_shutdown_signal, raise_open_file_limit
-from smartgw_hosts.tasks import run_cleanup
+from smartgw_hosts.tasks import run_cleanup, spawn
 
 if TYPE_CHECKING:
     from smartgw.app import SmartGateway
@@ -115,11 +115,6 @@ async def _serve(
         raise CommandError(f"cannot start: {error}") from None
     tasks: set[asyncio.Task[None]] = set()
 
-    def spawn(coroutine: Coroutine[None, None, None]) -> None:
-        task = asyncio.ensure_future(coroutine)
-        tasks.add(task)
-        task.add_done_callback(tasks.discard)
-
     reload_requested = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload_requested.set)
     if early_sighups:
@@ -135,8 +130,8 @@ async def _serve(
 
     try:
         await gateway.start()
-        spawn(reload())
-        on_shutdown_signal(lambda number: spawn(_drain(gateway, number)))
+        spawn(tasks, reload())
+        on_shutdown_signal(lambda number: spawn(tasks, _drain(gateway, number)))
         http = ", ".join((*settings.listen.http, *settings.listen.https))
         _log.info("serving on %s, internal %s", http, settings.listen.internal)
         notify.report_ready()

@@ -24,7 +24,7 @@ from smartgw.state.jetstream import JetStreamError
 from smartgw.state.keyvalue import KeyValue
 from smartgw_hosts.nats_client.client import NatsUnavailable
 from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 
 RESOLUTION_SECONDS: Final = 300
 """A use is stored only if it is the first, or this much later than the stored one."""
@@ -42,7 +42,7 @@ _UNAVAILABLE: Final = (NatsUnavailable, JetStreamError, TimeoutError)
 _log = logging.getLogger(__name__)
 
 
-class CredentialUse:
+class CredentialUse(BackgroundService):
     """Stores and reads last uses, in Unix seconds by credential ID. Call `start` and `stop`."""
 
     def __init__(self, context: Services) -> None:
@@ -52,7 +52,6 @@ class CredentialUse:
         self._claimed: dict[str, None] = {}
         self._has_pending = asyncio.Event()
         self._read_slots = asyncio.Semaphore(32)
-        self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Create the bucket and start storing uses, both in the background."""
@@ -63,7 +62,7 @@ class CredentialUse:
 
     async def stop(self) -> None:
         """Store the remaining uses. Call this before the shared state stops."""
-        await cancel_and_wait(self._task)
+        await super().stop()
         with suppress(*_UNAVAILABLE):
             async with asyncio.timeout(_TIMEOUT_SECONDS):
                 if self._pending:

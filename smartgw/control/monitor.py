@@ -22,8 +22,8 @@ from smartgw.telemetry.detect_runtime import detect_runtime
 from smartgw.telemetry.failed_requests import FailedRequest, FailedRequestLog
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw.telemetry.traffic_counts import TrafficCounts
-from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.ticks import next_tick
+from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.ticks import repeat
 
 CHECK_SECONDS: Final = 1.0
 _LOGGED_ELSEWHERE: Final = (EventKind.PROBLEM, EventKind.CHANGE, EventKind.REPLICATED_CHANGE)
@@ -32,7 +32,7 @@ _LOGGED_ELSEWHERE: Final = (EventKind.PROBLEM, EventKind.CHANGE, EventKind.REPLI
 _log = logging.getLogger(__name__)
 
 
-class HealthMonitor:
+class HealthMonitor(BackgroundService):
     """Tracks this gateway's problems and failed requests.
 
     Attributes:
@@ -55,18 +55,16 @@ class HealthMonitor:
         self._subject = gateway_subject(context.settings.cluster, context.settings.gateway)
         self._capacity = CapacityWatch()
         self._dropped = CounterWindow()
-        self._task: asyncio.Task[None] | None = None
         context.heartbeat.reporters.append(self._report)
 
     def start(self) -> None:
         """Start checking in the background."""
         started = f"started, version {self._context.heartbeat.version}"
         self._events.record(EventKind.GATEWAY, self._context.settings.gateway, started)
-        self._task = asyncio.create_task(self._run(), name="problems")
-
-    async def stop(self) -> None:
-        """Stop checking."""
-        await cancel_and_wait(self._task)
+        self._task = asyncio.create_task(
+            repeat(self._check, CHECK_SECONDS, _log, "the periodic health check failed"),
+            name="problems",
+        )
 
     async def flush(self) -> None:
         """Fetch the latest requests from the workers, and pass them to `on_traffic` now."""
@@ -79,14 +77,6 @@ class HealthMonitor:
             "mode": self._health.mode,
             "problems": tuple(map(ReportedProblem.of, self.history.tracked)),
         }
-
-    async def _run(self) -> None:
-        while True:
-            try:
-                await self._check()
-            except Exception:  # a bug must not hide the next problem
-                _log.exception("the periodic health check failed")
-            await next_tick(CHECK_SECONDS)
 
     async def _check(self) -> None:
         context = self._context

@@ -12,7 +12,7 @@ from smartgw.base.http_client import new_session
 from smartgw.proxy.log_line import TARGET, Entry
 from smartgw.telemetry.traces import Trace, attributes, parse_traceparent
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 
 if TYPE_CHECKING:
     from smartgw.settings.core import Settings
@@ -27,7 +27,7 @@ TIMEOUT: Final = 10.0
 _log = logging.getLogger(__name__)
 
 
-class Tracer:
+class Tracer(BackgroundService):
     """Exports spans over OTLP/HTTP. Created only if `traces.url` is set."""
 
     def __init__(self, settings: "Settings") -> None:
@@ -37,7 +37,6 @@ class Tracer:
             "service.instance.id": settings.gateway,
         }
         self._waiting: deque[tuple[Trace, Entry]] = deque(maxlen=MAX_QUEUED_TRACES)
-        self._task: asyncio.Task[None] | None = None
         self._resolver = CachingResolver()
         self.configure(settings)
 
@@ -51,11 +50,6 @@ class Tracer:
     def start(self) -> None:
         """Start exporting in the background."""
         self._task = asyncio.create_task(self._run(), name="traces")
-
-    async def stop(self) -> None:
-        """Stop exporting and discard any queued spans."""
-        if self._task is not None:
-            await cancel_and_wait(self._task)
 
     def sample(self, traceparent: bytes | None, *, forwarded: bool) -> Trace | None:
         """Return the request's trace, or None if it is not sampled.

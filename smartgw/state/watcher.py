@@ -24,7 +24,7 @@ from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.queue import Delivery
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 
 HEARTBEAT_INTERVAL: Final = 1.0
 """The heartbeat interval of an idle consumer, in seconds."""
@@ -189,7 +189,7 @@ class BucketSink(Protocol):
     def caught_up(self) -> None: ...
 
 
-class BucketFollower:
+class BucketFollower(BackgroundService):
     """Streams a bucket's entries to a sink. Create it before starting the NATS client.
 
     Attributes:
@@ -229,7 +229,6 @@ class BucketFollower:
         self._sync_consumer: BucketConsumer | None = None
         self._interrupted: asyncio.Future[None] | None = None
         self._initial_read = False
-        self._task: asyncio.Task[None] | None = None
         self._log = RateLimitedLogger(30.0, _log)
         self.fault = "the bucket has not been read yet"
         self.lost_at: float | None = None
@@ -250,10 +249,6 @@ class BucketFollower:
     def start(self) -> None:
         """Start watching the bucket in the background."""
         self._task = asyncio.create_task(self._run(), name="durable state")
-
-    async def stop(self) -> None:
-        """Stop watching the bucket."""
-        await cancel_and_wait(self._task)
 
     def disconnected(self) -> None:
         """Restart after a lost connection, because messages may be missing."""

@@ -36,6 +36,7 @@ from smartgw_hosts.tasks import (
     cancel_and_wait,
     check_shutdown_timeout,
     run_cleanup,
+    spawn,
     wait_at_most,
 )
 from smartgw_hosts.tunnel.connection import Containers, TunnelConnection
@@ -371,9 +372,7 @@ class TunnelClient(ABC):
                 self._standby = False
             self._wake.clear()
             for target in self._plan.start(time.monotonic()):
-                dial = asyncio.create_task(self._dial(target), name="smartgw-host-dial")
-                self._dials.add(dial)
-                dial.add_done_callback(self._dials.discard)
+                spawn(self._dials, self._dial(target), name="smartgw-host-dial")
             # After a restart, the host needs the addresses that it can reach.
             self._working_urls = {
                 url: self._working_urls.get(url, url) for url in self._plan.known_urls()

@@ -55,7 +55,7 @@ from smartgw_hosts.protocol.identity import Identity, decode64, encode64
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, spawn
 
 _log = logging.getLogger(__name__)
 
@@ -366,9 +366,7 @@ class Credentials:
         self.auth = auth
         if self._started:
             for source in self._sync_sources():
-                task = asyncio.create_task(source.stop())
-                self._stopping.add(task)
-                task.add_done_callback(self._stopping.discard)
+                spawn(self._stopping, source.stop())
 
     async def stop(self) -> None:
         """Stop polling for keys."""

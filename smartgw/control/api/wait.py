@@ -18,6 +18,7 @@ from smartgw.control.api.services import ApiServices
 from smartgw.state.disk.bundle import GENERATION_HEADER
 from smartgw.state.interface import AUTHORSHIP, Authorship, DryRunComplete
 from smartgw.state.review import Review
+from smartgw_hosts.tasks import spawn
 
 _MAX_TRACKED_CHANGES: Final = 256
 """The maximum number of changes awaited at once for the audit log. Any others are logged
@@ -110,9 +111,7 @@ class WriteWaiter:
             self._audit.event("change.complete", ids | answers.as_json())
 
         seconds = MAX_WAIT_SECONDS if len(self._tracking_tasks) < _MAX_TRACKED_CHANGES else 0
-        task = asyncio.create_task(record_outcome(seconds), name="end of a change")
-        self._tracking_tasks.add(task)
-        task.add_done_callback(self._tracking_tasks.discard)
+        spawn(self._tracking_tasks, record_outcome(seconds), name="end of a change")
 
 
 def _add_fields(reply: Reply, extra: dict[str, object]) -> Reply:

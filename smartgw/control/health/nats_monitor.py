@@ -34,7 +34,7 @@ from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.connection import NatsAddress
 from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.ticks import next_tick
+from smartgw_hosts.ticks import next_tick, repeat
 
 ROUND_SECONDS: Final = 1.0
 """Time between two checks. Durations are counted in rounds, which stop while the gateway is
@@ -148,12 +148,12 @@ class NatsMonitor:
     # ---- servers ----
 
     async def _watch_servers(self, client: NatsClient) -> None:
-        while True:
-            try:
-                await self._check_servers(client)
-            except Exception:  # one error must not leave the servers unmonitored
-                _log.exception("the NATS servers could not be checked")
-            await next_tick(ROUND_SECONDS)
+        await repeat(
+            lambda: self._check_servers(client),
+            ROUND_SECONDS,
+            _log,
+            "the NATS servers could not be checked",
+        )
 
     async def _check_servers(self, client: NatsClient) -> None:
         self._round += 1

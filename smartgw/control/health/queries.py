@@ -25,7 +25,7 @@ from smartgw.control.health.heartbeat import (
     verify_message,
 )
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, spawn, wait_at_most
 
 CONTEXT: Final = b"smartgw/query/v1"
 MAX_RUNNING: Final = 32
@@ -124,9 +124,7 @@ class GatewayQueries:
         self._pending[query_id] = pending
         try:
             if expected and self._send(_QUERY + query_id + data):
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(seconds):
-                        await pending.complete.wait()
+                await wait_at_most(pending.complete, seconds)
         finally:
             del self._pending[query_id]
         return pending.answers
@@ -165,9 +163,7 @@ class GatewayQueries:
     def _start(self, query_id: bytes, query: GatewayQuery) -> None:
         addressed = query.bucket == self._bucket and query.to in ("", self._name)
         if addressed and len(self._running) < MAX_RUNNING:
-            task = asyncio.create_task(self._answer(query_id, query), name="gateway query")
-            self._running.add(task)
-            task.add_done_callback(self._running.discard)
+            spawn(self._running, self._answer(query_id, query), name="gateway query")
 
     async def _answer(self, query_id: bytes, query: GatewayQuery) -> None:
         if self.handler is None:

@@ -40,7 +40,7 @@ from smartgw.telemetry.problem import Finding, Severity
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import BackgroundService, wait_at_most
 
 _FILE_FORMAT: Final = SignedFormat(
     b"smartgw-tracked-changes", b"smartgw/tracked-changes/v1", 1, 512 << 20
@@ -185,7 +185,7 @@ class ApplierHost(Protocol):
         """Wait until the latest state is applied in all processes and on disk. Raises OSError."""
 
 
-class ChangeApplier:
+class ChangeApplier(BackgroundService):
     """Applies changes to the shared state, holding back any that this gateway rejects.
 
     Call `start`, then `apply` for each new state, and finally `stop`. `on_change` receives each
@@ -220,7 +220,6 @@ class ChangeApplier:
         self._batches: deque[tuple[int, Sequence[str]]] = deque(maxlen=_RECENT_BATCHES)
         self._retried_at = time.monotonic()
         self._applying_since: float | None = None
-        self._task: asyncio.Task[None] | None = None
 
     def start(self, restored: ConfigState | None) -> None:
         """Resume where the previous process left off. `restored` is its saved state."""
@@ -251,7 +250,7 @@ class ChangeApplier:
 
     async def stop(self) -> None:
         """Shut down gracefully."""
-        await cancel_and_wait(self._task)
+        await super().stop()
         self.release_files()
 
     # ---- state changes ----

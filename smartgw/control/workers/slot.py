@@ -45,6 +45,7 @@ from smartgw.settings.core import Settings
 from smartgw.telemetry.counters import Counters, add, export_counters
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw.transport.listeners import ListeningSocket
+from smartgw_hosts.tasks import spawn
 
 
 class Retained(NamedTuple):
@@ -438,9 +439,7 @@ class WorkerSlot:
             case Publication(name, value):
                 self._pool.handlers.dispatch(name, value)
             case Request():
-                task = asyncio.create_task(self._respond(message, self.replica_id))
-                self._response_tasks.add(task)
-                task.add_done_callback(self._response_tasks.discard)
+                spawn(self._response_tasks, self._respond(message, self.replica_id))
             case Report(traffic=traffic):
                 self._pool.traffic.add(traffic)
                 self._pool.traffic.failed_requests.add(traffic.failed_requests)

@@ -32,7 +32,7 @@ from smartgw_dns.zones.declarations import (
 from smartgw_dns.zones.edits import Change, EditRefused, ZoneRule, edit
 from smartgw_dns.zones.records import PREFER_OWNER
 from smartgw_dns.zones.zone import Entry, RRset, text_of
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 
 WITHDRAW_SECONDS: Final = LEASE_TTL_SECONDS + 5.0
 """How long a draining gateway waits to be removed from DNS. The lease may have to expire first."""
@@ -44,7 +44,7 @@ STALLED_SECONDS: Final = 60.0
 _log = logging.getLogger(__name__)
 
 
-class DnsFailover:
+class DnsFailover(BackgroundService):
     """Reports this gateway's public addresses, and updates the zones if it holds the lease."""
 
     def __init__(self, context: Context, nameserver: Nameserver) -> None:
@@ -56,7 +56,6 @@ class DnsFailover:
         self._reported_status = ""
         self._knows_all_gateways = False
         self._lease: LeaderLease | None = None
-        self._task: asyncio.Task[None] | None = None
         self._checked: object = None
         self._error = ""
         self._stalled: tuple[bytes, float] | None = None
@@ -104,10 +103,6 @@ class DnsFailover:
             heartbeat.report_soon()  # the echo of this report proves that NATS is not at fault
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._update(), name="dns failover")
-
-    async def stop(self) -> None:
-        """Stop updating the zones. Another gateway takes over when the lease expires."""
-        await cancel_and_wait(self._task)
 
     def findings(self) -> Iterator[Finding]:
         """Yield a finding if an address should have been removed from a zone long ago."""

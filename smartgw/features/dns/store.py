@@ -34,7 +34,7 @@ from smartgw_dns.zones.edits import EditRefused, ZoneRule
 from smartgw_dns.zones.zone import Zone
 from smartgw_dns.zones.zone_storage import Packed, pack, repack
 from smartgw_hosts.backoff import Backoff
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, spawn
 
 MAX_CONCURRENT_WRITES: Final = 16
 """The maximum number of parts written concurrently."""
@@ -200,9 +200,7 @@ class ZoneStore:
 
     def _delete_soon(self, origin: bytes, names: Iterable[str]) -> None:
         """Delete parts in the background."""
-        task = asyncio.create_task(self._delete(origin, set(names)), name="zone parts")
-        self._cleanup_tasks.add(task)
-        task.add_done_callback(self._cleanup_tasks.discard)
+        spawn(self._cleanup_tasks, self._delete(origin, set(names)), name="zone parts")
 
     async def _delete(self, origin: bytes, names: set[str]) -> None:
         """Delete parts, retrying while the state store is unavailable."""

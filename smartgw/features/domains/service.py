@@ -51,7 +51,7 @@ from smartgw.state.interface import (
     without_authorship,
 )
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 MAX_CONCURRENT_CHECKS: Final = 32
 """The maximum number of concurrent checks."""
@@ -321,11 +321,7 @@ class DomainWatcher:
             wait = (
                 max(BATCH_PAUSE_SECONDS, self._due[0][0] - now) if self._due else MAX_SLEEP_SECONDS
             )
-            try:
-                async with asyncio.timeout(min(wait, MAX_SLEEP_SECONDS)):
-                    await self._wake.wait()
-            except TimeoutError:
-                continue
+            await wait_at_most(self._wake, min(wait, MAX_SLEEP_SECONDS))
 
     def _start_due(self, now: float) -> None:
         """Start due checks while slots are free."""

@@ -37,7 +37,7 @@ from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
 from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 
 Placement = Annotated[
     Literal["pin", "rebalance"] | None,
@@ -62,12 +62,11 @@ def current_membership(state: ConfigState) -> Membership:
     return membership
 
 
-class MachineLifecycle:
+class MachineLifecycle(BackgroundService):
     """Moves machines to their next state once the conditions are met."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._task: asyncio.Task[None] | None = None
         self._users_checked: tuple[int, float] | None = None
         self._warn = RateLimitedLogger(60.0, _log)
 
@@ -80,9 +79,6 @@ class MachineLifecycle:
         self._forget_departed(membership)
         if store.live and (self._task is None or self._task.done()):
             self._task = asyncio.create_task(self._run(store, membership, own), name="machines")
-
-    async def stop(self) -> None:
-        await cancel_and_wait(self._task)
 
     def _forget_departed(self, membership: Membership) -> None:
         """Stop expecting reports and acknowledgments from machines that are gone."""

@@ -21,7 +21,7 @@ from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 
 IDLE_SECONDS: Final = 7 * 86_400.0
 SWEEP_SECONDS: Final = 600.0
@@ -30,7 +30,7 @@ _MAX_PER_SWEEP: Final = 200
 _log = logging.getLogger(__name__)
 
 
-class AppExpiry:
+class AppExpiry(BackgroundService):
     """Tracks for how long unconfigured apps have had no host. Times are monotonic seconds."""
 
     def __init__(self, context: Context, pins: PinApi, known: KnownHosts) -> None:
@@ -39,7 +39,6 @@ class AppExpiry:
         self._known = known
         self._idle_since: dict[str, float] = {}
         self._next_sweep = 0.0
-        self._task: asyncio.Task[None] | None = None
 
     def tick(self, deletions: AppDeletions, now: float) -> None:
         """Start a sweep if one is due."""
@@ -47,10 +46,6 @@ class AppExpiry:
         if store is not None and now >= self._next_sweep and (not self._task or self._task.done()):
             self._next_sweep = now + SWEEP_SECONDS
             self._task = asyncio.create_task(self._sweep(store, deletions, now), name="expire apps")
-
-    async def stop(self) -> None:
-        """Cancel the sweep in progress."""
-        await cancel_and_wait(self._task)
 
     async def _sweep(self, store: StateStore, deletions: AppDeletions, now: float) -> None:
         idle = await asyncio.to_thread(_unconfigured_apps, store.state)

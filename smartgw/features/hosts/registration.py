@@ -65,7 +65,7 @@ from smartgw.state.interface import (
 )
 from smartgw.state.service import reserved_names
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX, split_host_id
 
 MAX_APPS_PER_GRANTOR: Final = 10_000
@@ -160,7 +160,7 @@ def _claims(host: HostRecord) -> tuple[object, ...]:
     return host.apps, host.granted, host.policy
 
 
-class Registrar:
+class Registrar(BackgroundService):
     """Registers the apps that hosts announce, and knows why the others are not served."""
 
     def __init__(
@@ -178,7 +178,6 @@ class Registrar:
         self._reassigned: set[str] = set()
         self._is_due = False
         self._is_stopped = False
-        self._task: asyncio.Task[None] | None = None
         self._reserved = Reserved()
         self._enabled = False
 
@@ -191,7 +190,7 @@ class Registrar:
     async def stop(self) -> None:
         """Cancel the writes in progress."""
         self._is_stopped = True
-        await cancel_and_wait(self._task)
+        await super().stop()
 
     def invited_apps(self, state: ConfigState, change: StateChange) -> StateChange:
         """Return the records of the new apps that the new join tokens in a change name."""

@@ -30,7 +30,7 @@ from smartgw.state.watcher import bucket_lost
 from smartgw.telemetry.problem import Finding
 from smartgw.telemetry.traffic_counts import CallKey
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 
 if TYPE_CHECKING:
     from smartgw.features.models.uploader import UsageUploader
@@ -64,7 +64,7 @@ class RemoteDocument:
     content: bytes
 
 
-class UsageLedger:
+class UsageLedger(BackgroundService):
     """Accumulates usage and writes it to NATS. Create it before the NATS client starts.
 
     A remote gateway has no NATS client for usage, and passes an `uploader` instead.
@@ -89,7 +89,6 @@ class UsageLedger:
         self._last_bucket: Bucket | None = None
         self._lost = False
         self._read_slots = asyncio.Semaphore(_MAX_CONCURRENT_READS)
-        self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start the background writer."""
@@ -98,7 +97,7 @@ class UsageLedger:
     async def stop(self) -> None:
         """Flush the remaining usage. Call this before the NATS client stops."""
         if self._task is not None:
-            await cancel_and_wait(self._task)
+            await super().stop()
             await self._write()
         if self.uploader is not None:
             await self.uploader.close()

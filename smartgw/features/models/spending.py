@@ -22,7 +22,7 @@ from smartgw.features.models.usage import UsageKey, UsageSums, UsageUnavailable,
 from smartgw.proxy.limits.window import EPOCH, MAX_QUOTA_UNITS
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 
 REFRESH_INTERVAL: Final = 5.0
 _LOAD_RETRY_INTERVAL: Final = 1.0
@@ -128,7 +128,7 @@ class MonthSums:
                 yield self._accounts[spender]
 
 
-class SpendingTracker:
+class SpendingTracker(BackgroundService):
     """Keeps the totals up to date. A remote gateway gets them from its sources.
 
     Attributes:
@@ -150,15 +150,10 @@ class SpendingTracker:
         self._run_id = secrets.token_hex(8)
         self._version = 0
         self._versions: dict[str, dict[Spender, int]] = {}
-        self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start refreshing in the background."""
         self._task = asyncio.create_task(self._run(), name="spending")
-
-    async def stop(self) -> None:
-        """Stop refreshing."""
-        await cancel_and_wait(self._task)
 
     async def refresh(self) -> None:
         """Read what has changed in the ledger. Raises UsageUnavailable."""

@@ -78,7 +78,7 @@ from smartgw.telemetry.problem import Finding, Subject
 from smartgw.telemetry.readiness import Phase
 from smartgw.telemetry.traffic_counts import TrafficCounts, VariantKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 _BASELINE_SECONDS: Final = 600.0
 
@@ -483,9 +483,7 @@ class Rollouts:
             sizes = [
                 len(item.progress.members) for item in self._rollouts.values() if item.progress.wave
             ]
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(report_seconds(max(sizes)) if sizes else None):
-                    await self._changed.wait()
+            await wait_at_most(self._changed, report_seconds(max(sizes)) if sizes else None)
             if self._participant.needs_recheck(self._gateway.applier.active_state):
                 self._changed.set()
             try:

@@ -37,6 +37,7 @@ from smartgw.machine.supervisor.token_store import REQUEST, TokenSharing, load_b
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import format_authority, parse_address
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.tasks import cancel_and_wait
 
 AGENT_TOKEN_PREFIX: Final = "managed-"
 SYNC_SECONDS: Final = 4.0
@@ -69,9 +70,7 @@ class _BackgroundStep(ABC):
             raise self._error.with_traceback(None)
 
     async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_and_wait(self._task)
 
     @abstractmethod
     async def _sync(self, machine: LocalMachine, sharing: TokenSharing) -> None: ...

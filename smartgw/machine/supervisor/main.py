@@ -380,8 +380,7 @@ class Supervisor:
         try:
             await upgrade.upgrade_gateway(self._directory, self._services.gateway, request.python)
             async with self._round:
-                if "compile" in self._tasks:
-                    await cancel_and_wait(self._tasks["compile"])
+                await cancel_and_wait(self._tasks.get("compile"))
                 inherited = {
                     "lock": self._lock,
                     "upgrade": request.id,

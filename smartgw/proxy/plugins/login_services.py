@@ -4,9 +4,9 @@ import asyncio
 import errno
 import logging
 from collections import Counter
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import aiohttp
 
@@ -20,6 +20,7 @@ from smartgw.transport.upstream.dialer import Dialer, url_owner
 from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.syntax import LINE_BYTES, HeadLimits
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.tasks import spawn
 
 _TIMEOUT_SECONDS: Final = 5.0
 _STATUSES: Final = range(200, 600)
@@ -72,7 +73,7 @@ class LoginServices:
             _report(app, auth_request, failure)
             return failure
         self._in_flight.add(exchange.tenant, app)
-        self._start(self._run(exchange, auth_request, callback, app, bounds))
+        spawn(self._tasks, self._run(exchange, auth_request, callback, app, bounds), name="login")
         return None
 
     async def stop(self) -> None:
@@ -82,11 +83,6 @@ class LoginServices:
         sessions, self._sessions = self._sessions, {}
         for session in sessions.values():
             await session.close()
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work, name="login")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     async def _run(
         self,
@@ -122,7 +118,7 @@ class LoginServices:
         del self._busy[service]
         if len(self._sessions) - len(self._busy) > _MAX_SERVICES:
             oldest = next(key for key in self._sessions if key not in self._busy)
-            self._start(self._sessions.pop(oldest).close())
+            spawn(self._tasks, self._sessions.pop(oldest).close(), name="login")
 
     async def _send(
         self, auth_request: AuthRequest, bounds: HeadLimits

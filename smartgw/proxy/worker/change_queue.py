@@ -22,6 +22,7 @@ from smartgw.proxy.app_rules import with_compiled_rules
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, RoutingTable, domain_of
+from smartgw_hosts.tasks import spawn
 
 Update = AppUpdate | DomainUpdate | PlatformUpdate
 
@@ -224,9 +225,7 @@ class ChangeQueue:
         if not self._running.overlapping(batch):
             self._waiting.remove(batch)
             self._running.add(batch, batch.keys)
-            task = asyncio.create_task(self._run(batch), name="apply change")
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            spawn(self._tasks, self._run(batch), name="apply change")
 
     # ---- applying ----
 

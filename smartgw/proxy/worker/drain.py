@@ -10,7 +10,7 @@ from enum import StrEnum
 
 from smartgw.settings.core import ProcessesConfig
 from smartgw.telemetry.readiness import Phase
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 
 CLOSE_GRACE_SECONDS = 2.0
 """Time reserved for closing idle connections and WebSockets, capped at a fifth of the drain
@@ -141,7 +141,7 @@ class Drain:
 TICK_SECONDS = 0.1
 
 
-class DrainController:
+class DrainController(BackgroundService):
     """Runs a drain.
 
     `run_step` executes a step, and `connections` returns the number of open client connections.
@@ -162,7 +162,6 @@ class DrainController:
         self._run_step = run_step
         self._connections = connections
         self._lock = asyncio.Lock()
-        self._task: asyncio.Task[None] | None = None
         self.ended = asyncio.Event()
         self.must_keep_accepting: Callable[[], bool] = lambda: False
 
@@ -197,10 +196,6 @@ class DrainController:
         """End the drain and serve again. Return False if it is final."""
         await self._run_steps(self._drain.undo())
         return self.phase is Phase.SERVING
-
-    async def stop(self) -> None:
-        """Stop the timer."""
-        await cancel_and_wait(self._task)
 
     async def _tick(self) -> None:
         loop = asyncio.get_running_loop()

@@ -13,7 +13,7 @@ from typing import Final
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService, wait_at_most
 from smartgw_hosts.ticks import next_tick
 
 PEER_CHECK_INTERVAL: Final = 2.0
@@ -68,7 +68,7 @@ _TIMEOUT = 5.0
 Endpoints = frozenset[tuple[str, int]]
 
 
-class GatewayResolver:
+class GatewayResolver(BackgroundService):
     """Tracks the IP addresses of all gateways. Create it inside the running event loop.
 
     `on_change` is called with all IP addresses and ports whenever they change. `resolver` is shared
@@ -81,7 +81,6 @@ class GatewayResolver:
         self._listed: Endpoints = frozenset()
         self._names: dict[tuple[str, int], Endpoints] = {}
         self._changed = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
 
     def update(self, view: ClusterView) -> None:
         """Apply a new list of clusters. Literal IP addresses take effect immediately."""
@@ -99,10 +98,6 @@ class GatewayResolver:
             )
         self._changed.set()
 
-    async def stop(self) -> None:
-        """Stop resolving."""
-        await cancel_and_wait(self._task)
-
     def _notify(self) -> None:
         self._on_change(self._listed.union(*self._names.values()))
 
@@ -110,9 +105,7 @@ class GatewayResolver:
         while True:
             self._changed.clear()
             await asyncio.gather(*(self._resolve(*name) for name in self._names))
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_RESOLVE_INTERVAL):
-                    await self._changed.wait()
+            await wait_at_most(self._changed, _RESOLVE_INTERVAL)
 
     async def _resolve(self, host: str, port: int) -> None:
         """Resolve a name and report its addresses. On failure, keep the previous addresses."""

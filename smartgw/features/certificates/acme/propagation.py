@@ -16,7 +16,7 @@ from typing import Final
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import decode, encode
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import cancel_and_wait, spawn, wait_at_most
 
 GATEWAYS: Final = "gateways"
 REPORT_TIMEOUT: Final = 10.0
@@ -120,9 +120,7 @@ class PropagationTracker:
             self._wake.set()
 
         if len(self._checks) < MAX_REMOTE_CHECKS and token not in self._report.seen:
-            task = asyncio.create_task(run_check(), name="certificate preflight")
-            self._checks.add(task)
-            task.add_done_callback(self._checks.discard)
+            spawn(self._checks, run_check(), name="certificate preflight")
 
     def hash_fraction(self, key: str) -> float:
         """Return a stable hash of the key and this gateway's name, in the range [0, 1)."""

@@ -53,7 +53,7 @@ from smartgw_certs.account import OrderFailed
 from smartgw_certs.admission import Obstacle
 from smartgw_certs.pending import PendingOrder
 from smartgw_certs.schedule import CLOCK_TOLERANCE, HOUR
-from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import BackgroundService, cancel_and_wait, wait_at_most
 
 RENEWAL_POLL_SECONDS: Final = 6 * HOUR
 _REQUEST_GAP_SECONDS: Final = 0.05
@@ -62,7 +62,7 @@ _REQUEST_GAP_SECONDS: Final = 0.05
 _log = logging.getLogger(__name__)
 
 
-class RenewalWindows:
+class RenewalWindows(BackgroundService):
     """Polls the CAs for each certificate's suggested renewal window (RFC 9773)."""
 
     def __init__(
@@ -79,15 +79,10 @@ class RenewalWindows:
         self._due: list[tuple[float, str, str]] = []
         self._tracked: dict[str, str] = {}
         self._wake = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start polling."""
         self._task = asyncio.create_task(self._run(), name="renewal windows")
-
-    async def stop(self) -> None:
-        """Stop polling."""
-        await cancel_and_wait(self._task)
 
     def track(self, record: CertificateRecord, *, fresh: bool) -> None:
         """Start polling for a certificate: immediately if it is `fresh`, or else within 6 hours."""

@@ -22,7 +22,7 @@ from smartgw.features.certificates.probes.schedule import MIN_INTERVAL_SECONDS, 
 from smartgw.features.certificates.probes.service import Probes
 from smartgw.features.certificates.probes.verdict import Routing
 from smartgw_hosts.files import write_atomic
-from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import cancel_and_wait, spawn, wait_at_most
 
 _FILE: Final = "probes.json"
 _APPLY_TIMEOUT_SECONDS: Final = 2.0
@@ -135,9 +135,7 @@ class ProbeMonitor:
             self._wake.clear()
             now = time.monotonic()
             if (job := self._schedule.acquire(now)) is not None:
-                task = asyncio.create_task(self._run_scheduled(*job), name="probe")
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
+                spawn(self._tasks, self._run_scheduled(*job), name="probe")
                 await asyncio.sleep(_GAP_SECONDS)
             else:
                 due = self._schedule.next_due

@@ -41,7 +41,7 @@ from smartgw_hosts.ownership.clusters import (
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 from smartgw_hosts.ticks import next_tick
 
 TIMEOUT = 2.0
@@ -332,11 +332,7 @@ class DirectoryFollower:
                 await next_tick(FILE_POLL_SECONDS)
                 continue
             started_at = time.monotonic()
-            try:
-                async with asyncio.timeout(self._poll_interval()):
-                    await self._wake.wait()
-            except TimeoutError:
-                pass
+            await wait_at_most(self._wake, self._poll_interval())
             self._wake.clear()
             await asyncio.sleep(
                 max(

@@ -22,7 +22,7 @@ from smartgw.state.kinds import map_secrets
 from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 
 _SCAN_SECONDS: Final = 0.5
 _PAUSE_FACTOR: Final = 50.0
@@ -31,7 +31,7 @@ _PAUSE_FACTOR: Final = 50.0
 _log = RateLimitedLogger(60.0, logging.getLogger(__name__))
 
 
-class Reencryption:
+class Reencryption(BackgroundService):
     """Runs on every gateway that has a secondary key. Compare-and-swap resolves races.
 
     It keeps scanning, because a restored backup can bring back secrets that need that key.
@@ -47,15 +47,11 @@ class Reencryption:
         self._certificates = certificates
         self._remaining: int | None = None
         self._pause = _SCAN_SECONDS
-        self._task: asyncio.Task[None] | None = None
         context.heartbeat.reporters.append(lambda: {"encryption_keys": self.key_ids})
 
     def start(self) -> None:
         if self._context.store is not None and not self.is_complete:
             self._task = asyncio.create_task(self._run(), name="re-encryption")
-
-    async def stop(self) -> None:
-        await cancel_and_wait(self._task)
 
     @property
     def is_complete(self) -> bool:

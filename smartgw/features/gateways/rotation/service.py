@@ -22,7 +22,7 @@ from smartgw.state.disk.folder import BundleFolder
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 
 _STALLED_SECONDS: Final = 120.0
 _POLL_SECONDS: Final = 0.5
@@ -45,7 +45,7 @@ def stalled_rotations(membership: Membership, now: float) -> Iterator[Finding]:
             yield Finding(ROTATION_UNFINISHED, facts)
 
 
-class RotationService:
+class RotationService(BackgroundService):
     """Runs on every gateway while a rotation is unfinished. Compare-and-swap resolves races."""
 
     def __init__(
@@ -54,7 +54,6 @@ class RotationService:
         self._context = context
         self._host_keys = host_keys
         self.reencryption = Reencryption(context, certificates)
-        self._task: asyncio.Task[None] | None = None
 
     def wake(self) -> None:
         """Start working if a change of the shared state requires it."""
@@ -62,7 +61,7 @@ class RotationService:
             self._task = asyncio.create_task(self._run(), name="key rotations")
 
     async def stop(self) -> None:
-        await cancel_and_wait(self._task)
+        await super().stop()
         await self.reencryption.stop()
 
     async def keys_in_use(self) -> dict[str, Any]:

@@ -38,7 +38,7 @@ from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import response_names
 from smartgw_hosts.http.heads import HTTP_2
 from smartgw_hosts.protocol.identity import PublicKey, encode64
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, spawn
 from smartgw_hosts.tunnel.handshake import (
     APP_REFUSAL_HEADER,
     APP_URL_HEADER,
@@ -260,11 +260,11 @@ class Tunnels(Extension):
                 self._refuse(evicted, HandshakeReason.OVERLOADED, _TOO_MANY_HANDSHAKES)
             if evicted is exchange:
                 return
-            task = self.pools.loop.create_task(
-                self._complete_handshake(exchange, downstream), name="tunnel handshake"
+            spawn(
+                self._handshakes,
+                self._complete_handshake(exchange, downstream),
+                name="tunnel handshake",
             )
-            self._handshakes.add(task)
-            task.add_done_callback(self._handshakes.discard)
 
     def _greet(self, exchange: Exchange, downstream: Http1Downstream) -> None:
         nonce = _issue_nonce(downstream)

@@ -43,7 +43,7 @@ from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, spawn
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused
 
 FRESH_APPROVAL_SECONDS: Final = 300.0
@@ -377,9 +377,7 @@ class HostVerifier:
         """Reverify connected hosts whose approval is about to go stale."""
         if len(self._hosts) and self.is_configured:
             for claim in self._hosts.due(connected, time.monotonic()):
-                task = asyncio.create_task(self._reverify(claim), name="verifier")
-                self._renewals.add(task)
-                task.add_done_callback(self._renewals.discard)
+                spawn(self._renewals, self._reverify(claim), name="verifier")
 
     async def stop(self) -> None:
         """Cancel pending verifier requests."""

@@ -34,8 +34,8 @@ from smartgw.routing.model_catalog import Deployment
 from smartgw.state.config_state import StateDiff
 from smartgw.telemetry.metrics import Family, by_label
 from smartgw.telemetry.problem import Finding
-from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.ticks import next_tick
+from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.ticks import repeat
 
 _REFRESH_SECONDS: Final = 1.0
 _MAX_INLINE_RULES_BYTES: Final = 8_192
@@ -61,7 +61,7 @@ class _Routing:
                     yield target.key
 
 
-class AppStatuses:
+class AppStatuses(BackgroundService):
     """The status of each app.
 
     Attributes:
@@ -98,17 +98,15 @@ class AppStatuses:
         self._failing: dict[str, Status] = {}
         self._clusters: object = None
         self._counts: Counter[LiveState] = Counter()
-        self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start following hosts and clusters."""
         self._upstreams.serve()
         self._context.monitor.on_traffic.append(self._outcomes.record)
-        self._task = asyncio.create_task(self._run(), name="app statuses")
-
-    async def stop(self) -> None:
-        """Stop following them."""
-        await cancel_and_wait(self._task)
+        self._task = asyncio.create_task(
+            repeat(self._refresh, _REFRESH_SECONDS, _log, "failed to update the status of apps"),
+            name="app statuses",
+        )
 
     def apply(self, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
@@ -153,14 +151,6 @@ class AppStatuses:
         """Return the metric that counts apps by state."""
         counts = {state.value: self._counts[state] for state in LiveState}
         return by_label("smartgw_apps", "Apps by status.", "state", counts, kind="gauge")
-
-    async def _run(self) -> None:
-        while True:
-            try:
-                await self._refresh()
-            except Exception:  # one app must not freeze the status of the others
-                _log.exception("failed to update the status of apps")
-            await next_tick(_REFRESH_SECONDS)
 
     async def _refresh(self) -> None:
         context = self._context
