@@ -18,15 +18,21 @@ _FIELDS_BEFORE_KEY = 5
 """Number of certificate fields between the version and the key (RFC 5280 4.1)."""
 
 
+def unverified_tls() -> ssl.SSLContext:
+    """Return a context that accepts any certificate. The caller must check the server's key."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
 def pinned_client_context() -> ssl.SSLContext:
     """Return the TLS context for outgoing connections. Callers must then check `peer_public_key`.
 
     The TLS 1.3 handshake proves that the peer holds the private key for its certificate.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = unverified_tls()
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
     offer_key_exchange(context)
     return context
 

@@ -378,8 +378,6 @@ def _check_path(path: str, rule: FileRule) -> None:
         return
     try:
         mode = os.stat(path).st_mode
-    except FileNotFoundError as error:
-        refuse(f"{shown(path)}: {error.strerror}", "use the path of an existing file")
     except OSError as error:
         refuse(f"{shown(path)}: {error.strerror}", "use the path of an existing file")
     if not stat.S_ISREG(mode):

@@ -18,6 +18,7 @@ from smartgw.base.secrets import split_secret_reference
 from smartgw.settings.cdn_networks import CDN_NETWORKS
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.ids import check_cluster_id, check_id
+from smartgw_hosts.resolver import is_address
 
 T = TypeVar("T")
 REFUSED = "smartgw"
@@ -127,11 +128,7 @@ def _dns_name(value: str) -> str:
     If the name is not canonical, the error suggests the canonical form.
     """
     name = value.lower().removeprefix("*.").strip(".")
-    try:
-        ip_address(name.strip("[]"))
-    except ValueError:
-        pass
-    else:
+    if is_address(name.strip("[]")):
         refuse(f"{shown(value)} is an IP address", "write a DNS name: smart-app.example")
     if len(name) > 253 - 64:
         refuse(f"{shown(value)} is too long to add app labels to", "keep it under 190 bytes")

@@ -251,24 +251,13 @@ class StateStore(Protocol):
     @property
     def state(self) -> ConfigState:
         """The current state. Reads are cheap and work while NATS is unavailable."""
-        ...
 
     @property
     def age(self) -> float | None:
         """The state's maximum age in seconds: 0 while it is live, None before the first read."""
-        ...
-
-    def offset(self, offset: int) -> None:
-        """Adopt another gateway's generation offset. See `ConfigState.generation`."""
-        ...
-
-    async def wait_for_change(self, seconds: float) -> None:
-        """Wait up to `seconds` for the state to change."""
-        ...
 
     async def sync(self) -> None:
         """Wait until the local state includes all earlier writes. Raises StateUnavailable."""
-        ...
 
     async def write(self, record: Record, expect: int | None = None) -> Stored:
         """Store a record, and return it once this gateway has applied it.
@@ -284,14 +273,12 @@ class StateStore(Protocol):
             NameTaken: The record's label or one of its hostnames is taken.
             StateUnavailable: The record was not stored, or the outcome is unknown.
         """
-        ...
 
     async def delete(self, key: str, expect: int | None = None) -> Stored | None:
         """Delete a record and return it, or None if there was no readable record.
 
         `expect` works as in `write`. Raises Conflict or StateUnavailable.
         """
-        ...
 
     async def commit(self, plan: ChangePlan, *, dry_run: bool = False) -> Committed:
         """Store up to `MAX_CHANGE` records atomically, and return once they are applied locally.
@@ -300,11 +287,9 @@ class StateStore(Protocol):
         after a concurrent write. A `dry_run` runs all checks but stores nothing. Raises the same
         errors as `write`.
         """
-        ...
 
     async def past_write(self, revision: int, key: str | None = None) -> PastWrite | None:
         """Return the write at `revision`, or the first write to `key` at or after that revision.
 
         Returns None if the bucket no longer has the write. Raises StateUnavailable.
         """
-        ...

@@ -10,9 +10,10 @@ from functools import lru_cache
 from typing import Final, TypeVar
 
 from smartgw_hosts.containers.model import Container
+from smartgw_hosts.pinned_tls import unverified_tls
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY
-from smartgw_hosts.sidecar.provider import Provider, unverified_tls
+from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import DOWN_PROBE_INTERVAL, AppFailure, AppPool
 
 MAX_PROBE_INTERVAL: Final = 5.0

@@ -56,7 +56,7 @@ def adopt_identity(token: JoinToken, directory: Path) -> None:
         return
     with suppress(OSError, ValueError, keyfile.KeyFileError):
         source = _follow(directory / link.name)
-        copy = link.with_name(f"host-{_fingerprint(token.token_id)}.seed")
+        copy = link.with_name(f"host-{short_digest(token.token_id)}.seed")
         keyfile.load(source)
         keyfile.make_folder(copy)
         # The gateways and their keys may have changed since the token was created.
@@ -85,10 +85,10 @@ def _follow(link: Path) -> Path:
 
 def _id_link(token: JoinToken, host_id: str) -> Path:
     """Return the link through which an ID finds its key, whichever other options change."""
-    return state_directory() / f"id-{_fingerprint(token.cluster, host_id)}"
+    return state_directory() / f"id-{short_digest(token.cluster, host_id)}"
 
 
-def _fingerprint(*values: object) -> str:
+def short_digest(*values: object) -> str:
     return hashlib.sha256(json.dumps(values).encode()).hexdigest()[:16]
 
 
@@ -129,7 +129,7 @@ def _default_key_file(token: JoinToken, id_or_address: str) -> Path:
     file when the app moves to another port.
     """
     link = _token_link(token)
-    fingerprint = _fingerprint(token.cluster, sorted(token.apps), token.prefix, id_or_address)
+    fingerprint = short_digest(token.cluster, sorted(token.apps), token.prefix, id_or_address)
     name = f"host-{fingerprint}.seed"
     keyfile.make_folder(link)
     if not token.single_use:

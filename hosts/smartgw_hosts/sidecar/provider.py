@@ -11,6 +11,7 @@ from typing import Final
 
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.http.syntax import is_token, normalize_header_name
+from smartgw_hosts.pinned_tls import unverified_tls
 from smartgw_hosts.protocol.addresses import Address, has_api_version
 from smartgw_hosts.protocol.headers import DEPLOYMENT_HEADER, SALT_LENGTH_HEADER
 from smartgw_hosts.sidecar.options import AppAddress
@@ -204,14 +205,6 @@ def blank_out(payload: bytes, offset: int, positions: range) -> bytes:
     start = max(0, positions.start - offset)
     end = min(len(payload), positions.stop - offset)
     return payload[:start] + b" " * (end - start) + payload[end:] if start < end else payload
-
-
-def unverified_tls() -> ssl.SSLContext:
-    """Return a context that accepts any certificate. The caller must check the server's key."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    return context
 
 
 def _with_own_origin(lines: list[bytes], own_host: bytes) -> list[bytes]:

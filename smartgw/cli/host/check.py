@@ -27,14 +27,14 @@ from smartgw_hosts.joining.client import describe_failure
 from smartgw_hosts.joining.renewal import Renewal
 from smartgw_hosts.nats_client.client import NatsUnavailable
 from smartgw_hosts.nats_client.user_key import user_key
-from smartgw_hosts.pinned_tls import key_hash
+from smartgw_hosts.pinned_tls import key_hash, unverified_tls
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.enrollment import enrollment_command
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT
 from smartgw_hosts.sidecar.options import format_pinned_key, read_app_address
-from smartgw_hosts.sidecar.provider import Provider, unverified_tls
+from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.sidecar.upstream import (
     UNTRUSTED_CERTIFICATE_FIX,

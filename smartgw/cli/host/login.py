@@ -4,8 +4,6 @@ The join token is saved, so later starts need no API access and cannot bring bac
 """
 
 import argparse
-import hashlib
-import json
 import os
 import secrets
 import shlex
@@ -28,6 +26,7 @@ from smartgw.client.output import report
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
 from smartgw_hosts import keyfile
 from smartgw_hosts.files import make_directory, write_atomic
+from smartgw_hosts.joining.identity import short_digest
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.system import state_directory
 
@@ -40,7 +39,9 @@ def fill_options(args: argparse.Namespace) -> None:
     if any("*" in app for app in args.app or ()):
         args.usage_error("--app must name an app, without *")
     host = (sorted(args.app or ()), args.cluster, args.id or str(args.to))
-    path = state_directory() / f"login-{_digest(endpoint.context, endpoint.address, host)}.token"
+    path = (
+        state_directory() / f"login-{short_digest(endpoint.context, endpoint.address, host)}.token"
+    )
     key = path.with_suffix(".seed")
     previous = _saved_token(path)
     try:
@@ -109,7 +110,7 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
         previous = _saved_token(home / ".local/state/smartgw" / path.name)
     # The prefix selects the host's key, which must differ between installations, and after
     # --rejoin, because the earlier key may have been revoked.
-    unique = secrets.token_hex(3) if args.rejoin else _digest(api.gateway.address)[:6]
+    unique = secrets.token_hex(3) if args.rejoin else short_digest(api.gateway.address)[:6]
     prefix = None if is_tenant or args.id else f"{unique}-"
     apps = args.app or [app for app in (previous.apps if previous else ()) if _exists(api, app)]
     if apps:
@@ -152,7 +153,3 @@ def _saved_token(path: Path) -> JoinToken | None:
         return JoinToken.parse(path.read_text(encoding="ascii"))
     except (OSError, ValueError):
         return None
-
-
-def _digest(*values: object) -> str:
-    return hashlib.sha256(json.dumps(values).encode()).hexdigest()[:16]

@@ -131,7 +131,7 @@ class ListedEvent(Model):
         examples=[1766534400000], description="A sequence number that increases with each event."
     )
     time: Time
-    kind: Literal["change", "clusters", "replicated_change", "gateway", "host", "problem"]
+    kind: Literal["change", "replicated_change", "gateway", "host", "problem", "rollout"]
     text: str = Field(examples=["shop-1, shop-2: healthy (verified)"])
 
 

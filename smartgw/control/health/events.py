@@ -17,7 +17,6 @@ class EventKind(StrEnum):
     """The kind of an event. Changes made on other gateways have a separate kind."""
 
     CHANGE = "change"
-    CLUSTERS = "clusters"
     REPLICATED_CHANGE = "replicated_change"
     GATEWAY = "gateway"
     HOST = "host"

@@ -14,6 +14,7 @@ from typing import Final, cast
 from smartgw.base.hostnames import HOSTNAME_BYTES
 from smartgw.features.certificates.data.probe_nonce import PATH
 from smartgw.features.certificates.probes.findings import ProbeObservation, ProbeTicket, fingerprint
+from smartgw_hosts.pinned_tls import unverified_tls
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES
 from smartgw_hosts.protocol.strict_json import parse_object
 
@@ -36,9 +37,7 @@ async def probe_address(ticket: ProbeTicket, address: str) -> ProbeObservation:
     tls = None
     if ticket.https:
         # Accept any certificate and compare it afterward. The request carries no credentials.
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.check_hostname = False
-        tls.verify_mode = ssl.CERT_NONE
+        tls = unverified_tls()
     observation, data = ProbeObservation(address), b""
     request = f"GET {PATH}{ticket.nonce} HTTP/1.1\r\nHost: {ticket.hostname}\r\n"
     try:

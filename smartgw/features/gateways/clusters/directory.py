@@ -38,6 +38,7 @@ from smartgw_hosts.ownership.clusters import (
     parse,
     parse_age,
 )
+from smartgw_hosts.ownership.source import FetchedList
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
@@ -46,14 +47,6 @@ from smartgw_hosts.ticks import next_tick
 
 TIMEOUT = 2.0
 """Seconds to wait for a validator's complete response."""
-
-
-@dataclass(frozen=True, slots=True)
-class ReadSuccess:
-    """A valid cluster list. `age` is the seconds since its origin confirmed it."""
-
-    clusters: ClusterList
-    age: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +63,7 @@ class Source(Protocol):
     @property
     def name(self) -> str: ...
 
-    async def read(self) -> ReadSuccess | Failure:
+    async def read(self) -> FetchedList | Failure:
         """Read the source once. While a file is unchanged, return the same `Failure` object."""
 
 
@@ -86,14 +79,14 @@ class ListFile:
         self._path = path
         self._watch = FileWatch(path)
         self._is_stable = False
-        self._latest: ReadSuccess | Failure | None = None
-        self._reported: ReadSuccess | Failure | None = None
+        self._latest: FetchedList | Failure | None = None
+        self._reported: FetchedList | Failure | None = None
 
-    async def read(self) -> ReadSuccess | Failure:
+    async def read(self) -> FetchedList | Failure:
         # Read in a thread so that a slow disk does not block traffic.
         return await asyncio.to_thread(self._poll_file)
 
-    def _poll_file(self) -> ReadSuccess | Failure:
+    def _poll_file(self) -> FetchedList | Failure:
         changed = self._watch.changed() or self._latest is None
         if changed or not self._is_stable:
             # Read twice, because two writes within one file system clock tick have the same
@@ -103,14 +96,14 @@ class ListFile:
             if result != self._latest:
                 self._latest = result
         assert self._latest is not None
-        if self._reported is None or self._is_stable or isinstance(self._latest, ReadSuccess):
+        if self._reported is None or self._is_stable or isinstance(self._latest, FetchedList):
             self._reported = self._latest
         return self._reported
 
-    def _parse_file(self) -> ReadSuccess | Failure:
+    def _parse_file(self) -> FetchedList | Failure:
         try:
             with open(self._path, "rb") as file:
-                return ReadSuccess(parse(file.read(MAX_BYTES + 1), strict=True), 0.0)
+                return FetchedList(parse(file.read(MAX_BYTES + 1), strict=True), 0.0)
         except OSError as error:
             return Failure(SourceFailureReason.UNREACHABLE, f"cannot be read: {error.strerror}")
         except ListRefused as error:
@@ -128,7 +121,7 @@ class Validator:
         self._resolver = CachingResolver()
         self._cached: tuple[bytes, ClusterList] = (b"", ClusterList(()))
 
-    async def read(self) -> ReadSuccess | Failure:
+    async def read(self) -> FetchedList | Failure:
         try:
             # Don't follow redirects, because only configured sources may define the clusters.
             status, data, age = await fetch(
@@ -154,7 +147,7 @@ class Validator:
                 self._cached = data, await asyncio.to_thread(parse, data)
             except ListRefused as error:
                 return Failure(error.reason, str(error))
-        return ReadSuccess(self._cached[1], parse_age(age))
+        return FetchedList(self._cached[1], parse_age(age))
 
 
 _GRACE_CHECK_SECONDS = 0.5

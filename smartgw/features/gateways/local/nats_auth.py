@@ -5,7 +5,6 @@ its own operator, which lists the signing keys of the current machines. Credenti
 as their signing key is listed.
 """
 
-import base64
 import hashlib
 import json
 import os
@@ -24,6 +23,7 @@ from smartgw_hosts.nats_client.credentials import (
     encode_public_key,
     is_user_key,
 )
+from smartgw_hosts.protocol.identity import encode64
 from smartgw_hosts.protocol.ids import check_id
 
 HOST_CREDENTIALS_SECONDS: Final = 86_400
@@ -198,9 +198,5 @@ def _sign(signer: NKey, subject: str, name: str, claims: Mapping[str, Any], **ti
         "nats": {**claims, "version": 2},
         **times,
     }
-    signed = f"{_base64(_HEADER)}.{_base64(json.dumps(payload, separators=(',', ':')).encode())}"
-    return f"{signed}.{_base64(signer.sign(signed.encode()))}"
-
-
-def _base64(data: bytes) -> str:
-    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+    signed = f"{encode64(_HEADER)}.{encode64(json.dumps(payload, separators=(',', ':')).encode())}"
+    return f"{signed}.{encode64(signer.sign(signed.encode()))}"

@@ -7,7 +7,6 @@ See the modules `removals` and `receipts`.
 
 import asyncio
 import re
-import ssl
 from contextlib import suppress
 from typing import Annotated, Final
 
@@ -19,6 +18,7 @@ from smartgw.features.gateways.local import receipts, removals
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import Departure, mark_departure
 from smartgw.features.gateways.membership import Membership
+from smartgw_hosts.pinned_tls import unverified_tls
 
 PATH: Final = "/api/v3/join/verify"
 QUERY_SECONDS: Final = 2.0
@@ -86,9 +86,7 @@ async def _post(address: tuple[str, int], query: bytes) -> bytes:
     overall timeout.
     """
     # TLS cannot authenticate the peer, because a removal rotates the cluster key.
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.check_hostname = False
-    tls.verify_mode = ssl.CERT_NONE
+    tls = unverified_tls()
     tls.set_alpn_protocols(["http/1.1"])
     head = (
         f"POST {PATH} HTTP/1.1\r\n"

@@ -31,7 +31,6 @@ class TunnelsFeature(Feature):
 
     def __init__(self, context: Context, hosts: HostsFeature) -> None:
         super().__init__(context)
-        self._hosts = hosts
         self._successors: Sequence[TunnelReplica] = ()
         self.service = HostTunnels(
             context,

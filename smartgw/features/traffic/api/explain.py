@@ -259,7 +259,6 @@ class RouteExplanation(Model):
 
 
 MAX_UNROUTED: Final = 20
-AppFilter = Callable[[str], bool]
 
 
 class ExplainApi(Endpoints, tag="gateway"):

@@ -11,18 +11,18 @@ from smartgw.features.gateways.clusters import directory
 from smartgw.features.gateways.clusters.directory import (
     Failure,
     ListFile,
-    ReadSuccess,
     Source,
     Validator,
 )
 from smartgw.routing.clusters.view import SourceFailureReason
 from smartgw_hosts.ownership.clusters import MAX_BYTES, ClusterListReason
+from smartgw_hosts.ownership.source import FetchedList
 from tests.support.directory_server import chunked, http_response, list_text, validator
 
 
 async def voters(source: Source) -> tuple[str, ...]:
     result = await source.read()
-    assert isinstance(result, ReadSuccess)
+    assert isinstance(result, FetchedList)
     return result.clusters.voters
 
 
@@ -102,7 +102,7 @@ async def test_a_validator_returns_its_list_and_age() -> None:
         server.response = http_response(list_text("a", "b"), 200, "Age: 7")
         source = Validator(server.url)
         result = await source.read()
-        assert isinstance(result, ReadSuccess)
+        assert isinstance(result, FetchedList)
         assert (result.clusters.voters, result.age) == (("a", "b"), 7.0)
         assert server.requests[0].startswith(b"GET /api/v3/discovery/clusters HTTP/1.1\r\n")
         assert await voters(Validator(f"{server.url}/lists/of.json?x")) == ("a", "b")
@@ -186,7 +186,7 @@ async def test_an_unparsable_age_counts_as_expired() -> None:
     async with validator() as server:
         server.response = http_response(list_text("a"), 200, "Age: soon")
         result = await Validator(server.url).read()
-        assert isinstance(result, ReadSuccess)
+        assert isinstance(result, FetchedList)
         assert result.age == float("inf")
 
 
