@@ -24,12 +24,12 @@ from smartgw.client.output import print_result, report
 from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
 from smartgw.features.changes.backup.client import BucketClient
-from smartgw.features.changes.backup.effects import review_restore
 from smartgw.features.changes.backup.restore import (
     needs_force,
     newer_changes,
     plan_restore,
     restore_bucket,
+    review_restore,
     with_lasting_changes,
     with_membership_of,
 )

@@ -33,13 +33,13 @@ DOES_IO = _patterns("""
     smartgw.base: allowance backlog build encryption http_client os slices
     smartgw.control: api core credential_use handover limit_table monitor readiness settings status
         workers
-    smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health
+    smartgw.control.health: heartbeat_service nats_monitor queries
     smartgw.control.sync: acks applier
     smartgw.features.*: api cli data feature service settings
     smartgw.features.*.*: api cli feature service
     smartgw.features.apps: monitor
     smartgw.features.certificates: acme bucket bucket_file
-    smartgw.features.certificates.probes: addresses client monitor schedule
+    smartgw.features.certificates.probes: addresses client monitor
     smartgw.features.certificates.remote: receiver source
     smartgw.features.certificates.supplied: checks
     smartgw.features.changes: backup history
@@ -85,7 +85,7 @@ DOES_IO = _patterns("""
         key_exchange pinned_tls resolver servers system tasks ticks write_guard version
     smartgw_hosts.containers: agent docker pool
     smartgw_hosts.containers.kubernetes: client credentials external_names mirror source
-    smartgw_hosts.http: budgeted_reader http2_scheduler http2_session relay tls tls_client writer
+    smartgw_hosts.http: http2_scheduler http2_session relay tls tls_client writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
     smartgw_hosts.sidecar: deployments http provider raw replies server upstream

@@ -16,8 +16,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 from smartgw_hosts import system
-from smartgw_hosts.http.budgeted_reader import BudgetedReader
-from smartgw_hosts.http.buffer_budget import BufferBudget
+from smartgw_hosts.http.buffer_budget import TIGHT_STREAM_BYTES, BufferBudget
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.heads import (
@@ -60,6 +59,35 @@ Dial = Callable[
     Awaitable[tuple[asyncio.Transport, asyncio.StreamReaderProtocol]],
 ]
 """Opens a connection to the app with a protocol, as `AppPool.dial` does."""
+
+
+class BudgetedReader(asyncio.BufferedProtocol):
+    """Passes a socket's events on to `protocol`, in small reads while the budget is tight."""
+
+    __slots__ = ("_budget", "_buffer", "protocol")
+
+    def __init__(self, protocol: asyncio.Protocol, budget: BufferBudget) -> None:
+        self.protocol = protocol
+        self._budget = budget
+        self._buffer = budget.read_buffer()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer[:TIGHT_STREAM_BYTES] if self._budget.tight else self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.protocol.data_received(self._buffer[:nbytes].tobytes())
+
+    def eof_received(self) -> bool | None:
+        return self.protocol.eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.protocol.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        self.protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self.protocol.resume_writing()
 
 
 class _Response(NamedTuple):

@@ -3,14 +3,14 @@
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any
+from typing import Any, Final
 
 from smartgw.cli.host.enroll import APPS_OPTION, CLUSTER_OPTION, gateway_cluster, print_notes
 from smartgw.cli.host.placement import Placement
 from smartgw.client.client import ApiClient, action, connect, segment
 from smartgw.client.durations import expires_option
 from smartgw.client.errors import CommandError
-from smartgw.client.output import print_error, print_result, print_secret
+from smartgw.client.output import plural, print_error, print_result, print_secret
 from smartgw.client.parser import Command, Parser, address, argument, argument_type, int_in_range
 from smartgw.features.apps.cli.access import (
     POLICY_HELP,
@@ -22,10 +22,11 @@ from smartgw.features.apps.cli.access import (
 from smartgw.features.hosts.tokens import (
     FLEET_OPTIONS,
     JOIN_TOKENS_PATH,
+    MAX_GATEWAY_TTL,
+    MAX_GATEWAY_USES,
     MAX_USES,
     canonical_hostname_pattern,
 )
-from smartgw.machine.cli import invite
 from smartgw_hosts.joining.token import JoinToken
 
 EXAMPLES = """\
@@ -72,6 +73,38 @@ _INSTRUCTIONS = {
         "New pods enroll with this token, so keep it in a Secret.",
     ),
 }
+
+
+def _invite_gateway(args: argparse.Namespace) -> int:
+    body = {"role": "gateway", "uses": args.uses, "ttl_seconds": args.expires.seconds}
+    result = connect(args).post(JOIN_TOKENS_PATH, body)
+    cluster = result["cluster"]
+    lines = [
+        "",
+        f"Run this as root on the new machine, which joins cluster {cluster}. To join or create "
+        "another cluster, add --cluster NAME to that line.",
+        "Keep the token secret, because it is as powerful as root on every gateway. It admits "
+        f"{plural(args.uses, 'machines')} until {result['expires']}, or until the cluster key is "
+        "rotated. To revoke it, run:",
+        f"  smartgw tokens revoke {result['token_id']}",
+        "Other users of the new machine can see the token in the process list during the "
+        "installation. To prevent that, replace the token with --token-file FILE.",
+    ]
+    return print_secret(args, result, result["command"], lines)
+
+
+_INVITE_GATEWAY: Final = action(
+    "create a join token for a new gateway",
+    argument(
+        "--uses",
+        metavar="N",
+        type=int_in_range(1, MAX_GATEWAY_USES),
+        default=1,
+        help="number of machines that can join with the token (default: 1)",
+    ),
+    expires_option("1h", f"{MAX_GATEWAY_TTL // 86_400:.0f}d", default="1h"),
+    run=_invite_gateway,
+)
 
 
 def _create(api: ApiClient, args: argparse.Namespace) -> Any:
@@ -291,7 +324,7 @@ COMMAND = Command(
     epilog=EXAMPLES,
     actions={
         "host": _INVITE_HOST,
-        "gateway": invite.ACTION,
+        "gateway": _INVITE_GATEWAY,
         "upgrade": action(
             "print the command that upgrades a host to this gateway's version",
             argument(

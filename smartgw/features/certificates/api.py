@@ -4,11 +4,11 @@ import asyncio
 import base64
 import sys
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from hashlib import sha256
 from itertools import chain
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple
 
 from pydantic import AfterValidator, Field
 
@@ -42,8 +42,9 @@ from smartgw.control.api.responses import (
 )
 from smartgw.control.context import Context
 from smartgw.control.tenants.refusals import suspension_message
-from smartgw.features.apps.queries import get_app, is_tenant_suspended
+from smartgw.features.apps.queries import get_app, is_tenant_suspended, name_holder, serving_app
 from smartgw.features.apps.records import Labels
+from smartgw.features.certificates.advice import advise
 from smartgw.features.certificates.probes.findings import fingerprint
 from smartgw.features.certificates.supplied.records import (
     MAX_CERTIFICATES,
@@ -54,7 +55,6 @@ from smartgw.features.certificates.supplied.records import (
     SuppliedCertificate,
     supplied_key,
 )
-from smartgw.features.certificates.tenants import MAX_WEEKLY_ISSUES, app_of_custom_name, for_tenant
 from smartgw.features.domains.records import get_claim
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState
@@ -73,6 +73,22 @@ _MAX_CHAIN_CHARS, _MAX_KEY_CHARS = 24_000, 4_096
 """Limits for an upload that shares its record with an order. They fit a 4,096-bit RSA key."""
 _WEEK_SECONDS = 7 * 86_400
 _BATCH_SIZE = 50
+MAX_WEEKLY_ISSUES: Final = 3
+"""A tenant cannot renew a certificate that was issued this often in a week. Public CAs allow 5."""
+
+
+def for_tenant(certificate: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a certificate's status without the details of the platform."""
+    reason, hint = advise(certificate["reason"] or "", for_operator=False)
+    return {**certificate, "gateway": None, "reason": reason or None, "hint": hint}
+
+
+def app_of_custom_name(state: ConfigState, reserved: Reserved, hostname: str) -> str | None:
+    """Return the app that holds exactly this hostname or verified domain, or None."""
+    if reserved.has_hostname(hostname) or "." not in hostname:
+        return None
+    holder = name_holder(state, hostname)
+    return holder if holder == serving_app(state, hostname) else None
 
 
 class CertificateOptions(Model):

@@ -1,11 +1,12 @@
 """`smartgw zones`: shows and changes DNS zones."""
 
 import argparse
+import re
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from smartgw.base.wording import pluralize
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, response_body, segment
@@ -20,7 +21,6 @@ from smartgw.client.output import (
 )
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
-from smartgw.features.dns.cli.zone_files import ZoneFile
 from smartgw_dns.zones.declarations import DEFAULT_TTL
 
 EXAMPLES = """\
@@ -63,6 +63,46 @@ _ZONE = argument("zone", metavar="ZONE", help="zone name")
 _DRY_RUN = argument(
     "--dry-run", action="store_true", help="show what would change without changing anything"
 )
+_ORIGIN: Final = re.compile(r"^[ \t]*\$ORIGIN[ \t]+([^\s;]+)", re.IGNORECASE | re.MULTILINE)
+_RECORD: Final = re.compile(r"^([^\s;$][^\s;]*)((?:[ \t]+(?:IN|\d\w*))*[ \t]+SOA\b)?", re.I | re.M)
+_FILE_NAME: Final = re.compile(r"(?:db\.)?(.+?)(?:\.zone|\.db|\.dns|\.txt)?\Z")
+
+
+def infer_origin(path: Path, data: bytes) -> str:
+    """Infer a zone file's origin from its SOA record, its first $ORIGIN or its file name."""
+    text = data.decode("utf-8-sig", "replace")
+    first = _RECORD.search(text)
+    owner = first[1] if first and first[2] else "@"
+    if owner.endswith("."):
+        return owner
+    if origins := _ORIGIN.findall(text, 0, first.start() if first else len(text)):
+        return str(origins[-1]) if owner == "@" else f"{owner}.{origins[-1].lstrip('.')}"
+    name_match = _FILE_NAME.match(path.name)
+    return name_match[1] if name_match else path.name
+
+
+class ZoneFile:
+    """A zone file that is ready to upload. Raises CommandError if it cannot be read.
+
+    Attributes:
+        zone: The zone's name, which is inferred unless it is given.
+        data: The file's content.
+    """
+
+    def __init__(self, path: Path, zone: str | None = None) -> None:
+        self.path = path
+        try:
+            self.data = path.read_bytes()
+            self.zone = infer_origin(path, self.data) if zone is None else zone
+        except OSError as error:
+            raise CommandError(f"{error.filename or path}: {error.strerror}") from None
+
+    def locate(self, error: str) -> str:
+        """Prefix an API error with the file's path and the line number, if it has one."""
+        match = re.match(r"line (\d+): ", error)
+        if match is None:
+            return f"{self.path}: {error}"
+        return f"{self.path}:{match[1]}: {error[match.end() :]}"
 
 
 def run(args: argparse.Namespace) -> int:

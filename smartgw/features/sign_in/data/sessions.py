@@ -2,7 +2,7 @@
 
 import secrets
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 from urllib.parse import quote
 
@@ -10,7 +10,6 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.sign_in.data import browser
-from smartgw.features.sign_in.data.denial import explain_denial
 from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS, SignOut, keys_for
 from smartgw.features.sign_in.data.tickets import (
     ATTEMPT_SECONDS,
@@ -37,6 +36,42 @@ _MAX_HINTS: Final = 200
 
 Redirect = tuple[str, list[str]]
 """A location and Set-Cookie values."""
+_MAX_NAMES: Final = 3
+
+
+def explain_denial(rule: SignInPlugin, ticket: Ticket) -> str:
+    """Say what the rule requires, and what the provider sent instead.
+
+    Anybody with an account at the provider can read this, so it never has a listed address.
+    """
+    wanted = []
+    received = []
+    if rule.emails:
+        wanted.append("a listed email address")
+    if rule.domains:
+        wanted.append(f"an email address at {_some_of(rule.domains)}")
+    if wanted:
+        received.append(f"the address {ticket.email}" if ticket.email else "no verified address")
+    if rule.groups:
+        wanted.append(f"membership in {_some_of(rule.groups)}")
+        received.append(_describe_groups(ticket))
+    return (
+        f"This page requires {', or '.join(wanted)}. "
+        f"Your identity provider sent {', and '.join(received)}."
+    )
+
+
+def _some_of(names: Collection[str]) -> str:
+    shown = [f'"{name}"' for name in sorted(names)[:_MAX_NAMES]]
+    if len(names) > _MAX_NAMES:
+        shown.append(f"{len(names) - _MAX_NAMES} more")
+    return " or ".join(shown)
+
+
+def _describe_groups(ticket: Ticket) -> str:
+    if ticket.groups_omitted:
+        return "no groups, because you are in too many for a token"
+    return "only other groups" if ticket.has_groups else "no groups"
 
 
 class Session:

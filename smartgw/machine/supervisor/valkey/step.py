@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 from typing import Final, cast
 
 from smartgw.base.os.programs import find_valkey
@@ -13,7 +14,6 @@ from smartgw.features.gateways.records import Machine
 from smartgw.machine.supervisor.services import VALKEY
 from smartgw.machine.supervisor.steps import LocalMachine
 from smartgw.machine.supervisor.valkey.budgets import copy_budgets
-from smartgw.machine.supervisor.valkey.command import valkey_command
 from smartgw.machine.supervisor.valkey.election import Election, Server
 from smartgw.machine.supervisor.valkey.links import CONNECT_SECONDS, Links
 from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
@@ -31,6 +31,36 @@ _COPY_PAUSE_FACTOR: Final = 20
 """With very many keys, the pause between copies grows to this multiple of a copy's duration."""
 
 _log = logging.getLogger(__name__)
+MEMORY_MIB = 256
+"""Enough for a million concurrent callers. When full, Valkey rejects writes instead of evicting an
+active window, and workers fall back to local counters.
+"""
+_ACCESS_RULES = ("on", "nopass", "~*", "&*", "+@all", "-@admin", "-migrate", "+client|kill")
+"""Other machines reach the server through a relay. With CONFIG or REPLICAOF, a machine could open
+a port or a replication link that outlasts its removal.
+"""
+
+
+def valkey_command(program: str, socket: Path, folder: Path, *, save_seconds: int) -> list[str]:
+    """Return the command for a server that listens only on a Unix socket.
+
+    The server saves changed counters to `folder` every `save_seconds`.
+    """
+    options = {
+        "port": "0",
+        "unixsocket": str(socket),
+        "unixsocketperm": "700",
+        "dir": str(folder),
+        "loglevel": "warning",
+        "hz": "2",  # background tasks per second; the default of 10 is most of the idle cost
+        "save": f"{save_seconds} 1",
+        "stop-writes-on-bgsave-error": "no",  # a full disk must not stop the counting
+        "appendonly": "no",
+        "maxmemory": f"{MEMORY_MIB}mb",
+        "maxmemory-policy": "noeviction",
+    }
+    words = [word for name, value in options.items() for word in (f"--{name}", value)]
+    return [program, *words, "--user", "default", *_ACCESS_RULES]
 
 
 class ValkeyStep:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.dns.cli.zone_files import infer_origin
+from smartgw.features.dns.cli.zones import infer_origin
 from smartgw.settings.core import RateLimitsConfig
 from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
 from tests.support.api.fakes import FakeGateway

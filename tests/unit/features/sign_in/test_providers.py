@@ -9,7 +9,7 @@ from smartgw.base.jwks import parse_keys
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.credentials.tokens.oidc import code_challenge, verify_id_token
 from smartgw.features.sign_in.api import _with_identity
-from smartgw.features.sign_in.data.denial import explain_denial
+from smartgw.features.sign_in.data.sessions import explain_denial
 from smartgw.features.sign_in.data.tickets import Ticket
 from smartgw.proxy.plugins.plugin import PluginSettings
 from smartgw.proxy.plugins.sign_in import SignInPlugin

@@ -1,6 +1,6 @@
 """When hostnames are probed."""
 
-from smartgw.features.certificates.probes.schedule import ProbeSchedule
+from smartgw.features.certificates.probes.monitor import ProbeSchedule
 
 
 def run_due(schedule: ProbeSchedule, now: float, *, failed: bool = False) -> list[str]:
