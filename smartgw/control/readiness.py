@@ -57,8 +57,7 @@ class ReadinessTracker:
     @property
     def complete(self) -> bool:
         """Whether all hosts and the shared state are known."""
-        shared = self._context.shared
-        return self.discovery_complete and (shared.loaded)
+        return self.discovery_complete and self._context.shared.loaded
 
     def on_nats_state(self, connected: bool) -> None:
         """Restart the heartbeat interval, because heartbeats sent during an outage are lost."""

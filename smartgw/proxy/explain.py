@@ -392,11 +392,10 @@ class Explanation:
         if route_match is not None:
             route = route_match.route
             number = route.matches.index(route_match.match) + 1
-            upstream_weights = [{"name": name, "weight": weight} for name, weight in route.to]
             self._result["route"] = {
                 "name": route.name,
                 "match": number,
-                "to": upstream_weights,
+                "to": [{"name": name, "weight": weight} for name, weight in route.to],
                 "upstream": None,
                 "plugins": plugins,
             }
@@ -611,11 +610,10 @@ class Explanation:
     ) -> dict[str, Any]:
         if role is AttemptTarget.LOCAL:
             return {"role": "local", "cluster": cluster, "circuit_open": False, **local}
-        circuit_open = cluster in self._proxy.chooser.failover.open_circuits()
         return {
             "role": role.name.lower(),
             "cluster": cluster,
-            "circuit_open": circuit_open,
+            "circuit_open": cluster in self._proxy.chooser.failover.open_circuits(),
             "hosts": [],
             "hosts_total": None,
         }

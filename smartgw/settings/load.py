@@ -127,11 +127,10 @@ def load(
                 )
         lines.update(() if lines else _lines(text))
         heads = (place[:length] for length in range(len(place), 0, -1))
-        line = next((lines[head] for head in heads if head in lines), None)
         return ConfigProblem(
             source=str(path) if path else "environment",
             key=dotted,
-            line=line,
+            line=next((lines[head] for head in heads if head in lines), None),
             fault=fault,
             fix=fix,
         )
@@ -249,13 +248,12 @@ def _text(path: Path) -> str:
     try:
         return data.decode("utf-8")
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(
             [
                 ConfigProblem(
                     source=str(path),
                     key="",
-                    line=line,
+                    line=data.count(b"\n", 0, error.start) + 1,
                     fault="is not UTF-8",
                     fix="save the file as UTF-8 text",
                 )

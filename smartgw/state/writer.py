@@ -177,11 +177,10 @@ class BucketWriter:
 
     async def request_pause(self) -> int:
         """Ask all other writers to pause, and return the revision of that request."""
-        headers = jetstream.put_headers(jetstream.DELETION)
         return await self.send(
             key=PAUSE_KEY,
             value=b"",
-            headers=headers,
+            headers=jetstream.put_headers(jetstream.DELETION),
             change={PAUSE_KEY: None},
             progress=WriteProgress(),
         )

@@ -70,11 +70,10 @@ class Trace:
         ends = [*(start for start, _ in self.attempts), ended][1:]
         for number, ((start, target), end) in enumerate(zip(self.attempts, ends, strict=True), 1):
             attempt_attributes = {"server.address": target}
-            server_span_id = self._id(0)
             spans.append(
                 self._span(
                     number,
-                    parent=server_span_id,
+                    parent=self._id(0),
                     kind=_CLIENT,
                     name=method,
                     started=start,

@@ -164,8 +164,7 @@ class RawConnection(SidecarConnection):
         self._refused = True
         self._input = b""
         lines = error_headers("app_unreachable", sent=False)
-        answer = local_reply(502, b"", *lines, b"Connection: close")
-        self.transport.write(answer)
+        self.transport.write(local_reply(502, b"", *lines, b"Connection: close"))
         # Closing with unread bytes would send a reset that could overtake the response (RFC 9112
         # 9.6).
         self.deadline = time.monotonic() + LINGER

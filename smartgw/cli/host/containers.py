@@ -51,14 +51,13 @@ def _kubernetes_source(args: argparse.Namespace) -> Source:
     except ValueError as error:
         args.usage_error(f"--external-network: {error}")
     backends = _object_key(args, "backends")
-    agents = _object_key(args, "agents")
     return KubernetesSource(
         load_credentials(args.kubeconfig),
         node=node,
         namespaces=namespaces,
         backends=backends,
         networks=networks,
-        agents=agents,
+        agents=_object_key(args, "agents"),
     )
 
 

@@ -150,8 +150,7 @@ def print_notes(notes: Iterable[str]) -> None:
 
 
 def gateway_cluster(api: ApiClient) -> str:
-    status = api.get("/api/v3/status")
-    return str(status["gateway"]["cluster"])
+    return str(api.get("/api/v3/status")["gateway"]["cluster"])
 
 
 def _public_key(key: str) -> str:

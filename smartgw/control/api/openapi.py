@@ -140,8 +140,7 @@ def _operation(
     first = operation.outcomes[0].status
     outcomes = (*operation.outcomes, *_implied_responses(operation, internal))
     for outcome in sorted(outcomes, key=lambda spec: spec.status):
-        responses = entry["responses"]
-        responses.setdefault(str(outcome.status), _response(operation, outcome, first))
+        entry["responses"].setdefault(str(outcome.status), _response(operation, outcome, first))
     return entry
 
 

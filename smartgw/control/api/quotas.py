@@ -85,9 +85,8 @@ class ServiceRates:
             return limit_headers, ApiError(
                 400, "too_many_queries", f"too many queries in one request ({units}): {message}"
             )
-        seconds = str(math.ceil(wait / SECOND))
         return limit_headers, ApiError(
-            429, "rate_limited", message, headers={"Retry-After": seconds}
+            429, "rate_limited", message, headers={"Retry-After": str(math.ceil(wait / SECOND))}
         )
 
 
@@ -151,8 +150,7 @@ class DnsQuota:
                 "your quota cannot be checked right now, so no queries were resolved; try again "
                 "shortly"
             )
-            headers = {"Retry-After": "1"}
-            raise ApiError(503, "redis_unavailable", message, headers=headers)
+            raise ApiError(503, "redis_unavailable", message, headers={"Retry-After": "1"})
 
     async def charge_one(self, request: web.Request) -> None:
         """Charge one unit for a request that resolves nothing. Raises ApiError with 429."""

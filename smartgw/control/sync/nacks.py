@@ -146,13 +146,12 @@ class ChangeFilter:
             if key not in held and (detail := self._missing_plugin((key,))):
                 # There are no previous rules to fall back to, so these rules fail closed.
                 generation, former = self._generation(key), _records(self.target, (key,))
-                reason = NackReason.MISSING_PLUGIN
                 self.refused.append(
                     TrackedChange(
                         generations=(generation,),
                         before=generation,
                         former=former,
-                        reason=reason,
+                        reason=NackReason.MISSING_PLUGIN,
                         detail=detail,
                     )
                 )

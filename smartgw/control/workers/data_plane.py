@@ -365,8 +365,7 @@ class WorkerPool(DataPlane):
                 "why": f"only {serving} of {len(self.slots)} workers are running.",
                 "effect": "The other workers are being restarted, and their connections were lost.",
             }
-            severity = None if serving else Severity.CRITICAL
-            yield Finding(PROCESS_FAILING, facts, severity=severity)
+            yield Finding(PROCESS_FAILING, facts, severity=None if serving else Severity.CRITICAL)
 
     async def explain(self, query: ExplainRequest) -> dict[str, Any] | None:
         for slot in self.slots:

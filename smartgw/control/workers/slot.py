@@ -326,12 +326,11 @@ class WorkerSlot:
     def tick(self) -> None:
         """Kill the worker if it has been silent for too long. Called once a second."""
         if self.feed is not None and self._watchdog.tick():
-            kernel_state = _kernel_state(self.pid)
             _log.error(
                 "worker %d (pid %s%s) is not responding; killing it",
                 self.number,
                 self.pid,
-                kernel_state,
+                _kernel_state(self.pid),
             )
             self._kill()
 

@@ -264,14 +264,13 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         now = time.time()
         token_id = ID_PREFIXES[body.role] + secrets.token_hex(6)
         secret = body.secret or token_text(token_id, secrets.token_bytes(SECRET_BYTES))
-        ttl = body.ttl_seconds or _default_ttl(body)
         token = EnrollmentToken(
             token_id=secret.partition(".")[0],
             digest=digest_of(secret.partition(".")[2]),
             role=body.role,
             apps=tuple(body.apps),
             uses=body.uses,
-            expires=int(now) + ttl,
+            expires=int(now) + (body.ttl_seconds or _default_ttl(body)),
             prefix=body.prefix,
             cluster=body.cluster or self._context.settings.cluster,
             ephemeral=body.ephemeral,
@@ -362,8 +361,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             if (access := self._context.host_access) is None:
                 raise unavailable("gateways cannot be invited without the gateways feature")
             text = access.gateway_invitation(secret)
-            own_urls = access.own_urls()
-            installer = await self._distribution.command(own_urls)
+            installer = await self._distribution.command(access.own_urls())
             return {
                 "join": text,
                 "installer": installer,

@@ -199,8 +199,7 @@ class ProofProber:
         zone, answers = await self._query(name, "TXT", zones)
         finding = proofs.evaluate_servers(claim.token, answers)
         if finding is None:
-            response = await self._resolver.resolve(name, "TXT")
-            return proofs.evaluate_resolver(claim.token, response)
+            return proofs.evaluate_resolver(claim.token, await self._resolver.resolve(name, "TXT"))
         if finding.verdict is not ProofVerdict.GONE or claim.proof is not None:
             return finding
         texts = {

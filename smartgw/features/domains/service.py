@@ -377,10 +377,9 @@ class DomainWatcher:
         try:
             if watched is not None:
                 watched.due = started
-                assigned = self._is_assigned(key, watched.record)
                 due = (
                     await self.run_check(watched.record)
-                    if assigned
+                    if self._is_assigned(key, watched.record)
                     else self._clock() + lifecycle.DAY
                 )
         except StateUnavailable:

@@ -207,10 +207,9 @@ def _with_identity(ticket: Ticket, claims: Claims, groups_claim: str) -> Ticket:
     if len(json.dumps(groups)) > _MAX_GROUP_BYTES:
         raise _rejected("your groups do not fit in a session; ask the app's owner to list fewer")
     # Some providers let people choose their subject, which must not pass for an email address.
-    user = email or f"sub:{quote(claims['sub'], safe='|')}"
     return replace(
         ticket,
-        user=user,
+        user=email or f"sub:{quote(claims['sub'], safe='|')}",
         email=email,
         groups=groups,
         has_groups=bool(value),

@@ -74,9 +74,8 @@ def read(path: Path, key_file: Path) -> Source:
         raise CommandError(f"{path} was written while its keys were changing; use another backup")
     settings = next(backup.records_of(SETTINGS_KIND), SharedSettings())
     tokens = backup.records_of(TOKEN_KIND)
-    local_apps = frozenset(token.app_id for token in tokens if token.app_id and token.local_to)
     return Source(
-        local_apps=local_apps,
+        local_apps=frozenset(token.app_id for token in tokens if token.app_id and token.local_to),
         path=path,
         archive=path.read_bytes(),
         key_file=key_file.read_bytes(),

@@ -236,11 +236,6 @@ def listen_addresses(address: str, port: int) -> list[str]:
     """
     if ip_address(bind_address(address)).is_loopback:
         return [format_authority(address, port)]
-    return wildcard_addresses(port)
-
-
-def wildcard_addresses(port: int) -> list[str]:
-    """Return the addresses for a port on all interfaces, IPv4 first."""
     return [f"0.0.0.0:{port}", *([f"[::]:{port}"] if has_ipv6() else [])]
 
 

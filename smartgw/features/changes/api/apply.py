@@ -519,8 +519,7 @@ class ApplyApi(Endpoints, tag="changes"):
 
         def plan(desired: ConfigState) -> StateChange:
             nonlocal planned, is_full
-            planned = resolve(desired)
-            change = planned.document.plan(desired)
+            change = resolve(desired).document.plan(desired)
             change = {**change, **self._deletions.released_claims(desired, change)}
             self._deletions.check(desired, change)
             # Put the inventories first, because the history names a change after its last record.

@@ -195,8 +195,7 @@ class KeysApi(Endpoints, tag="keys"):
         # Purge first, because old revoked keys count toward the quota until they are deleted.
         call.require_permission()
         await self._purge_revoked()
-        reply = await self._keys.put(call, key, {"key_id": key_id})
-        return _with_secret(reply, secret)
+        return _with_secret(await self._keys.put(call, key, {"key_id": key_id}), secret)
 
     @endpoint(
         "PUT",
@@ -274,8 +273,7 @@ class KeysApi(Endpoints, tag="keys"):
         def apply_update(record: Record | None) -> Record:
             key = _require_key(call, record)
             if key.revoked is not None:
-                message = f"key {key_id} is revoked; create a new key"
-                raise ApiError(409, "conflict", message)
+                raise ApiError(409, "conflict", f"key {key_id} is revoked; create a new key")
             return update(key)
 
         return await self._keys.change(

@@ -179,9 +179,8 @@ class ZonesApi(Endpoints, tag="zones"):
                     origin, servers, contact, body.ttl, times, self._first_serial()
                 )
                 return Plan(build(origin, changes), None)
-            serial = before.zone.serial
             return plan_edit(
-                before, apex_records(origin, servers, contact, body.ttl, times, serial)
+                before, apex_records(origin, servers, contact, body.ttl, times, before.zone.serial)
             )
 
         change = ZoneChange(origin, make, action="zone.put", dry_run=call.query.dry_run)
@@ -317,11 +316,10 @@ class ZonesApi(Endpoints, tag="zones"):
         """
         origin = path_origin(call)
         owner, rdtype = path_rrset(call)
-        change = Change(owner, rdtype, rrset=None)
         return await self._edit(
             call,
             origin,
-            changes=[change],
+            changes=[Change(owner, rdtype, rrset=None)],
             action="rrset.delete",
             subject=audit_subject(owner, rdtype),
         )
@@ -384,8 +382,7 @@ class ZonesApi(Endpoints, tag="zones"):
             text = await self._writes.loaded().executor.run(master_file, zone)
         else:
             text = master_file(zone)
-        headers = {"ETag": f'"{etag}"'}
-        return web.Response(body=text, content_type=MASTER, headers=headers)
+        return web.Response(body=text, content_type=MASTER, headers={"ETag": f'"{etag}"'})
 
     @_zone_write("PUT", f"{_ZONE}/file", _CREATED, takes=(MASTER,), most=MAX_ZONE_FILE_BYTES)
     async def import_zone(self, call: ApiRequest) -> Reply:
@@ -502,11 +499,10 @@ class ZonesApi(Endpoints, tag="zones"):
                 return plan_edit(before, wildcard)
             soa = zone_forms.ZoneWrite(nameservers=["."])
             times = [getattr(soa, name) for name in SOA_TIMES]
-            contact = parse_contact(soa.contact, base)
             zone_records = apex_records(
                 origin=base,
                 servers=servers,
-                contact=contact,
+                contact=parse_contact(soa.contact, base),
                 ttl=soa.ttl,
                 times=times,
                 serial=self._first_serial(),

@@ -132,11 +132,10 @@ class ListenersApi(Endpoints, tag="listeners"):
         Returns the ports in this gateway's `listen.pool`.
         """
         context = self._context
-        ports = list(context.listeners.pool_ports)
         return Reply(
             ListenerPool(
                 cluster=context.settings.cluster,
-                ports=ports,
+                ports=list(context.listeners.pool_ports),
                 base_domains=list(context.settings.base_domains),
             )
         )

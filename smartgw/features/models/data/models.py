@@ -159,9 +159,8 @@ class Catalogs:
             return deployed
 
         for candidate in order:
-            deployment = candidate.deployment
             key = CooldownKey(
-                catalog.app_id, model, deployment.deployment_id, candidate.remote, caller
+                catalog.app_id, model, candidate.deployment.deployment_id, candidate.remote, caller
             )
             cooling = self.cooldowns.active(key, now)
             others = self._servers(catalog, candidate) - cooling if cooling else frozenset()
