@@ -507,11 +507,11 @@ class JetStreamStore:
         This is the case if it adds or deletes a record, claims a name, or is made by a tenant.
         """
         if len(change) > MAX_CHANGE:
-            message = (
+            raise ChangeRefused(
+                "too_many_records",
                 f"the change needs {len(change):,} records, but the limit is {MAX_CHANGE:,}; "
-                "split it into smaller changes"
+                "split it into smaller changes",
             )
-            raise ChangeRefused("too_many_records", message)
         exclusive = any(_is_guarded_tenant_write(key, record) for key, record in change.items())
         # Parts are replaced only when no record lists them, and they may depend on each other.
         exclusive |= any(kind_at(key).is_part for key in change)

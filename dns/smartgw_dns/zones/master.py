@@ -405,8 +405,9 @@ class _Reader:
             return
         rdatas = (*before.rdatas, rdata)
         if rdtype in SINGLETON_TYPES and len(distinct(rdtype, rdatas)) > 1:
-            message = f"{text_of(owner)} has a second {type_text(rdtype)} record"
-            raise self._error(message, ZoneRule.SEVERAL)
+            raise self._error(
+                f"{text_of(owner)} has a second {type_text(rdtype)} record", ZoneRule.SEVERAL
+            )
         # RFC 2181 5.2: an RRset has a single TTL, so use the lowest.
         change = Change(sets[0].owner, rdtype, RRset(rdtype, min(ttl, before.ttl), rdatas))
         self.sets[key] = tuple(change if found.rdtype == rdtype else found for found in sets)

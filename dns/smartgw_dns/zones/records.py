@@ -206,8 +206,9 @@ def read_ttl(value: object) -> int:
     """Return a TTL. Raises RecordRefused."""
     # In Python, True is an integer, and the JSON number 1e400 is infinite.
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= MAX_TTL:
-        message = f"the TTL is not a whole number of seconds from 0 to {MAX_TTL} (RFC 2181 8)"
-        raise RecordRefused("ttl", message)
+        raise RecordRefused(
+            "ttl", f"the TTL is not a whole number of seconds from 0 to {MAX_TTL} (RFC 2181 8)"
+        )
     return value
 
 
@@ -222,11 +223,13 @@ def read_rdata(rdtype: int, text: object) -> bytes:
         rdata = parse_rdata(rdtype, tok, origin=None)
         wire = rdata.to_wire()
     except dns.name.NeedAbsoluteNameOrOrigin as error:
-        message = f"a name in {text[:300]!r} is not absolute; end it with a dot"
-        raise RecordRefused("rdata", message) from error
+        raise RecordRefused(
+            "rdata", f"a name in {text[:300]!r} is not absolute; end it with a dot"
+        ) from error
     except (dns.exception.DNSException, ValueError) as error:
-        message = f"{text[:300]!r} is invalid {type_text(rdtype)} rdata: {_error_text(error)}"
-        raise RecordRefused("rdata", message) from error
+        raise RecordRefused(
+            "rdata", f"{text[:300]!r} is invalid {type_text(rdtype)} rdata: {_error_text(error)}"
+        ) from error
     if rdata.rdcomment is not None:
         # Otherwise the rest of an unquoted SPF or DKIM record would be silently dropped.
         raise RecordRefused(

@@ -11,7 +11,7 @@ from aiohttp.typedefs import Middleware
 from smartgw.base.allowance import Allowance, anonymous_limit
 from smartgw.base.fair_share import connection_key
 from smartgw.control.api.quotas import CLIENT
-from smartgw.control.api.responses import ApiError, Handler
+from smartgw.control.api.responses import ApiError, Handler, rate_limited
 
 _LEAVE: web.RequestKey[Callable[[], None]] = web.RequestKey("leave_anonymous_allowance")
 
@@ -27,7 +27,7 @@ class _Place:
 
 def _too_many() -> ApiError:
     message = "too many requests without a valid token are in progress; try again"
-    return ApiError(429, "rate_limited", message, headers={"Retry-After": "1"})
+    return rate_limited(message, 1)
 
 
 def anonymous_allowance() -> Middleware:

@@ -192,12 +192,13 @@ def _https_check(offers_https: Callable[[], bool]) -> Middleware:
         if is_plain and ("Authorization" in request.headers or request.body_exists):
             client = parse_client_ip(request[CLIENT])
             if offers_https() or client is None or not client.is_loopback:
-                message = (
+                raise ApiError(
+                    403,
+                    "https_required",
                     "the API accepts credentials only over HTTPS; use an https:// URL, and replace "
                     "the token if it crossed an untrusted network. A proxy that terminates TLS "
-                    "must be in proxy.trusted_proxies and send X-Forwarded-Proto"
+                    "must be in proxy.trusted_proxies and send X-Forwarded-Proto",
                 )
-                raise ApiError(403, "https_required", message)
         return await handler(request)
 
     return check_https

@@ -34,6 +34,7 @@ from smartgw.control.api.responses import (
     Handler,
     allow,
     bad_parameter,
+    forbidden,
     parameter,
     require_app,
     require_permission,
@@ -240,7 +241,7 @@ class ApiRequest:
     def require_operator(self) -> None:
         """Raise ApiError unless the caller has this machine's operator token."""
         if self.caller is not Operator.caller:
-            raise ApiError(403, "not_allowed", "only the machine's own supervisor may call this")
+            raise forbidden("only the machine's own supervisor may call this")
 
     def allow(self, tenant: str | None, missing: ApiError | None = None) -> None:
         """Raise ApiError unless the caller may perform this operation on a tenant's resource."""
@@ -544,8 +545,9 @@ def _as_controller(caller: Caller, tenant: str | None) -> Caller:
     if permissions.tenants is not None:
         require_permission(permissions, Permission.CONTROLLER)
     if not permissions.can_access(tenant):
-        message = f"the token cannot act for tenant {tenant}; create one with --tenant {tenant}"
-        raise ApiError(403, "not_allowed", message)
+        raise forbidden(
+            f"the token cannot act for tenant {tenant}; create one with --tenant {tenant}"
+        )
     return replace(
         caller, permissions=replace(permissions, tenants=frozenset((tenant,)), is_controller=True)
     )
@@ -682,8 +684,9 @@ def _percent_decode(text: str, name: str) -> str:
             raise ValueError("invalid percent-encoding")
         return unquote_to_bytes(text).decode("utf-8")
     except ValueError:
-        message = f"{name} is not valid percent-encoded UTF-8; encode a literal % as %25"
-        raise bad_parameter(name, message) from None
+        raise bad_parameter(
+            name, f"{name} is not valid percent-encoded UTF-8; encode a literal % as %25"
+        ) from None
 
 
 def _parameters(query: str) -> Iterator[tuple[str, str]]:

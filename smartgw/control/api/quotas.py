@@ -20,6 +20,7 @@ from smartgw.control.api.responses import (
     ApiError,
     ApiRateLimitHeaders,
     Handler,
+    rate_limited,
 )
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.budgets import METERED_PATHS, Budget, BudgetBalance, Charged, Refused
@@ -85,9 +86,7 @@ class ServiceRates:
             return limit_headers, ApiError(
                 400, "too_many_queries", f"too many queries in one request ({units}): {message}"
             )
-        return limit_headers, ApiError(
-            429, "rate_limited", message, headers={"Retry-After": str(math.ceil(wait / SECOND))}
-        )
+        return limit_headers, rate_limited(message, math.ceil(wait / SECOND))
 
 
 DAY: Final = 86_400
@@ -146,11 +145,13 @@ class DnsQuota:
             request[RATE_LIMIT_HEADERS] = self._limit_headers(outcome.left)
             raise _rate_limit_error(budgets, outcome)
         else:
-            message = (
+            raise ApiError(
+                503,
+                "redis_unavailable",
                 "your quota cannot be checked right now, so no queries were resolved; try again "
-                "shortly"
+                "shortly",
+                headers={"Retry-After": "1"},
             )
-            raise ApiError(503, "redis_unavailable", message, headers={"Retry-After": "1"})
 
     async def charge_one(self, request: web.Request) -> None:
         """Charge one unit for a request that resolves nothing. Raises ApiError with 429."""

@@ -161,8 +161,9 @@ class Relay:
         heartbeat = self._gateway.heartbeat
         target = self.find(name)
         if not target.report.answers_queries:
-            message = f"gateway {name} is remote; call its API directly"
-            raise ApiError(503, "gateway_unavailable", message)
+            raise ApiError(
+                503, "gateway_unavailable", f"gateway {name} is remote; call its API directly"
+            )
         if "limit" in values:
             values["limit"] = min(values["limit"], MAX_PAGE)
         while True:
@@ -178,10 +179,12 @@ class Relay:
                 reason = str(answer.body.get("reason"))
                 raise ApiError(answer.status, reason, str(answer.body.get("message")))
             if values.get("limit", 1) == 1:
-                message = (
-                    f"the response from gateway {name} is too large for NATS; call its API directly"
+                raise ApiError(
+                    503,
+                    "gateway_unavailable",
+                    f"the response from gateway {name} is too large for NATS; "
+                    "call its API directly",
                 )
-                raise ApiError(503, "gateway_unavailable", message)
             values["limit"] = max(1, values["limit"] // 4)
 
 

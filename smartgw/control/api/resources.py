@@ -34,6 +34,7 @@ from smartgw.control.api.responses import (
     BadBody,
     parameter,
     rfc3339,
+    state_conflict,
     unavailable,
     unknown,
 )
@@ -537,11 +538,12 @@ def no_state() -> ApiError:
 def require_encryptor(settings: Settings) -> Encryptor:
     """Return the gateway's encryptor. Raises ApiError if it has no encryption key."""
     if (encryptor := load_encryptor(settings)) is None:
-        message = (
+        raise ApiError(
+            409,
+            "no_key",
             "this gateway has no key to encrypt secrets; run `smartgw debug keypairs create "
-            "--encryption FILE`, and set encryption.key_file to that file on all gateways"
+            "--encryption FILE`, and set encryption.key_file to that file on all gateways",
         )
-        raise ApiError(409, "no_key", message)
     return encryptor
 
 
@@ -557,4 +559,4 @@ def conflict_error() -> ApiError:
         "the change was not stored because it repeatedly conflicted with concurrent changes; try "
         "again"
     )
-    return ApiError(409, "conflict", message)
+    return state_conflict(message)

@@ -196,11 +196,12 @@ def require_https(request: web.Request) -> None:
     """Raise ApiError unless the client reached one of the gateway's own hostnames over HTTPS."""
     # The data path sets this header, and believes only trusted proxies.
     if request.headers.getall("X-Forwarded-Proto", []) != ["https"]:
-        message = (
+        raise ApiError(
+            403,
+            "https_required",
             "the dashboard is available only over HTTPS; if this hostname has no certificate yet, "
-            "see: smartgw certs"
+            "see: smartgw certs",
         )
-        raise ApiError(403, "https_required", message)
 
 
 @web.middleware
@@ -309,8 +310,9 @@ def allow(
     """
     if not permissions.can_access(tenant):
         if tenant is None:
-            message = "this operation requires a platform token, but your token is tenant-scoped"
-            raise ApiError(403, "not_allowed", message)
+            raise forbidden(
+                "this operation requires a platform token, but your token is tenant-scoped"
+            )
         raise missing or unknown("tenant", tenant)
     require_permission(permissions, permission)
 
@@ -319,10 +321,8 @@ def require_permission(permissions: Permissions, permission: Permission) -> None
     """Raise ApiError unless a service has a permission."""
     if permission not in permissions.granted:
         granted = ", ".join(sorted(permissions.granted)) or "none"
-        raise ApiError(
-            403,
-            "not_allowed",
-            f"this operation requires the {permission} permission; your token has {granted}",
+        raise forbidden(
+            f"this operation requires the {permission} permission; your token has {granted}"
         )
 
 
@@ -330,8 +330,9 @@ def require_app(permissions: Permissions, app_id: str | None) -> None:
     """Raise ApiError if a service is limited to other apps. None stands for anything but an app."""
     if not permissions.covers_app(app_id):
         apps = ", ".join(sorted(permissions.apps or ()))
-        message = f"this operation requires a wider token; yours is limited to these apps: {apps}"
-        raise ApiError(403, "not_allowed", message)
+        raise forbidden(
+            f"this operation requires a wider token; yours is limited to these apps: {apps}"
+        )
 
 
 def resolve_tenant(permissions: Permissions, requested: str | None) -> str | None:
@@ -348,6 +349,21 @@ def resolve_tenant(permissions: Permissions, requested: str | None) -> str | Non
     if not permissions.can_access(requested or DEFAULT_TENANT):
         raise unknown("tenant", requested or DEFAULT_TENANT)
     return requested
+
+
+def forbidden(message: str) -> ApiError:
+    """Return the 403 error for something that the caller is not allowed to do."""
+    return ApiError(403, "not_allowed", message)
+
+
+def state_conflict(message: str) -> ApiError:
+    """Return the 409 error for a request that the current state does not permit."""
+    return ApiError(409, "conflict", message)
+
+
+def rate_limited(message: str, retry_seconds: int) -> ApiError:
+    """Return the 429 error for a request that may be repeated after `retry_seconds`."""
+    return ApiError(429, "rate_limited", message, headers={"Retry-After": str(retry_seconds)})
 
 
 def unknown(kind: str, name: str) -> ApiError:

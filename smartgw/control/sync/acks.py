@@ -123,11 +123,12 @@ def check_readable(state: ConfigState, change: StateChange, reports: Reports) ->
             }
         )
         if older:
-            message = (
+            raise ChangeRefused(
+                "gateway_too_old",
                 f"{', '.join(older[:10])} runs a version that is too old to read "
-                f"{describe_key(key)}; upgrade or stop it first"
+                f"{describe_key(key)}; upgrade or stop it first",
+                {"gateways": older},
             )
-            raise ChangeRefused("gateway_too_old", message, {"gateways": older})
 
 
 def check_not_lost(state: ConfigState, change: StateChange, reports: Reports, bucket: str) -> None:
@@ -143,11 +144,11 @@ def check_not_lost(state: ConfigState, change: StateChange, reports: Reports, bu
     trusted = (report for report, current in reports if current and not report.tenants)
     for problem in (problem for report in trusted for problem in report.problems):
         if problem.id == BUCKET_LOST.id and problem.name == bucket and problem.ended is None:
-            message = (
+            raise ChangeRefused(
+                "bucket_lost",
                 "the shared state was lost, and a write now would discard the copies that other "
-                "gateways still serve; an operator must run smartgw backup restore first"
+                "gateways still serve; an operator must run smartgw backup restore first",
             )
-            raise ChangeRefused("bucket_lost", message)
 
 
 def _may_name(permissions: Permissions, report: GatewayReport) -> bool:

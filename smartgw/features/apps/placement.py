@@ -80,11 +80,11 @@ def check_placement(view: ClusterView, state: ConfigState, change: StateChange) 
             if not same_placement(before, after):
                 raise needs_move(before, after.owner)
         elif before.moving_to is not None:
-            message = (
+            raise ChangeRefused(
+                "needs_move",
                 f'App "{before.app_id}" cannot be deleted while it is moving to '
-                f'"{before.moving_to}". Finish or abort the move with `smartgw apps move` first.'
+                f'"{before.moving_to}". Finish or abort the move with `smartgw apps move` first.',
             )
-            raise ChangeRefused("needs_move", message)
 
 
 def check_known(view: ClusterView, cluster: str) -> None:
@@ -92,11 +92,11 @@ def check_known(view: ClusterView, cluster: str) -> None:
     if view.mode is Mode.NONE:
         known = [view.own_id]
     elif view.clusters is None:
-        message = (
+        raise DirectoryUnknown(
+            "directory_unknown",
             f'Cluster "{cluster}" cannot be verified because the cluster directory is unavailable. '
-            "Run `smartgw status` for details, and try again."
+            "Run `smartgw status` for details, and try again.",
         )
-        raise DirectoryUnknown("directory_unknown", message)
     else:
         known = sorted(item.id for item in view.clusters.clusters if item.can_own_apps)
     if cluster not in known:

@@ -65,8 +65,9 @@ def check_policies(state: ConfigState, change: StateChange, now: float) -> None:
         if isinstance(problem, MissingPolicy):
             _require_added_policies(state, after, app_id)
         elif problem is not None:
-            message = f"app {app_id}: {problem}; shorten the rules or the policy"
-            raise ChangeRefused("unusable_policy", message)
+            raise ChangeRefused(
+                "unusable_policy", f"app {app_id}: {problem}; shorten the rules or the policy"
+            )
 
 
 def check_controller_apps(state: ConfigState, change: StateChange) -> None:
@@ -87,11 +88,11 @@ def check_controller_apps(state: ConfigState, change: StateChange) -> None:
         before, after = old.access or OPEN_ACCESS, new.access or OPEN_ACCESS
         closes = (before.anyone and not after.anyone) or (after.internal and not before.internal)
         if key == rules_key(app_id) or closes or new.policy not in (None, old.policy):
-            message = (
+            raise ChangeRefused(
+                "conflict",
                 f"app {app_id} takes its rules and protection from Kubernetes; to guard it, set "
-                f"the annotation {POLICY_LABEL}: {new.policy or 'POLICY'} on its Ingress or route"
+                f"the annotation {POLICY_LABEL}: {new.policy or 'POLICY'} on its Ingress or route",
             )
-            raise ChangeRefused("conflict", message)
 
 
 def _require_added_policies(before: ConfigState, after: ConfigState, app_id: str) -> None:

@@ -36,8 +36,11 @@ from smartgw.control.api.responses import (
     ApiError,
     BadBody,
     bad_parameter,
+    forbidden,
     parameter,
+    rate_limited,
     rfc3339,
+    state_conflict,
     unavailable,
 )
 from smartgw.control.context import Context
@@ -378,8 +381,7 @@ class CertificateControl(Endpoints, tag="certificates"):
 
     def _require_covered(self, call: ApiRequest, name: str, app_id: str | None) -> None:
         if not self._covers(call, name, app_id):
-            message = f"{name} is not a verified domain of an app that your token covers"
-            raise ApiError(403, "not_allowed", message)
+            raise forbidden(f"{name} is not a verified domain of an app that your token covers")
 
     def _tenant_of(self, app_id: str | None) -> str | None:
         return None if app_id is None else self._context.apps.tenant(app_id)
@@ -397,10 +399,11 @@ class CertificateControl(Endpoints, tag="certificates"):
             message = f"{name} is not a verified custom domain or a hostname of one of your apps"
             raise ApiError(404, "unknown_certificate", message)
         if is_tenant_suspended(state, app.effective_tenant):
-            raise ApiError(403, "not_allowed", suspension_message(app.effective_tenant))
+            raise forbidden(suspension_message(app.effective_tenant))
         if app.state is AppState.SUSPENDED:
-            message = f"app {app_id} is suspended; only the platform can change its certificates"
-            raise ApiError(403, "not_allowed", message)
+            raise forbidden(
+                f"app {app_id} is suspended; only the platform can change its certificates"
+            )
         return app_id
 
     @endpoint(
@@ -426,11 +429,11 @@ class CertificateControl(Endpoints, tag="certificates"):
         is_platform = call.can_access(None)
         issues = orders.view.issues_since(name, time.time() - _WEEK_SECONDS)
         if not is_platform and issues >= MAX_WEEKLY_ISSUES:
-            message = (
+            raise rate_limited(
                 f"the certificate for {name} was issued {issues} times in the last week; retry in "
-                "a few days, or upload your own certificate"
+                "a few days, or upload your own certificate",
+                86400,
             )
-            raise ApiError(429, "rate_limited", message, headers={"Retry-After": "86400"})
         try:
             exists = await orders.runner.renew(name, ends_pause=is_platform)
         except Conflict:
@@ -490,8 +493,9 @@ class CertificateControl(Endpoints, tag="certificates"):
             details = {"cause": refused.reason.value}
             raise ApiError(400, "bad_certificate", message, extra_fields=details) from None
         except Conflict:
-            message = f"another certificate for {name} was stored concurrently; retry the request"
-            raise ApiError(409, "conflict", message) from None
+            raise state_conflict(
+                f"another certificate for {name} was stored concurrently; retry the request"
+            ) from None
         await self._audit_change(
             call,
             action="certificate.replace",
@@ -507,8 +511,9 @@ class CertificateControl(Endpoints, tag="certificates"):
         from smartgw.features.certificates.supplied.checks import check_certificate
 
         if not self._may_supply(call, body.tenant):
-            message = "an upload without renewal needs a platform token, or the tenant's controller"
-            raise ApiError(403, "not_allowed", message)
+            raise forbidden(
+                "an upload without renewal needs a platform token, or the tenant's controller"
+            )
         name = _supplied_id(call)
         check = canonical_hostname if "." in name else partial(check_id, "certificate name")
         name = parameter(check, name, "hostname")
@@ -527,8 +532,9 @@ class CertificateControl(Endpoints, tag="certificates"):
         def make(before: Record | None) -> Record:
             count = len(self._context.state.listed(SUPPLIED_CERTIFICATES.prefix))
             if before is None and count >= MAX_CERTIFICATES:
-                message = f"there are already {count} uploads without renewal; delete unused ones"
-                raise ApiError(409, "conflict", message)
+                raise state_conflict(
+                    f"there are already {count} uploads without renewal; delete unused ones"
+                )
             previous = before.sealed if isinstance(before, SuppliedCertificate) else ""
             return SuppliedCertificate(
                 id=name,
@@ -592,11 +598,12 @@ class CertificateControl(Endpoints, tag="certificates"):
             except Conflict:
                 raise conflict_error() from None
         if deleted is None:
-            message = (
+            raise ApiError(
+                404,
+                "unknown_certificate",
                 f"{name} has no upload that can be deleted; replace a certificate that is in use "
-                f"with `smartgw certs renew {name}`, or remove a file from certs.files"
+                f"with `smartgw certs renew {name}`, or remove a file from certs.files",
             )
-            raise ApiError(404, "unknown_certificate", message)
         await self._audit_change(call, "certificate.delete", name, before=_audit_summary(deleted))
         return Reply(None, 204)
 
@@ -643,8 +650,9 @@ class CertificateControl(Endpoints, tag="certificates"):
         except ProviderFailed as error:
             raise ApiError(400, "bad_dns_provider", str(error)) from None
         except Conflict:
-            message = f"another provider for {domain} was stored concurrently; retry the request"
-            raise ApiError(409, "conflict", message) from None
+            raise state_conflict(
+                f"another provider for {domain} was stored concurrently; retry the request"
+            ) from None
         after = None if provider is None else {"provider": provider.name}
         await self._audit_change(call, "certificate.dns_provider", domain, after=after)
         return Reply(None, 204)

@@ -226,11 +226,11 @@ async def _past_record(durable: StateStore, revision: int) -> PastRecord | None:
     if not is_reversible and not is_inventory(write.key):
         if is_batch:
             return None  # an auxiliary record, such as a part of a rules document
-        message = (
+        raise ChangeRefused(
+            "not_reversible",
             "only changes of apps, rules, plugins, enrollments, domains, tenants and settings "
-            "can be rolled back"
+            "can be rolled back",
         )
-        raise ChangeRefused("not_reversible", message)
     if write.replaces is None:
         message = "the change was written directly to NATS, so its previous values are unknown"
         raise ChangeRefused("not_reversible", message)

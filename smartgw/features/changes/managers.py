@@ -96,11 +96,11 @@ def _inventory(manager: Manager, keys: set[str]) -> Inventory | None:
     text = "\n".join(sorted(keys)).encode()
     content = zlib.compress(text)
     if len(content) > _MAX_COMPRESSED_BYTES or len(text) > _MAX_INFLATED_BYTES:
-        message = (
+        raise ChangeRefused(
+            "too_many_records",
             f'Manager "{manager.name}" would have too many records ({len(keys):,}). '
-            "Split the files between several managers."
+            "Split the files between several managers.",
         )
-        raise ChangeRefused("too_many_records", message)
     return Inventory(manager, content)
 
 

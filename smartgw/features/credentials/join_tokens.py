@@ -35,6 +35,7 @@ from smartgw.control.api.responses import (
     bad_parameter,
     require_permission,
     rfc3339,
+    state_conflict,
     unavailable,
     unknown,
 )
@@ -296,8 +297,9 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         """
         app_id = call.path["app_id"]
         if "*" in app_id:
-            message = f"app {app_id} cannot have join tokens, because * is a wildcard in them"
-            raise bad_parameter("app_id", message)
+            raise bad_parameter(
+                "app_id", f"app {app_id} cannot have join tokens, because * is a wildcard in them"
+            )
         request = JoinTokenWrite(
             role="app",
             apps=[app_id],
@@ -444,7 +446,7 @@ def _plan_creation(
 ) -> StateChange:
     """Return the change that stores a token, and deletes tokens that expired without a host."""
     if token_key(token.token_id) in state.records:
-        raise ApiError(409, "conflict", f"join token {token.token_id} already exists")
+        raise state_conflict(f"join token {token.token_id} already exists")
     tenant = None
     if token.app_id is not None:
         tenant = _writable_tenant(call, state, token.app_id)
@@ -470,8 +472,9 @@ def _check_limits(
     app_id = token.app_id
     others = (other for other in unfilled_tokens(state) if other.app_id == app_id)
     if sum(not other.is_exhausted(now) for other in others) >= MAX_OPEN_TOKENS:
-        message = f"app {app_id} already has {MAX_OPEN_TOKENS} unused join tokens; revoke one"
-        raise ApiError(409, "conflict", message)
+        raise state_conflict(
+            f"app {app_id} already has {MAX_OPEN_TOKENS} unused join tokens; revoke one"
+        )
     limits = tenant_in(state, tenant)
     if Quota.HOSTS not in enforced_quotas(limits):
         return
@@ -520,7 +523,7 @@ def _no_address(call: ApiRequest, cluster: str) -> ApiError:
     if call.can_access(None):
         fix = "ask a gateway of that cluster, or pass its public HTTPS address with --url"
     message = f'this gateway does not know how hosts reach cluster "{cluster}"; {fix}'
-    return ApiError(409, "conflict", message)
+    return state_conflict(message)
 
 
 def _token_json(token: EnrollmentToken) -> dict[str, Any]:

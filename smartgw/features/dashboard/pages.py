@@ -19,6 +19,7 @@ from smartgw.control.api.responses import (
     ApiError,
     StaticResponse,
     allow,
+    forbidden,
     json_response,
     require_https,
 )
@@ -115,11 +116,10 @@ async def _create_code(
         raise ApiError(403, "read_only", message)
     if caller.issuer in STORED_ISSUERS:
         # A link's session is not stored, so it would outlive the token's revocation.
-        message = (
+        raise forbidden(
             "this token cannot create a sign-in link; enter it on the dashboard's sign-in page, or "
             "run `smartgw dashboard --context local` on the gateway's machine"
         )
-        raise ApiError(403, "not_allowed", message)
     code = sign_in.code(time.time(), caller if request.match_info["what"] == "write" else None)
     return json_response({"code": code, "seconds": CODE_SECONDS})
 
@@ -129,10 +129,11 @@ async def _redeem_code(request: web.Request, sign_in: DashboardSignIn) -> web.Re
     code = request.headers.get("Authorization", "").removeprefix("Bearer ")
     token = sign_in.token(code, time.time())
     if token is None:
-        message = (
-            "this link has already been used or is more than 2 minutes old; run: smartgw dashboard"
+        raise ApiError(
+            403,
+            "invalid_login_code",
+            "this link has already been used or is more than 2 minutes old; run: smartgw dashboard",
         )
-        raise ApiError(403, "invalid_login_code", message)
     return json_response({"token": token})
 
 

@@ -90,8 +90,9 @@ class DistributionApi(Endpoints, tag="enrollments"):
         downloads = await asyncio.shield(self._loading)
         file = None if downloads is None else downloads.files.get(request.match_info["digest"])
         if file is None:
-            message = "this gateway runs another version; create a new invitation"
-            raise ApiError(404, "not_found", message)
+            raise ApiError(
+                404, "not_found", "this gateway runs another version; create a new invitation"
+            )
         headers = {"Content-Type": "application/octet-stream"}
         if isinstance(file, bytes):
             self._charge(request[CLIENT], len(file))

@@ -28,7 +28,7 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.quotas import DnsQuota
 from smartgw.control.api.resources import Records, loaded_store, no_state
-from smartgw.control.api.responses import ApiError, require_app, rfc3339
+from smartgw.control.api.responses import ApiError, forbidden, require_app, rfc3339
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status, StatusView
 from smartgw.features.apps.domain_keys import DOMAINS, domain_key
@@ -699,13 +699,11 @@ def _for_sessions(
 def _check_session(body: DomainWrite, claims: int) -> None:
     """Raise ApiError if a session makes a service-only request or the app has too many claims."""
     if body.mapped or body.source is not None:
-        message = 'only a service can map a domain; send {"mapped": false}'
-        raise ApiError(403, "not_allowed", message)
+        raise forbidden('only a service can map a domain; send {"mapped": false}')
     if body.labels is not None:
-        raise ApiError(403, "not_allowed", "only a service can set labels")
+        raise forbidden("only a service can set labels")
     if claims >= _MAX_SESSION_CLAIMS:
-        message = f"the app already has {claims} domains; only a service can claim more"
-        raise ApiError(403, "not_allowed", message)
+        raise forbidden(f"the app already has {claims} domains; only a service can claim more")
 
 
 def _name_taken(message: str) -> ApiError:

@@ -8,7 +8,7 @@ from typing import Final
 
 from smartgw.base.fair_share import can_acquire_share
 from smartgw.base.os import descriptors
-from smartgw.control.api.responses import ApiError
+from smartgw.control.api.responses import rate_limited
 
 MAX_WAITERS: Final = 256
 MAX_PER_TENANT: Final = 16
@@ -33,8 +33,9 @@ class Waiters:
         held = self._counts[holder]
         has_room = is_platform or held < MAX_PER_TENANT
         if not has_room or not can_acquire_share(limit, self._counts.total(), held):
-            message = "too many requests are waiting for domains; omit `wait`, or use a webhook"
-            raise ApiError(429, "rate_limited", message, headers={"Retry-After": "5"})
+            raise rate_limited(
+                "too many requests are waiting for domains; omit `wait`, or use a webhook", 5
+            )
         deadline = time.monotonic() + seconds
         self._counts[holder] += 1
         try:

@@ -44,18 +44,18 @@ def check_token(token: EnrollmentToken, machine: Machine, now: float) -> None:
 def check_compatible(*, version: str, own_version: str, clock: float, now: float) -> None:
     """Check a joining machine's version and clock against this machine's."""
     if version != own_version:
-        message = (
+        raise ChangeRefused(
+            "version_mismatch",
             f"This machine has Smart Gateway {version}, but the installation runs {own_version}. "
-            f"Install version {own_version} on this machine, and run the command again."
+            f"Install version {own_version} on this machine, and run the command again.",
         )
-        raise ChangeRefused("version_mismatch", message)
     if abs(clock - now) > MAX_CLOCK_SKEW_SECONDS:
         direction = "ahead of" if clock > now else "behind"
-        message = (
+        raise ChangeRefused(
+            "clock_skew",
             f"This machine's clock is {abs(clock - now):.0f} s {direction} the installation's. "
-            "Synchronize the clocks, for example with: timedatectl set-ntp true"
+            "Synchronize the clocks, for example with: timedatectl set-ntp true",
         )
-        raise ChangeRefused("clock_skew", message)
 
 
 def check_record(machine: Machine) -> None:
@@ -93,17 +93,17 @@ def check_vacancy(membership: Membership, machine_id: str, address: str, ports: 
     for other in membership.machines:
         fix = f"If that machine is gone, run on a gateway: smartgw gateways remove {other.id}"
         if other.id == machine_id:
-            message = (
+            raise ChangeRefused(
+                "duplicate_machine",
                 f'The installation already has a machine named "{machine_id}", at '
-                f"{other.address}. Choose another name with --id. {fix}"
+                f"{other.address}. Choose another name with --id. {fix}",
             )
-            raise ChangeRefused("duplicate_machine", message)
         if other.external_address == address and {*astuple(other.ports)} & {*astuple(ports)}:
-            message = (
+            raise ChangeRefused(
+                "duplicate_address",
                 f'The address {address} belongs to the machine "{other.id}". Pass this '
-                f"machine's own address with --address. {fix}"
+                f"machine's own address with --address. {fix}",
             )
-            raise ChangeRefused("duplicate_address", message)
     if len(membership.machines) >= MAX_MACHINES:
         message = f"An installation is limited to {MAX_MACHINES} machines. Remove one first."
         raise ChangeRefused("too_many_machines", message)
@@ -114,34 +114,34 @@ def check_no_change(membership: Membership, *, besides: str | None = None) -> No
     """Check that no machine is joining or leaving, because NATS handles one change at a time."""
     for machine in membership.machines:
         if machine.state != "active" and machine.id != besides:
-            message = (
+            raise ChangeRefused(
+                "change_in_progress",
                 f'The machine "{machine.id}" is still {machine.state}. Try again when `smartgw '
                 f"gateways` no longer shows that, or if the machine is down, run on a gateway: "
-                f"smartgw gateways remove {machine.id}"
+                f"smartgw gateways remove {machine.id}",
             )
-            raise ChangeRefused("change_in_progress", message)
 
 
 def check_not_last(membership: Membership, machine: Machine) -> None:
     """Check that the installation outlives a machine."""
     if all(other.id == machine.id for other in membership.active):
-        message = (
+        raise ChangeRefused(
+            "last_machine",
             f'"{machine.id}" is the last machine of the installation. To permanently delete the '
             "installation with all its apps, keys and certificates, run: smartgw gateways leave "
-            f"--delete-installation {membership.installation.domain}"
+            f"--delete-installation {membership.installation.domain}",
         )
-        raise ChangeRefused("last_machine", message)
 
 
 def check_others_running(membership: Membership, machine: Machine, running: Container[str]) -> None:
     """Check that every other machine is up, because they all take part in a departure."""
     for other in membership.active:
         if other.id != machine.id and other.id not in running:
-            message = (
+            raise ChangeRefused(
+                "machine_down",
                 f'The machine "{other.id}" is not responding. Start it, or if it is gone for good, '
-                f"first run: smartgw gateways remove {other.id}"
+                f"first run: smartgw gateways remove {other.id}",
             )
-            raise ChangeRefused("machine_down", message)
 
 
 def with_machine(token: EnrollmentToken, machine: Machine) -> EnrollmentToken:

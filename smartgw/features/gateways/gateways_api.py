@@ -264,8 +264,9 @@ class GatewaysApi(Endpoints, tag="gateways"):
         if not found:
             raise unknown("gateway", name[:64])
         if len(found) > 1:
-            message = f"several clusters have a gateway {name}; select one with ?cluster="
-            raise bad_parameter("cluster", message)
+            raise bad_parameter(
+                "cluster", f"several clusters have a gateway {name}; select one with ?cluster="
+            )
         return Reply(found[0].model_dump())
 
     def families(self) -> Iterator[Family]:

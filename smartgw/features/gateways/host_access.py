@@ -4,7 +4,7 @@ import time
 from collections.abc import Mapping, Sequence
 
 from smartgw.control.api.resources import store_of
-from smartgw.control.api.responses import ApiError
+from smartgw.control.api.responses import state_conflict
 from smartgw.control.context import Context
 from smartgw.features.gateways import nats_users
 from smartgw.features.gateways.addresses import is_name
@@ -84,7 +84,7 @@ class InstallationAccess:
         own_id = self._context.settings.gateway
         machine = min(membership.active, key=lambda entry: entry.id != own_id, default=None)
         if machine is None or (cluster := membership.cluster(machine.cluster)) is None:
-            raise ApiError(409, "conflict", "no machine is active yet; see `smartgw gateways`")
+            raise state_conflict("no machine is active yet; see `smartgw gateways`")
         return Invitation(
             url=parse_address(_url((machine.external_address, machine.ports.peers))),
             pins=tuple(map(PublicKey.parse, cluster.keys)),

@@ -26,7 +26,7 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.quotas import CLIENT
 from smartgw.control.api.resources import store_of
-from smartgw.control.api.responses import ApiError, BadBody, not_stored
+from smartgw.control.api.responses import ApiError, BadBody, not_stored, rate_limited
 from smartgw.control.context import Context
 from smartgw.features.gateways import changes
 from smartgw.features.gateways.lifecycle import Placement, current_membership
@@ -281,8 +281,9 @@ class JoinApi(Endpoints, tag="gateways"):
         caller = client_ip_key(call.request[CLIENT])
         now = time.monotonic()
         if wait := ceil(self._guesses.wait(caller, now, known=False)):
-            message = f"Too many invalid tokens came from this address. Try again in {wait} s."
-            raise ApiError(429, "rate_limited", message, headers={"Retry-After": str(wait)})
+            raise rate_limited(
+                f"Too many invalid tokens came from this address. Try again in {wait} s.", wait
+            )
         token = _find_token(state, text)
         self._guesses.record_result(caller, now, succeeded=token is not None)
         if token is None:
@@ -296,12 +297,12 @@ class JoinApi(Endpoints, tag="gateways"):
         ports = changes.machine_ports(machine, cluster)
         answers = await asyncio.gather(*(_greets(address, port, probe) for port in ports))
         if closed := [str(port) for port, ok in zip(ports, answers, strict=True) if not ok]:
-            message = (
+            raise ChangeRefused(
+                "machine_unreachable",
                 f'The gateway "{self._context.settings.gateway}" cannot connect back to this '
                 f"machine at {address} (TCP {', '.join(closed)}). Open the ports in the "
-                "firewall, or pass the address at which other gateways reach it with --address."
+                "firewall, or pass the address at which other gateways reach it with --address.",
             )
-            raise ChangeRefused("machine_unreachable", message)
 
     def _restored_key(self, cluster_id: str) -> _RestoredKey | None:
         """Return the former key of a cluster, if `init --restore` has left it on this machine."""

@@ -103,23 +103,23 @@ class MachinesApi(Endpoints, tag="gateways"):
         state = store_of(self._context).state
         membership, machine = _find(state, call)
         if machine.id == self._context.settings.gateway:
-            message = (
+            raise ChangeRefused(
+                "machine_running",
                 f'"{machine.id}" is the machine that received this command. Run `smartgw gateways '
-                "leave` on it, or run this command on another gateway."
+                "leave` on it, or run this command on another gateway.",
             )
-            raise ChangeRefused("machine_running", message)
         changes.check_not_last(membership, machine)
         if (
             machine.state == "active"
             and machine.id in running_machines(self._context)
             and not body.force
         ):
-            message = (
+            raise ChangeRefused(
+                "machine_running",
                 f'"{machine.id}" was running a few seconds ago. Run `smartgw gateways leave` on '
                 "it, which fails no requests. If it is compromised, cut it off from the network "
-                "and add --force."
+                "and add --force.",
             )
-            raise ChangeRefused("machine_running", message)
         moving = await self._forecast(state, call, body)
         # Apps cannot stay in a cluster that is gone.
         kept = [move for move in moving if move.owner != machine.cluster]

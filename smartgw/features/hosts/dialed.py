@@ -242,8 +242,9 @@ class TunneledHosts:
         if now < reserved_until or any(not tunnel.draining for tunnel in host.tunnels.values()):
             self.duplicates.record(host.record.host_id, now, serving=host.client, waiting=client)
             other = "another machine" if is_copy else "a newer process"
-            detail = f"{other} is connected as this host, from {host.client}"
-            raise HandshakeRefused(HandshakeReason(reason), detail)
+            raise HandshakeRefused(
+                HandshakeReason(reason), f"{other} is connected as this host, from {host.client}"
+            )
 
     def add_tunnel(
         self,

@@ -149,11 +149,11 @@ def check_limits(state: ConfigState, apps: Sequence[App]) -> None:
         for account, limit in zip(app.registration_accounts, limits, strict=False):
             added[account] += 1
             if (state.index(REGISTRATIONS).get(account) or 0) + added[account] > limit:
-                message = (
+                raise ChangeRefused(
+                    "too_many_apps",
                     f"the hosts of {account} have already registered {limit:,} apps; delete "
-                    f"unused apps with the label {REGISTERED_BY}"
+                    f"unused apps with the label {REGISTERED_BY}",
                 )
-                raise ChangeRefused("too_many_apps", message)
 
 
 def _claims(host: HostRecord) -> tuple[object, ...]:

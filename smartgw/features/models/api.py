@@ -179,11 +179,11 @@ class UsageApi(Endpoints, tag="apps"):
         earliest = max(1, last.toordinal() - DEFAULT_DAYS + 1)
         first = date.fromisoformat(from_day) if from_day else date.fromordinal(earliest)
         if not 0 <= (last - first).days < USAGE_RETENTION_DAYS:
-            message = (
+            raise bad_parameter(
+                "from",
                 "from: must not be after `to`, and the range must not exceed "
-                f"{USAGE_RETENTION_DAYS} days"
+                f"{USAGE_RETENTION_DAYS} days",
             )
-            raise bad_parameter("from", message)
         as_csv = query.format == "csv"
         report = UsageReport(read_group_by(query.group_by), MAX_CSV_ROWS if as_csv else MAX_ROWS)
         async with contextlib.nullcontext() if call.tenants is None else self._tenant_report_lock:
@@ -215,8 +215,9 @@ class UsageApi(Endpoints, tag="apps"):
             try:
                 days = await self._ledger().read(start, end, include)
             except UsageUnavailable as error:
-                message = f"usage is temporarily unavailable ({error}); try again"
-                raise unavailable(message) from None
+                raise unavailable(
+                    f"usage is temporarily unavailable ({error}); try again"
+                ) from None
             for day, rows in days.items():
                 async for key, sums in _iterate_cooperatively(rows.items()):
                     report.add(day, key, sums)
@@ -225,11 +226,11 @@ class UsageApi(Endpoints, tag="apps"):
 async def _csv_response(report: UsageReport, filename: str) -> web.Response:
     if not report.complete:
         # CSV cannot indicate truncation, so reject the request instead.
-        message = (
+        raise bad_parameter(
+            "format",
             f"the report has more than {MAX_CSV_ROWS:,} rows; "
-            "choose fewer days, add a filter or group by fewer fields"
+            "choose fewer days, add a filter or group by fewer fields",
         )
-        raise bad_parameter("format", message)
     lines = [csv_line(row.values()) async for row in _iterate_cooperatively(report.rows())]
     return web.Response(
         body="".join((csv_line(report.columns), *lines)).encode(),

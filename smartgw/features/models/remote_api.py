@@ -118,8 +118,9 @@ class RemoteUsageApi(Endpoints, tag="gateways"):
         state = loaded_store(self._context).state
         midnight = calendar.timegm(query.day.timetuple())
         if midnight > time.time() + _MAX_CLOCK_SKEW or (today() - query.day).days > MAX_DAYS:
-            message = f"day: must be within the last {MAX_DAYS} days; check the gateway's clock"
-            raise bad_parameter("day", message)
+            raise bad_parameter(
+                "day", f"day: must be within the last {MAX_DAYS} days; check the gateway's clock"
+            )
 
         def is_own(row: UsageKey) -> bool:
             # An app that was deleted since the call has no tenant.
@@ -153,11 +154,12 @@ class RemoteUsageApi(Endpoints, tag="gateways"):
             async with self._locks.setdefault(account, asyncio.Lock()):
                 await self._ledger().store_remote(document, limit)
         except TooManyDocuments:
-            message = (
+            raise ApiError(
+                409,
+                "too_many_documents",
                 f"the remote gateways of tenant {account} have already stored {limit} usage "
-                f"documents for {query.day}; check whether one of them keeps restarting"
-            )
-            raise ApiError(409, "too_many_documents", message) from None
+                f"documents for {query.day}; check whether one of them keeps restarting",
+            ) from None
         except UsageUnavailable as error:
             raise unavailable(f"the usage cannot be stored ({error}); try again") from None
         return Reply(None, 204)

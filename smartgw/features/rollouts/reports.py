@@ -170,12 +170,12 @@ class ReportTracker:
             message = f"the rollout has no gateway {gateway!a}; use the format CLUSTER/GATEWAY"
             raise ActionRejected("not_in_rollout", message)
         if self._silence_seconds(gateway, now) < min_silence:
-            message = (
+            raise ActionRejected(
+                "gateway_still_reporting",
                 f"{gateway} has not been silent for {min_silence:g} s; if it is still running, "
                 "drain it "
-                "instead"
+                "instead",
             )
-            raise ActionRejected("gateway_still_reporting", message)
         machine.leave(gateway)
 
     def _silence_seconds(self, gateway: str, now: float) -> float:

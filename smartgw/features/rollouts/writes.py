@@ -95,11 +95,11 @@ def check_order(desired: ConfigState, facts: StateChange, rest: StateChange) -> 
         old = desired.record(key)
         widens_access = with_facts(old, app) != with_narrower_facts(old, app)
         if widens_access and isinstance(app, App) and _changes_guards(desired, app, rest):
-            message = (
+            raise ChangeRefused(
+                "would_expose_app",
                 f"{describe_key(key)} would immediately accept more callers while still using its "
-                "old rules; change its state, callers and exposure after the rollout instead"
+                "old rules; change its state, callers and exposure after the rollout instead",
             )
-            raise ChangeRefused("would_expose_app", message)
 
 
 def _changes_guards(desired: ConfigState, app: App, change: StateChange) -> bool:

@@ -29,7 +29,7 @@ from smartgw.control.api.operations import (
     app_in_path,
     unmetered,
 )
-from smartgw.control.api.responses import ApiError, set_account
+from smartgw.control.api.responses import ApiError, forbidden, rate_limited, set_account
 from smartgw.control.tenants.quotas import Quota, exceeded_message
 from smartgw.control.tenants.records import Tenant, tenant_in
 from smartgw.control.tenants.refusals import suspension_message
@@ -96,7 +96,7 @@ class TenantAdmission(Admission):
         if durable is not None and all(
             is_tenant_suspended(durable.state, tenant) for tenant in tenants
         ):
-            raise ApiError(403, "not_allowed", suspension_message(min(tenants)))
+            raise forbidden(suspension_message(min(tenants)))
 
     async def can_access_app(self, permissions: Permissions, app_id: str) -> bool:
         durable = self._durable()
@@ -194,8 +194,7 @@ class TenantAdmission(Admission):
                     name, quota, limit=limit, usage=usage, requested=1, retry_after=1
                 )
             if not can_acquire_share(shared, self._listener_requests[internal], usage):
-                message = "Too many tenant API requests are in progress. Retry later."
-                raise ApiError(429, "rate_limited", message, headers={"Retry-After": "1"})
+                raise rate_limited("Too many tenant API requests are in progress. Retry later.", 1)
         self._in_progress.update(names)
         self._listener_requests[internal] += 1
         try:

@@ -131,8 +131,9 @@ class SelfService:
         if "python" not in (tenant.plugins or ()):
             raise NotEntitled(tenant, "may not use the python plugin unless the operator allows it")
         if file := missing_file_in(after, self._has_file):
-            message = f"{describe_key(key)}: the platform has no plugin {file}"
-            raise ChangeRefused("missing_plugin", message)
+            raise ChangeRefused(
+                "missing_plugin", f"{describe_key(key)}: the platform has no plugin {file}"
+            )
 
 
 def _reserved_app_ids(desired: ConfigState) -> Iterator[str]:

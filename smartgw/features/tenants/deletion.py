@@ -63,11 +63,12 @@ def check_tenant_reuse(state: ConfigState, change: StateChange) -> None:
             continue
         for name in filter(None, credential.tenants):
             if is_tenant_deleted(state, name) and tenant_key(name) not in state.records:
-                message = (
+                raise ChangeRefused(
+                    "name_taken",
                     f"tenant {name} was deleted; choose a new name, or to inherit its usage, "
-                    f"first run: smartgw tenants create {name} --force"
+                    f"first run: smartgw tenants create {name} --force",
+                    {"tenant": name},
                 )
-                raise ChangeRefused("name_taken", message, {"tenant": name})
 
 
 def check_tenant_deletion(state: ConfigState, change: StateChange) -> None:
@@ -80,15 +81,15 @@ def check_tenant_deletion(state: ConfigState, change: StateChange) -> None:
             continue
         name = tenant.tenant
         if tenant.suspended:
-            message = (
+            raise ChangeRefused(
+                "in_use",
                 f"deleting tenant {name} would lift its suspension; run `smartgw tenants delete "
-                f"{name}` to revoke its credentials, or `smartgw tenants resume {name}`"
+                f"{name}` to revoke its credentials, or `smartgw tenants resume {name}`",
             )
-            raise ChangeRefused("in_use", message)
         owned = {*credentials_of(state, name), *records_of(state, name)}
         if owned - change.keys():
-            message = (
+            raise ChangeRefused(
+                "in_use",
                 f"tenant {name} still has credentials, secrets, policies or budget groups; to "
-                f"delete it with them, run: smartgw tenants delete {name}"
+                f"delete it with them, run: smartgw tenants delete {name}",
             )
-            raise ChangeRefused("in_use", message)

@@ -450,11 +450,11 @@ class Entitlements:
                 if len(users) > _MAX_USERS_IN_MESSAGE
                 else ""
             )
-            message = (
+            raise ChangeRefused(
+                "in_use",
                 f"{describe_key(record.key)} is needed by "
-                f"{', '.join(users[:_MAX_USERS_IN_MESSAGE])}{suffix}"
+                f"{', '.join(users[:_MAX_USERS_IN_MESSAGE])}{suffix}",
             )
-            raise ChangeRefused("in_use", message)
 
 
 def _tenant_after(desired: ConfigState, change: StateChange, name: str) -> Tenant:
@@ -494,12 +494,12 @@ def _check_expansion(desired: ConfigState, app_id: str) -> None:
         sizes.get(name, 0) for name in find_secret_references(effective_rules(desired, app_id))
     )
     if total > MAX_REVEALED_BYTES:
-        message = (
+        raise ChangeRefused(
+            "secrets_too_large",
             f"The secrets in the {describe_key(rules_key(app_id))} would expand to {total:,} "
             "bytes, "
-            f"but the maximum is {MAX_REVEALED_BYTES:,}. Use fewer or shorter secrets."
+            f"but the maximum is {MAX_REVEALED_BYTES:,}. Use fewer or shorter secrets.",
         )
-        raise ChangeRefused("secrets_too_large", message)
 
 
 def _check_rules(desired: ConfigState, name: str | None, key: str, document: bytes | None) -> None:
@@ -509,11 +509,11 @@ def _check_rules(desired: ConfigState, name: str | None, key: str, document: byt
     if isinstance(tenant, Tenant):
         routes, entries = rules_in(document)
         if tenant.routes is not None and len(routes) > tenant.routes:
-            restriction = (
+            raise NotEntitled(
+                tenant,
                 f"is limited to {tenant.routes} routes per app, but the {subject} have "
-                f"{len(routes)}"
+                f"{len(routes)}",
             )
-            raise NotEntitled(tenant, restriction)
         used = {plugin for entry in entries for plugin in entry} - {POLICY}
         if tenant.plugins is not None and (disallowed := used.difference(tenant.plugins)):
             allowed = ", ".join(tenant.plugins) or "none"

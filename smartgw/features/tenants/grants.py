@@ -296,22 +296,22 @@ def _check_new_grants(
         return
     deployed = min(grant[2] for grant in added)
     if not is_written:
-        message = (
+        raise ChangeRefused(
+            "in_use",
             f'App "{deployed}" cannot move to another tenant while the catalog of app "{app_id}" '
-            "uses it. Remove that deployment first, or move both apps in one change."
+            "uses it. Remove that deployment first, or move both apps in one change.",
         )
-        raise ChangeRefused("in_use", message)
     if (
         not old
         and effective_rules(before, app_id) == effective_rules(after, app_id)
         and rewrites_paths(after, app_id)
     ):
-        message = (
+        raise ChangeRefused(
+            "would_expose_app",
             f'The rules of app "{app_id}" rewrite paths, so they could reach any path on the hosts '
             f'of "{deployed}", which is outside its tenant. Remove rewrite, strip_path and python '
-            "from the rules before you add this deployment."
+            "from the rules before you add this deployment.",
         )
-        raise ChangeRefused("would_expose_app", message)
 
 
 def _platform_only_error(app_id: str, action: str) -> NotAllowed:

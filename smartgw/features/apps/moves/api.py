@@ -141,11 +141,12 @@ class MovesApi(Endpoints, tag="apps"):
         if body.owner_epoch not in (None, app.owner_epoch):
             raise _superseded(app.app_id)
         if app.moving_to not in (None, body.to):
-            message = (
+            raise ApiError(
+                409,
+                "move_in_progress",
                 f'app "{app.app_id}" is already moving to {app.moving_to}; finish that move, or '
-                f"cancel it with: smartgw apps move {shlex.quote(app.app_id)} --abort"
+                f"cancel it with: smartgw apps move {shlex.quote(app.app_id)} --abort",
             )
-            raise ApiError(409, "move_in_progress", message)
         if app.moving_to is None:
             await self._check_target(app, body.to, force=body.force)
             app = await self._step(call, app, "move_start", owner=app.owner, moving_to=body.to)
@@ -178,8 +179,9 @@ class MovesApi(Endpoints, tag="apps"):
         app = await self._current(call)
         if app.moving_to is None:
             owner = self._context.view.owner(app.app_id, app.owner) or "unknown"
-            message = f'app "{app.app_id}" is not moving; its owner is {owner}'
-            raise ApiError(409, "not_moving", message)
+            raise ApiError(
+                409, "not_moving", f'app "{app.app_id}" is not moving; its owner is {owner}'
+            )
         app = await self._step(call, app, "move_abort", owner=app.owner, moving_to=None)
         return self._reply(call, app, "aborted", not_resumed=await self._wait_for_gateways(app))
 
@@ -230,11 +232,12 @@ class MovesApi(Endpoints, tag="apps"):
         is_known = target == ANY_CLUSTER or target in clusters
         # Without the directory, a whole cluster could be missing from the confirmations.
         if self._context.view.mode is Mode.UNKNOWN and not (force and is_known):
-            message = (
+            raise ApiError(
+                503,
+                "directory_unknown",
                 "the cluster directory is unavailable, so the other clusters are unknown; see "
-                f"smartgw status, or move the app to {clusters[0]} with --force{note}"
+                f"smartgw status, or move the app to {clusters[0]} with --force{note}",
             )
-            raise ApiError(503, "directory_unknown", message)
         if not is_known:
             message = f'unknown cluster "{target}"; choose {", ".join(clusters)} or any{note}'
             raise ApiError(400, "unknown_cluster", message, pointer="/to")

@@ -76,11 +76,12 @@ class RemoteCertificatesApi(Endpoints, tag="gateways"):
         if gateway.public_key is None:
             raise unavailable("the gateway's key cannot be stored yet; try again")
         if gateway.public_key.text != presented:
-            message = (
+            raise ApiError(
+                409,
+                "key_mismatch",
                 "this token was first used with a different key; to get a new token, run: "
-                f"smartgw gateways rotate-token {gateway.name}"
+                f"smartgw gateways rotate-token {gateway.name}",
             )
-            raise ApiError(409, "key_mismatch", message)
         return gateway.public_key
 
     async def _wait(

@@ -717,12 +717,14 @@ def _check_not_modified(desired: ConfigState, past: Sequence[PastRecord]) -> Non
     """Raise ApiError if a rollback would also undo later changes."""
     modified = [path_of(item.key) for item in past if _is_modified(desired, item)]
     if modified:
-        message = (
+        raise ApiError(
+            409,
+            "changed_since",
             f"records changed since then: {summarize_names(modified)}; a forced rollback also "
             "undoes those "
-            "changes"
+            "changes",
+            extra_fields={"records": modified},
         )
-        raise ApiError(409, "changed_since", message, extra_fields={"records": modified})
 
 
 def _conflict_pointer(document: ChangeDocument, error: NameTaken) -> str:

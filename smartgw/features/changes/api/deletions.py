@@ -65,13 +65,13 @@ def find_orphans(
         and orphans
         and (not retained_count or len(orphans) > max(retained_count, _SAFE_PRUNE_COUNT))
     ):
-        message = (
+        raise ChangeRefused(
+            "unsafe_prune",
             f"Pruning would delete {len(orphans):,} of the {len(managed):,} records of manager "
             f'"{manager.name}": {summarize_names(map(path_of, orphans))}. Check that you passed '
             "the right "
-            "files. If you did, repeat the command with --force."
+            "files. If you did, repeat the command with --force.",
         )
-        raise ChangeRefused("unsafe_prune", message)
     return orphans
 
 
@@ -208,11 +208,12 @@ class Deletions(AppDeletions):
         claims = [*filter(claim_of_key, referrers)]
         live = [key for key in claims if is_live(desired.record(key))]
         if len(live) > _MAX_DELETED_CLAIMS:
-            message = (
+            raise ApiError(
+                409,
+                "too_many_records",
                 f"app {app_id} has {len(live):,} domains, but at most {_MAX_DELETED_CLAIMS} can be "
-                "deleted with it; delete some domains first, or retire the app"
+                "deleted with it; delete some domains first, or retire the app",
             )
-            raise ApiError(409, "too_many_records", message)
         # The domain watcher invalidates the released claims that do not fit.
         fitting = islice(dict.fromkeys((*live, *claims)), _MAX_DELETED_CLAIMS)
         prefix = rules_part_key(app_id, "")

@@ -72,11 +72,11 @@ def _check_names(resolver: SettingsResolver, before: ConfigState, after: ConfigS
         return
     for name in after.claims:
         if new.has_name(name) and not old.has_name(name):
-            message = (
+            raise ChangeRefused(
+                "in_use",
                 f"base_domains and hostnames would take the name {name} away from app "
-                f"{name_holder(after, name)}; change or remove that name first"
+                f"{name_holder(after, name)}; change or remove that name first",
             )
-            raise ChangeRefused("in_use", message)
 
 
 class Setting(Model):

@@ -34,7 +34,13 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.resources import Records
-from smartgw.control.api.responses import ApiError, parameter, resolve_tenant, rfc3339, unknown
+from smartgw.control.api.responses import (
+    parameter,
+    resolve_tenant,
+    rfc3339,
+    state_conflict,
+    unknown,
+)
 from smartgw.control.context import Context
 from smartgw.control.credential_use import CredentialUse
 from smartgw.features.credentials.keys.records import (
@@ -273,7 +279,7 @@ class KeysApi(Endpoints, tag="keys"):
         def apply_update(record: Record | None) -> Record:
             key = _require_key(call, record)
             if key.revoked is not None:
-                raise ApiError(409, "conflict", f"key {key_id} is revoked; create a new key")
+                raise state_conflict(f"key {key_id} is revoked; create a new key")
             return update(key)
 
         return await self._keys.change(

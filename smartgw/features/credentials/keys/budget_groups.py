@@ -53,11 +53,11 @@ def check_budget_groups(state: ConfigState, change: StateChange) -> None:
     for key, record in change.items():
         if (needed := group_key_of(record)) is not None and after(needed) is None:
             _, tenant, name = needed.split(".")
-            message = (
+            raise ChangeRefused(
+                "unknown_budget_group",
                 f"budget group {name} does not exist; correct the name, or run: "
-                f"smartgw budgets create {name} --tenant {tenant} --month N"
+                f"smartgw budgets create {name} --tenant {tenant} --month N",
             )
-            raise ChangeRefused("unknown_budget_group", message)
         if record is None and kind_of(key) == GROUPS.prefix:
             keys = (
                 other for other in state.index(CREDENTIALS) if group_key_of(after(other)) == key

@@ -11,6 +11,7 @@ from smartgw.control.api.resources import Records, loaded_store
 from smartgw.control.api.responses import (
     ApiError,
     parameter,
+    rate_limited,
     rfc3339,
     unauthorized,
 )
@@ -78,19 +79,20 @@ async def pin_key(gateway: Context, call: ApiRequest, key: str) -> None:
 def check_poll_count(waiting: int) -> None:
     """Raise ApiError if a remote gateway with this many waiting polls cannot start another."""
     if waiting >= _MAX_POLLS:
-        message = (
+        raise rate_limited(
             f"this gateway already has {_MAX_POLLS} polls waiting; register each gateway with "
-            "its own ID"
+            "its own ID",
+            1,
         )
-        raise ApiError(429, "rate_limited", message, headers={"Retry-After": "1"})
 
 
 def signer(gateway: Context) -> Identity:
     """Return the key that signs bundles. Raises ApiError if none is configured."""
     if (identity := load_gateway_identity(gateway.settings)) is None:
-        message = (
+        raise ApiError(
+            409,
+            "no_key",
             "this gateway has no key to sign bundles; run `smartgw debug keypairs create "
-            "cluster.seed`, and set identity.seed_file to that file on all gateways in the cluster"
+            "cluster.seed`, and set identity.seed_file to that file on all gateways in the cluster",
         )
-        raise ApiError(409, "no_key", message)
     return identity

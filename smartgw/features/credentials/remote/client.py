@@ -136,8 +136,9 @@ class SourceClient:
                 allow_redirects=False,
             ) as response:
                 if response.status not in (200, 204, 304):
-                    message = f"{url} {await _error_message(response)}"
-                    raise SourceUnavailable(message, response.status)
+                    raise SourceUnavailable(
+                        f"{url} {await _error_message(response)}", response.status
+                    )
                 data = (
                     await read_body(response, BUNDLE.max_bytes) if response.status == 200 else None
                 )

@@ -34,8 +34,10 @@ from smartgw.control.api.resources import Records, store_of
 from smartgw.control.api.responses import (
     ApiError,
     BadBody,
+    forbidden,
     require_permission,
     rfc3339,
+    state_conflict,
     unknown,
 )
 from smartgw.control.api.revocation import BATCH_SIZE, commit_in_batches, revoked_effect
@@ -148,20 +150,18 @@ def new_token(
     """
     permissions = _permissions(request, creator)
     if len(creator.tokens) >= MAX_ANCESTORS:
-        message = (
+        raise forbidden(
             f"your token is the last of {MAX_ANCESTORS} that created each other; create the new "
             "one on a gateway's machine"
         )
-        raise ApiError(403, "not_allowed", message)
     # A controller cannot renew its token, and without one it stops uploading renewed certificates.
     is_controller = permissions == {Permission.READ, Permission.WRITE, Permission.CONTROLLER}
     expires = now + (request.ttl or (MAX_TTL if is_controller else DEFAULT_TTL))
     if request.ttl is not None and expires > creator.ends:
-        message = (
+        raise forbidden(
             f"the new token would outlive your own, which expires at {rfc3339(creator.ends)}; "
             "choose a shorter lifetime, or create it on a gateway's machine"
         )
-        raise ApiError(403, "not_allowed", message)
     return ApiToken(
         id=generate_id(),
         name=request.name,
@@ -307,23 +307,28 @@ class TokensApi(Endpoints, tag="tokens"):
             state = self._context.state
             token = new_token(state, body, secret, call.service, now)
             if isinstance(existing, ApiToken) and now < existing.ends:
-                message = (
+                raise ApiError(
+                    409,
+                    "name_taken",
                     f"token {body.name} already exists; choose another name, or revoke it with: "
-                    f"smartgw tokens revoke {body.name}"
+                    f"smartgw tokens revoke {body.name}",
+                    pointer="/name",
                 )
-                raise ApiError(409, "name_taken", message, pointer="/name")
             if isinstance(existing, ApiToken) and any(
                 existing.id in other.creator.tokens for other in credentials_in(state).values()
             ):
-                message = (
+                raise ApiError(
+                    409,
+                    "name_taken",
                     f"token {body.name} has expired, but credentials that it created remain; "
                     "choose another name, or first revoke the unused ones and list the others "
-                    f"with: smartgw tokens revoke {body.name}"
+                    f"with: smartgw tokens revoke {body.name}",
+                    pointer="/name",
                 )
-                raise ApiError(409, "name_taken", message, pointer="/name")
             if existing is None and len([*tokens_in(state, TokenRole.SERVICE)]) >= MAX_TOKENS:
-                message = f"there are already {MAX_TOKENS} API tokens; delete the unused ones"
-                raise ApiError(409, "conflict", message)
+                raise state_conflict(
+                    f"there are already {MAX_TOKENS} API tokens; delete the unused ones"
+                )
             return token
 
         reply = await self._records.change(

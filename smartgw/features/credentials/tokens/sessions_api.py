@@ -29,6 +29,7 @@ from smartgw.control.api.responses import (
     IS_INTERNAL,
     ApiError,
     BadBody,
+    rate_limited,
     require_https,
     rfc3339,
     unavailable,
@@ -115,8 +116,7 @@ class AttemptLimiter:
         wait = window.charge(now, 1, self._per_minute, self._span)
         if wait or self._running >= MAX_CONCURRENT_ATTEMPTS:
             seconds = max(1, math.ceil(wait / SECOND))
-            message = f"too many sign-in attempts; try again in {seconds} s"
-            raise ApiError(429, "rate_limited", message, headers={"Retry-After": str(seconds)})
+            raise rate_limited(f"too many sign-in attempts; try again in {seconds} s", seconds)
         self._running += 1
         try:
             yield
@@ -131,11 +131,12 @@ def reporting_failures(log: RateLimitedLogger) -> Iterator[None]:
         yield
     except ProviderError as error:
         log(logging.ERROR, "provider", f"single sign-on failed: {error}")
-        message = (
+        raise ApiError(
+            502,
+            "provider_unavailable",
             "the identity provider is unavailable or misconfigured; try again, or ask an "
-            "operator to check the gateway's log"
-        )
-        raise ApiError(502, "provider_unavailable", message) from None
+            "operator to check the gateway's log",
+        ) from None
     except InvalidSignIn as error:
         log(logging.WARNING, str(error), f"rejected a sign-in: {error}")
         raise ApiError(403, "invalid_sign_in", f"{error}; sign in again") from None
@@ -263,8 +264,9 @@ class SessionsApi(Endpoints, tag="tokens"):
     def _require_provider(self, call: ApiRequest) -> Provider:
         provider = self._offered_provider(call)
         if provider is None:
-            message = "this address offers no single sign-on; use an API token"
-            raise ApiError(404, "oidc_disabled", message)
+            raise ApiError(
+                404, "oidc_disabled", "this address offers no single sign-on; use an API token"
+            )
         require_https(call.request)
         return provider
 

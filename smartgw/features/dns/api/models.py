@@ -537,8 +537,9 @@ def decode_cursor(text: str) -> RRsetPosition | None:
             raise ValueError("invalid zone cursor")
         return order(key), int(rdtype)
     except (ValueError, IndexError):
-        message = "cursor is invalid; use the next_cursor from the previous page"
-        raise bad_parameter("cursor", message) from None
+        raise bad_parameter(
+            "cursor", "cursor is invalid; use the next_cursor from the previous page"
+        ) from None
 
 
 def audit_subject(owner: bytes, rdtype: int) -> dict[str, str]:

@@ -193,8 +193,9 @@ class Resolve(Endpoints, tag="dns"):
         try:
             packet = base64.b64decode(query.dns + "=" * (-len(query.dns) % 4), "-_", validate=True)
         except binascii.Error:
-            message = "the dns parameter must be base64url without padding"
-            raise bad_parameter("dns", message) from None
+            raise bad_parameter(
+                "dns", "the dns parameter must be base64url without padding"
+            ) from None
         return await self._answer_message(call, packet)
 
     @endpoint(

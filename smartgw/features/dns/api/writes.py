@@ -22,7 +22,7 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.conditions import Conditions
 from smartgw.control.api.operations import ApiRequest, Reply
 from smartgw.control.api.resources import etag_of, newer_version, no_state
-from smartgw.control.api.responses import ApiError, not_stored, unavailable
+from smartgw.control.api.responses import ApiError, not_stored, state_conflict, unavailable
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.failover import DnsFailover
 from smartgw.features.dns.records import ZoneHead, head_key, part_key
@@ -162,7 +162,7 @@ class ZoneWrites:
                     return await self._work(attempt.large, _reply, attempt, before)
                 with contextlib.suppress(Conflict):
                     return await self._commit(call, attempt)
-            raise ApiError(409, "conflict", _CONTENDED)
+            raise state_conflict(_CONTENDED)
 
     async def _plan(self, change: ZoneChange, conditions: Conditions) -> _Attempt:
         """Plan a change against the newest version of its zone."""

@@ -397,8 +397,9 @@ class ZonesApi(Endpoints, tag="zones"):
             text = data.decode()
         except UnicodeDecodeError as error:
             line = data.count(b"\n", 0, error.start) + 1
-            message = f"line {line}: not UTF-8"
-            raise ApiError(400, "bad_zone_file", message, extra_fields={"line": line}) from None
+            raise ApiError(
+                400, "bad_zone_file", f"line {line}: not UTF-8", extra_fields={"line": line}
+            ) from None
         return await self.import_file(call, origin, text, dry_run=call.query.dry_run)
 
     async def import_file(
@@ -458,8 +459,9 @@ class ZonesApi(Endpoints, tag="zones"):
                 ]
                 if not changed_origins:
                     raise
-                message = f"{base}: {error.message} (already changed: {', '.join(changed_origins)})"
-                raise error.with_message(message) from None
+                raise error.with_message(
+                    f"{base}: {error.message} (already changed: {', '.join(changed_origins)})"
+                ) from None
         return Reply({"zones": written})
 
     async def _wildcard(

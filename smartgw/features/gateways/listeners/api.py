@@ -75,11 +75,11 @@ def listener_routes(context: Context) -> Iterable[BoundOperation]:
 
     def make(cluster: str, port: str, body: ListenerWrite) -> ListenerBinding:
         if cluster != context.settings.cluster:
-            message = (
+            raise bad_parameter(
+                "cluster",
                 f"this gateway knows only the pool of cluster {context.settings.cluster}; send "
-                f"the request to a gateway of cluster {cluster}"
+                f"the request to a gateway of cluster {cluster}",
             )
-            raise bad_parameter("cluster", message)
         pool = context.listeners.pool_ports
         if int(port) not in pool:
             fix = f"use {pool[0]} to {pool[-1]}" if pool else "set listen.pool and restart"

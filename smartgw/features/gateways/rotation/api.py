@@ -194,11 +194,12 @@ def _check_backup_key(text: str) -> None:
 def _membership(state: ConfigState) -> Membership:
     membership = membership_of(state)
     if membership is None:
-        message = (
+        raise ApiError(
+            404,
+            "no_installation",
             "this installation was not created by `smartgw init`; to rotate its keys by hand, see "
-            '"Rotate a key" in docs/features/clusters.md'
+            '"Rotate a key" in docs/features/clusters.md',
         )
-        raise ApiError(404, "no_installation", message)
     return membership
 
 

@@ -78,11 +78,11 @@ def waits_for_hosts(rotation: Rotation, *, offered_for: float, now: float) -> bo
 def check_not_switching(membership: Membership) -> None:
     """Check that the keys which a joining machine would receive are the ones in use."""
     if any(rotation.switching for rotation in membership.rotating):
-        message = (
+        raise ChangeRefused(
+            "rotation_in_progress",
             "The installation is switching to new keys, which usually takes less than a minute. "
-            "To see the progress, run on a gateway: smartgw gateways rotate --status"
+            "To see the progress, run on a gateway: smartgw gateways rotate --status",
         )
-        raise ChangeRefused("rotation_in_progress", message)
 
 
 def progress_line(rotation: Rotation, obstacle: str | None) -> str:

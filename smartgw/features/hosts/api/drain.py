@@ -17,7 +17,7 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.resources import conflict_error, require_encryptor
-from smartgw.control.api.responses import ApiError, not_stored
+from smartgw.control.api.responses import ApiError, not_stored, state_conflict
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.hosts import HostsApi, unknown_host
 from smartgw.features.hosts.known_hosts import KnownHosts
@@ -163,11 +163,10 @@ class DrainApi(Endpoints, tag="gateway"):
         try:
             action = encryptor.open(f"drain {name} {self._challenge}", call.query.command)
         except DecryptionError:
-            message = (
+            raise state_conflict(
                 f"gateway {name} cannot authenticate the request; try again, and check that all "
                 "gateways have the same encryption.key_file"
-            )
-            raise ApiError(409, "conflict", message) from None
+            ) from None
         self._challenge = secrets.token_hex()
         return Reply(await self._drain_self(undo=action == b"drain.undo"))
 
@@ -205,10 +204,12 @@ class DrainApi(Endpoints, tag="gateway"):
             raise unknown_host(host_id)
         if len(clusters) > 1:
             names = ", ".join(sorted(clusters))
-            message = (
-                f"host {host_id} exists in several clusters ({names}); choose one with --cluster"
+            raise ApiError(
+                409,
+                "ambiguous_host",
+                f"host {host_id} exists in several clusters ({names}); choose one with --cluster",
+                pointer="/cluster",
             )
-            raise ApiError(409, "ambiguous_host", message, pointer="/cluster")
         return HostDrain(clusters.pop(), host_id)
 
     async def _apply(self, drain: HostDrain, *, undo: bool) -> bool:
@@ -250,11 +251,12 @@ async def _store_drain(durable: StateStore, drain: HostDrain, *, undo: bool) -> 
     """Write or delete the record of a drain. Raises StateUnavailable, ChangeRefused, ApiError."""
     desired = durable.state
     if not undo and drain.key not in desired.records and len(desired.listed(DRAINS)) >= MAX_DRAINS:
-        message = (
+        raise ApiError(
+            409,
+            "too_many_records",
             f"the limit of {MAX_DRAINS:,} drained hosts has been reached; undrain hosts that no "
-            "longer exist"
+            "longer exist",
         )
-        raise ApiError(409, "too_many_records", message)
     try:
         await (durable.delete(drain.key) if undo else durable.write(drain))
     except Conflict:

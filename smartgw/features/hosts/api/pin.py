@@ -137,11 +137,11 @@ class PinApi(Endpoints, tag="apps"):
             if app is not None:
                 return {app_key(app_id): replace(app, owner=body.cluster, owner_epoch=1)}
             if context.settings.apps == "registered" or was_deleted(state, app_id):
-                message = (
+                raise ChangeRefused(
+                    "not_registered",
                     f'App "{app_id}" is not registered. '
-                    f"Run: smartgw apps create APP --owner {body.cluster}"
+                    f"Run: smartgw apps create APP --owner {body.cluster}",
                 )
-                raise ChangeRefused("not_registered", message)
             return {app_key(app_id): App(app_id, owner=body.cluster)}
 
         pinned = False

@@ -82,15 +82,17 @@ def authorize_handshake(
             HandshakeReason.BAD_NONCE, "the nonce has expired or belongs to another connection"
         )
     if handshake.cluster != trust.cluster:
-        detail = f"this gateway belongs to cluster {trust.cluster}"
-        raise HandshakeRefused(HandshakeReason.WRONG_CLUSTER, detail)
+        raise HandshakeRefused(
+            HandshakeReason.WRONG_CLUSTER, f"this gateway belongs to cluster {trust.cluster}"
+        )
     # The names come from the shared state too, and a host gives up if its address is wrong.
     if trust.enrollments is None:
         raise HandshakeRefused(HandshakeReason.NOT_READY, "enrollments have not been loaded yet")
     dialed = parse_address(description.address).host
     if dialed not in trust.names:
-        detail = f"{dialed} is not a name of this gateway"
-        raise HandshakeRefused(HandshakeReason.WRONG_ADDRESS, detail)
+        raise HandshakeRefused(
+            HandshakeReason.WRONG_ADDRESS, f"{dialed} is not a name of this gateway"
+        )
     enrollment = trust.enrollments.get(host_id)
     if enrollment is not None and enrollment.cluster != trust.cluster:
         enrollment = None
@@ -139,11 +141,11 @@ def _check_policy(handshake: TunnelHandshake, trust: TunnelTrust, enrollment: En
         return
     # The apps that a token names exactly got its policy when it was created.
     if any("*" in app or app not in token.apps for app in enrollment.apps):
-        detail = (
+        raise HandshakeRefused(
+            HandshakeReason.OTHER_POLICY,
             f"the join token requires policy {token.policy}, but this host is already enrolled "
-            f"without it; to let it join again, run: smartgw hosts revoke {enrollment.host_id}"
+            f"without it; to let it join again, run: smartgw hosts revoke {enrollment.host_id}",
         )
-        raise HandshakeRefused(HandshakeReason.OTHER_POLICY, detail)
 
 
 def _presented_token(handshake: TunnelHandshake, trust: TunnelTrust) -> EnrollmentToken | None:
@@ -165,8 +167,9 @@ def _valid_token(handshake: TunnelHandshake, trust: TunnelTrust, wall: float) ->
     if token.is_exhausted(wall):
         raise token_exhausted()
     if not trust.can_store:
-        detail = "the enrollment cannot be stored now"
-        raise HandshakeRefused(HandshakeReason.STATE_UNAVAILABLE, detail)
+        raise HandshakeRefused(
+            HandshakeReason.STATE_UNAVAILABLE, "the enrollment cannot be stored now"
+        )
     return token
 
 

@@ -366,8 +366,9 @@ class HostVerifier:
                 found = await self._query(claim)
             except _VerifierUnavailable:
                 if not hosts.is_approved(claim, time.monotonic(), unavailable=True):
-                    detail = "the host verifier is unavailable"
-                    raise HandshakeRefused(HandshakeReason.STATE_UNAVAILABLE, detail) from None
+                    raise HandshakeRefused(
+                        HandshakeReason.STATE_UNAVAILABLE, "the host verifier is unavailable"
+                    ) from None
                 found = self.enrollment(claim.host_id)
         if found is None:
             raise not_enrolled()

@@ -366,8 +366,9 @@ class ExplainApi(Endpoints, tag="gateway"):
         )
         explanation = await self._gateway.data_plane.explain(request)
         if explanation is None:
-            message = "no worker responded; try again"
-            raise ApiError(503, "not_ready", message, headers={"Retry-After": "1"})
+            raise ApiError(
+                503, "not_ready", "no worker responded; try again", headers={"Retry-After": "1"}
+            )
         is_unknown = explanation["reason"] == "unknown_host" and not query.listener
         if is_unknown and not for_tenant and (name := hostname_of(query.host.encode())):
             claimed = self._gateway.explain_claims(name.decode(), lambda _: True)
@@ -436,5 +437,6 @@ def _client(text: str, call: ApiRequest) -> str:
     try:
         return str(ip_address(text))
     except ValueError:
-        message = "client: must be an IP address, such as 203.0.113.7"
-        raise bad_parameter("client", message) from None
+        raise bad_parameter(
+            "client", "client: must be an IP address, such as 203.0.113.7"
+        ) from None

@@ -395,8 +395,9 @@ class View:
     async def requests(self, query: models.FailedRequestQuery) -> Json:
         """Return a `FailedRequestList`."""
         if query.reason and query.reason not in MESSAGES:
-            message = "reason: must be app_error, slow or an error reason, such as no_upstream"
-            raise bad_parameter("reason", message)
+            raise bad_parameter(
+                "reason", "reason: must be app_error, slow or an error reason, such as no_upstream"
+            )
         if query.app:
             self._find_app(query.app)
         if self._tenants is not None:
