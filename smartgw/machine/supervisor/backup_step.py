@@ -5,12 +5,12 @@ from dataclasses import asdict
 
 from smartgw.features.gateways.local.backup_key import STEP, SharedSecrets
 from smartgw.features.gateways.sealing import seal
-from smartgw.machine.supervisor.steps import LocalMachine
+from smartgw.machine.supervisor.steps import LocalMachine, Step
 from smartgw_hosts import keyfile
 from smartgw_hosts.files import remove_file
 
 
-class BackupKeyStep:
+class BackupKeyStep(Step):
     """Publishes the machine's shared secrets, encrypted to the backup key."""
 
     name = STEP
@@ -39,6 +39,3 @@ class BackupKeyStep:
             self._published = " ".join((recipient, *key_ids, sealed))
             self._inputs = recipient, secrets
         return self._published
-
-    async def close(self) -> None:
-        pass

@@ -4,7 +4,7 @@ import json
 
 from smartgw.features.gateways.local.keys import write_if_changed
 from smartgw.features.gateways.membership import Membership
-from smartgw.machine.supervisor.steps import LocalMachine
+from smartgw.machine.supervisor.steps import LocalMachine, Step
 from smartgw_hosts.protocol.addresses import format_authority
 
 
@@ -27,7 +27,7 @@ def render_cluster_list(membership: Membership) -> str:
     return json.dumps({"clusters": entries}, indent=2) + "\n"
 
 
-class ClusterListStep:
+class ClusterListStep(Step):
     """Rewrites clusters.json when the membership changes. The gateway watches the file."""
 
     name = "clusters"
@@ -35,6 +35,3 @@ class ClusterListStep:
     async def reconcile(self, machine: LocalMachine) -> None:
         text = render_cluster_list(machine.membership)
         write_if_changed(machine.directory.cluster_directory, text)
-
-    async def close(self) -> None:
-        pass

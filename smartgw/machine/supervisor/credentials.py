@@ -8,7 +8,7 @@ from smartgw.features.gateways.local.keys import load_keys, write_if_changed
 from smartgw.features.gateways.local.nats_auth import gateway_credentials
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine
-from smartgw.machine.supervisor.steps import LocalMachine
+from smartgw.machine.supervisor.steps import LocalMachine, Step
 
 
 def write_credentials(
@@ -29,7 +29,7 @@ def write_credentials(
         write_if_changed(directory.secondary_encryption_key, directory.encryption_key.read_text())
 
 
-class CredentialsStep:
+class CredentialsStep(Step):
     """Follows changes of the membership and renews the certificate. Later steps read its files."""
 
     name = "credentials"
@@ -37,17 +37,11 @@ class CredentialsStep:
     async def reconcile(self, machine: LocalMachine) -> None:
         write_credentials(machine.directory, machine.membership, machine.record, now=time.time())
 
-    async def close(self) -> None:
-        pass
 
-
-class ReceiptStep:
+class ReceiptStep(Step):
     """Publishes the receipt with which other machines can stop an earlier copy of this disk."""
 
     name = receipts.STEP
 
     async def reconcile(self, machine: LocalMachine) -> str:
         return receipts.issue(machine.directory, machine.membership, machine.record)
-
-    async def close(self) -> None:
-        pass

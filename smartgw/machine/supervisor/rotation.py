@@ -19,7 +19,7 @@ from smartgw.features.gateways.rotation.plan import (
     waits_for_hosts,
 )
 from smartgw.machine.supervisor.nats_config import is_nats_config_current
-from smartgw.machine.supervisor.steps import LocalMachine
+from smartgw.machine.supervisor.steps import LocalMachine, Step
 from smartgw.state.disk.folder import retired_key_file
 from smartgw.state.effects import name_some
 from smartgw_hosts import keyfile
@@ -31,7 +31,7 @@ KeysInUse = dict[str, Any]
 """The response of `GET /api/v3/rotations/keys`."""
 
 
-class RotationStep:
+class RotationStep(Step):
     """Installs new keys and has the gateway load them. It must run after the NATS step."""
 
     name = STEP
@@ -61,9 +61,6 @@ class RotationStep:
         except CommandError:  # the gateway is starting, or NATS is unavailable
             return dict(machine.record.progress).get(STEP)
         return "\n".join(map(progress_line, rotations, obstacles))
-
-    async def close(self) -> None:
-        pass
 
     def _host_obstacle(
         self, machine: LocalMachine, rotation: Rotation, in_use: KeysInUse | None

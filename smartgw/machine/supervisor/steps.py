@@ -82,3 +82,4 @@ class Step(Protocol):
 
     async def close(self) -> None:
         """Release the step's connections and listeners."""
+        return None
