@@ -108,9 +108,7 @@ class CertificateOptions(Model):
         default=None,
         description="The named listener that uses the certificate, or null for `listen.https`.",
     )
-    labels: Labels = Field(
-        default={}, description="Metadata. Only a labeled upload may be expired."
-    )
+    labels: Labels = Field(default={}, description="Metadata that the gateway does not interpret.")
     tenant: Id | None = Field(
         default=None, description="The tenant whose `supplied_certificates` quota it counts toward."
     )
@@ -524,10 +522,6 @@ class CertificateControl(Endpoints, tag="certificates"):
             parsed = check_certificate(body.certificate, body.key, hostnames, body.listener)
         except ValueError as error:
             raise BadBody(("/certificate", str(error))) from None
-        # A controller labels its uploads, and has to mirror its source even after that expires.
-        if parsed.not_after < time.time() and not body.labels:
-            message = f"expired at {rfc3339(parsed.not_after)}; renew it and upload the new one"
-            raise BadBody(("/certificate", message))
 
         def make(before: Record | None) -> Record:
             count = len(self._context.state.listed(SUPPLIED_CERTIFICATES.prefix))

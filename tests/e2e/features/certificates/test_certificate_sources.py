@@ -177,11 +177,6 @@ def test_commands_accept_the_hostname(
     assert certs("delete") == 0
     assert certs("show") == 1
 
-    write_certificate(tmp_path, names=["cli.test"], now=time.time() - 400 * 86_400)
-    assert certs("upload", "--no-renew", *options) != 0
-    assert "expired at" in capsys.readouterr().err
-    assert certs("show") == 1
-
 
 @pytest.mark.slow
 def test_every_kind_of_secret_is_converted_once_all_gateways_have_switched() -> None:

@@ -253,7 +253,7 @@ def test_private_keys_never_leave_unencrypted(platform: Platform, tmp_path: Path
 
 def test_an_expired_certificate_is_reported(platform: Platform) -> None:
     body = certificate_body("red", ["*"], age=400 * 86_400)
-    platform.call_ok("PUT", "certificates/old", body | {"labels": {"controller": "c1"}})
+    platform.call_ok("PUT", "certificates/old", body)
     message = b"A new certificate is needed for old. The certificate expired at"
     wait_until(lambda: message in platform.gateway.internal("/api/v3/problems")[1])
 
