@@ -177,12 +177,9 @@ def with_reserve(usage: RateLimitUsage) -> RateLimitUsage:
 def limits_exhausted(usage: RateLimitUsage) -> bool:
     """Return whether the CA's rate limits leave no room for another new certificate."""
     # The tenant's own orders count twice, which reserves part of the limit for other tenants.
-    if 5 * (usage.orders + usage.per_tenant) >= 4 * LIMITS.orders:
-        return True
-    return any(
-        5 * count >= 4 * limit
-        for count, limit in (
-            (usage.per_domain, LIMITS.per_domain),
-            (usage.per_name, LIMITS.per_name),
-        )
+    counts = (
+        (usage.orders + usage.per_tenant, LIMITS.orders),
+        (usage.per_domain, LIMITS.per_domain),
+        (usage.per_name, LIMITS.per_name),
     )
+    return any(5 * count >= 4 * limit for count, limit in counts)

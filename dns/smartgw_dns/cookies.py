@@ -35,9 +35,8 @@ def is_valid_cookie(secret: bytes, cookie: bytes, address: bytes, now: int) -> b
         return False
     client, head, digest = cookie[:8], cookie[8:16], cookie[16:]
     age = (now - int.from_bytes(head[4:], "big") + (1 << 31)) % (1 << 32) - (1 << 31)
-    if head[:4] != _VERSION or not -_MAX_SKEW_SECONDS <= age <= _MAX_AGE_SECONDS:
-        return False
-    return hmac.compare_digest(digest, _hash(secret, client, address, head))
+    is_current = head[:4] == _VERSION and -_MAX_SKEW_SECONDS <= age <= _MAX_AGE_SECONDS
+    return is_current and hmac.compare_digest(digest, _hash(secret, client, address, head))
 
 
 def _hash(secret: bytes, client: bytes, address: bytes, head: bytes) -> bytes:

@@ -300,9 +300,7 @@ def _read_opt(packet: bytes, at: int, end: int, parsed: _ParsedPacket) -> None:
     while at < end:
         code, size = _TYPE_AND_CLASS.unpack_from(packet, at)
         begin, at = at + _TYPE_AND_CLASS.size, at + _TYPE_AND_CLASS.size + size
-        if at > end:
-            raise _MalformedPacket
-        if code == _SUBNET_CODE and not _is_subnet(packet[begin:at]):
+        if at > end or (code == _SUBNET_CODE and not _is_subnet(packet[begin:at])):
             raise _MalformedPacket
         if code == _COOKIE_CODE and not cookie:
             cookie = packet[begin:at]

@@ -226,9 +226,7 @@ class Responder:
             if not self._has_time():
                 return LATER
             query = self._read(packet)
-        if query is None:
-            return None
-        return self.answer(query, address)
+        return None if query is None else self.answer(query, address)
 
     def answer(self, query: Query, address: str) -> bytes:
         """Return the response to a parsed query, without the size limits of UDP."""

@@ -335,7 +335,6 @@ class _Connection(asyncio.BufferedProtocol):
             self._process()
 
     def _reset_idle_timer(self) -> None:
-        """Start the idle timeout."""
         server = self._server
         server.connections.pop(self, None)
         server.connections[self] = None
@@ -401,7 +400,6 @@ class _Connection(asyncio.BufferedProtocol):
         self._process()
 
     def _set_reading_paused(self, paused: bool) -> None:
-        """Pause or resume reading."""
         if paused != self._paused and not self.transport.is_closing():
             self._paused = paused
             if paused:

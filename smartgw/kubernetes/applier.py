@@ -282,9 +282,11 @@ class Applier:
     def _can_publish(self, backend: Backend, policy: Policy) -> bool:
         """Return whether pods may join a backend's app, which must be in their own tenant."""
         stored = self._stored.get(backend_id(backend))
-        if stored is None or self._holder not in stored.holders:
-            return False
-        return stored.tenant == policy.tenant(backend.namespace)
+        return (
+            stored is not None
+            and self._holder in stored.holders
+            and stored.tenant == policy.tenant(backend.namespace)
+        )
 
     def _own_certificates(self, translation: Translation) -> Iterator[Certificate]:
         """Yield the certificates without the Ingress hostnames that other apps serve.

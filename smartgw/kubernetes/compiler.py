@@ -365,9 +365,8 @@ def _rule_error(rule: Rule) -> str:
 @lru_cache(maxsize=_CACHED_RULES)
 def has_guard(rule: Rule) -> bool:
     """Return whether a rule keeps some or all of its requests away from backends."""
-    if not any(isinstance(target, Backend) for target, _ in rule.targets):
-        return True
-    return any(is_guard(json.loads(entry)) for entry in rule.plugins)
+    has_backend = any(isinstance(target, Backend) for target, _ in rule.targets)
+    return not has_backend or any(is_guard(json.loads(entry)) for entry in rule.plugins)
 
 
 def _close_invalid(rules: Iterable[Rule], failures: Mapping[Source, Verdict]) -> Iterator[Rule]:

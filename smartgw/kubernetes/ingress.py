@@ -172,12 +172,10 @@ class _Entry:
 
     def rank(self) -> tuple[object, ...]:
         """The sort key for precedence: longest path first, then exact, then oldest."""
-        length = self.path.length
         # A rejected regular expression closes more than it means. That may displace the paths of
         # other Ingresses only if they would otherwise serve what it protects.
         gives_way = self.path.approximate and not self.ingress.options.protected
-        if gives_way:
-            length = len(self.match.path)
+        length = len(self.match.path) if gives_way else self.path.length
         seniority = self.ingress.manifest.source.seniority
         # Among paths of equal length, ingress-nginx uses reverse alphabetical order.
         reverse = [-ord(character) for character in self.match.path]
@@ -305,25 +303,25 @@ class _Translator:
     def translate(self, others: list["_Translator"]) -> Translation:
         """Translate what was read. A login server may be at the address of one of the `others`."""
         self._login_entries.maps += [other._entries for other in others]
-        ingresses = self._ingresses
-        for ingress in ingresses:
+        for ingress in self._ingresses:
             if is_canary(ingress.manifest):
                 self._attach_canary(ingress)
             else:
                 self._resolve_login(ingress)
         for entries in self._entries.values():
             _warn_about_hidden_guards(entries[:MAX_REGEXES], self._budget)
-        sites = tuple(map(self._site, sorted(self._entries)))
         return Translation(
-            sites=sites,
+            sites=tuple(map(self._site, sorted(self._entries))),
             certificates=_merged(self._certificates, self._listener),
-            verdicts=tuple(verdict for ingress in ingresses for verdict in ingress.verdicts()),
+            verdicts=tuple(verdict for each in self._ingresses for verdict in each.verdicts()),
         )
 
     def _read(self, manifest: Manifest) -> _Ingress:
-        ingress = _Ingress(manifest, tenant=self._policy.tenant(manifest.source.namespace))
-        settings = self._classes.settings(self._classes.name_of(manifest))
-        ingress.default_secret = settings.default_secret
+        ingress = _Ingress(
+            manifest,
+            tenant=self._policy.tenant(manifest.source.namespace),
+            default_secret=self._classes.settings(self._classes.name_of(manifest)).default_secret,
+        )
         try:
             ingress.options = read_annotations(
                 manifest, self._objects.secrets, offline=self._offline
@@ -430,13 +428,12 @@ class _Translator:
 
     def _read_tls(self, ingress: _Ingress) -> None:
         items = ingress.manifest.spec.get("tls") or ()
-        hostnames = ingress.hostnames
         secrets: dict[str, str | None] = {}
         for item in items:
             for pattern in item.get("hosts") or [ANY_HOSTNAME]:
                 secrets.setdefault(pattern, item.get("secretName") or None)
         used = set()
-        for hostname in hostnames:
+        for hostname in ingress.hostnames:
             wildcard = "*." + hostname.partition(".")[2]
             if patterns := [name for name in (hostname, wildcard, ANY_HOSTNAME) if name in secrets]:
                 ingress.secrets[hostname] = secrets[patterns[0]]

@@ -172,11 +172,6 @@ class Objects:
             tables.setdefault(KINDS[manifest.source.kind].attribute, {})[manifest.key] = manifest
         return cls(**tables)
 
-    @classmethod
-    def from_items(cls, items: Iterable[Fields]) -> Self:
-        """Parse complete API objects, skipping the kinds that the controller does not read."""
-        return cls.of(parse(item["kind"], item).manifest for item in items if item["kind"] in KINDS)
-
 
 def selects(selector: Fields, labels: Mapping[str, str]) -> bool:
     """Evaluate a Kubernetes label selector."""

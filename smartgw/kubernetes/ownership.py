@@ -121,9 +121,12 @@ def decide(wanted: DesiredApp | None, stored: StoredApp | None, holder: str) -> 
 
 def holds(wanted: DesiredApp, stored: StoredApp | None, holder: str) -> bool:
     """Return whether a controller is a holder of the app that it wants, in whichever version."""
-    if stored is None or stored.served is None:
-        return False
-    return holder in stored.holders and _same_tenant(wanted, stored)
+    return (
+        stored is not None
+        and stored.served is not None
+        and holder in stored.holders
+        and _same_tenant(wanted, stored)
+    )
 
 
 def changed_fields(wanted: DesiredApp, stored: StoredApp) -> list[str]:

@@ -45,10 +45,12 @@ def _resembles_policy(key: str) -> bool:
 def named_policies(route: Manifest) -> set[str]:
     """Return the names of our policies that a route or an Ingress uses."""
     names = {route.annotations.get(POLICY_LABEL, ""), route.labels.get(POLICY_LABEL, "")}
-    for rule in route.spec.get("rules") or ():
-        for entry in rule.get("filters") or ():
-            if entry.get("extensionRef", {}).get("group") == "smartgw.io":
-                names.add(entry["extensionRef"]["name"])
+    names.update(
+        entry["extensionRef"]["name"]
+        for rule in route.spec.get("rules") or ()
+        for entry in rule.get("filters") or ()
+        if entry.get("extensionRef", {}).get("group") == "smartgw.io"
+    )
     return names - {""}
 
 

@@ -22,8 +22,6 @@ from smartgw_hosts.containers.kubernetes.client import CONFIG_MAPS, SERVICES, Ap
 from smartgw_hosts.containers.model import LabelProblem
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
-logger = logging.getLogger(__name__)
-
 
 class Release:
     """The Services of Gateways and Ingress classes, and the ConfigMap of the agents' backends.
@@ -42,7 +40,7 @@ class Release:
         self._listed: Backends | None = None
         self._rejected: list[LabelProblem] = []
         self._errors: dict[str, str] = {}
-        self._log = RateLimitedLogger(60, logger)
+        self._log = RateLimitedLogger(60, logging.getLogger(__name__))
 
     def addresses(self, owner: Source | None = None) -> tuple[str, ...]:
         """Return the addresses of a Gateway or class, or those of the shared listeners."""

@@ -147,9 +147,7 @@ def _suggest(label: str, known: list[str]) -> str:
     # Compare without the prefix, which would make any two labels look similar.
     names = [name.removeprefix(PREFIX) for name in known]
     close = difflib.get_close_matches(label[len(PREFIX) : 80].lower(), names, n=1)
-    if close:
-        return f"did you mean {PREFIX}{close[0]}?"
-    return f"the labels are {', '.join(known)}"
+    return f"did you mean {PREFIX}{close[0]}?" if close else f"the labels are {', '.join(known)}"
 
 
 def _app(text: str) -> str:

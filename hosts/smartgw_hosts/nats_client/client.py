@@ -102,10 +102,11 @@ class NatsClient:
     ) -> None:
         if not servers and not deferred:
             raise ValueError("nats: no server configured; expected at least one nats://host:port")
-        self._configured = tuple(
+        self.configured = tuple(
             NatsAddress.parse(text, f"NATS server {number}")
             for number, text in enumerate(servers, 1)
         )
+        """The configured servers, with their credentials."""
         self._discovered: tuple[NatsAddress, ...] = ()
         self._failed_at: dict[str, float] = {}
         self._address: NatsAddress | None = None
@@ -127,7 +128,8 @@ class NatsClient:
         self._backoff = backoff
         self._resolver = CachingResolver()
         self._log = RateLimitedLogger(30.0, _log)
-        self._dial_errors: dict[str, DialError] = {}
+        self.dial_errors: dict[str, DialError] = {}
+        """The last error of each server that is currently unreachable."""
         self.last_error = ""
         """The last connection or permission error, with secrets redacted."""
         self.reconnected_at: float | None = None
@@ -145,12 +147,7 @@ class NatsClient:
     @property
     def addresses(self) -> tuple[str, ...]:
         """The configured servers, without secrets."""
-        return tuple(map(str, self._configured))
-
-    @property
-    def configured(self) -> tuple[NatsAddress, ...]:
-        """The configured servers, with their credentials."""
-        return self._configured
+        return tuple(map(str, self.configured))
 
     @property
     def advertised(self) -> tuple[NatsAddress, ...]:
@@ -180,14 +177,14 @@ class NatsClient:
             backoff=(0.2, 1.0),  # a recovered server should not be reported as down for long
             pinned=True,
         )
-        client._configured = (address,)
+        client.configured = (address,)
         return client
 
     def reconfigure(
         self, servers: Sequence[str], *, credentials: NatsCredentials, tls: ssl.SSLContext
     ) -> None:
         """Use these settings from the next connection on. Raises ValueError for an invalid URL."""
-        self._configured = tuple(map(NatsAddress.parse, servers))
+        self.configured = tuple(map(NatsAddress.parse, servers))
         self._discovered = ()
         self._credentials = lambda: credentials
         self._tls = tls
@@ -197,11 +194,6 @@ class NatsClient:
         """Drop the connection, and prefer another server for the next one."""
         if self._connection is not None:
             self._connection.discard()
-
-    @property
-    def dial_errors(self) -> Mapping[str, DialError]:
-        """The last error of each server that is currently unreachable."""
-        return self._dial_errors
 
     @property
     def connected(self) -> bool:
@@ -239,9 +231,11 @@ class NatsClient:
         delivery.
         """
         connection = self._connection
-        if connection is None or not connection.alive:
-            return False
-        if len(headers) + len(payload) > connection.max_payload:
+        if (
+            connection is None
+            or not connection.alive
+            or len(headers) + len(payload) > connection.max_payload
+        ):
             return False
         if headers:
             return connection.send(hpub_cmd(subject, reply, headers, payload))
@@ -309,7 +303,7 @@ class NatsClient:
         As in RFC 8305, the next server is dialed when the previous one fails or is slow, so that
         silent servers do not each cost a full timeout.
         """
-        servers = (*self._configured, *self._discovered)
+        servers = (*self.configured, *self._discovered)
         waiting = dial_order(servers, self._failed_at, time.monotonic())
         dials: dict[asyncio.Task[NatsConnection | None], NatsAddress] = {}
         try:
@@ -403,7 +397,7 @@ class NatsClient:
         self._failed_at.pop(str(address), None)
         self.counters["generations"] += 1
         self.last_error = ""
-        self._dial_errors.pop(str(address), None)
+        self.dial_errors.pop(str(address), None)
         if self._pinned:
             _log.debug("nats: monitoring %s", address)
         elif self._lost_at is None:
@@ -448,8 +442,8 @@ class NatsClient:
             timed_out=isinstance(error, TimeoutError),
         )
         # Log when the error changes, not on every retry.
-        if self._dial_errors.get(str(address)) != failure:
-            self._dial_errors[str(address)] = failure
+        if self.dial_errors.get(str(address)) != failure:
+            self.dial_errors[str(address)] = failure
             text = f"nats: cannot connect to {address}: {reason}; retrying"
             if not self._pinned:
                 self._log(logging.WARNING, f"dial {address} {reason}", text)
@@ -464,7 +458,7 @@ class NatsClient:
         text = " ".join(str(error).split()) if error is not None else "the connection ended"
         text = text or ("no answer in time" if isinstance(error, TimeoutError) else repr(error))
         secrets = [self._nkey_seed]
-        for address in self._configured:
+        for address in self.configured:
             secrets += (address.password, address.user if address.password is None else None)
         for secret in secrets:
             if secret:

@@ -193,9 +193,8 @@ def check_public_ip(ip: str, networks: Sequence[IPv4Network | IPv6Network] = ())
         return f"{ip[:64]!a} is not an IP address"
     if any(dialed in network for network in networks):
         return None
-    if isinstance(dialed, IPv6Address) and dialed not in _UNICAST:
-        return f"{dialed} is not a public address"
-    if any(dialed in network for network in _SPECIAL):
+    is_reserved = isinstance(dialed, IPv6Address) and dialed not in _UNICAST
+    if is_reserved or any(dialed in network for network in _SPECIAL):
         return f"{dialed} is not a public address"
     return None
 

@@ -576,9 +576,8 @@ class AppConnection(asyncio.Protocol):
         the request, so this evidence is too weak to justify retrying a write.
         """
         request = self._request
-        if request is None or request.method not in _READS or request.length != 0:
-            return False
-        return isinstance(exc, ConnectionResetError) and not self._received_data
+        is_read = request is not None and request.method in _READS and request.length == 0
+        return is_read and isinstance(exc, ConnectionResetError) and not self._received_data
 
     def pause_writing(self) -> None:
         if self._client is not None:

@@ -306,7 +306,6 @@ async def _connect_through_proxy(
 
 
 def _refusal(response: ResponseHead, body: bytes) -> TunnelRefused:
-    """Return the refusal in a gateway's response."""
     try:
         error = parse_object(body).get("error")
     except ValueError:

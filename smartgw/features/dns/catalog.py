@@ -321,9 +321,11 @@ def _fits_inline(before: Version | None, head: ZoneHead, contents: Contents) -> 
 def _build_incrementally(before: Version, head: ZoneHead, contents: Contents) -> Zone | None:
     """Apply the changed contents to `before`. Return None if a full build is needed or faster."""
     steps = [difference(before.record.content, head.content)]
-    for old, new in zip(before.contents, contents, strict=True):
-        if old != new:
-            steps.append(difference(b"".join(old), b"".join(new)))
+    steps += [
+        difference(b"".join(old), b"".join(new))
+        for old, new in zip(before.contents, contents, strict=True)
+        if old != new
+    ]
     if 2 * sum(step.records for step in steps) > before.zone.records:
         return None
     try:

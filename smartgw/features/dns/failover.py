@@ -233,10 +233,9 @@ class DnsFailover(BackgroundService):
             if of_type(others, rdtype)
             for address in of_type(own - others, rdtype)
         }
-        versions = map(self._nameserver.zones.version, self._nameserver.declaring)
         ttls = (
             declaration.ttl
-            for version in versions
+            for version in map(self._nameserver.zones.version, self._nameserver.declaring)
             if version is not None
             for entry, declaration in declarations(version.zone)
             if not all(map(leaving.isdisjoint, addresses_of(entry).values()))

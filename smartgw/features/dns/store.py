@@ -199,7 +199,6 @@ class ZoneStore:
         ]
 
     def _delete_soon(self, origin: bytes, names: Iterable[str]) -> None:
-        """Delete parts in the background."""
         spawn(self._cleanup_tasks, self._delete(origin, set(names)), name="zone parts")
 
     async def _delete(self, origin: bytes, names: set[str]) -> None:

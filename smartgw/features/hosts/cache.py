@@ -404,9 +404,9 @@ class DiscoveryState:
 
     def can_serve(self) -> bool:
         """Return whether enough hosts were restored for the gateway to start without NATS."""
-        if self._snapshot is None:
-            return False
-        return self._snapshot.can_serve(self.pool.record, has_tunnels=self._has_tunnels())
+        return self._snapshot is not None and self._snapshot.can_serve(
+            self.pool.record, has_tunnels=self._has_tunnels()
+        )
 
     def missing(self) -> Sequence[str]:
         """Return the reasons why the gateway cannot start without NATS.

@@ -157,8 +157,9 @@ class TunneledHosts:
 
     def known(self) -> list[KnownHost]:
         """Return the connected and expected hosts, to hand over to the next generation."""
-        hosts = self._hosts.values()
-        handshakes = (host.handshake for host in hosts if host.tunnels or host.expected_until)
+        handshakes = (
+            host.handshake for host in self._hosts.values() if host.tunnels or host.expected_until
+        )
         return [
             KnownHost(entry.claims.host_id, entry.claims.boot, entry.description)
             for entry in handshakes

@@ -60,8 +60,7 @@ class RemoteFeature(Feature):
 
     def routes(self) -> Iterable[BoundOperation]:
         bundles = BundlesApi(self.context)
-        registrations = RegistrationsApi(self.context)
-        return (*registrations.routes(), *bundles.routes())
+        return (*RegistrationsApi(self.context).routes(), *bundles.routes())
 
     async def load(self) -> None:
         if self._state is not None:

@@ -125,8 +125,6 @@ _MAX_REJECTED_RETRY_SECONDS: Final = 30.0
 """Maximum backoff in seconds after a failed request and after a rejected bundle."""
 _RECORDS_PER_SECOND: Final = 3_000
 
-_log = logging.getLogger(__name__)
-
 
 class BundleFollower:
     """A `StateSource` that polls for bundles.
@@ -158,7 +156,7 @@ class BundleFollower:
         self._seen = HighestSeen()
         self._synced_at: float | None = None
         self._executor = BackgroundExecutor()
-        self._log = RateLimitedLogger(60.0, _log)
+        self._log = RateLimitedLogger(60.0, logging.getLogger(__name__))
 
     @property
     def state(self) -> ConfigState:
@@ -223,7 +221,6 @@ class BundleFollower:
             await asyncio.sleep(pause)
 
     def _poll_query(self) -> dict[str, str | int]:
-        """Return the query parameters for the next poll."""
         head, generation = self._verified.head, self._seen.generation
         if head is None or self.refusal is not None or (self._cache and self._cache.full):
             return {}

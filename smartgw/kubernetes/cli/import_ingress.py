@@ -73,7 +73,7 @@ def _yaml_documents(name: str, text: str) -> list[Any]:
     class Loader(yaml.SafeLoader):  # type: ignore[misc]
         """Ignores tags that it does not know, as kubectl does."""
 
-    Loader.add_multi_constructor("", lambda loader, _, node: _untagged(loader, node))
+    Loader.add_multi_constructor("", _untagged)
     try:
         return list(yaml.load_all(text, Loader))
     except Exception as error:  # PyYAML's constructors raise many kinds of errors.
@@ -83,7 +83,7 @@ def _yaml_documents(name: str, text: str) -> list[Any]:
         raise CommandError(f"{where}: not valid YAML; render Helm templates first") from None
 
 
-def _untagged(loader: Any, node: Any) -> Any:
+def _untagged(loader: Any, _tag: str, node: Any) -> Any:
     return getattr(loader, f"construct_{node.id}")(node)
 
 

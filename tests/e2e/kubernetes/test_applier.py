@@ -23,13 +23,12 @@ from smartgw.kubernetes.model import (
     Source,
     Translation,
 )
-from smartgw.kubernetes.objects import Objects
 from smartgw.kubernetes.translation import translate
 from tests.support.config_changes import apply, call
 from tests.support.container_agent import container, join_token, scripted_agent
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
-from tests.support.kubernetes.ingresses import tls_secret
+from tests.support.kubernetes.ingresses import objects_of, tls_secret
 from tests.support.kubernetes.objects import Object, service
 from tests.support.raw_http import Downstream
 from tests.support.servers import free_port
@@ -84,7 +83,7 @@ class Side:
             apply(self.gateway)  # waits for the other cluster's writes
             asyncio.run(self.applier.refresh())
         policy = replace(self.policy, site_tenants=self.applier.site_tenants())
-        translation = translate(Objects.from_items([*COMMON, *objects]), policy)
+        translation = translate(objects_of([*COMMON, *objects]), policy)
         while (outcome := self.apply(translation)).pending:
             pass
         apply(self.gateway)

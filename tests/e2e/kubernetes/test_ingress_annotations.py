@@ -18,7 +18,6 @@ import pytest
 from smartgw.kubernetes.compiler import DesiredApp, compile_backend, compile_site
 from smartgw.kubernetes.ingress import translate_ingresses
 from smartgw.kubernetes.model import DEFAULT_TENANT, Backend, IngressClass, Policy
-from smartgw.kubernetes.objects import Objects
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.dns.system_resolver import (
     NEEDS_ROOT,
@@ -31,6 +30,7 @@ from tests.support.kubernetes.ingresses import (
     CLASS_NAME,
     Object,
     ingress,
+    objects_of,
     password_hash,
     secret,
     service,
@@ -116,7 +116,7 @@ class Site:
 
     def serve(self, *others: Object) -> None:
         policy = Policy(classes={CLASS_NAME: IngressClass(address="shared")})
-        [site] = translate_ingresses(Objects.from_items([*self._objects, *others]), policy).sites
+        [site] = translate_ingresses(objects_of([*self._objects, *others]), policy).sites
         desired = compile_site(site, policy)
         assert not desired.failures
         for backend in desired.backends:

@@ -25,12 +25,18 @@ from smartgw.kubernetes.model import (
     Source,
     Translation,
 )
-from smartgw.kubernetes.objects import Objects
 from smartgw.kubernetes.translation import translate
 from smartgw.machine.supervisor.token_store import TokenSharing
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.kubernetes.ingresses import CLASS_NAME, Object, ingress, service, tls_secret
+from tests.support.kubernetes.ingresses import (
+    CLASS_NAME,
+    Object,
+    ingress,
+    objects_of,
+    service,
+    tls_secret,
+)
 from tests.support.programs import run
 from tests.support.raw_http import Downstream
 from tests.support.servers import free_port_range
@@ -68,7 +74,7 @@ class Controller:
             site_certificates=self.applier.site_certificates(),
             named_policies=asyncio.run(AdminClient(self.client).named_policies()),
         )
-        translation = translate(Objects.from_items([*services, *items]), policy)
+        translation = translate(objects_of([*services, *items]), policy)
         while (outcome := asyncio.run(self.applier.apply(translation, policy))).pending:
             pass
         return {source.name: verdict.message for source, verdict in outcome.failures.items()}

@@ -1,6 +1,6 @@
 """Builds Ingresses and the objects that they refer to."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import count
 from time import gmtime, strftime
 from typing import Any
@@ -8,6 +8,7 @@ from typing import Any
 import bcrypt
 
 from smartgw.kubernetes.annotations import PREFIX
+from smartgw.kubernetes.objects import KINDS, Fields, Objects, parse
 from tests.support.kubernetes.scenarios import expand
 
 Object = dict[str, Any]
@@ -73,3 +74,8 @@ def tls_secret(name: str, hostname: str, namespace: str = "shop") -> Object:
 def password_hash(password: str) -> str:
     """Return a hash as `htpasswd -B` writes it."""
     return bcrypt.hashpw(password.encode(), bcrypt.gensalt(4)).decode().replace("$2b$", "$2y$")
+
+
+def objects_of(items: Iterable[Fields]) -> Objects:
+    """Parse complete API objects, skipping the kinds that the controller does not read."""
+    return Objects.of(parse(item["kind"], item).manifest for item in items if item["kind"] in KINDS)

@@ -20,7 +20,7 @@ from smartgw.kubernetes.applier import Applier
 from smartgw.kubernetes.compiler import backend_id
 from smartgw.kubernetes.ingress_status import IngressStatuses
 from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, Outcome, Policy
-from smartgw.kubernetes.objects import Objects, parse
+from smartgw.kubernetes.objects import parse
 from smartgw.kubernetes.status import Statuses
 from smartgw.kubernetes.translation import translate
 from smartgw_hosts.containers.kubernetes.backends import find_port
@@ -28,6 +28,7 @@ from smartgw_hosts.containers.model import Container
 from tests.support.container_agent import ScriptedAgent, scripted_agent
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file
 from tests.support.kubernetes import echo
+from tests.support.kubernetes.ingresses import objects_of
 from tests.support.kubernetes.runner import Target
 from tests.support.kubernetes.scenarios import (
     BACKENDS,
@@ -118,7 +119,7 @@ class LocalTarget(Target):
             site_tenants=self._applier.site_tenants(),
             site_certificates=self._applier.site_certificates(),
         )
-        translation = translate(Objects.from_items(self._items.values()), policy)
+        translation = translate(objects_of(self._items.values()), policy)
         outcome = Outcome(pending=True)
         while outcome.pending:
             applying = self._applier.apply(translation, policy)

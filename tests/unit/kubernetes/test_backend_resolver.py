@@ -13,7 +13,7 @@ from smartgw.kubernetes.objects import Objects
 from smartgw.kubernetes.references import Invalid
 from smartgw_hosts.containers.kubernetes.backends import Connection, encode_backends, parse_backends
 from smartgw_hosts.containers.model import BackendTls
-from tests.support.kubernetes.ingresses import Object, service
+from tests.support.kubernetes.ingresses import Object, objects_of, service
 
 POLICY = Policy(tenants={"rival": "rival"}, external_networks=(ip_network("10.0.0.0/24"),))
 
@@ -29,7 +29,7 @@ def tls_policy(name: str, section: str | None = None, **validation: Any) -> Obje
 
 def resolve(*items: Object) -> Backend:
     """Resolve the Service shop/api for an Ingress that asks for unverified TLS."""
-    objects = Objects.from_items([service("api"), *items])
+    objects = objects_of([service("api"), *items])
     objects = replace(objects, external_names={"far.test": ("10.1.0.1",)})
     options = BackendOptions(tls=BackendTls())
     return BackendResolver(objects, POLICY).resolve(("shop", "api"), 80, (), options)
@@ -63,7 +63,7 @@ def test_outdated_rules_keep_their_backend_only_while_it_violates_no_policy() ->
     listed = {"svc.shop.api.80.0a": Connection(tls=BackendTls())}
     assert connections(backends, listed, TlsPolicies(Objects())) == listed
     assert not connections(backends, {}, TlsPolicies(Objects()))
-    assert not connections(backends, listed, TlsPolicies(Objects.from_items([tls_policy("a")])))
+    assert not connections(backends, listed, TlsPolicies(objects_of([tls_policy("a")])))
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_where_an_external_name_may_lead(target: str, cluster_ip: str, error: st
 
 
 def test_a_namespace_cannot_fill_the_list_with_cas() -> None:
-    resolver = BackendResolver(Objects.from_items([service("api"), service("api", "b")]), POLICY)
+    resolver = BackendResolver(objects_of([service("api"), service("api", "b")]), POLICY)
     first, second = (BackendOptions(tls=BackendTls(ca=letter * 30_000)) for letter in "ab")
     resolver.resolve(("shop", "api"), 80, (), first)
     with pytest.raises(Invalid, match="use fewer CAs"):

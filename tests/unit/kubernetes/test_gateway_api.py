@@ -22,11 +22,12 @@ from smartgw.kubernetes.model import (
     Source,
     Verdict,
 )
-from smartgw.kubernetes.objects import Objects, parse
+from smartgw.kubernetes.objects import parse
 from smartgw.kubernetes.status import Statuses
 from smartgw.kubernetes.translation import translate
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from smartgw_hosts.protocol.ids import ID_PATTERN
+from tests.support.kubernetes.ingresses import objects_of
 from tests.support.kubernetes.scenarios import Object, base_objects, expand
 from tests.support.paths import REPO
 
@@ -53,7 +54,7 @@ class Cluster:
             }
         self.observed = {item["metadata"]["name"]: parse(item["kind"], item) for item in items}
         self.policy = policy
-        self.translation = translate(Objects.from_items(BASE + items), policy)
+        self.translation = translate(objects_of(BASE + items), policy)
         self.sites = {site.hostname: site for site in self.translation.sites}
 
     def rules(self, hostname: str = "*") -> Sequence[Rule]:

@@ -12,8 +12,9 @@ from smartgw.kubernetes.annotations import PREFIX
 from smartgw.kubernetes.importer.items import read_items
 from smartgw.kubernetes.importer.report import report
 from smartgw.kubernetes.model import CONTROLLER_NAME, Policy
-from smartgw.kubernetes.objects import KINDS, Objects
+from smartgw.kubernetes.objects import KINDS
 from smartgw.kubernetes.translation import translate
+from tests.support.kubernetes.ingresses import objects_of
 
 Object = dict[str, Any]
 ENVOY = "gateway.envoyproxy.io/v1alpha1"
@@ -303,7 +304,7 @@ def test_the_controller_closes_a_route_until_its_envoy_guard_is_replaced(
             item(kind, "old", spec | target, namespace=namespace),
         ]
         policy = Policy(named_policies={("default", "staff"): False})
-        (site,) = translate(Objects.from_items([*items, gateway(), wiki]), policy).sites
+        (site,) = translate(objects_of([*items, gateway(), wiki]), policy).sites
         return bool(site.rules[0].targets)
 
     assert is_served(route()) is not (is_closed and is_guard)

@@ -11,7 +11,7 @@ from smartgw.kubernetes.compiler import compile_site, rejection
 from smartgw.kubernetes.ingress import missing_secrets, translate_ingresses
 from smartgw.kubernetes.ingress_status import IngressStatuses
 from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, IngressClass, Outcome, Policy, Site
-from smartgw.kubernetes.objects import Objects, parse
+from smartgw.kubernetes.objects import parse
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.regex import MAX_REGEXES
 from smartgw.routing.rules.table import FoundRoute, RouteTable
@@ -22,6 +22,7 @@ from tests.support.kubernetes.ingresses import (
     Object,
     backend,
     ingress,
+    objects_of,
     password_hash,
     secret,
     service,
@@ -41,7 +42,7 @@ class Result:
 
     def __init__(self, *items: Object, policy: Policy = POLICY) -> None:
         services = [service(name, space) for name in "abc" for space in ("shop", "rival")]
-        self.translation = translate_ingresses(Objects.from_items([*services, *items]), policy)
+        self.translation = translate_ingresses(objects_of([*services, *items]), policy)
         self.sites = {site.hostname: site for site in self.translation.sites}
 
     @property
@@ -352,7 +353,7 @@ def test_options_of_sites_and_backends() -> None:
     assert rule.targets == ((Backend("shop", "a", 80, http2=True, sticky=True), 1),)
     assert (result.site.idle, rule.plugins[-1]) == (3600, '{"timeout":{"seconds":3600}}')
     assert "proxy-buffering: ignored" in result.problem("app", "Warning")
-    assert missing_secrets(Objects.from_items(items[:1]), POLICY) == {("shop", "users")}
+    assert missing_secrets(objects_of(items[:1]), POLICY) == {("shop", "users")}
 
 
 @pytest.mark.parametrize(
@@ -456,7 +457,7 @@ def test_tls(tls: Any, annotations: Any, plain_http: bool, acme: bool, certifica
 
 def test_a_bounded_number_of_tls_secrets_is_read_by_name() -> None:
     tls = [*TLS, *({"secretName": f"unwatched-{number}"} for number in range(10))]
-    objects = Objects.from_items([ingress("app", {"/": "a"}, tls=tls), tls_secret("tls", HOST)])
+    objects = objects_of([ingress("app", {"/": "a"}, tls=tls), tls_secret("tls", HOST)])
     expected = {("shop", f"unwatched-{number}") for number in range(8)}
     assert missing_secrets(objects, POLICY) == expected
 

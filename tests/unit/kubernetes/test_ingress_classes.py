@@ -17,6 +17,7 @@ from tests.support.kubernetes.ingresses import (
     HOST,
     Object,
     ingress,
+    objects_of,
     service,
     tls_secret,
 )
@@ -30,7 +31,7 @@ def policy_with(**settings: object) -> Policy:
 
 
 def translated(policy: Policy, *items: Object) -> Translation:
-    return translate(Objects.from_items([service("web", "shop"), *items]), policy)
+    return translate(objects_of([service("web", "shop"), *items]), policy)
 
 
 @pytest.mark.parametrize("local_gateways", [True, False], ids=["no ports", "no gateways"])

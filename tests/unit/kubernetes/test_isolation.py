@@ -11,7 +11,6 @@ from smartgw.kubernetes import limits
 from smartgw.kubernetes.compiler import compile_site
 from smartgw.kubernetes.ingress import missing_secrets
 from smartgw.kubernetes.model import CONTROLLER_NAME, IngressClass, Policy
-from smartgw.kubernetes.objects import Objects
 from smartgw.kubernetes.translation import translate
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from tests.support.kubernetes.ingresses import (
@@ -19,6 +18,7 @@ from tests.support.kubernetes.ingresses import (
     Object,
     backend,
     ingress,
+    objects_of,
     service,
     tls_secret,
 )
@@ -107,7 +107,7 @@ def objects_in(draw: st.DrawFn, namespace: str, hostnames: tuple[str | None, ...
 
 def served(namespace: str, items: list[Object], policy: Policy) -> dict[str, object]:
     """Return all that is served and reported for a namespace."""
-    result, excess = limits.within_limits(translate(Objects.from_items([*COMMON, *items]), policy))
+    result, excess = limits.within_limits(translate(objects_of([*COMMON, *items]), policy))
     sites = [
         site
         for site in result.sites
@@ -138,7 +138,7 @@ def test_added_objects_never_change_an_isolated_namespace(
 
 
 def rejections(policy: Policy, *items: Object) -> str:
-    verdicts = translate(Objects.from_items([*COMMON, *items]), policy).verdicts
+    verdicts = translate(objects_of([*COMMON, *items]), policy).verdicts
     return " ".join(each.message for each in verdicts if each.type == "Accepted" and not each.ok)
 
 
@@ -194,7 +194,7 @@ def test_a_namespace_over_a_limit_loses_only_its_newest_hostname(
             service(name, namespace),
             certificate(name, host, namespace),
         ]
-    translation = translate(Objects.from_items(items), POLICY)
+    translation = translate(objects_of(items), POLICY)
     monkeypatch.setattr(limits, limit, 1)
     result, excess = limits.within_limits(translation)
     routed = {rule.source.name for site in result.sites for rule in site.rules if rule.targets}
@@ -208,7 +208,7 @@ def test_a_namespace_cannot_keep_the_controller_reading_secrets() -> None:
         for namespace, count in (("rival", 2 * limits.MAX_NAMED_SECRETS), ("hr", 1))
         for number in range(count)
     ]
-    keys = missing_secrets(Objects.from_items(items), POLICY)
+    keys = missing_secrets(objects_of(items), POLICY)
     assert ("hr", "n0") in keys
     assert len(keys) == limits.MAX_NAMED_SECRETS + 1
 
@@ -218,7 +218,7 @@ def test_a_canary_without_paths_does_not_stop_the_translation() -> None:
         ingress(canary, {}, {"app-root": "/a", "canary": canary}, rules=[{"host": "a.test"}])
         for canary in ("false", "true")
     ]
-    assert translate(Objects.from_items(items), POLICY).sites
+    assert translate(objects_of(items), POLICY).sites
 
 
 @pytest.mark.parametrize("limit", ["MAX_RULES", "MAX_NAMESPACE_REGEXES"])
@@ -231,7 +231,7 @@ def test_excess_paths_are_closed_without_being_compiled(
         ingress("guarded", {"/a[0-9]": "web"}, {"limit-rps": "1"}, namespace="rival"),
         ingress("pay", {"/b+": "web"}, {"use-regex": "true"}, namespace="hr", host="a.test"),
     ]
-    other, site = translate(Objects.from_items([*COMMON, *items]), POLICY).sites
+    other, site = translate(objects_of([*COMMON, *items]), POLICY).sites
     assert other.rules[0].targets
     assert not site.rules[0].targets
     assert "[0-9]" not in str(site)
@@ -245,7 +245,7 @@ def test_a_guard_with_excess_expressions_is_closed(monkeypatch: pytest.MonkeyPat
     ]
     parents = [{"namespace": "shared", "name": "main"}]
     route = manifest("HTTPRoute", "rival", "a", parentRefs=parents, rules=rules)
-    (site,) = translate(Objects.from_items([*COMMON, route]), POLICY).sites
+    (site,) = translate(objects_of([*COMMON, route]), POLICY).sites
     assert (site.rules[0].match.regex, site.rules[0].targets) == (None, ())
 
 
@@ -267,5 +267,5 @@ def test_an_unsupported_guard_for_a_hostname_closes_its_other_ingresses(
     guard = ingress("guard", paths, annotations, host="a.test")
     guard["spec"]["rules"].append({"host": "a.test"})
     items = [service("web"), ingress("open", {"/": "web"}, host="a.test"), guard]
-    (site,) = translate(Objects.from_items(items), POLICY).sites
+    (site,) = translate(objects_of(items), POLICY).sites
     assert any(rule.targets for rule in site.rules) is is_served

@@ -4,10 +4,9 @@ import pytest
 
 from smartgw.kubernetes.compiler import compile_site
 from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, IngressClass, Policy, plugin
-from smartgw.kubernetes.objects import Objects
 from smartgw.kubernetes.references import names_unknown_policy
 from smartgw.kubernetes.translation import translate
-from tests.support.kubernetes.ingresses import CLASS_NAME, Object, ingress, service
+from tests.support.kubernetes.ingresses import CLASS_NAME, Object, ingress, objects_of, service
 
 POLICY = Policy(
     classes={CLASS_NAME: IngressClass(address="shared")},
@@ -47,7 +46,7 @@ each_kind = pytest.mark.parametrize(
 
 def outcome(*items: Object) -> tuple[set[tuple[str, ...]], set[str]]:
     """Return the plugins of the rules that reach pods, and the reasons of the failed conditions."""
-    translation = translate(Objects.from_items([*BASE, *items]), POLICY)
+    translation = translate(objects_of([*BASE, *items]), POLICY)
     assert not any(compile_site(site, POLICY).failures for site in translation.sites)
     served = {
         rule.plugins
@@ -109,5 +108,5 @@ def test_a_policy_that_would_be_ignored_is_rejected() -> None:
 def test_an_unknown_policy_is_noticed_before_translation(
     item: Object, name: str, unknown: bool
 ) -> None:
-    objects = Objects.from_items([annotated(item, {"smartgw.policy": name})])
+    objects = objects_of([annotated(item, {"smartgw.policy": name})])
     assert names_unknown_policy(objects, POLICY) is unknown

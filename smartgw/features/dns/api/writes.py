@@ -191,7 +191,6 @@ class ZoneWrites:
         return Plan(apply(plan.zone, implied), changes, plan.advice)
 
     async def _find_effects(self, attempt: _Attempt) -> None:
-        """Find the answers that a plan changes."""
         attempt.effects = await self._work(
             attempt.large, _changed_answers, attempt.dns.zones.catalog, attempt
         )
@@ -269,9 +268,7 @@ class ZoneWrites:
     async def _work(self, large: bool, work: Callable[P, T], *args: P.args, **kw: P.kwargs) -> T:
         """Run `work`, in a thread if it is `large`, and convert zone errors to ApiError."""
         with _as_api_errors():
-            if large:
-                return await self._dns().executor.run(work, *args, **kw)
-            return work(*args, **kw)
+            return await self._dns().executor.run(work, *args, **kw) if large else work(*args, **kw)
 
 
 async def _sync(store: ZoneStore, *, dry_run: bool) -> None:
@@ -304,9 +301,10 @@ def plan_edit(before: Version | None, changes: Sequence[Change]) -> Plan:
 
 def _is_large(before: Version | None, after: Zone | None) -> bool:
     # A zone that is split into parts is large in bytes, even if it has few records.
-    if before is not None and (before.contents or before.zone.records > LARGE_ZONE_RECORDS):
-        return True
-    return after is not None and after.records > LARGE_ZONE_RECORDS
+    was_large = before is not None and (
+        bool(before.contents) or before.zone.records > LARGE_ZONE_RECORDS
+    )
+    return was_large or (after is not None and after.records > LARGE_ZONE_RECORDS)
 
 
 def _has_large_effects(effects: Differences) -> bool:
@@ -357,7 +355,6 @@ async def _store(attempt: _Attempt) -> Version | None:
 
 
 def _changed_answers(catalog: ZoneCatalog, attempt: _Attempt) -> Differences:
-    """Return the answers that a plan changes."""
     before, plan = attempt.before, attempt.plan
     if before is None and plan.zone is None:
         # The deleted zone was unreadable, so its previous answers are unknown.

@@ -500,13 +500,12 @@ class ZonesApi(Endpoints, tag="zones"):
             if before is not None:
                 return plan_edit(before, wildcard)
             soa = zone_forms.ZoneWrite(nameservers=["."])
-            times = [getattr(soa, name) for name in SOA_TIMES]
             zone_records = apex_records(
                 origin=base,
                 servers=servers,
                 contact=parse_contact(soa.contact, base),
                 ttl=soa.ttl,
-                times=times,
+                times=[getattr(soa, name) for name in SOA_TIMES],
                 serial=self._first_serial(),
             )
             if nameservers is None and addresses is not None:

@@ -66,7 +66,6 @@ RETRY_SECONDS: Final = 1.0
 """Delay before retrying after a local failure."""
 _HOST_IN_USE: Final = (RejectionReason.DUPLICATE_HOST, RejectionReason.SUPERSEDED_BOOT)
 
-_log = logging.getLogger(__name__)
 RECENT_SECONDS: Final = 10.0
 """Seconds for which a delay counts as recent, so that one or two scrapes see it."""
 
@@ -171,7 +170,7 @@ class Discovery:
         self._was_degraded = False
         self._clock = clock
         self._tick_seconds = tick
-        self._log = RateLimitedLogger(30.0, _log)
+        self._log = RateLimitedLogger(30.0, logging.getLogger(__name__))
         self._last_run_at = clock()
         self._generation = 0
         self._drops = 0
@@ -449,8 +448,7 @@ class Discovery:
                     wait, self._resume_verifications
                 )
                 return
-            request = self._waiting.popleft()
-            task = asyncio.create_task(self._verify(request))
+            task = asyncio.create_task(self._verify(self._waiting.popleft()))
             self._verifications.add(task)
             task.add_done_callback(self._on_verification_done)
 

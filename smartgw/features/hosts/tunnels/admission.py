@@ -158,9 +158,7 @@ def _presented_token(handshake: TunnelHandshake, trust: TunnelTrust) -> Enrollme
 def _valid_token(handshake: TunnelHandshake, trust: TunnelTrust, wall: float) -> EnrollmentToken:
     """Validate and return the token of a handshake. Raises HandshakeRefused."""
     token = _presented_token(handshake, trust)
-    if token is None:
-        raise not_enrolled()
-    if not handshake.claims.host_id.startswith(token.prefix):
+    if token is None or not handshake.claims.host_id.startswith(token.prefix):
         raise not_enrolled()
     if handshake.description.key.key_id in token.revoked:
         raise host_revoked()

@@ -177,8 +177,6 @@ class VerifiedHosts:
 _MAX_ATTEMPTS: Final = 30
 _MAX_BACKOFF_SECONDS: Final = 0.1
 
-_log = logging.getLogger(__name__)
-
 
 @dataclass(slots=True, eq=False)
 class JoinRequest:
@@ -345,7 +343,7 @@ class HostVerifier:
         self.invalidate = self._hosts.invalidate
         self._resolver = CachingResolver()
         self._renewals: set[asyncio.Task[None]] = set()
-        self._warn = RateLimitedLogger(60.0, _log)
+        self._warn = RateLimitedLogger(60.0, logging.getLogger(__name__))
 
     @property
     def is_configured(self) -> bool:
