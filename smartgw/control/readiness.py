@@ -69,8 +69,9 @@ class ReadinessTracker:
         self.stop()
         if self._connected_at is not None and not self.discovery_complete:
             delay = self._context.settings.discovery.heartbeat_interval + _SETTLE_MARGIN
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_at(self._connected_at + delay, self._interval_ended)
+            self._timer = asyncio.get_running_loop().call_at(
+                self._connected_at + delay, self._interval_ended
+            )
 
     def stop(self) -> None:
         """Cancel the heartbeat interval."""

@@ -85,8 +85,7 @@ def refuse(fault: str, fix: str, member: str | None = None) -> NoReturn:
 
     If the value is a table, `member` names the invalid key.
     """
-    context = {"fault": fault, "fix": fix, "member": member}
-    raise PydanticCustomError(REFUSED, "{fault}", context)
+    raise PydanticCustomError(REFUSED, "{fault}", {"fault": fault, "fix": fix, "member": member})
 
 
 def readable_hint() -> str:

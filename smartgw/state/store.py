@@ -389,8 +389,9 @@ class JetStreamStore:
                     if isinstance(existing, Stored) and existing.revision == revision:
                         return existing
                     # The record has already been overwritten, or has not been received yet.
-                    digest_part = digest_part_of(key, revision, value)
-                    return Stored(record, revision, time.time(), digest_part)
+                    return Stored(
+                        record, revision, time.time(), digest_part_of(key, revision, value)
+                    )
         finally:
             if holds_claim_lock:
                 self._claim_lock.release()

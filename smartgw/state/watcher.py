@@ -80,8 +80,9 @@ class BucketLost(WatchInterrupted):
 
 def bucket_lost(bucket: str, reason: str, effect: str) -> Finding:
     """Return the finding for a bucket that must be restored."""
-    subject = Subject(SubjectKind.NATS, bucket)
-    return Finding(BUCKET_LOST, {"why": reason, "effect": effect}, subject)
+    return Finding(
+        BUCKET_LOST, {"why": reason, "effect": effect}, Subject(SubjectKind.NATS, bucket)
+    )
 
 
 class BucketConsumer:

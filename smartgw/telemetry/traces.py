@@ -69,7 +69,6 @@ class Trace:
         # Each attempt ends when the next one starts. A rejected request has no attempts.
         ends = [*(start for start, _ in self.attempts), ended][1:]
         for number, ((start, target), end) in enumerate(zip(self.attempts, ends, strict=True), 1):
-            attempt_attributes = {"server.address": target}
             spans.append(
                 self._span(
                     number,
@@ -78,7 +77,7 @@ class Trace:
                     name=method,
                     started=start,
                     ended=end,
-                    facts=attempt_attributes,
+                    facts={"server.address": target},
                     offset=offset,
                 )
             )

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from smartgw.cli.demo.ports import PortAllocator
+from smartgw.cli.demo.layout import PortAllocator
 from smartgw.features.hosts.records import enrollment_key
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.challenge import PATH

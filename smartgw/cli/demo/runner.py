@@ -16,8 +16,16 @@ from typing import Any, Final
 
 from smartgw.cli.demo import setup
 from smartgw.cli.demo.app import Counter, DemoApp, serve
-from smartgw.cli.demo.layout import APPS, BASE_DOMAIN, CHAT, WIKI, DemoHost, DemoMachine, Layout
-from smartgw.cli.demo.ports import PortAllocator
+from smartgw.cli.demo.layout import (
+    APPS,
+    BASE_DOMAIN,
+    CHAT,
+    WIKI,
+    DemoHost,
+    DemoMachine,
+    Layout,
+    PortAllocator,
+)
 from smartgw.client import progress
 from smartgw.client.errors import CommandError
 from smartgw.client.local_gateway import DEMO_FILE
@@ -194,8 +202,9 @@ class Demo:
         return joined >= expected and machine.api.request("GET", "/readyz").status == 200
 
     def _start(self, program: _Program) -> None:
-        command = smartgw_command(sys.executable, *program.arguments)
-        program.process = Process.start(command, program.log)
+        program.process = Process.start(
+            smartgw_command(sys.executable, *program.arguments), program.log
+        )
         program.process.on_exit = lambda _: self._report_exit(program)
         self._programs[program.name] = program
 

@@ -113,8 +113,9 @@ class _Check:
         try:
             agent, sidecar = create_host()
         except OSError as error:
-            detail = f"{error.filename}: {error.strerror}"
-            yield CheckResult("options", detail, "check the file path")
+            yield CheckResult(
+                "options", f"{error.filename}: {error.strerror}", "check the file path"
+            )
             return
         except ValueError as error:
             yield CheckResult("options", str(error), "check the corresponding option")

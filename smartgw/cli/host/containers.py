@@ -50,12 +50,11 @@ def _kubernetes_source(args: argparse.Namespace) -> Source:
         networks = [ip_network(text) for text in args.external_network or ()]
     except ValueError as error:
         args.usage_error(f"--external-network: {error}")
-    backends = _object_key(args, "backends")
     return KubernetesSource(
         load_credentials(args.kubeconfig),
         node=node,
         namespaces=namespaces,
-        backends=backends,
+        backends=_object_key(args, "backends"),
         networks=networks,
         agents=_object_key(args, "agents"),
     )

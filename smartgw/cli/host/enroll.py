@@ -68,16 +68,20 @@ def _list(args: argparse.Namespace) -> int:
 
 def _enroll(args: argparse.Namespace) -> int:
     api = connect(args, exact=not args.cluster)
-    expires = args.expires and args.expires.timestamp
-    body = {"key": _public_key(args.key), "apps": args.apps, "expires": expires}
+    body = {
+        "key": _public_key(args.key),
+        "apps": args.apps,
+        "expires": args.expires and args.expires.timestamp,
+    }
     placement = Placement.fetch(api)
     cluster = args.cluster or _default_cluster(placement, args)
     if args.cluster:
         print_notes(placement.pin(cluster, args.apps))
     result = api.put(f"{_PATH}/{cluster}/{args.host}", body)
     print_notes(placement.warnings(cluster, result["apps"]))
-    text = f"host {args.host} of {cluster} may serve {', '.join(result['apps'])}"
-    return print_result(args, result, [text])
+    return print_result(
+        args, result, [f"host {args.host} of {cluster} may serve {', '.join(result['apps'])}"]
+    )
 
 
 def _default_cluster(placement: Placement, args: argparse.Namespace) -> str:

@@ -26,8 +26,7 @@ class _Place:
 
 
 def _too_many() -> ApiError:
-    message = "too many requests without a valid token are in progress; try again"
-    return rate_limited(message, 1)
+    return rate_limited("too many requests without a valid token are in progress; try again", 1)
 
 
 def anonymous_allowance() -> Middleware:

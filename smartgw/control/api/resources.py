@@ -312,8 +312,9 @@ class Records:
             raise unknown(self._name, name)
         call.require_permission()
         if len(encode(record)) > MAX_BYTES:
-            text = f"the {self._name} is larger than {MAX_BYTES} bytes; shorten its lists"
-            raise BadBody(("", text))
+            raise BadBody(
+                ("", f"the {self._name} is larger than {MAX_BYTES} bytes; shorten its lists")
+            )
         self.check_conditions(call, before)
         return record
 

@@ -47,11 +47,10 @@ class WriteWaiter:
 
         async def write(call: ApiRequest) -> Reply | web.StreamResponse:
             seconds, settings = _wait_seconds(call), self._gateway.settings
-            gateway_name = f"{settings.cluster}/{settings.gateway}"
             author = Authorship(
                 call.service.subject,
                 call.request_id,
-                gateway_name,
+                f"{settings.cluster}/{settings.gateway}",
                 permissions=call.service.permissions,
                 tokens=call.service.tokens,
             )

@@ -273,8 +273,9 @@ class ChangeFilter:
         accepted = []
         for change in changes:
             if detail := self._missing_plugin(change.former):
-                reason = NackReason.MISSING_PLUGIN
-                self.refused.append(replace(change, reason=reason, detail=detail))
+                self.refused.append(
+                    replace(change, reason=NackReason.MISSING_PLUGIN, detail=detail)
+                )
             else:
                 accepted.append(change)
         if accepted:

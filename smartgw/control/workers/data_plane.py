@@ -100,8 +100,7 @@ class DataPlane:
 
     def apply(self, updates: Sequence[HostUpdate], removed: Sequence[str]) -> None:
         """Publish changed and removed hosts."""
-        changed = {host.host_id: host for host in updates}
-        self.publish(HOSTS, changed | dict.fromkeys(removed))
+        self.publish(HOSTS, {host.host_id: host for host in updates} | dict.fromkeys(removed))
 
     def set_complete(self, complete: bool) -> None:
         """Publish whether all hosts and apps are known."""

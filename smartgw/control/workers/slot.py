@@ -127,8 +127,9 @@ class Feed:
                     for part in topic.split(due[topic], value.get):
                         await self._send(Publication(topic.name, part))
                 else:
-                    deferred = isinstance(topic, DeferredTopic)
-                    await self._send(Publication(topic.name, value, deferred))
+                    await self._send(
+                        Publication(topic.name, value, isinstance(topic, DeferredTopic))
+                    )
                 if topic is APPS:
                     await self._send(Publication(APPS_COMMITTED.name, linked))
                 if topic.acknowledged:

@@ -98,8 +98,9 @@ def _run_dns_provider(args: argparse.Namespace) -> int:
         connect(args).delete(_provider_path(args.name))
         text = f"Removed the DNS provider of {args.name}."
     elif args.provider and args.credentials and not args.remove:
-        credentials = read_dns_credentials(args.credentials)
-        set_dns_provider(connect(args), args.name, args.provider, credentials)
+        set_dns_provider(
+            connect(args), args.name, args.provider, read_dns_credentials(args.credentials)
+        )
         text = f"Stored the credentials. To follow the order, run: smartgw certs show {args.name}"
     else:
         raise CommandError("pass either --provider NAME and --credentials FILE, or --remove")

@@ -522,8 +522,7 @@ def _no_address(call: ApiRequest, cluster: str) -> ApiError:
     fix = "ask the operator to enable tunnels"
     if call.can_access(None):
         fix = "ask a gateway of that cluster, or pass its public HTTPS address with --url"
-    message = f'this gateway does not know how hosts reach cluster "{cluster}"; {fix}'
-    return state_conflict(message)
+    return state_conflict(f'this gateway does not know how hosts reach cluster "{cluster}"; {fix}')
 
 
 def _token_json(token: EnrollmentToken) -> dict[str, Any]:

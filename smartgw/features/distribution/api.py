@@ -21,8 +21,7 @@ from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope
 from smartgw.control.api.quotas import CLIENT
 from smartgw.control.api.responses import ApiError, StaticResponse
 from smartgw.control.context import Context
-from smartgw.features.distribution.command import install_command
-from smartgw.features.distribution.downloads import Downloads, load_downloads
+from smartgw.features.distribution.downloads import Downloads, install_command, load_downloads
 from smartgw.features.hosts.tunnels.addresses import ClusterAddresses
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
@@ -105,8 +104,9 @@ class DistributionApi(Endpoints, tag="enrollments"):
         window = self._usage.find(("download", connection_key(client)), now)
         if wait := window.charge(now, math.ceil(size / 1024), MAX_MIB_PER_MINUTE * 1024, _MINUTE):
             message = f"one address may download {MAX_MIB_PER_MINUTE} MiB per minute"
-            headers = {"Retry-After": str(math.ceil(wait / SECOND))}
-            raise ApiError(429, "rate_limited", message, headers=headers)
+            raise ApiError(
+                429, "rate_limited", message, headers={"Retry-After": str(math.ceil(wait / SECOND))}
+            )
 
 
 def _load() -> Downloads | None:

@@ -115,9 +115,7 @@ def begin_rollout(args: argparse.Namespace, applied: Item, change_lines: Iterabl
 
 def _rollout_request(api: ApiClient, rollout_id: str, action: str | None = None) -> Any:
     path = f"{_PATH}/{segment(rollout_id)}"
-    if action is None:
-        return api.get(path)
-    return api.post(f"{path}/{action}")
+    return api.get(path) if action is None else api.post(f"{path}/{action}")
 
 
 def _wait_for_rollout(
@@ -208,8 +206,9 @@ def _lines(rollout: Item) -> Iterator[str]:
     yield ""
     hidden = rollout.get("hidden_gateways", 0)
     if rows or not hidden:
-        headings = ("GATEWAY", "FROM WAVE", "CALLERS", "STATUS")
-        yield from listing(headings, rows, "no gateways remain")
+        yield from listing(
+            ("GATEWAY", "FROM WAVE", "CALLERS", "STATUS"), rows, "no gateways remain"
+        )
     if hidden:
         yield f"Not listed: {plural(hidden, 'gateways')} operated by the platform."
     steps = [f"smartgw rollouts {action} {rollout['id']}" for action in rollout["actions"]]

@@ -102,8 +102,9 @@ class SignInPages:
                     return await self._consent(request)
                 return await self._start(request)
         except ApiError as error:
-            text = f"{error.message[0].upper()}{error.message[1:]}."
-            return _page(error.status, "Sign-in failed", text)
+            return _page(
+                error.status, "Sign-in failed", f"{error.message[0].upper()}{error.message[1:]}."
+            )
 
     async def _start(self, request: web.Request) -> web.Response:
         ticket = self._tickets.open(Purpose.REQUEST, request.query.get("request", ""), time.time())
@@ -187,8 +188,9 @@ class SignInPages:
             "client_ip": request[CLIENT],
         }
         self._context.audit.event("app.sign_in", details)
-        expires = int(time.time()) + CODE_SECONDS
-        code = self._tickets.seal(Purpose.CODE, replace(ticket, expires=expires))
+        code = self._tickets.seal(
+            Purpose.CODE, replace(ticket, expires=int(time.time()) + CODE_SECONDS)
+        )
         deletion = browser.set_cookie(browser.state_name(ticket.api_cookie))
         return _redirect(f"{ticket.origin}{CALLBACK_PATH}?code={code}", [deletion])
 
@@ -228,8 +230,9 @@ def _rejected(message: str) -> ApiError:
 
 
 def _page(status: int, title: str, text: str, action: str = "") -> web.Response:
-    body = browser.page(title, text, action)
-    return web.Response(status=status, body=body, headers=browser.PAGE_HEADERS)
+    return web.Response(
+        status=status, body=browser.page(title, text, action), headers=browser.PAGE_HEADERS
+    )
 
 
 def _redirect(location: str, cookies: Iterable[str]) -> web.Response:

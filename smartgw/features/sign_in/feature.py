@@ -1,9 +1,10 @@
-"""Connects the sign-in feature to the gateway."""
+"""Connects the sign-in feature to the gateway, and rejects changes that would break it."""
 
 import asyncio
+import json
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Final
 
@@ -13,9 +14,10 @@ from aiohttp.typedefs import Handler
 from smartgw.control.api.operations import AccessGuard
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.features.apps.queries import get_rules
+from smartgw.features.apps.records import Policy, RulesHead
 from smartgw.features.credentials.feature import CredentialsFeature
 from smartgw.features.sign_in.api import SignInPages, is_sign_in
-from smartgw.features.sign_in.checks import check_provider
 from smartgw.features.sign_in.data.sign_outs import SIGN_OUTS, SignOut, plan_sign_out
 from smartgw.features.sign_in.data.tickets import Tickets
 from smartgw.features.sign_in.data.topics import CLAIM_CODE, DENIED, SIGN_OUT, SIGN_OUT_RECORDS
@@ -23,7 +25,8 @@ from smartgw.proxy.plugins.sign_in import EMAIL
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
-from smartgw.state.kinds import Kind
+from smartgw.state.kinds import Kind, describe_key
+from smartgw.state.settings import SETTINGS_KEY, SharedSettings, stored_settings
 from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
 
 SIGN_IN_FAILING: Final = ProblemType(
@@ -45,6 +48,40 @@ SIGN_OUTS_KIND: Final = Kind(
 )
 _STORE_SECONDS: Final = 8.0
 _REPLICATION_SECONDS: Final = 2.0
+
+
+def check_provider(before: ConfigState, change: StateChange) -> None:
+    """Raise ChangeRefused if a change adds `sign_in` without a provider, or removes one in use."""
+    has_plugins = any(isinstance(record, Policy | RulesHead) for record in change.values())
+    if not has_plugins and SETTINGS_KEY not in change:
+        return
+    old = stored_settings(before)
+    if _has_provider(change.get(SETTINGS_KEY, old)):
+        return
+    after, _ = before.with_change(change)
+    for key in _using_sign_in(after, after.records if _has_provider(old) else change):
+        raise ChangeRefused(
+            "oidc_disabled",
+            f"{describe_key(key)}: the sign_in plugin needs an identity provider, which the "
+            "operator sets with: smartgw config set oidc.issuer=URL oidc.client_id=ID",
+        )
+
+
+def _has_provider(settings: object) -> bool:
+    return isinstance(settings, SharedSettings) and "oidc.issuer" in settings.values
+
+
+def _using_sign_in(state: ConfigState, keys: Iterable[str]) -> Iterator[str]:
+    for key in keys:
+        record = state.record(key)
+        content = record.content if isinstance(record, Policy) else None
+        if isinstance(record, RulesHead):
+            content = get_rules(state, record.app_id)
+        if content and b'"sign_in"' in content:
+            rules = json.loads(content)
+            owners = (rules, *(rules.get("routes") or ()))
+            if any("sign_in" in entry for owner in owners for entry in owner.get("plugins") or ()):
+                yield key
 
 
 class SignInFeature(Feature):

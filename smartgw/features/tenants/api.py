@@ -321,8 +321,9 @@ class TenantsApi(Endpoints, tag="tenants"):
         still has apps.
         """
         name = _tenant_id(call)
-        store = store_of(self._context)
-        commits = await commit_in_batches(store, partial(self._plan_deletion, call, name))
+        commits = await commit_in_batches(
+            store_of(self._context), partial(self._plan_deletion, call, name)
+        )
         state = commits[0].before
         revoked = sorted(map(str, credentials_of(state, name).values()))
         before = {**_tenant_json(state, tenant_in(state, name)), "credentials": revoked}

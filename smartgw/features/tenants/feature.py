@@ -1,14 +1,19 @@
 """Connects the tenants feature to the gateway."""
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
 
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
-from smartgw.control.providers import PendingChanges
-from smartgw.features.apps.queries import apps_of_keys
+from smartgw.control.providers import PendingChanges, Tenancy
+from smartgw.control.tenants.quotas import Quota
+from smartgw.control.tenants.records import tenant_in
+from smartgw.features.apps.queries import app_tenant, apps_of_keys
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.hosts.records import token_tenant
+from smartgw.features.hosts.records import app_tokens, token_tenant
 from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
@@ -17,12 +22,43 @@ from smartgw.features.tenants.api import SecretsApi, TenantsApi
 from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
 from smartgw.features.tenants.deletion import check_tenant_deletion, check_tenant_reuse
 from smartgw.features.tenants.entitlements import Entitlements
-from smartgw.features.tenants.host_quota import StoredTenancy
 from smartgw.features.tenants.records import KINDS, is_tenant_deleted
 from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeCheck, authorship
 from smartgw.state.kinds import HasFile, Record, kind_at
+
+
+class StoredTenancy(Tenancy):
+    """Applies the `hosts` quota to containers, in one version of the shared state."""
+
+    def __init__(self, state: ConfigState) -> None:
+        self._state = state
+        self._limits: dict[str, int | None] = {}
+
+    def tenant_of(self, app_id: str, granted: tuple[str, ...]) -> str:
+        owner, grant = app_tenant(self._state, app_id), host_grant(granted)
+        if owner is not None and grant.covers(app_id, owner):
+            return owner
+        # An agent that merely names another tenant's app must not use up that tenant's quota.
+        return grant.tenant_of_new_app(app_id) or DEFAULT_TENANT
+
+    def max_containers(self, tenant: str) -> int | None:
+        if tenant not in self._limits:
+            record = tenant_in(self._state, tenant)
+            if tenant == DEFAULT_TENANT and record.override(Quota.HOSTS) is None:
+                self._limits[tenant] = None
+            else:
+                self._limits[tenant] = max(0, record.limit(Quota.HOSTS) - self._joined[tenant])
+        return self._limits[tenant]
+
+    @cached_property
+    def _joined(self) -> Counter[str | None]:
+        joined = Counter[str | None]()
+        for token in app_tokens(self._state):
+            joined[token_tenant(self._state, token)] += len(token.hosts)
+        return joined
 
 
 class TenantsFeature(Feature):
@@ -119,6 +155,4 @@ def _owners(desired: ConfigState, record: Record) -> Sequence[str | None]:
 
 
 def _apps(key: str, record: Record) -> Iterable[str]:
-    if isinstance(record, ApiKey | EnrollmentToken):
-        return record.apps
-    return apps_of_keys((key,))
+    return record.apps if isinstance(record, ApiKey | EnrollmentToken) else apps_of_keys((key,))

@@ -113,8 +113,11 @@ def shared_deployments(desired: ConfigState, app: App | None) -> set[Grant]:
 
 def deployed_apps(desired: ConfigState) -> Iterator[str]:
     """Yield the IDs of all apps that serve a catalog deployment."""
-    apps = desired.listed_records(APPS, App)
-    return (deployed for app in apps for _, _, deployed in _deployments(app))
+    return (
+        deployed
+        for app in desired.listed_records(APPS, App)
+        for _, _, deployed in _deployments(app)
+    )
 
 
 def _check_owner(permissions: Permissions, before: object, after: object) -> None:
@@ -208,8 +211,9 @@ def _check_hostnames(
 
 
 def _suspended_error(app_id: str, name: str) -> NotAllowed:
-    message = f"app {app_id} is suspended; only the platform can reassign {name}"
-    return NotAllowed("not_allowed", message)
+    return NotAllowed(
+        "not_allowed", f"app {app_id} is suspended; only the platform can reassign {name}"
+    )
 
 
 # ---- models ----

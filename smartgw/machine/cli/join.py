@@ -71,8 +71,9 @@ def run(args: argparse.Namespace) -> int:
 
     def report(api: ApiEndpoint) -> None:
         membership = wait_for_machine(ApiClient(api), machine.id, "active")
-        result = {"machine": machine.id, "cluster": machine.cluster}
-        print_result(args, result, _summary(membership, machine))
+        print_result(
+            args, {"machine": machine.id, "cluster": machine.cluster}, _summary(membership, machine)
+        )
         sys.stdout.flush()
 
     start(directory, report, foreground=args.foreground)

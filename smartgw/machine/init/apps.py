@@ -1,20 +1,24 @@
-"""Connects the apps of `smartgw init --app`, and reports when they are served."""
+"""Checks and connects the apps of `smartgw init --app`, and reports when they are served."""
 
 import os
 import secrets
 import shlex
 import socket
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
+from typing import Final, Self
 
+from smartgw.base.hostnames import canonical_hostname
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.base.reserved_names import Reserved, default_label
 from smartgw.client.client import ApiClient
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
+from smartgw.client.parser import app_address
 from smartgw.features.apps.cli.access import access_lines, prepare_policy, user_of
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import read_status
@@ -23,18 +27,60 @@ from smartgw.features.hosts.tokens import (
     FLEET_OPTIONS,
     JOIN_TOKENS_PATH,
 )
-from smartgw.machine.init.app_option import AppOption
 from smartgw.machine.supervisor.local_hosts import LocalHost, join_token_ids
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import SEED_BYTES
 from smartgw_hosts.resolver import app_lookup
+from smartgw_hosts.sidecar.options import expand_port
 
 _WAIT_SECONDS: Final = 60.0
 _POLL_SECONDS: Final = 0.25
 _SLOW_POLL_SECONDS: Final = 2.0
 _CONNECT_SECONDS: Final = 5.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AppOption:
+    """An app to serve at `NAME.DOMAIN` and at its additional `hostnames`."""
+
+    name: str
+    hostnames: tuple[str, ...]
+    address: Address
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Parse `NAME[,HOSTNAME...]=URL`. Raises ValueError."""
+        names, equals, url = text.partition("=")
+        name, *hostnames = names.split(",")
+        if not equals or default_label(name) is None:
+            raise ValueError(
+                "expected NAME=URL or NAME,HOSTNAME=URL, such as shop=3000; NAME "
+                "may contain only lowercase letters, digits and hyphens"
+            )
+        return cls(
+            name=name,
+            hostnames=tuple(map(canonical_hostname, hostnames)),
+            address=app_address(expand_port(url)),
+        )
+
+
+def check_apps(apps: Sequence[AppOption], domain: str) -> None:
+    """Raise ValueError unless an installation with the base domain can serve all the names."""
+    reserved = Reserved.of([domain], [f"api.{domain}"])
+    for app in apps:
+        canonical_hostname(f"{app.name}.{domain}")
+        if reserved.has_label(app.name):
+            raise ValueError(f"the gateway itself uses {app.name}.{domain}; choose another name")
+        for hostname in filter(reserved.has_hostname, app.hostnames):
+            raise ValueError(
+                f"{hostname} belongs to the base domain, where apps are served at NAME.{domain}; "
+                f"omit it, or use a base domain such as --domain apps.{domain}"
+            )
+    for name, count in Counter(name for app in apps for name in (app.name, *app.hostnames)).items():
+        if count > 1:
+            raise ValueError(f"{name} is given {count} times; give each name once")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,7 +9,7 @@ from smartgw.client.parser import JSON, Command, argument, argument_type, check_
 from smartgw.features.apps.cli.access import POLICY_HELP, check_policy_option
 from smartgw.features.hosts.tokens import canonical_hostname_pattern
 from smartgw.machine.cli.options import ACME_OPTIONS, FOREGROUND, MACHINE_OPTIONS
-from smartgw.machine.init.app_option import AppOption, check_apps
+from smartgw.machine.init.apps import AppOption, check_apps
 from smartgw_hosts.protocol.ids import check_app_id, check_id
 
 EXAMPLES = """\

@@ -107,8 +107,9 @@ def prepare(directory: MachineDirectory, source: Source, cluster: str) -> None:
         write_atomic(directory.restored_cluster_key(other), source.secrets[other].cluster_key)
     write_atomic(directory.cluster_key, source.secrets[cluster].cluster_key)
     write_atomic(directory.encryption_key, source.secrets[cluster].encryption_key)
-    secondary_key = source.secrets[cluster].secondary_encryption_key
-    write_atomic(directory.secondary_encryption_key, secondary_key)
+    write_atomic(
+        directory.secondary_encryption_key, source.secrets[cluster].secondary_encryption_key
+    )
 
 
 def check_repeat(

@@ -188,8 +188,9 @@ def _store_dns_provider(api: ApiEndpoint, domain: str, provider: DnsProvider) ->
 
 
 def _current_settings(api: ApiEndpoint) -> dict[str, Any]:
-    settings = ApiClient(api).get("/api/v3/settings")["settings"]
-    return {item["key"]: item["value"] for item in settings}
+    return {
+        item["key"]: item["value"] for item in ApiClient(api).get("/api/v3/settings")["settings"]
+    }
 
 
 def _uses_local_ca(installation: Installation, settings: Mapping[str, Any]) -> bool:

@@ -33,5 +33,6 @@ class ClusterListStep(Step):
     name = "clusters"
 
     async def reconcile(self, machine: LocalMachine) -> None:
-        text = render_cluster_list(machine.membership)
-        write_if_changed(machine.directory.cluster_directory, text)
+        write_if_changed(
+            machine.directory.cluster_directory, render_cluster_list(machine.membership)
+        )

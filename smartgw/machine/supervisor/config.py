@@ -61,7 +61,6 @@ def settings(
         *_PRIVATE_NETWORKS, *_networks_around(machine.address), *installation.host_networks
     )
     public_ips = None if is_name(machine.public_address) else list(machine.public_addresses)
-    own_url = machine.host_url(machine.public_address)
     return {
         "": {
             "cluster": machine.cluster,
@@ -78,7 +77,7 @@ def settings(
         "tunnels": {
             # Hosts dial every gateway at its own URL, so they need no load balancer. A name
             # may resolve only among the gateways, so hosts then keep dialing their token's URLs.
-            "url": None if is_name(machine.address) else own_url,
+            "url": None if is_name(machine.address) else machine.host_url(machine.public_address),
             "server_names": _unique(*machine.public_addresses, machine.address, *loopback),
         },
         "log": {"access": "off"},

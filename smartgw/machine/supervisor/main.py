@@ -26,14 +26,13 @@ from smartgw.features.gateways.membership import Membership
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import native, upgrade
 from smartgw.machine.supervisor.address_change import AddressFollower
-from smartgw.machine.supervisor.backup_step import BackupKeyStep
 from smartgw.machine.supervisor.cluster_list import ClusterListStep
 from smartgw.machine.supervisor.container import (
     LoadBalancerStep,
     LogEchoStep,
     TokensAndPoliciesStep,
 )
-from smartgw.machine.supervisor.credentials import CredentialsStep, ReceiptStep
+from smartgw.machine.supervisor.credentials import BackupKeyStep, CredentialsStep, ReceiptStep
 from smartgw.machine.supervisor.local_hosts import LocalHostsStep
 from smartgw.machine.supervisor.nats.step import NatsStep
 from smartgw.machine.supervisor.pace import ROUND_SECONDS, Pace

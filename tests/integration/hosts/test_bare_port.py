@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from smartgw.machine.init.app_option import AppOption
+from smartgw.machine.init.apps import AppOption
 from smartgw_hosts.resolver import app_lookup
 from smartgw_hosts.sidecar.deployments import read_server
 from smartgw_hosts.sidecar.options import expand_port, read_app_address

@@ -179,8 +179,9 @@ def _set(args: argparse.Namespace) -> int:
     headers["Content-Type"] = "application/toml" if sends_toml else "application/json"
     # The options name whom they admit, and the output says who can sign in.
     intended = "" if args.file or args.exempt else "exposed"
-    response = api.request("PUT", _path(args, query), text.encode(), headers, intended=intended)
-    result = api.result(response)
+    result = api.result(
+        api.request("PUT", _path(args, query), text.encode(), headers, intended=intended)
+    )
     if not old:
         hint = f"To use it, run: smartgw apps set APP --policy {args.name}"
         lines = [f"Created policy {args.name}. {hint}", *changes[-1:]]

@@ -189,8 +189,7 @@ class CertificateReceiver:
             certificate.names, chain=certificate.chain, key=certificate.sealed_key
         )
         # Workers reload a certificate when its revision changes, so the fingerprint serves as one.
-        entry = KeyValueEntry(key, record.encode(), certificate.fingerprint, time.time())
-        self._records.put(entry)
+        self._records.put(KeyValueEntry(key, record.encode(), certificate.fingerprint, time.time()))
         _log.info("certificates: received the certificate for %s", certificate.names[0])
 
     def _failed(self, reason: str, *, is_temporary: bool = False) -> None:

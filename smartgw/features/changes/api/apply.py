@@ -547,8 +547,9 @@ class ApplyApi(Endpoints, tag="changes"):
                 if author is not None:
                     author.generation = committed.generation
         except NameTaken as error:
-            pointer = _conflict_pointer(planned.document, error)
-            raise name_taken(call, durable.state, error, pointer) from None
+            raise name_taken(
+                call, durable.state, error, _conflict_pointer(planned.document, error)
+            ) from None
         except Conflict:
             raise newer_version("a record of the change") from None
         except StateUnavailable as error:

@@ -100,8 +100,9 @@ class ChangesApi(Endpoints, tag="gateway"):
         changes, total = self._history.find(
             query.match, query.limit, permissions=call.service.permissions, app_id=query.app
         )
-        summaries = [_change_summary(call, change) for change in changes]
-        return Reply({"changes": summaries, "found": total})
+        return Reply(
+            {"changes": [_change_summary(call, change) for change in changes], "found": total}
+        )
 
     @endpoint("GET", "/api/v3/changes/{request_id}", ChangeDetailList, scope=OperationScope.TENANTS)
     async def read_change(self, call: ApiRequest) -> Reply:

@@ -60,8 +60,10 @@ def list_filter(consumer: Consumer, method: bytes, target: bytes) -> ModelListFi
 
 def _allowed_models(consumer: Consumer, document: Mapping[str, object]) -> object:
     models = _by_name(document.get("data"), "id")
-    allowed = [models[name] for name in models if may_use_model(consumer, name)]
-    return {"object": "list", "data": allowed}
+    return {
+        "object": "list",
+        "data": [models[name] for name in models if may_use_model(consumer, name)],
+    }
 
 
 def _allowed_tags(consumer: Consumer, document: Mapping[str, object]) -> object:

@@ -241,14 +241,13 @@ class Catalogs:
         field = b"%b: %b" % (DEPLOYMENT_HEADER, deployment.deployment_id.encode())
         values = [salt.encode() for salt in salts]
         lines = [b"%b: %b" % pair for pair in zip(self._salt_names, values, strict=False)]
-        peer_line = b" ".join((field, *values, quote(catalog_id).encode()))
         deployed = DeployedCall(
             catalog_id,
             model,
             deployment.app_id,
             deployment.deployment_id,
             [field, *lines],
-            peer_line,
+            b" ".join((field, *values, quote(catalog_id).encode())),
         )
         deployed.cache_salt = salts[0] if salts else ""
         return deployed

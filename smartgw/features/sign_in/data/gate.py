@@ -68,8 +68,7 @@ class Gate(Plugin):
         ]
         visit = cast("Visit | None", routed.visit)
         if visit is not None:
-            for cookie in visit.new_cookies:
-                lines.append(b"Set-Cookie: " + cookie.encode())
+            lines.extend(b"Set-Cookie: " + cookie.encode() for cookie in visit.new_cookies)
         response.lines = lines
 
 

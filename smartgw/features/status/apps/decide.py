@@ -257,8 +257,9 @@ def with_outcomes(
     why = _FAILURES.get(reason) or f"of the error {_printable(reason)}"
     total = failed.count + served.count
     detail = f": {failed.count:,} of {total:,} in the last minute, mostly because {why}"
-    example = _printable(by_reason[reason].request_id)
-    return fault(cause, app_id, state, detail=detail, example=example)
+    return fault(
+        cause, app_id, state, detail=detail, example=_printable(by_reason[reason].request_id)
+    )
 
 
 def _verdict(

@@ -23,8 +23,7 @@ from smartgw.base.build.download import PATH
 from smartgw.base.build.record import ROOT
 from smartgw.client.client import segment
 from smartgw.features.distribution.api import MAX_MIB_PER_MINUTE
-from smartgw.features.distribution.command import install_command
-from smartgw.features.distribution.downloads import load_downloads
+from smartgw.features.distribution.downloads import install_command, load_downloads
 from tests.support.installation import InstalledMachine
 from tests.support.installer_bundle import WHEEL, WHEEL_MIB, WHEEL_PATH, bundle_environment
 from tests.support.servers import WAIT_TIMEOUT, free_port

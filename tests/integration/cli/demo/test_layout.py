@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.cli.demo.app import Counter
-from smartgw.cli.demo.layout import Layout, locked_folder
-from smartgw.cli.demo.ports import PortAllocator
+from smartgw.cli.demo.layout import Layout, PortAllocator, locked_folder
 from smartgw.cli.demo.setup import init_machine
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.records import Ports
@@ -35,7 +34,7 @@ def test_the_ports_follow_the_option_and_avoid_a_real_machine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The demo competes neither with a demo on another `--port` nor with `init`."""
-    monkeypatch.setattr("smartgw.cli.demo.ports.is_free", lambda port: True)
+    monkeypatch.setattr("smartgw.cli.demo.layout.is_free", lambda port: True)
     moved = Layout.plan(tmp_path, clusters=2, port=21_080)
     assert [machine.ports["https"] for machine in moved.machines] == [21_480, 21_481]
     for machine in Layout.plan(tmp_path, clusters=7, port=8080).machines:

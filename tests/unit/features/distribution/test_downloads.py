@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.build import installer, record, wheels
-from smartgw.features.distribution.command import install_command
-from smartgw.features.distribution.downloads import load_downloads
+from smartgw.features.distribution.downloads import install_command, load_downloads
 
 
 @pytest.fixture
