@@ -8,6 +8,17 @@ import json
 import re
 from typing import Final
 
+from smartgw.features.models.data.field_reader import (
+    BACKSLASH,
+    CLOSE_LIST,
+    CLOSE_OBJECT,
+    COLON,
+    COMMA,
+    OPEN_LIST,
+    OPEN_OBJECT,
+    QUOTE,
+    WHITESPACE,
+)
 from smartgw.features.models.data.layouts import (
     BARE_FILE,
     PLAIN,
@@ -54,7 +65,6 @@ _ITEMS_WITH_CONTENT: Final = frozenset((b"", b"message", b"reasoning", b"compact
 _LONGEST_NUMBER: Final = 24
 """Maximum length of a 64-bit number. Longer numbers are counted as text."""
 
-_WHITESPACE: Final = re.compile(rb"[ \t\n\r]++")
 _WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")
 _NUMBER = rb"-?+(?:0|[1-9][0-9]*+)(?>\.[0-9]++)?+(?>[eE][-+]?+[0-9]++)?+"
 _SCALAR: Final = re.compile(_NUMBER + rb"|true|false|null")
@@ -66,15 +76,6 @@ _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz012345678
 _PROSE: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz "
 _DATA_URL_CHARS: Final = b"!#$%&'()*,-.:;?@_~\r\n"
 """Characters allowed in a `data:` URL in addition to base64."""
-
-_QUOTE: Final = 0x22
-_COMMA: Final = 0x2C
-_COLON: Final = 0x3A
-_OPEN_LIST: Final = 0x5B
-_BACKSLASH: Final = 0x5C
-_CLOSE_LIST: Final = 0x5D
-_OPEN_OBJECT: Final = 0x7B
-_CLOSE_OBJECT: Final = 0x7D
 
 # Parser states, named after the expected token.
 _VALUE: Final = 0
@@ -251,17 +252,13 @@ class BodyReader:
         """Parse the next chunk of the body. Raises BadCall."""
         if self._rest:
             data = self._rest + data
-        complete_length = _complete_utf8_length(data)
-        size = complete_length
-        tail = data[complete_length:]
-        if complete_length < len(data):
-            data = data[:complete_length]
+        size = _complete_utf8_length(data)
+        data, tail = data[:size], data[size:]
         if not data.isascii():
             try:
                 data.decode()
             except UnicodeDecodeError:
                 raise BadCall("the body is not valid UTF-8") from None
-        self._offset = 0
         while self._offset < size:
             before = self._offset
             if self._in_string:
@@ -286,16 +283,14 @@ class BodyReader:
         octet = data[offset]
         expects = self._expects
         if octet <= 0x20:
-            whitespace = _WHITESPACE.match(data, offset)
+            whitespace = WHITESPACE.match(data, offset)
             if whitespace is None:
                 raise self._syntax_error()
             self._offset = whitespace.end()
             return
-        if octet == _QUOTE:
-            if expects in (_NAME, _NAME_OR_END):
-                self._is_name = True
-            else:
-                self._is_name = False
+        if octet == QUOTE:
+            self._is_name = expects in (_NAME, _NAME_OR_END)
+            if not self._is_name:
                 self._begin_entry()
             self._in_string = True
             self._prefix = b""
@@ -303,27 +298,27 @@ class BodyReader:
             self._letters = 0
             self._string_digits = 0
             self._is_base64 = self._is_data_url = True
-        elif octet == _COMMA and expects == _AFTER_VALUE:
+        elif octet == COMMA and expects == _AFTER_VALUE:
             self._expects = _VALUE if self._open[-1].names is None else _NAME
-        elif octet == _COLON and expects == _AFTER_NAME:
+        elif octet == COLON and expects == _AFTER_NAME:
             self._expects = _VALUE
-        elif octet in (_OPEN_OBJECT, _OPEN_LIST):
+        elif octet in (OPEN_OBJECT, OPEN_LIST):
             self._begin_entry()
             if len(self._open) == MAX_DEPTH:
                 raise BadCall(f"the body is nested more than {MAX_DEPTH} levels deep")
-            is_object = octet == _OPEN_OBJECT
+            is_object = octet == OPEN_OBJECT
             if not is_object and not self._open:
                 raise BadCall("the body must be a JSON object")
             layout = self._open[-1].child if self._open else self._layout
             self._open.append(_Container(set() if is_object else None, layout))
             self._expects = _NAME_OR_END if is_object else _ITEM_OR_END
-        elif octet in (_CLOSE_OBJECT, _CLOSE_LIST):
-            self._close(octet == _CLOSE_OBJECT)
+        elif octet in (CLOSE_OBJECT, CLOSE_LIST):
+            self._close(octet == CLOSE_OBJECT)
         else:
             self._parse_scalar(data)
             return
         self._offset = offset + 1
-        if octet in (_CLOSE_OBJECT, _CLOSE_LIST):
+        if octet in (CLOSE_OBJECT, CLOSE_LIST):
             self._end_value()
 
     def _begin_entry(self) -> None:
@@ -419,8 +414,8 @@ class BodyReader:
             closed = False
             if end < len(data):
                 octet = data[end]
-                closed = octet == _QUOTE
-                if octet < 0x20 or (octet == _BACKSLASH and len(data) - end >= _LONGEST_ESCAPE):
+                closed = octet == QUOTE
+                if octet < 0x20 or (octet == BACKSLASH and len(data) - end >= _LONGEST_ESCAPE):
                     raise self._syntax_error()
             text, deferred = _unescape(data[offset:end], closed=closed)
             end -= deferred
@@ -453,6 +448,7 @@ class BodyReader:
         text, inner = self._prefix, self._open[-1] if self._open else None
         if inner is None:
             raise BadCall("the body must be a JSON object")
+        self.text += self._length
         if self._is_name:
             names = inner.names
             assert names is not None
@@ -465,13 +461,11 @@ class BodyReader:
             self._names += 1
             if self._names > MAX_NAMES:
                 raise BadCall(f"the body has more than {MAX_NAMES:,} fields")
-            self.text += self._length
             self._enter_field(inner, text)
             if len(self._open) == 1:
                 self._field = text
             self._expects = _AFTER_NAME
             return
-        self.text += self._length
         if not self._is_data_url:
             self.prose += self._letters
         if inner.child.is_data and self._is_file_data(text):

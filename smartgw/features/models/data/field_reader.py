@@ -12,17 +12,18 @@ TOO_LONG: Final = b""
 Path = tuple[bytes, ...]
 """The field names that lead to a value, outermost first."""
 
-_WHITESPACE: Final = re.compile(rb"[ \t\n\r]++")
+WHITESPACE: Final = re.compile(rb"[ \t\n\r]++")
 _STRING: Final = re.compile(rb'[^"\\]*+(?>\\.[^"\\]*+)*+', re.DOTALL)
 _FLAT: Final = re.compile(rb'[^"\[\]{}]*+')
 _SCALAR: Final = re.compile(rb"[^,\]} \t\n\r]*+")
-_QUOTE: Final = 0x22
-_COMMA: Final = 0x2C
-_COLON: Final = 0x3A
-_OPEN_LIST: Final = 0x5B
-_BACKSLASH: Final = 0x5C
-_OPEN_OBJECT: Final = 0x7B
-_CLOSE_OBJECT: Final = 0x7D
+QUOTE: Final = 0x22
+COMMA: Final = 0x2C
+COLON: Final = 0x3A
+OPEN_LIST: Final = 0x5B
+BACKSLASH: Final = 0x5C
+CLOSE_LIST: Final = 0x5D
+OPEN_OBJECT: Final = 0x7B
+CLOSE_OBJECT: Final = 0x7D
 
 # Parser states.
 _START: Final = 0
@@ -88,7 +89,7 @@ class JsonFieldReader:
                 continue
             octet = data[offset]
             if octet <= 0x20:
-                whitespace = _WHITESPACE.match(data, offset)
+                whitespace = WHITESPACE.match(data, offset)
                 if whitespace is None:
                     self._expects = _INVALID
                 else:
@@ -102,18 +103,18 @@ class JsonFieldReader:
     def _consume(self, octet: int) -> None:
         """Consume a structural byte between names and values."""
         expects = self._expects
-        if expects == _START and octet == _OPEN_OBJECT:
+        if expects == _START and octet == OPEN_OBJECT:
             self._path.append(b"")
             self._expects = _NAME
-        elif expects == _NAME and octet == _QUOTE:
+        elif expects == _NAME and octet == QUOTE:
             self._in_string = True
             self._captured = []
             self._size = 0
-        elif expects == _AFTER_NAME and octet == _COLON:
+        elif expects == _AFTER_NAME and octet == COLON:
             self._expects = _VALUE
-        elif expects == _AFTER_VALUE and octet == _COMMA:
+        elif expects == _AFTER_VALUE and octet == COMMA:
             self._expects = _NAME
-        elif (expects in (_NAME, _AFTER_VALUE)) and octet == _CLOSE_OBJECT:
+        elif (expects in (_NAME, _AFTER_VALUE)) and octet == CLOSE_OBJECT:
             self._path.pop()
             self._expects = _AFTER_VALUE if self._path else _DONE
         else:
@@ -122,14 +123,14 @@ class JsonFieldReader:
     def _begin_value(self, octet: int) -> int:
         """Begin a value, and return the number of bytes consumed."""
         path = tuple(self._path)
-        if octet == _OPEN_OBJECT and path in self._parent_paths:
+        if octet == OPEN_OBJECT and path in self._parent_paths:
             self._path.append(b"")
             self._expects = _NAME
             return 1
         self._captured = [] if path in self._wanted else None
         self._size = 0
-        self._in_string = octet == _QUOTE
-        if octet in (_OPEN_OBJECT, _OPEN_LIST):
+        self._in_string = octet == QUOTE
+        if octet in (OPEN_OBJECT, OPEN_LIST):
             self._depth = 1
         elif not self._in_string:
             self._scalar = True
@@ -155,7 +156,7 @@ class JsonFieldReader:
                 offset = string.end()
                 if offset < size:
                     # If this is a backslash, its escape sequence continues in the next chunk.
-                    self._escaped = data[offset] == _BACKSLASH
+                    self._escaped = data[offset] == BACKSLASH
                     self._in_string = self._escaped
                     offset += 1
                     if not (self._in_string or self._depth):
@@ -167,9 +168,9 @@ class JsonFieldReader:
                 if offset < size:
                     octet = data[offset]
                     offset += 1
-                    if octet == _QUOTE:
+                    if octet == QUOTE:
                         self._in_string = True
-                    elif octet in (_OPEN_OBJECT, _OPEN_LIST):
+                    elif octet in (OPEN_OBJECT, OPEN_LIST):
                         self._depth += 1
                     else:
                         self._depth -= 1
@@ -182,15 +183,13 @@ class JsonFieldReader:
         if captured is not None:
             self._size += len(part)
             if self._size > MAX_FIELD_BYTES:
-                captured.clear()
+                captured.clear()  # the text becomes TOO_LONG
             else:
                 captured.append(part)
 
     def _end_token(self) -> None:
         """Handle the end of a name or a value."""
         text = b"" if self._captured is None else b"".join(self._captured)
-        if self._size > MAX_FIELD_BYTES:
-            text = TOO_LONG
         if self._expects == _NAME:
             self._path[len(self._path) - 1] = _decode_name(text)
             self._expects = _AFTER_NAME

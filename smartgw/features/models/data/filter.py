@@ -99,7 +99,6 @@ _MAX_CACHED_CALLERS: Final = 16_384
 """Maximum number of callers whose budget objects are cached."""
 _HTTP: Final[AppProtocol] = AppProtocol.HTTP
 _REFUND_WAIT_SECONDS: Final = 10
-_CONTINUE: Final = 100
 _REDIRECT: Final = 300
 _BODY_HEADERS: Final = frozenset((b"content-type", b"content-encoding"))
 _MAX_QUERY_PARAMETERS: Final = 1_000
@@ -876,8 +875,7 @@ def _needs_model_rename(request: RequestHead, llm: LlmPolicy) -> bool:
         return False
     media_type = content_type(request).partition(b";")[0].strip().lower()
     # curl labels JSON as a URL-encoded form by default.
-    mislabeled = media_type in (b"", b"application/x-www-form-urlencoded")
-    if mislabeled:
+    if media_type in (b"", b"application/x-www-form-urlencoded"):
         return takes_model(request.target)
     return media_type == b"application/json" or is_form(media_type)
 
@@ -1031,7 +1029,7 @@ def _needs_model_check(exchange: Exchange) -> bool:
 def _continue_response() -> ResponseHead:
     """Build a 100 Continue response."""
     head = ResponseHead()
-    head.status = _CONTINUE
+    head.status = 100
     head.phrase = b" Continue"
     head.lines = []
     return head

@@ -175,15 +175,12 @@ class HeldBody:
         if span[1] - span[0] > _MAX_VALUE:
             raise BadCall(f"{name} is longer than {_MAX_VALUE} bytes", f"/{name}")
         try:
-            value: object = json.loads(
-                b"".join(self._slice(*span)), parse_float=_parse_finite_float
-            )
+            return json.loads(b"".join(self._slice(*span)), parse_float=_parse_finite_float)
         except (ValueError, RecursionError):
             raise BadCall(
                 f"{name} contains a number that is out of range, or is nested too deeply",
                 f"/{name}",
             ) from None
-        return value
 
     def with_fields(self, fields: Mapping[str, object]) -> list[bytes]:
         """Return the body with new values for some fields, leaving all other bytes unchanged.
@@ -195,7 +192,7 @@ class HeldBody:
         parts: list[bytes] = []
         existing = [(known[name.encode()], name) for name in fields if name.encode() in known]
         for (start, end), name in sorted(existing):
-            parts += [*self._slice(position, start), _to_json_bytes(fields[name])]
+            parts += [*self._slice(position, start), _to_json(fields[name]).encode()]
             position = end
         new = [name for name in fields if name.encode() not in known]
         if new:
@@ -220,22 +217,18 @@ class HeldBody:
         fields = self._reader.spans
         data = bytearray(b"".join(self.parts))
         start = data.index(b"{") + 1
-        is_first = True
         kept_any = False
-        for name, (_, end) in list(fields.items()):
+        for index, (name, (_, end)) in enumerate(list(fields.items())):
             if name in removed:
                 data[start:end] = b" " * (end - start)  # with the comma before the field
                 del fields[name]
             elif not kept_any:
                 kept_any = True
-                if not is_first:
+                if index > 0:
                     data[data.index(b",", start)] = _SPACE
-            is_first = False
             start = end
         # Update in place, because the exchange refers to the same list.
-        self.parts.clear()
-        for offset in range(0, len(data), _MAX_VALUE):
-            self.parts.append(bytes(data[offset : offset + _MAX_VALUE]))
+        self.parts[:] = [bytes(data[n : n + _MAX_VALUE]) for n in range(0, len(data), _MAX_VALUE)]
 
     def _slice(self, start: int, end: int) -> list[bytes]:
         """Return the chunks that cover a byte range, copying only those at its edges."""
@@ -268,7 +261,3 @@ def _parse_finite_float(text: str) -> float:
 
 def _to_json(value: object) -> str:
     return json.dumps(value, ensure_ascii=False)
-
-
-def _to_json_bytes(value: object) -> bytes:
-    return _to_json(value).encode()

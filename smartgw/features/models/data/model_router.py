@@ -121,9 +121,10 @@ class ModelRouter(Selector):
     def is_answer(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> bool:
         """Like `Router.accept_response`, but try another server if this one declined the call."""
         call = call_of(exchange)
-        if call.replayed_from is None and not self._router.accept_response(exchange, head):
-            return False
-        if call.replayed_from is None and self._provider_refused(exchange, head.status):
+        if call.replayed_from is None and (
+            not self._router.accept_response(exchange, head)
+            or self._provider_refused(exchange, head.status)
+        ):
             return False
         fallback = call.fallback
         if fallback is None or head.status not in fallback.statuses:
@@ -266,13 +267,12 @@ class ModelRouter(Selector):
         The retry is charged to the budget of the app that the client called, so tenants never share
         a retry budget.
         """
-        router = self._router
         assert exchange.vhost is not None
         if (
             not exchange.may_retry(Failure.MODEL_FAILED)
-            or router.is_overdue(exchange)
+            or self._router.is_overdue(exchange)
             or not self._has_next_server(exchange, exchange.pool)
-            or not router.take_retry(exchange, Failure.MODEL_FAILED, exchange.vhost.app_id)
+            or not self._router.take_retry(exchange, Failure.MODEL_FAILED, exchange.vhost.app_id)
         ):
             return False
         self._proxy.counters.retries += 1

@@ -8,12 +8,13 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, Final
-from urllib.parse import quote, unquote, unquote_to_bytes
+from urllib.parse import quote, unquote
 
 from smartgw.base.errors import Reason
 from smartgw.base.wording import MAX_LISTED_NAMES, quoted_names
 from smartgw.features.models.data import ollama
 from smartgw.features.models.data.fallback import CooldownKey, Cooldowns
+from smartgw.features.models.data.model_list import retrieved_model
 from smartgw.features.models.data.providers import key_line
 from smartgw.features.models.data.salts import salts_of
 from smartgw.proxy.targets import Targets
@@ -43,7 +44,6 @@ from smartgw_hosts.protocol.headers import DEPLOYMENT_HEADER
 from smartgw_hosts.protocol.identity import SEED_BYTES, Identity
 from smartgw_hosts.protocol.ids import check_id
 
-_MODELS: Final = b"/v1/models"
 _MAX_CACHED_KEYS: Final = 1_024
 _JSON: Final = (b"Content-Type: application/json",)
 
@@ -80,23 +80,22 @@ class Catalogs:
         path = request.target.partition(b"?")[0]
         if request.method not in (b"GET", b"HEAD"):
             return None
-        app_id, rest = vhost.app_id, path[len(_MODELS) :]
+        app_id = vhost.app_id
         found: object
         if path == b"/api/tags":
             found = ollama.tags(_allowed_models(catalog, exchange.consumer))
         elif path == b"/api/version" or (path == b"/" and request.method == b"HEAD"):
             found = {"version": ollama.API_VERSION}
-        elif path == _MODELS:
+        elif path == b"/v1/models":
             names = _allowed_models(catalog, exchange.consumer)
             found = {"object": "list", "data": [model_list_entry(app_id, name) for name in names]}
-        elif not path.startswith(_MODELS + b"/"):
+        elif (model := retrieved_model(request.method, path)) is None:
             return None
+        elif model in catalog.models and may_use_model(exchange.consumer, model):
+            found = model_list_entry(app_id, model)
         else:
-            name = unquote_to_bytes(rest[1:]).decode(errors="replace")
-            if name not in catalog.models or not may_use_model(exchange.consumer, name):
-                exchange.detail = _describe_available_models(catalog, exchange.consumer)
-                return Reason.MODEL_NOT_FOUND
-            found = model_list_entry(app_id, name)
+            exchange.detail = _describe_available_models(catalog, exchange.consumer)
+            return Reason.MODEL_NOT_FOUND
         routed = exchange.routed = exchange.routed or Routed(None, ())
         body = json.dumps(found, ensure_ascii=False).encode() + b"\n"
         routed.answer = PluginAnswer(200, _JSON, body)
@@ -256,11 +255,11 @@ class Catalogs:
         self, catalog: VirtualHost, deployments: Sequence[Deployment]
     ) -> dict[str, AppAvailability]:
         """Return the local availability of each deployment that can receive calls."""
-        standings = {}
-        for entry in deployments:
-            if entry.weight and (target := self._target(catalog, entry)) is not None:
-                standings[entry.deployment_id] = self._standing(target, entry.deployment_id)
-        return standings
+        return {
+            entry.deployment_id: self._standing(target, entry.deployment_id)
+            for entry in deployments
+            if entry.weight and (target := self._target(catalog, entry)) is not None
+        }
 
     def _standing(self, vhost: VirtualHost, deployment_id: str) -> AppAvailability:
         full = False

@@ -1,5 +1,6 @@
 """Identifies the operation of a call and how it is charged."""
 
+import re
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
@@ -145,6 +146,13 @@ _SINGLE_UNIT_OPERATIONS: Final = {
     *((b"POST", path) for path in TOKEN_COUNTS),
 }
 """Methods and paths that cost one unit."""
+_BY_ID: Final = re.compile(
+    rb"GET /v1/models/[^/]+"
+    rb"|GET /v1/responses/[^/]+(?:/input_items)?"
+    rb"|DELETE /v1/responses/[^/]+"
+    rb"|POST /v1/responses/[^/]+/cancel"
+)
+"""The operations that address a single model or response, which also cost one unit."""
 LLM_PATHS: Final = (
     "GET /api/tags, /api/version, "
     "/v1/models, /v1/models/{model}, /v1/responses/{id} and /v1/responses/{id}/input_items; "
@@ -163,6 +171,7 @@ LLM_PATHS: Final = (
 _MAX_DIGITS: Final = 10
 """Maximum number of digits in a price."""
 _MODELS: Final = [b"", b"v2", b"models"]
+_V2: Final = re.compile(rb"GET /v2(?:/.*)?|POST /v2/models/[^/]*(?:/versions/[^/]*)?/infer")
 V2_PATHS: Final = "GET /v2 and all below; POST /v2/models/{model}[/versions/{version}]/infer"
 
 
@@ -178,13 +187,14 @@ def find_operation(terms: AccessPolicy, method: bytes, target: bytes) -> CallFor
         if path == b"/" and terms.llm is not None:
             return 1  # the Ollama CLI checks that the server is running
         method = b"GET"
-    if terms.llm is None:
-        return 1 if _is_v2_operation(method, path) else None
-    if method == b"POST" and (known := FORMATS.get(path)) is not None:
+    if terms.llm is not None and method == b"POST" and (known := FORMATS.get(path)) is not None:
         return known
-    if (method, path) in _SINGLE_UNIT_OPERATIONS or _has_id(method, path):
-        return 1
     name = b"%b %b" % (method, path)
+    if terms.llm is None:
+        return 1 if _V2.fullmatch(name) and not is_ambiguous_path(path) else None
+    is_by_id = _BY_ID.fullmatch(name) and not is_ambiguous_path(path)
+    if is_by_id or (method, path) in _SINGLE_UNIT_OPERATIONS:
+        return 1
     return next(
         (units for priced_path, units in terms.llm.paths if priced_path.encode() == name), None
     )
@@ -241,31 +251,3 @@ def paths_of(terms: AccessPolicy) -> str:
     if terms.llm is None:
         return V2_PATHS
     return "; ".join((LLM_PATHS, *(path for path, _ in terms.llm.paths)))
-
-
-def _is_v2_operation(method: bytes, path: bytes) -> bool:
-    """Return whether a request is an Open Inference Protocol operation."""
-    if is_ambiguous_path(path):
-        return False
-    if method == b"GET":
-        return path == b"/v2" or path.startswith(b"/v2/")
-    parts = path.split(b"/")
-    if method != b"POST" or parts[:3] != _MODELS or parts[-1] != b"infer":
-        return False
-    return len(parts) == 5 or (len(parts) == 7 and parts[4] == b"versions")
-
-
-def _has_id(method: bytes, path: bytes) -> bool:
-    """Return whether an `llm` operation addresses a single model or response by ID."""
-    parts = path.split(b"/")
-    if len(parts) not in (4, 5) or parts[1] != b"v1" or not parts[3] or is_ambiguous_path(path):
-        return False
-    if len(parts) == 5:
-        action = method, parts[4]
-        return parts[2] == b"responses" and action in (
-            (b"POST", b"cancel"),
-            (b"GET", b"input_items"),
-        )
-    return (method == b"GET" and parts[2] in (b"models", b"responses")) or (
-        method == b"DELETE" and parts[2] == b"responses"
-    )

@@ -15,7 +15,7 @@ from smartgw.features.models.data.layouts import (
 )
 from smartgw.features.models.data.ollama import without_management
 from smartgw.features.models.data.operations import CallFormat, EventStyle
-from smartgw.routing.access_policy import OUTPUT_TOKEN_RANGE, LlmPolicy, TokenWeights
+from smartgw.routing.access_policy import OUTPUT_TOKEN_RANGE, THOUSANDTHS, LlmPolicy, TokenWeights
 
 ANSWERS: Final = range(1, 129)
 """The allowed number of completions per call."""
@@ -23,7 +23,6 @@ _DEFAULT_COMPLETION_TOKENS: Final = 16
 """Default output tokens that hosts use for `completions` without a cap."""
 _MIN_USEFUL_CAP: Final = 256
 """Below this cap, a call waits for its budget to refill instead of getting a shorter response."""
-_THOUSANDTHS: Final = 1_000
 _MAX_SHOWN: Final = 24
 _INPUT_TOKENS: Final = 3
 """Special tokens that an engine adds to each input of a batch."""
@@ -72,7 +71,7 @@ def cost(weights: TokenWeights, prompt: int, cached: int, output: int) -> int:
     thousandths = (
         (prompt - cached) * weights.input + cached * weights.cached + output * weights.output
     )
-    return max(1, -(-thousandths // _THOUSANDTHS))
+    return max(1, -(-thousandths // THOUSANDTHS))
 
 
 def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | None) -> CallPlan:
@@ -205,14 +204,14 @@ def _affordable_cap(weights: TokenWeights, prompt: int, answers: int, cap: int, 
     price = answers * weights.output
     if not price:
         return cap
-    return min(cap, (units * _THOUSANDTHS - prompt * weights.input) // price)
+    return min(cap, (units * THOUSANDTHS - prompt * weights.input) // price)
 
 
 def _batch_overhead(call: CallFormat, body: HeldBody, terms: LlmPolicy, inputs: int) -> int:
     """Return the extra prompt tokens that a batch needs, beyond the template allowance."""
     repeated = 0
     if body.entries(call.query) == 1:
-        repeated = -(-body.size_of(call.query) * _THOUSANDTHS // terms.bytes_per_token)
+        repeated = -(-body.size_of(call.query) * THOUSANDTHS // terms.bytes_per_token)
     return max(0, inputs * _INPUT_TOKENS + (inputs - 1) * repeated - TEMPLATE_TOKENS)
 
 

@@ -13,7 +13,7 @@ from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.routing.credentials import masked
 from smartgw.routing.policy import StickyBy
 from smartgw.transport.exchange import Exchange
-from smartgw.transport.headers import with_lines
+from smartgw.transport.headers import remove_lines, with_lines
 from smartgw.transport.upstream.pool import HostPool
 from smartgw_hosts.http.heads import RequestHead, ResponseHead
 from smartgw_hosts.http.syntax import LINE_BYTES
@@ -134,18 +134,13 @@ def remove_provider_account(exchange: Exchange, head: ResponseHead) -> None:
     """Remove cookies and account headers from a response, before plugins add their own."""
     sticky = None if exchange.target is None else exchange.target.policy.sticky
     sticky_cookie = sticky.name if sticky is not None and sticky.by is StickyBy.COOKIE else b""
-    lines: list[bytes] = []
-    marked: list[int] = []
-    for index, line in enumerate(head.lines):
-        if _ACCOUNT_RESPONSE_HEADER.search(LINE_NAMES[line]) and not _sets_cookie(
-            line, sticky_cookie
-        ):
-            continue
-        if index in head.marked:
-            marked.append(len(lines))
-        lines.append(line)
-    head.lines = lines
-    head.marked = marked
+    private = [
+        index
+        for index, line in enumerate(head.lines)
+        if _ACCOUNT_RESPONSE_HEADER.search(LINE_NAMES[line])
+        and not _sets_cookie(line, sticky_cookie)
+    ]
+    remove_lines(head, private)
 
 
 def _sets_cookie(line: bytes, cookie: bytes) -> bool:

@@ -29,7 +29,6 @@ _FORM = re.compile(
     % (_OTHER_PARAMETERS, _BOUNDARY, _BOUNDARY, _BOUNDARY, _OTHER_PARAMETERS),
     re.IGNORECASE,
 )
-_BOUNDARY_NAME = re.compile(rb"boundary", re.IGNORECASE)
 _OTHER_CHARSET = re.compile(
     rb'charset="?+(?!(?:utf-?8|(?:us-)?ascii|iso-8859-1|latin-?1|windows-1252)\b)', re.IGNORECASE
 )
@@ -86,7 +85,7 @@ def _delimiter(content_type: bytes) -> bytes:
         group = 1 if found[1] else 2
         rest = found.string[: found.start(group)] + found.string[found.end(group) :]
         # Some parsers search for "boundary" anywhere in the header.
-        if len(_BOUNDARY_NAME.findall(rest)) == 1 and not _OTHER_CHARSET.search(rest):
+        if rest.lower().count(b"boundary") == 1 and not _OTHER_CHARSET.search(rest):
             return b"--" + found[group]
     raise BadCall("the Content-Type header has no valid multipart boundary")
 
@@ -151,12 +150,8 @@ def _parse_part_headers(head: bytes) -> tuple[bytes, bool] | None:
     fields = [_FIELD.match(line) for line in head.split(b"\r\n")]
     values = {found[1].lower(): found[2] for found in fields if found is not None}
     found = _DISPOSITION.match(values.get(b"content-disposition", b""))
-    if found is None or len(values) < len(fields):
-        return None
-    if (
-        values.get(b"content-transfer-encoding", b"binary").rstrip().lower()
-        not in _IDENTITY_ENCODINGS
-    ):
+    encoding = values.get(b"content-transfer-encoding", b"binary").rstrip().lower()
+    if found is None or len(values) < len(fields) or encoding not in _IDENTITY_ENCODINGS:
         return None
     pairs = [
         (name.lower(), quoted or unquoted)

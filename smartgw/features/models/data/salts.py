@@ -1,6 +1,5 @@
 """Derives the salts that isolate tenants' prompt caches, and adds them to calls."""
 
-import base64
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
@@ -10,7 +9,7 @@ from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.layouts import OPTION_GROUPS, fold
 from smartgw.features.models.data.operations import CallFormat, EventStyle
 from smartgw_hosts.protocol.headers import SALT_LENGTH_HEADER
-from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.identity import Identity, encode64
 
 _PURPOSE: Final = b"smartgw-salt-key"
 _PERSON: Final = b"smartgw-salt"
@@ -29,8 +28,7 @@ def salts_of(identity: Identity, app_id: str) -> tuple[str, str]:
 
 def _salt(key: bytes, *parts: bytes) -> str:
     text = b"".join([len(part).to_bytes(4, "big") + part for part in parts])
-    digest = blake2b(text, digest_size=32, key=key, person=_PERSON).digest()
-    return base64.urlsafe_b64encode(digest).rstrip(b"=").decode()
+    return encode64(blake2b(text, digest_size=32, key=key, person=_PERSON).digest())
 
 
 def takes_salt(call_format: CallFormat) -> bool:

@@ -149,18 +149,18 @@ class UsageReader:
         self._complete = False
         self._fields: JsonFieldReader | None = None
         self._events: EventStream | JsonLines | None = None
-        if call.style is EventStyle.OLLAMA:
-            if streamed:
-                self._events = JsonLines(_OLLAMA_FIELDS, self._on_event)
-            else:
-                self._fields = JsonFieldReader(_OLLAMA_FIELDS)
-        elif streamed:
-            style = call.style
-            self._events = EventStream(
-                _FIELDS_BY_STYLE[style], _END_MARKERS[style], self._on_event, hides=hides
+        if not streamed:
+            self._fields = JsonFieldReader(
+                _OLLAMA_FIELDS
+                if call.style is EventStyle.OLLAMA
+                else frozenset((_USAGE, _TIMINGS, _ERROR_TYPE))
             )
+        elif call.style is EventStyle.OLLAMA:
+            self._events = JsonLines(_OLLAMA_FIELDS, self._on_event)
         else:
-            self._fields = JsonFieldReader(frozenset((_USAGE, _TIMINGS, _ERROR_TYPE)))
+            self._events = EventStream(
+                _FIELDS_BY_STYLE[call.style], _END_MARKERS[call.style], self._on_event, hides=hides
+            )
 
     @property
     def tokens(self) -> TokenCounts | None:
@@ -282,10 +282,9 @@ def _parse_value(text: bytes | None) -> object:
     if not text:
         return None
     try:
-        value: object = json.loads(text)
+        return json.loads(text)
     except (ValueError, RecursionError):
         return None
-    return value
 
 
 def _error_status(found: Mapping[Path, bytes]) -> int | None:
@@ -304,17 +303,6 @@ def _error_status(found: Mapping[Path, bytes]) -> int | None:
 def _is_refusal(status: int) -> bool:
     """Return whether a status means that the host did not run the call."""
     return 400 <= status < 500 or status == 503
-
-
-def _estimate_from_first_completion(
-    first: TokenCounts, output: OutputCounter, *, prompt: int, prompts: int, answers: int
-) -> TokenCounts:
-    """Estimate the usage of a call from that of its first completion. See `settle`."""
-    return TokenCounts(
-        input=first.input if prompts == 1 else max(first.input, prompt),
-        cached=first.cached,
-        output=max(first.output * answers, output.tokens),
-    )
 
 
 def _sum_of_completions(usage: UsageReader, prompts: int) -> TokenCounts:
@@ -354,10 +342,9 @@ def settle(
     if answers > 1 and usage is not None and tokens is not None and output is not None:
         output.flush()
         if usage.covers_first_completion_only:
-            estimate = _estimate_from_first_completion(
-                tokens, output, prompt=prompt, prompts=prompts, answers=answers
-            )
-            return Settlement(cost(weights, estimate.input, estimate.cached, estimate.output))
+            inputs = tokens.input if prompts == 1 else max(tokens.input, prompt)
+            outputs = max(tokens.output * answers, output.tokens)
+            return Settlement(cost(weights, inputs, tokens.cached, outputs))
         if usage.completions:
             # When one prompt fails, the stream stops without the usage of unfinished completions.
             tokens = _sum_of_completions(usage, prompts) if usage.ended else None
