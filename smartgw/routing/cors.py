@@ -73,8 +73,7 @@ def preflight(policy: AppPolicy, origin: bytes, method: bytes, names: bytes) -> 
     # Vary only needs Origin, because responses to OPTIONS are not cacheable (RFC 9110 9.3.7).
     lines = [VARY, b"Access-Control-Max-Age: %d" % MAX_AGE]
     if allows(policy, origin) and is_token(method):
-        lines.append(b"Access-Control-Allow-Origin: " + origin)
-        lines.append(_CREDENTIALS)
+        lines += [b"Access-Control-Allow-Origin: " + origin, _CREDENTIALS]
         # Echo the request, because browsers treat `*` literally with credentials (Fetch 4.9).
         lines.append(b"Access-Control-Allow-Methods: " + method)
         if len(names) <= _MAX_NAMES_BYTES and _NAMES.match(names):

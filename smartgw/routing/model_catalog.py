@@ -141,20 +141,14 @@ def candidates(
     return order + unavailable if order else []
 
 
-def pick_weighted(deployments: Sequence[Deployment], number: float) -> Deployment:
-    """Pick a deployment by weight. At least one weight must be positive."""
-    shares = [*accumulate(deployment.weight for deployment in deployments)]
-    return deployments[bisect_right(shares, number * shares[-1])]
-
-
 def weighted_shuffle(
     deployments: Sequence[Deployment], number: Callable[[], float]
 ) -> list[Deployment]:
     """Return the deployments in weighted random order. All weights must be positive."""
     remaining, ordered = [*deployments], []
     while remaining:
-        ordered.append(pick_weighted(remaining, number()))
-        remaining.remove(ordered[-1])
+        shares = [*accumulate(deployment.weight for deployment in remaining)]
+        ordered.append(remaining.pop(bisect_right(shares, number() * shares[-1])))
     return ordered
 
 

@@ -444,9 +444,7 @@ class Snapshot:
         """
         if hostname.partition(b".")[2] in self.bases or hostname in self.bases:
             return True
-        if hostname in self.own:
-            return True
-        if self.lookup_exact(hostname) is not None:
+        if hostname in self.own or self.lookup_exact(hostname) is not None:
             return True
         # The name comes from a TLS handshake, so it may be malformed or very long.
         return hostname_of(hostname) == hostname and self.lookup_wildcard(hostname) is not None

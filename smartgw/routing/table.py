@@ -461,8 +461,7 @@ class RoutingTable:
             else:
                 draft.hostnames.put(hostname, app_id)
             return
-        if draft.domains.get(hostname) is not None:
-            draft.domains.drop(hostname)
+        draft.domains.drop(hostname)
         before = self._domains.pop(hostname, None)
         if before is not None:
             self.snapshot.parents.remove(self._tenant_of(before), (hostname,))
@@ -524,9 +523,8 @@ class RoutingTable:
 
     def _label(self, draft: _Draft, label: bytes) -> None:
         """Assign a label to the app that registered it."""
-        text = label.decode()
         holder = self._label_holders.get(label)
-        if holder is None or self._reserved.has_label(text):
+        if holder is None or self._reserved.has_label(label.decode()):
             draft.labels.drop(label)
         elif draft.labels.get(label) != holder:
             draft.labels.put(label, holder)

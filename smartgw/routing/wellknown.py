@@ -9,6 +9,7 @@ import re
 import unicodedata
 from binascii import a2b_qp
 from collections.abc import Callable
+from functools import reduce
 from typing import Final
 
 PROBE_PATH: Final = b"/.well-known/smartgw/edge/"
@@ -209,10 +210,7 @@ def _segment(state: State, segment: str) -> State:
     names = {segment, bare, trimmed, segment.strip(), trimmed.rstrip(" .") or trimmed}
     # All names without a special meaning are equivalent.
     significant = {name if name in _SIGNIFICANT_SEGMENTS else "x" for name in names}
-    after, *others = (_step(state, name) for name in significant)
-    for other in others:
-        after = _merge_states(after, other)
-    return after
+    return reduce(_merge_states, [_step(state, name) for name in significant])
 
 
 def _step(state: State, name: str) -> State:

@@ -75,8 +75,11 @@ _FAILURE = (
     Outcome.SILENT,
     Outcome.TIMED_OUT,
 )
-_RETURN_RESPONSE = {Outcome.ANSWERED: NextAction.RETURN, Outcome.FAILED: NextAction.RETURN}
-_RETURN_SUSPENDED = {Outcome.SUSPENDED: NextAction.RETURN}
+_RETURN_RESPONSE = {
+    Outcome.ANSWERED: NextAction.RETURN,
+    Outcome.FAILED: NextAction.RETURN,
+    Outcome.SUSPENDED: NextAction.RETURN,
+}
 _TRY_NEXT = dict.fromkeys(_FAILURE, NextAction.NEXT)
 # The write may have been processed, and only the client knows whether retrying it is safe.
 _NO_RETRY = dict.fromkeys(_FAILURE, NextAction.END)
@@ -85,22 +88,21 @@ _ONE_HOP = {Outcome.MISPLACED: NextAction.END}
 _FOLLOW_OWNER = {Outcome.MISPLACED: NextAction.FOLLOW}
 
 READ: dict[AttemptTarget, dict[Outcome, NextAction]] = {
-    AttemptTarget.LOCAL: _RETURN_RESPONSE | _RETURN_SUSPENDED | _TRY_NEXT | _FOLLOW_OWNER,
-    AttemptTarget.OWNER: _RETURN_RESPONSE | _RETURN_SUSPENDED | _TRY_NEXT | _ONE_HOP,
+    AttemptTarget.LOCAL: _RETURN_RESPONSE | _TRY_NEXT | _FOLLOW_OWNER,
+    AttemptTarget.OWNER: _RETURN_RESPONSE | _TRY_NEXT | _ONE_HOP,
     # Another cluster may succeed where a fallback peer failed.
     AttemptTarget.PEER: _RETURN_RESPONSE
     | {Outcome.FAILED: NextAction.NEXT, Outcome.MISPLACED: NextAction.NEXT}
-    | _RETURN_SUSPENDED
     | _TRY_NEXT,
 }
 """The next action for GET, HEAD and OPTIONS."""
 WRITE: dict[AttemptTarget, dict[Outcome, NextAction]] = {
-    AttemptTarget.LOCAL: _RETURN_RESPONSE | _RETURN_SUSPENDED | _NO_RETRY | _FOLLOW_OWNER,
-    AttemptTarget.OWNER: _RETURN_RESPONSE | _RETURN_SUSPENDED | _NO_RETRY | _ONE_HOP,
+    AttemptTarget.LOCAL: _RETURN_RESPONSE | _NO_RETRY | _FOLLOW_OWNER,
+    AttemptTarget.OWNER: _RETURN_RESPONSE | _NO_RETRY | _ONE_HOP,
 }
 """The next action for all other methods. The owner is the only peer that receives writes."""
 _RETRY_UNSENT = {Outcome.NOTHING: NextAction.NEXT, Outcome.REFUSED: NextAction.NEXT}
-_OWNERLESS = _RETURN_RESPONSE | _RETURN_SUSPENDED | _NO_RETRY | _ONE_HOP | _RETRY_UNSENT
+_OWNERLESS = _RETURN_RESPONSE | _NO_RETRY | _ONE_HOP | _RETRY_UNSENT
 OWNERLESS_WRITE: dict[AttemptTarget, dict[Outcome, NextAction]] = {
     AttemptTarget.LOCAL: _OWNERLESS,
     AttemptTarget.PEER: _OWNERLESS,
@@ -220,16 +222,11 @@ class Breaker:
 
     def _failed(self, now: float) -> bool:
         self._failures += 1
-        if self._deadline is None:
-            if self._failures < _FAILURE_THRESHOLD:
-                return False
+        opens = self._deadline is None and self._failures >= _FAILURE_THRESHOLD
+        if opens or self._probing:
             self._deadline = now + self._backoff.next_delay()
             self._next_generation()
-            return True
-        if self._probing:
-            self._deadline = now + self._backoff.next_delay()
-            self._next_generation()
-        return False
+        return opens
 
     def _next_generation(self) -> None:
         self._generation += 1
@@ -313,16 +310,10 @@ class Failover:
             breaker = self._breakers[cluster] = Breaker()
         return breaker
 
-    def prune(self, view: ClusterView) -> None:
-        """Remove the state of clusters that are no longer peers."""
-        self._breakers = {n: breaker for n, breaker in self._breakers.items() if n in view.peers}
-
     def isolated_copy(self) -> "Failover":
         """Return a copy for `explain`. Changes to it do not affect requests."""
         other = Failover()
         other._breakers = copy.deepcopy(self._breakers)
-        other._orders = dict(self._orders)
-        other._ordered = self._ordered
         return other
 
     def open_circuits(self) -> tuple[str, ...]:
@@ -334,7 +325,7 @@ class Failover:
             self._ordered = view
             self._orders.clear()
             self._owners.clear()
-            self.prune(view)
+            self._breakers = {n: each for n, each in self._breakers.items() if n in view.peers}
 
     def owner(self, view: ClusterView, app_id: str, pinned: str | None = None) -> str | None:
         """Return the cached result of `owner_elsewhere`."""
@@ -478,8 +469,7 @@ class RetryPlan:
             if self._table is not WRITE and (self._view.failover or self.seeks_hosts):
                 if self._local:
                     queue.append((AttemptTarget.LOCAL, self._view.own_id))
-                order = self._failover.order(self._view, self._app)
-                for name in order:
+                for name in self._failover.order(self._view, self._app):
                     if name != self.intended and name not in self._skipped:
                         queue.append((AttemptTarget.PEER, name))
         return queue
@@ -546,11 +536,10 @@ class RetryPlan:
 
         See `Breaker.end` for the arguments. Further calls for the same attempt do nothing.
         """
-        attempt, in_flight = self.attempt, self.in_flight
-        self.in_flight = False
-        if attempt is None or not in_flight:
+        if self.attempt is None or not self.in_flight:
             return False
-        breaker = self._failover.breaker(attempt.cluster)
+        self.in_flight = False
+        breaker = self._failover.breaker(self.attempt.cluster)
         return breaker.end(self._generation, now, self._app, outcome, responded)
 
     def _admitted(self, target: AttemptTarget, cluster: str, now: float) -> bool:

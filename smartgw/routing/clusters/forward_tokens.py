@@ -246,30 +246,28 @@ class Keyring:
             before: the previous keyring, whose secrets are reused.
         """
         self.cluster = cluster
-        self._to: dict[str, tuple[bytes, ...]] = {}
+        self._to: dict[str, dict[bytes, tuple[str, Identity, PublicKey]]] = {}
         self._from: dict[bytes, tuple[str, Identity, PublicKey]] = {}
-        self._sending: dict[bytes, tuple[str, Identity, PublicKey]] = {}
         for peer, keys in peers.items():
             pairs = [(identity, key) for identity in identities for key in keys]
             for identity, key in pairs:
                 self._from[key_id(peer, key, cluster, identity.public_key)] = (peer, identity, key)
-            offered = {key_id(cluster, m.public_key, peer, k): (peer, m, k) for m, k in pairs}
-            self._sending.update(offered)
-            self._to[peer] = tuple(offered)
+            self._to[peer] = {
+                key_id(cluster, m.public_key, peer, k): (peer, m, k) for m, k in pairs
+            }
         self._derived: dict[bytes, PairKey] = {}
         if before is not None:
-            named = self._from.keys() | self._sending.keys()
+            named = self._from.keys() | {name for offered in self._to.values() for name in offered}
             self._derived = {name: before._derived[name] for name in named & before._derived.keys()}
 
     def offers(self, peer: str) -> tuple[bytes, ...]:
         """Return the ids of the secrets for requests to a peer, best first."""
-        return self._to.get(peer, ())
+        return tuple(self._to.get(peer, {}))
 
     def sending_key(self, peer: str, name: bytes) -> PairKey | None:
         """Return the secret with this id for requests to a peer, or None."""
-        if name not in self._to.get(peer, ()):
-            return None
-        return self._key(name, self._sending[name], sending=True)
+        pair = self._to.get(peer, {}).get(name)
+        return None if pair is None else self._key(name, pair, sending=True)
 
     def receiving_key(self, name: bytes) -> PairKey | None:
         """Return the secret with this id for requests from a peer, or None."""

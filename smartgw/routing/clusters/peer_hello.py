@@ -24,6 +24,7 @@ _OFFER = Struct(f">{KEY_ID_BYTES}s{TAG_BYTES}s")
 _MAX_OFFERS = 4
 """Each side may have two keys during a key rotation."""
 _REQUEST = Struct(f">B{NONCE_BYTES}s")
+_REQUEST_SIZES = [_REQUEST.size + offers * _OFFER.size for offers in range(1, _MAX_OFFERS + 1)]
 # version, key id, connection nonce, receiver time in ms, idle timeout in seconds, tag
 _RESPONSE = Struct(f">B{KEY_ID_BYTES}s{NONCE_BYTES}sQH{TAG_BYTES}s")
 _PARAMETERS = Struct(f">{NONCE_BYTES}sQH")
@@ -73,12 +74,10 @@ def accept(
         idle_timeout: seconds before this gateway closes an idle connection.
     """
     raw = _decoded(value)
-    if raw is None or len(raw) < _REQUEST.size + _OFFER.size:
+    if raw is None or len(raw) not in _REQUEST_SIZES or raw[0] != _VERSION:
         return TokenFault.MALFORMED
     offers = raw[_REQUEST.size :]
-    version, nonce = _REQUEST.unpack_from(raw)
-    if version != _VERSION or len(offers) % _OFFER.size or len(offers) > _MAX_OFFERS * _OFFER.size:
-        return TokenFault.MALFORMED
+    _, nonce = _REQUEST.unpack_from(raw)
     known = ((ring.receiving_key(name), tag) for name, tag in _OFFER.iter_unpack(offers))
     key, tag = next((pair for pair in known if pair[0] is not None), (None, b""))
     if key is None:
@@ -95,11 +94,9 @@ def accept(
 def finish(value: bytes, ring: Keyring, peer: str, nonce: bytes) -> Handshake | TokenFault:
     """Verify the receiver's response, using the `peer` and `nonce` of the request."""
     raw = _decoded(value)
-    if raw is None or len(raw) != _RESPONSE.size:
+    if raw is None or len(raw) != _RESPONSE.size or raw[0] != _VERSION:
         return TokenFault.MALFORMED
-    version, name, link_nonce, time_ms, idle_timeout, tag = _RESPONSE.unpack(raw)
-    if version != _VERSION:
-        return TokenFault.MALFORMED
+    _, name, link_nonce, time_ms, idle_timeout, tag = _RESPONSE.unpack(raw)
     key = ring.sending_key(peer, name)
     if key is None:
         return TokenFault.UNKNOWN_KEY

@@ -119,9 +119,8 @@ class ClusterView:
     @property
     def gateway_names(self) -> frozenset[str]:
         """The names or addresses listed for this cluster's gateways."""
-        listed = () if self.clusters is None else self.clusters.clusters
-        local = (cluster.gateways for cluster in listed if cluster.id == self.own_id)
-        return frozenset(gateway.host for gateways in local for gateway in gateways)
+        local = self.own_cluster
+        return frozenset(() if local is None else (gateway.host for gateway in local.gateways))
 
 
 class Directory:

@@ -110,9 +110,8 @@ class FieldReader:
 
     def form(self, name: str) -> "FieldReader":
         """Return a reader for a nested object. A missing object is empty."""
-        value = self.value(name) if name in self._fields else {}
         self._known.append(name)
-        return FieldReader(value, self.pointer_of(name), self.errors)
+        return FieldReader(self._fields.get(name, {}), self.pointer_of(name), self.errors)
 
     def _reject_value(self, name: str, expected: str) -> None:
         if name in self._fields:

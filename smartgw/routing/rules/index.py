@@ -452,8 +452,7 @@ def hostname_keys(name: bytes) -> list[bytes]:
 
 def ranked_rows(routes: Iterable[Route]) -> list[Row]:
     """Return one row per match, hostname and SNI name, in precedence order."""
-    rows = list(_rows(routes))
-    rows.sort(key=_rank)
+    rows = sorted(_rows(routes), key=_rank)
     for position, row in enumerate(rows):
         row.position = position
     return rows
@@ -470,9 +469,8 @@ def _rows(routes: Iterable[Route]) -> Iterator[Row]:
         for match in route.matches:
             checks = checks_of(match)
             clients = _clients_of(match)
-            for host in match.hosts or (b"",):
-                for sni in match.sni or (b"",):
-                    yield Row(route, match, host, sni, guards, checks, clients)
+            for host, sni in product(match.hosts or (b"",), match.sni or (b"",)):
+                yield Row(route, match, host, sni, guards, checks, clients)
 
 
 def _clients_of(match: RouteMatch) -> Networks | None:

@@ -23,14 +23,12 @@ class Networks:
         texts = settings.texts(field_name, MAX_NETWORKS)
         for pointer, text in texts:
             try:
-                consistent = self.add(text, allowed=allowed)
+                if not self.add(text, allowed=allowed):
+                    settings.add_error(
+                        pointer, f"{text} is both allowed and denied; remove it from one list"
+                    )
             except ValueError as error:
                 settings.add_error(pointer, f"must be a network, such as 192.0.2.0/24: {error}")
-                continue
-            if not consistent:
-                settings.add_error(
-                    pointer, f"{text} is both allowed and denied; remove it from one list"
-                )
         return bool(texts)
 
     def add(self, text: str, *, allowed: bool) -> bool:

@@ -191,10 +191,9 @@ def _next_variants(path: Segments, joined: bytes, slashed: bool) -> list[Segment
         found.append(path[2:] or (b"",) if path[1] else path[1:])
     if b"" in path[:-1]:
         found.append((*[segment for segment in path[:-1] if segment], path[-1]))
-    if path[-1] or len(path) == 1:
-        if slashed and path[-1]:
-            found.append((*path, b""))
-    else:
+    if slashed and path[-1]:
+        found.append((*path, b""))
+    if len(path) > 1 and not path[-1]:
         found.append(path[:-1])
     return found
 

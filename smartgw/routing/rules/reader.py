@@ -526,7 +526,7 @@ def _reject_duplicates(form: FieldReader, routes: Sequence[Route]) -> None:
     rows = 0
     for number, route in enumerate(routes):
         pointer = f"/routes/{number}"
-        if route.name and route.name in names:
+        if route.name in names:
             form.add_error(f"{pointer}/name", f"another route is named {route.name}; rename one")
         names.add(route.name)
         for index, match in enumerate(route.matches):

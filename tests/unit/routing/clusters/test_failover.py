@@ -489,7 +489,7 @@ def test_breakers_of_clusters_that_left_are_forgotten() -> None:
     for n in range(5):
         failover.breaker(f"x{n}")
     failover.breaker("c2")
-    failover.prune(THREE_CLUSTERS)
+    failover.order(THREE_CLUSTERS, "app")
     assert list(failover._breakers) == ["c2"]
 
 
