@@ -503,16 +503,13 @@ class HostAgent:
             declined=self.responder.declined,
         )
 
-    def _send(self, kind: MessageKind) -> bool:
+    def _send(self, kind: MessageKind) -> None:
         """Send a message without buffering, because a delayed message would be stale."""
-        if not self.nats.connected:
-            return False
-        try:
-            subject, payload = self._encode(kind)
-            return self.nats.publish(subject, payload)
-        except Exception as error:
-            _log.warning("failed to send the %s message: %r", kind, error)
-            return False
+        if self.nats.connected:
+            try:
+                self.nats.publish(*self._encode(kind))
+            except Exception as error:
+                _log.warning("failed to send the %s message: %r", kind, error)
 
     def _encode(self, kind: MessageKind) -> tuple[str, bytes]:
         self._sequence += 1

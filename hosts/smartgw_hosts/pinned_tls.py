@@ -47,11 +47,9 @@ def host_client_context() -> ssl.SSLContext:
 
 def peer_public_key(tls: ssl.SSLObject | ssl.SSLSocket) -> PublicKey | None:
     """Return the peer's public key, or None if it is not an Ed25519 key."""
-    certificate = tls.getpeercert(binary_form=True)
-    if not certificate:
-        return None
     try:
-        return _certificate_key(certificate)
+        info = _key_info(tls.getpeercert(binary_form=True) or b"")
+        return PublicKey(info[len(_ED25519) :]) if info.startswith(_ED25519) else None
     except (IndexError, ValueError, KeyRefused):
         return None
 
@@ -62,12 +60,6 @@ def key_hash(tls: ssl.SSLObject) -> bytes | None:
         return hashlib.sha256(_key_info(tls.getpeercert(binary_form=True) or b"")).digest()
     except (IndexError, ValueError):
         return None
-
-
-def _certificate_key(certificate: bytes) -> PublicKey | None:
-    """Return the key of a certificate. Raises IndexError or ValueError for malformed ones."""
-    info = _key_info(certificate)
-    return PublicKey(info[len(_ED25519) :]) if info.startswith(_ED25519) else None
 
 
 def _key_info(certificate: bytes) -> bytes:

@@ -36,7 +36,7 @@ from smartgw_hosts.protocol.placement import (
     parse_placement,
 )
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import BackgroundService, wait_at_most
 
 POLL_INTERVAL: Final = 5.0
 """Maximum seconds between polls. Jitter shortens each interval by up to 10%."""
@@ -270,7 +270,7 @@ def _decode_app_id(value: bytes) -> str | None:
         return None
 
 
-class WriteGuard:
+class WriteGuard(BackgroundService):
     """Checks writes for a host in `cluster`. `apps()` returns the apps that the host serves.
 
     Args:
@@ -299,7 +299,6 @@ class WriteGuard:
         self._apps = apps
         self._sources = _sources(gateways, tls)
         self._wake = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
         self._logged_state: object = None
         self._log = RateLimitedLogger(60.0, _log)
 
@@ -389,11 +388,6 @@ class WriteGuard:
                 "no gateway is configured for ownership checks, so this host accepts all writes "
                 "except those for apps that are pinned to another cluster"
             )
-
-    async def stop(self) -> None:
-        """Stop polling. The current list stays active."""
-        task, self._task = self._task, None
-        await cancel_and_wait(task)
 
     async def _poll_forever(self) -> None:
         while True:

@@ -132,7 +132,7 @@ class AgentLocation:
 
 def has_labels(labels: Mapping[str, str]) -> bool:
     """Return whether any label is meant for the agent."""
-    return any(map(_is_ours, labels))
+    return any(label.lower().startswith(PREFIX) for label in labels)
 
 
 def own_container_id(mountinfo: str) -> str | None:
@@ -257,10 +257,6 @@ def _named_network(networks: Mapping[str, Endpoint], wanted: str) -> Mapping[str
             f"networks: {', '.join(list(networks)[:8]) or 'it has none'}"
         )
     return {names[0]: networks[names[0]]}
-
-
-def _is_ours(label: str) -> bool:
-    return label.lower().startswith(PREFIX)
 
 
 def _tcp_ports(ports: Mapping[str, Any] | None) -> dict[int, Any]:

@@ -792,6 +792,11 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
         self.streams: dict[int, ResponseT] = {}
         self._resets = TokenBucket(_RESET_RATE, _RESET_BURST)
 
+    @property
+    def supports_websockets(self) -> bool:
+        """Whether the server supports WebSockets over HTTP/2 (RFC 8441 3)."""
+        return self._h2.remote_settings[http2_library.Setting.ENABLE_CONNECT_PROTOCOL] == 1
+
     @abstractmethod
     def _apply_settings(self) -> None:
         """Apply the peer's SETTINGS."""

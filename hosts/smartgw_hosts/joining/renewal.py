@@ -15,7 +15,7 @@ from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.ownership import clusters
 from smartgw_hosts.ownership.source import FetchedList, NoListReason
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import BackgroundService
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.write_guard import POLL_INTERVAL, WriteGuard
 
@@ -37,7 +37,7 @@ def extra_pause(failing_for: float, spread: float) -> float:
     return spread * min(max(0.0, failing_for - _RESTART_SECONDS), _MAX_BACKOFF_SECONDS)
 
 
-class Renewal:
+class Renewal(BackgroundService):
     """Checks in every few seconds, and passes the results to the NATS client and the write guard.
 
     The NATS user's key is derived from the host's, so no NATS secret is stored or transmitted.
@@ -64,15 +64,13 @@ class Renewal:
         self._renew_at = float("-inf")
         self._gateways: tuple[str, ...] = ()
         self._clusters: tuple[str, clusters.ClusterList] | None = None
-        self._task: asyncio.Task[None] | None = None
         self._log = RateLimitedLogger(30.0, _log)
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._run(), name="smartgw-host-check-in")
 
     async def stop(self) -> None:
-        task, self._task = self._task, None
-        await cancel_and_wait(task)
+        await super().stop()
         self._client.close()
 
     async def check_in(self) -> None:

@@ -330,10 +330,12 @@ def _key(location: str, text: str) -> PublicKey:
 
 
 def _string_list(location: str, value: object, min_count: int, max_count: int) -> list[str]:
-    if isinstance(value, list) and min_count <= len(value) <= max_count:
-        texts = [text for text in value if isinstance(text, str)]
-        if len(texts) == len(value):
-            return texts
+    if (
+        isinstance(value, list)
+        and min_count <= len(value) <= max_count
+        and all(isinstance(text, str) for text in value)
+    ):
+        return value
     raise _malformed(f"{location}: must be a list of {min_count} to {max_count} strings")
 
 

@@ -66,9 +66,7 @@ class ConnectionSlots(Generic[T]):
             return False, None
         evicted = None
         if len(self) >= self._limit:
-            evicted = next(iter(self._new), None)
-            if evicted is None:
-                evicted = self._eviction_candidate()
+            evicted = next(iter(self._new)) if self._new else self._eviction_candidate()
             if evicted is None:
                 return False, None
             self.leave(evicted)

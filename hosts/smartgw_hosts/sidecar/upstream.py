@@ -252,15 +252,6 @@ def forwardable_trailers(lines: list[bytes]) -> list[bytes]:
     return [line for line in lines if SIDECAR_HEADERS[line.partition(b":")[0]] == PASS]
 
 
-class Body(Protocol):
-    """Finds the end of a body. `trailers` are valid when it is `done`."""
-
-    done: bool
-    trailers: list[bytes]
-
-    def feed_batch(self, data: bytes, start: int = 0) -> tuple[bytes, int]: ...
-
-
 class CountedBody:
     """A body of known length, or with `UNTIL_CLOSE` one that ends with the connection."""
 
@@ -281,7 +272,7 @@ class CountedBody:
         return payload, start + len(payload)
 
 
-def body_parser(length: int) -> Body:
+def body_parser(length: int) -> ChunkedBody | CountedBody:
     """Return the parser for a body with this `length` of a request or response head."""
     return ChunkedBody(BOUNDS) if length == CHUNKED else CountedBody(length)
 
@@ -315,7 +306,7 @@ class AppConnection(asyncio.Protocol):
         self._offset = 0  # offset of the unprocessed input
         self._read_scheduled = False  # reading continues in the next loop iteration
         self._paused = False  # the client is applying back-pressure
-        self._body: Body | None = None
+        self._body: ChunkedBody | CountedBody | None = None
         self._until_close = False
         self._keep_alive = False
         self._private = False  # the app may have authenticated this connection for one client
@@ -407,7 +398,7 @@ class AppConnection(asyncio.Protocol):
 
     def become_relay(self) -> None:
         """Leave the pool, because bytes are relayed from now on."""
-        self._pool.forget(self)
+        self._pool.lost(self)
 
     def hold(self, held: bool) -> None:
         """Pause or resume reading the response."""
@@ -892,10 +883,6 @@ class AppPool:
         self._open.discard(connection)
         if connection in self._idle:
             self._idle.remove(connection)
-
-    def forget(self, connection: AppConnection) -> None:
-        """Remove a connection that became a relay."""
-        self._open.discard(connection)
 
     def close(self) -> None:
         self._closed = True

@@ -620,13 +620,11 @@ class TunnelClient(ABC):
         if proven is not None and not (newest and proven in listed):
             self._update_pins()
         self._open.discard(tunnel)
-        served = tunnel in self._listed_tunnels
-        self._listed_tunnels.discard(tunnel)
         if tunnel.version == self._version:
-            now, spread = time.monotonic(), random.random()
-            self._plan.ended(tunnel.replica, now, spread, served=served)
+            self.draining(tunnel)
         elif all(other.replica != tunnel.replica for other in self._open):
             self._plan.forget(tunnel.replica)
+        self._listed_tunnels.discard(tunnel)
         if not (self._open or self._stopping or self._standby or self._superseded.is_set()):
             self._warn(logging.WARNING, "lost", "lost all tunnels to the gateways; reconnecting")
         self._wake.set()

@@ -255,12 +255,6 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         stream = self._streams[number] = TunneledRequest(self, self._h2, number, self._owner)
         stream.begin(headers, done)
 
-    def on_replicas_listed(
-        self, replicas: Mapping[str, str | None], search: list[str] | None
-    ) -> None:
-        """Pass the gateway's replica list to the owner."""
-        self._owner.on_replicas_listed(self, replicas, search)
-
     # ---- inventory polls ----
 
     def on_poll(self, stream: "TunneledRequest", poll: Poll, containers: Containers) -> None:
@@ -377,14 +371,12 @@ class TunneledRequest:
             return
         self._request = request
         pool = self._owner.pool
-        app_id: str | None = None
         if containers is not None and self.container:
             container = containers.find(self.container)
             if container is None or app_header_value(container.app) != container_app:
                 self.on_error("app_unreachable", "the container is gone", sent=False)
                 return
             pool = container.pool
-            app_id = container.app
             self._app_id = container.app
         elif (request.method == b"PUT" and request.target == PATH) or (
             containers is not None
@@ -400,7 +392,7 @@ class TunneledRequest:
             return
         guard = self._owner.guard
         if guard is not None and is_write(method := request.method.decode()):
-            verdict = guard.check_request(method, header_pairs(request.lines), app_id)
+            verdict = guard.check_request(method, header_pairs(request.lines), self._app_id)
             if isinstance(verdict, NotOwner):
                 self._send_local_reply(421, verdict.body, b": ".join(verdict.header))
                 return
@@ -476,7 +468,7 @@ class TunneledRequest:
         self.send_control_reply(b"")
         if alternates:
             self._owner.alternates_listed(alternates)
-        self._tunnel.on_replicas_listed(replicas, search)
+        self._owner.on_replicas_listed(self._tunnel, replicas, search)
         self._owner.keys_listed(self._tunnel, keys)
 
     def _handle_poll(self, body: bytes) -> None:
@@ -520,9 +512,9 @@ class TunneledRequest:
     def resume_reading(self) -> None:
         self._tunnel.resume(self)
 
-    def reset(self) -> None:
+    def reset(self, error: int = INTERNAL_ERROR) -> None:
         if self._tunnel.is_stream_open(self):
-            self._h2.reset_stream(self.number, INTERNAL_ERROR)
+            self._h2.reset_stream(self.number, error)
             self._tunnel.flush_soon()
 
     def budget_holder(self) -> str:
@@ -666,11 +658,7 @@ class TunneledRequest:
     def on_refused(self) -> None:
         """Forward the app's refusal, so that the gateway retries without penalizing the host."""
         self._drop_app(clean=False)
-        if self._responding:
-            self.reset()
-        elif self._tunnel.is_stream_open(self):
-            self._h2.reset_stream(self.number, REFUSED_STREAM)
-            self._tunnel.flush_soon()
+        self.reset(INTERNAL_ERROR if self._responding else REFUSED_STREAM)
 
     def on_app_full(self, full: bool) -> None:
         if full:

@@ -226,16 +226,14 @@ def encode_handshake(
     """Build the signed handshake message, which declares no limit on stream resets."""
     document = messages.message_to_json(message)
     document |= {"cluster": greeting.cluster, "nonce": greeting.nonce, "resets": 0}
-    if token is not None:
-        document["token"] = token
-    if pins is not None:
-        document["pins"] = sorted(key.text for key in pins)
-    if nats_user is not None:
-        document["nats_user"] = nats_user
-    if leave:
-        document["leave"] = True
-    if standby:
-        document["standby"] = True
+    optional = {
+        "token": token,
+        "pins": None if pins is None else sorted(key.text for key in pins),
+        "nats_user": nats_user,
+        "leave": leave,
+        "standby": standby,
+    }
+    document |= {name: value for name, value in optional.items() if value not in (None, False)}
     return messages.sign(_subject(greeting.cluster, message.host_id), document, _CONTEXT, identity)
 
 
@@ -276,7 +274,8 @@ def read_handshake(data: bytes, length: int) -> TunnelHandshake:
             raise ValueError("nats_user: must be the public NKey of a user")
         claims = messages.read_message(document, MessageKind.ANNOUNCE)
         described = claims.description
-        if described is not None and described.agent and (described.apps or described.http2):
+        assert described is not None, "an announcement always has a description"
+        if described.agent and (described.apps or described.http2):
             raise ValueError("agent: apps and http2 belong in the agent's list of containers")
     except HostMessageRefused as refused:
         too_many = refused.reason is RejectionReason.TOO_MANY
@@ -284,11 +283,10 @@ def read_handshake(data: bytes, length: int) -> TunnelHandshake:
         raise HandshakeRefused(reason, refused.detail) from None
     except ValueError as error:
         raise HandshakeRefused(HandshakeReason.MALFORMED, str(error)) from None
-    assert claims.description is not None, "an announcement always has a description"
     signed = messages.signed_bytes(_subject(cluster, claims.host_id), body)
     return TunnelHandshake(
         claims,
-        claims.description,
+        described,
         cluster,
         nonce,
         token,

@@ -120,11 +120,6 @@ class AppSession(Http2ClientSession["AppStream"]):
         open_ = not (self._draining or self._closing) and self._h2.can_send_request
         return open_ and len(self.streams) < self._max_streams
 
-    @property
-    def supports_websockets(self) -> bool:
-        """Whether the app supports WebSockets over HTTP/2 (RFC 8441 3)."""
-        return self._h2.remote_settings[http2_library.Setting.ENABLE_CONNECT_PROTOCOL] == 1
-
     def open(self, stream: "AppStream", headers: Pairs) -> None:
         """Send the head of a request."""
         if replaced := self._apps.pseudo_headers:

@@ -11,6 +11,7 @@ Times are monotonic seconds. `spread` is a random number from 0 to 1.
 """
 
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Final
 
 from smartgw_hosts.backoff import backoff_delay
@@ -103,16 +104,14 @@ def read_notice(data: bytes) -> tuple[str, str] | None:
     return check_id("cluster id", document.get("cluster")), notice
 
 
+@dataclass(slots=True)
 class _Target:
     """The dial state of a replica's URL, or of the configured URLs."""
 
-    __slots__ = ("dialing", "due", "failures", "idle")
-
-    def __init__(self) -> None:
-        self.dialing = False
-        self.due = float("-inf")
-        self.failures = 0
-        self.idle = 0
+    dialing: bool = False
+    due: float = float("-inf")
+    failures: int = 0
+    idle: int = 0
 
 
 class TunnelPlan:
@@ -287,7 +286,7 @@ class TunnelPlan:
         self._retire_urls(now)
         result: list[str | None] = []
         for target in self._needed():
-            entry = self._targets.setdefault(target, _Target())
+            entry = self._target(target)
             if not entry.dialing and entry.due <= now:
                 entry.dialing = True
                 result.append(target)
@@ -331,11 +330,11 @@ class TunnelPlan:
             connected = {replicas.get(sender) for sender, replicas in self._replica_lists.items()}
             needed.add(None)
             needed.update(self._retired_at.keys() - connected)
-        for target in [
-            entry for entry in self._targets if entry is not None and entry not in needed
-        ]:
-            if not self._targets[target].dialing:
-                del self._targets[target]
+        self._targets = {
+            target: entry
+            for target, entry in self._targets.items()
+            if target is None or target in needed or entry.dialing
+        }
         return needed
 
 

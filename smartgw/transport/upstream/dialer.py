@@ -14,7 +14,6 @@ import ssl
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import lru_cache
-from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
 from smartgw.base.os import descriptors
@@ -36,8 +35,8 @@ from smartgw.transport.upstream.issue_clock import IssueClock
 from smartgw_hosts.http.heads import HeaderClassifier, HeadLimits
 from smartgw_hosts.http.tls_client import TlsClient
 from smartgw_hosts.ownership.clusters import Gateway
+from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import (
-    Address,
     AddressRefused,
     check_external_ip,
     check_host_ip,
@@ -274,7 +273,7 @@ class Dialer:
             except ssl.SSLCertVerificationError as error:
                 raise AddressRefused(f"certificate: {error.verify_message}") from None
             self._reject_own_listener(transport, url.port)
-            if pinned is not None and _key_hash(transport) != pinned:
+            if pinned is not None and key_hash(transport.get_extra_info("ssl_object")) != pinned:
                 transport.abort()
                 raise AddressRefused("the server's TLS key does not match the pinned key")
             return connection
@@ -347,7 +346,15 @@ class Dialer:
             signed = request(
                 challenge, self.notice_for(host_id), self._identity, self.cluster_keys()
             )
-            return await self._connect(address, ip, HostHandshake(challenge, signed), proven)
+            tls = self._tls_context() if address.scheme == "https" else None
+            connection = self._connection(
+                self._host_names, HostHandshake(challenge, signed), proven
+            )
+            transport = await self._open(
+                protocol=connection, ip=ip, port=address.port, tls=tls, name=address.host
+            )
+            self._reject_own_listener(transport, address.port)
+            return connection
 
         return await self._dial_name(
             name=address.host,
@@ -463,17 +470,6 @@ class Dialer:
         self.handler.counters.sockets_exhausted = 0
         _log.info("Connections to hosts and peers can be opened again")
 
-    async def _connect(
-        self, address: Address, ip: str, handshake: Handshake, proven: VerdictFuture
-    ) -> UpstreamConnection:
-        tls = self._tls_context() if address.scheme == "https" else None
-        connection = self._connection(self._host_names, handshake, proven)
-        transport = await self._open(
-            protocol=connection, ip=ip, port=address.port, tls=tls, name=address.host
-        )
-        self._reject_own_listener(transport, address.port)
-        return connection
-
     async def _open(
         self, protocol: asyncio.Protocol, ip: str, port: int, tls: ssl.SSLContext | None, name: str
     ) -> asyncio.Transport:
@@ -586,21 +582,3 @@ def _tls_for_ca(ca: str) -> ssl.SSLContext:
 def url_owner(tenant: str) -> str:
     """Return a tenant's owner ID for `Dialer.urls`. An empty ID would mean no owner."""
     return f"tenant {tenant}"
-
-
-def _key_hash(transport: asyncio.Transport) -> bytes | None:
-    """Return the SHA-256 hash of the server's public key (SPKI), as defined in RFC 7469 2.4.
-
-    Return None if the key cannot be read, or if TLS has failed since the handshake.
-    """
-    # Imported lazily, because it takes 7 MiB and few rules pin a key.
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
-    try:
-        certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        key = x509.load_der_x509_certificate(certificate).public_key()
-    except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
-        return None
-    return sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).digest()

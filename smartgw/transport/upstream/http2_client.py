@@ -117,7 +117,6 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         "_idle_timeout",
         "_initial_window",
         "_max_streams",
-        "_owner",
         "_poll",
         "_window_budget",
         "bounds",
@@ -130,6 +129,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         "names",
         "opened",
         "own_streams",
+        "owner",
         "ready",
         "reports",
         "scheme",
@@ -179,7 +179,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.flushes = 0
         self.own_streams = 0
         self.long_lived: set[int] = set()
-        self._owner = owner
+        self.owner = owner
         self._idle_timeout = connection.idle_timeout
         self._configured_streams = self._max_streams = max_streams
         transport = connection.hand_over(self)
@@ -242,7 +242,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self._closing = True
         self.checker.discard(self)
         self._lose_streams(Reason.UPSTREAM_RESET, "")
-        self._owner.remove_client(self)
+        self.owner.remove_client(self)
         self.opened.transport_closed()
 
     def _flush(self) -> None:
@@ -287,7 +287,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             if exchange is not None:
                 self.deadline = stream.sent_at + seconds
                 if self.deadline <= now + _TIMER_SLACK:
-                    self.deadline = self._owner.overdue(self, exchange, now)
+                    self.deadline = self.owner.overdue(self, exchange, now)
                 self.checker.schedule_if_near(self)
                 return
 
@@ -300,7 +300,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             self._configured_streams, settings[http2_library.Setting.MAX_CONCURRENT_STREAMS]
         )
         if self.ready:
-            self._owner.stream_available()
+            self.owner.stream_available()
         else:
             self.mark_ready()
 
@@ -308,19 +308,14 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         """Start accepting requests, because the host has sent its SETTINGS."""
         self.ready = True
         self.deadline = self.loop.time() + self._idle_timeout
-        self._owner.stream_available()
+        self.owner.stream_available()
 
     def _on_streams_closed(self) -> None:
         if not (self.streams or self._closing):
             self.deadline = self.loop.time() + self._idle_timeout
-        self._owner.stream_available()
+        self.owner.stream_available()
 
     # ---- called by streams ----
-
-    @property
-    def supports_websockets(self) -> bool:
-        """Whether the host supports WebSockets over HTTP/2 (RFC 8441 3)."""
-        return self._h2.remote_settings[http2_library.Setting.ENABLE_CONNECT_PROTOCOL] == 1
 
     def new_window(self, tenant: str) -> GrowingWindow:
         """Return a flow control window for a response. Its growth is charged to `tenant`."""
@@ -343,11 +338,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         """Record that a stream carries a WebSocket, or a response that stays open."""
         if self.is_stream_open(stream) and stream.number not in self.long_lived:
             self.long_lived.add(stream.number)
-            self._owner.stream_available()
-
-    def relay(self, change: int) -> None:
-        """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
-        self._owner.count_relay(change)
+            self.owner.stream_available()
 
 
 class ClientStream(UpstreamStream):
@@ -692,7 +683,7 @@ class ClientStream(UpstreamStream):
 
     def count_relay(self, change: int) -> None:
         """Add `change` to the number of the host's open relays."""
-        self._client.relay(change)
+        self._client.owner.count_relay(change)
 
 
 _LOG_SECONDS = 60.0
@@ -729,6 +720,18 @@ class StreamPool(HostPool):
 
     def _next(self) -> Exchange | None:
         return self.waiting.first(_NO_SHARES, 1)
+
+    def overdue(self, client: Http2Client, exchange: Exchange, now: float) -> float:
+        """Health-check a host that is slow to respond, unless it has sent data recently."""
+        due = client.last_received + self.pools.probe_after
+        if now < due:
+            return due
+        self.pools.handler.unanswered(exchange, now)
+        return self.check_liveness(now)
+
+    def count_relay(self, change: int) -> None:
+        """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
+        self.outstanding += change
 
 
 class Http2HostPool(StreamPool):
@@ -815,18 +818,6 @@ class Http2HostPool(StreamPool):
 
     def streams(self, endpoint: PoolEndpoint) -> list[UpstreamStream]:
         return [stream for client in self._clients for stream in client.streams.values()]
-
-    def overdue(self, client: Http2Client, exchange: Exchange, now: float) -> float:
-        """Health-check a host that is slow to respond, unless it has sent data recently."""
-        due = client.last_received + self.pools.probe_after
-        if now < due:
-            return due
-        self.pools.handler.unanswered(exchange, now)
-        return self.check_liveness(now)
-
-    def count_relay(self, change: int) -> None:
-        """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
-        self.outstanding += change
 
     def close_idle(self, endpoint: PoolEndpoint) -> None:
         super().close_idle(endpoint)

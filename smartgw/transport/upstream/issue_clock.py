@@ -36,8 +36,7 @@ class IssueClock:
             # Another host already triggered the switch. Switching back would fail every other
             # verification in progress.
             return True
-        candidates = (wall - now, self._previous_offset)
-        for candidate in candidates:
+        for candidate in (wall - now, self._previous_offset):
             if candidate is not None and abs(candidate - self._offset) > MIN_OFFSET_DIFFERENCE:
                 self._previous_offset = self._offset
                 self._offset = candidate

@@ -46,7 +46,7 @@ class PeerHandshake(ForwardSigner):
     """The handshake and token signer of one peer connection. See `http1_client.py`.
 
     Attributes:
-        session: the result of the handshake, None until it completes.
+        key: the id of the key that both sides proved, None before the handshake.
         idle_timeout: seconds that the connection may stay idle.
     """
 
@@ -61,7 +61,7 @@ class PeerHandshake(ForwardSigner):
         "_signer",
         "_url",
         "idle_timeout",
-        "session",
+        "key",
     )
 
     def __init__(
@@ -80,7 +80,7 @@ class PeerHandshake(ForwardSigner):
         self._counter = 0
         self._offset_ms = 0
         self.idle_timeout = 0.0
-        self.session: Handshake | None = None
+        self.key: bytes | None = None
         self._signer: TokenSigner | None = None
 
     def build_request(self, transport: asyncio.Transport) -> bytes | Verdict:
@@ -110,16 +110,11 @@ class PeerHandshake(ForwardSigner):
                 Proof.BAD_SIGNATURE,
                 f"the peer failed to prove that it holds its cluster's key: {result.value}",
             )
-        self.session = result
+        self.key = result.key.key_id
         self._signer = TokenSigner(result.key, result.nonce)
         self.idle_timeout = result.idle_timeout * _IDLE_TIMEOUT_FRACTION
         self._offset_ms = result.time_ms - int(self._loop.time() * 1000)
         return Verdict(Proof.OK)
-
-    @property
-    def key(self) -> bytes | None:
-        """The id of the key that both sides proved, None before the handshake."""
-        return None if self.session is None else self.session.key.key_id
 
     def head(self, exchange: Exchange, request: RequestHead) -> bytes:
         signer, view = self._signer, exchange.view
@@ -631,14 +626,7 @@ class PeerPools:
         self._pools_by_cluster: dict[str, PeerPool] = {}
         self._peers: Mapping[str, Cluster] = {}
         self._keyring: Keyring | None = None
-        self._tls: ssl.SSLContext | None = None
-
-    @property
-    def tls(self) -> ssl.SSLContext:
-        """The TLS context for peer gateways that do not use plain HTTP."""
-        if self._tls is None:
-            self._tls = pinned_tls.pinned_client_context()
-        return self._tls
+        self.tls = pinned_tls.pinned_client_context()
 
     def get(self, cluster_id: str) -> PeerPool | None:
         """Return the pool for a peer.

@@ -542,7 +542,10 @@ class HostPool(ExchangePool):
         return bool(self.outstanding or self.is_open())
 
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
-        return await self.pools.open(self.host_id, self.address, self.key)
+        if self.address.startswith(UNIX):
+            return await self.pools.dialer.dial_unix(self.address.removeprefix(UNIX))
+        assert self.key is not None
+        return await self.pools.dialer.dial(self.host_id, self.address, self.key)
 
     def adopt(self, endpoint: PoolEndpoint, connection: UpstreamConnection) -> None:
         self.suspect = False
@@ -923,8 +926,7 @@ class Pools:
             await asyncio.sleep(_KEEPALIVE_CHECK_SECONDS)
             if not connection.alive(b"POST", 0.0):
                 return Verdict(Proof.NO_KEEPALIVE, NO_KEEPALIVE)
-            host_pools = self._by_host.get(host_id, ())
-            for pool in host_pools:
+            for pool in self._by_host.get(host_id, ()):
                 # Keep the verified connection, so that the next request need not open one.
                 if pool.address == address and pool.key == key and pool.adopt_if_room(connection):
                     adopted = True
@@ -933,10 +935,3 @@ class Pools:
         finally:
             if not adopted:
                 connection.close()
-
-    async def open(self, host_id: str, address: str, key: PublicKey | None) -> UpstreamConnection:
-        """Open a connection for requests. Raises ConnectFailed."""
-        if address.startswith(UNIX):
-            return await self.dialer.dial_unix(address.removeprefix(UNIX))
-        assert key is not None
-        return await self.dialer.dial(host_id, address, key)

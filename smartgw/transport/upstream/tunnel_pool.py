@@ -89,9 +89,8 @@ class TunnelClient(Http2Client):
         "_last_sent",
         "_missed",
         "_next_ping",
+        "_pending_replicas",
         "_pinged",
-        "_replicas",
-        "_replicas_pending",
         "_sending_replicas",
         "_tunnel_owner",
         "agent",
@@ -137,10 +136,9 @@ class TunnelClient(Http2Client):
         self._pinged = 0.0
         self.failed_check = 0.0
         self.heard_at = 0.0
-        self._replicas = replicas
+        self._pending_replicas: bytes | None = replicas
         self._sending_replicas = False
         self._tunnel_owner = owner
-        self._replicas_pending = True
         super().__init__(
             connection,
             owner,
@@ -243,17 +241,17 @@ class TunnelClient(Http2Client):
 
     def send_replicas(self, replicas: bytes) -> None:
         """Send the current list of replicas to the host."""
-        self._replicas = replicas
-        self._replicas_pending = True
+        self._pending_replicas = replicas
         if self.ready:
             self._send_pending_replicas()
 
     def _send_pending_replicas(self) -> None:
         # Send one list at a time. Of several pending changes, only the last matters.
-        if self._replicas_pending and not self._sending_replicas and self._h2.can_send_request:
-            self._replicas_pending = False
+        replicas = self._pending_replicas
+        if replicas is not None and not self._sending_replicas and self._h2.can_send_request:
+            self._pending_replicas = None
             self._sending_replicas = True
-            ReplicasStream(self, self._h2).send(b"PUT", _REPLICAS_PATH, self._replicas)
+            ReplicasStream(self, self._h2).send(b"PUT", _REPLICAS_PATH, replicas)
             if not self.ready:
                 self.deadline = self.loop.time() + _HANDSHAKE_TIMEOUT
 
@@ -386,14 +384,6 @@ class ControlStream(ClientStream):
     def __init__(self, tunnel: TunnelClient, h2: http2_library.Connection) -> None:
         super().__init__(tunnel, h2)
         self._tunnel = tunnel
-
-    @property
-    def app_id(self) -> str | None:
-        return None
-
-    @property
-    def unanswered(self) -> Exchange | None:
-        return None
 
     def send(self, method: bytes, path: bytes, body: bytes) -> None:
         """Send the whole request."""
@@ -648,12 +638,10 @@ class TunnelPool(StreamPool):
 
     def retire(self, abort: bool) -> None:
         """Send the host no more requests. Its tunnels stay open, unless it lost its enrollment."""
-        self._endpoint.retired = True
-        self.fail_waiting(Reason.NO_UPSTREAM)
+        super().retire(abort=False)
         if abort:
             for tunnel in list(self._tunnels):
                 tunnel.abort(TunnelEnd.REVOKED)
-        self.pools.forget_if_unused(self)
 
     # ---- liveness ----
 
@@ -663,14 +651,6 @@ class TunnelPool(StreamPool):
 
     def streams(self, endpoint: PoolEndpoint) -> list[UpstreamStream]:
         return [stream for tunnel in self._tunnels for stream in tunnel.streams.values()]
-
-    def overdue(self, client: Http2Client, exchange: Exchange, now: float) -> float:
-        """Health-check a host that is slow to respond, unless it has sent data recently."""
-        due = client.last_received + self.pools.probe_after
-        if now < due:
-            return due
-        self.pools.handler.unanswered(exchange, now)
-        return self.check_liveness(now)
 
     def check_liveness(self, now: float) -> float:
         for tunnel in self._tunnels:
@@ -695,10 +675,6 @@ class TunnelPool(StreamPool):
         self._set_state(suspect=bool(self.last_error), error=self.last_error)
         if self.is_cut_off() and self.deprioritize():
             self._update_containers()
-
-    def count_relay(self, change: int) -> None:
-        """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
-        self.outstanding += change
 
 
 class ContainerPool(StreamPool):
@@ -803,8 +779,7 @@ class ContainerPool(StreamPool):
             self.pools.forget_if_unused(self)
 
     def count_relay(self, change: int) -> None:
-        """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
-        self.outstanding += change
+        super().count_relay(change)
         self.pools.forget_if_unused(self)
 
     def streams(self, endpoint: PoolEndpoint) -> list[UpstreamStream]:

@@ -38,10 +38,7 @@ class UrlHealth:
 
     def checked(self, passed: bool) -> bool:
         """Count the result of a health check. Return whether the URL's state changed."""
-        if passed is self._healthy:
-            self._streak = 0
-            return False
-        self._streak += 1
+        self._streak = 0 if passed is self._healthy else self._streak + 1
         if self._streak < _CHECK_THRESHOLD:
             return False
         self._streak = 0
