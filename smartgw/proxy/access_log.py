@@ -53,11 +53,10 @@ class _Writer(threading.Thread):
         """Open the sink. Raises OSError if that fails."""
         if self._path is None:
             self._fd = sys.__stdout__.fileno() if sys.__stdout__ is not None else 1
-            self._is_pipe = stat.S_ISFIFO(os.fstat(self._fd).st_mode)
-            return
-        # Without O_NONBLOCK, opening a FIFO that has no reader would block.
-        flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
-        self._fd = os.open(self._path, flags, 0o640)
+        else:
+            # Without O_NONBLOCK, opening a FIFO that has no reader would block.
+            flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
+            self._fd = os.open(self._path, flags, 0o640)
         self._is_pipe = stat.S_ISFIFO(os.fstat(self._fd).st_mode)
 
     def put(self, data: bytes, lines: int) -> None:
@@ -134,10 +133,7 @@ class _Writer(threading.Thread):
         except OSError:
             return False
         fd_stat = os.fstat(self._fd)
-        return (path_stat.st_dev, path_stat.st_ino) == (
-            fd_stat.st_dev,
-            fd_stat.st_ino,
-        ) or not stat.S_ISREG(fd_stat.st_mode)
+        return os.path.samestat(path_stat, fd_stat) or not stat.S_ISREG(fd_stat.st_mode)
 
     def _close(self) -> None:
         if self._path is not None and self._fd >= 0:
@@ -253,8 +249,6 @@ class AccessLog:
             batch.append(entry)
             size += len(entry[TARGET])
         full = len(batch) == SLICE_LINES or size >= SLICE_BYTES
-        if not batch:
-            return False
         count(batch, self._traffic, self._failed_requests)
         if self._writer is None:
             return full

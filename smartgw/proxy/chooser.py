@@ -100,7 +100,11 @@ class Chooser:
             if is_sticky and self._still_serves(exchange, pool):
                 return None
             return self._other_host(exchange, pool)
-        return self._after_tunnel_failure(exchange, cast("HostPool", pool))
+        # A tunnel has failed. Keep the host if it has another tunnel or is opening one.
+        host = cast("HostPool", pool)
+        if (not host.is_ejected() or host.is_reconnecting()) and self._still_serves(exchange, host):
+            return host
+        return self._other_host(exchange, host)
 
     def retry_sibling(self, exchange: Exchange) -> ConnectionPool | None:
         """Return the siblings that may get a request whose tunnel or sibling has failed it."""
@@ -157,12 +161,6 @@ class Chooser:
             target = self._targets.refresh(exchange)
             selector = self._targets.selector(exchange)
         return None if target is None else selector.first(exchange, target)
-
-    def _after_tunnel_failure(self, exchange: Exchange, host: HostPool) -> ConnectionPool | None:
-        """Return the same host if it has another tunnel or is opening one, or else another host."""
-        if (not host.is_ejected() or host.is_reconnecting()) and self._still_serves(exchange, host):
-            return host
-        return self._other_host(exchange, host)
 
     def _other_host(self, exchange: Exchange, failed: ConnectionPool) -> ConnectionPool | None:
         selector = self._targets.selector(exchange)

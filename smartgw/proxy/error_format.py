@@ -6,32 +6,29 @@ API clients receive JSON with the technical cause. Browsers receive the page in 
 import json
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from smartgw.base.errors import ERROR_SPECS, ErrorSpec, Reason
 from smartgw.proxy.error_page import visitor_page, wants_html
 from smartgw.transport import headers
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange, PricedCall
+from smartgw.transport.exchange import Exchange, PricedCall
 
 _UNPRINTABLE = re.compile("[^ -~]")
 
 
-def prefers_html(exchange: "Exchange") -> bool:
+def prefers_html(exchange: Exchange) -> bool:
     """Return whether the client asked for HTML, even if a plugin has changed its Accept header."""
     received = None if exchange.routed is None else exchange.routed.received
     return wants_html(headers.first_value((received or exchange.request).lines, b"accept"))
 
 
-def is_model_api(exchange: "Exchange") -> bool:
+def is_model_api(exchange: Exchange) -> bool:
     """Return whether the client expects errors in the format of the OpenAI API."""
     access = None if exchange.vhost is None else exchange.vhost.policy.access
     return access is not None and access.llm is not None
 
 
 def openai_error_fields(
-    reason: Reason, answer: ErrorSpec, call: "PricedCall | None", detail: str
+    reason: Reason, answer: ErrorSpec, call: PricedCall | None, detail: str
 ) -> dict[str, object]:
     """Return the error fields that OpenAI API clients expect.
 
@@ -49,8 +46,12 @@ def openai_error_fields(
     if reason is Reason.OVER_BUDGET and call is not None and call.format_name:
         code = "context_length_exceeded"  # makes agents compact their conversation
     pointer = "" if call is None else call.pointer
-    fields: dict[str, object] = {"status": status, "type": kind}
-    fields |= {"param": pointer[1:] or None, "code": code}
+    fields: dict[str, object] = {
+        "status": status,
+        "type": kind,
+        "param": pointer[1:] or None,
+        "code": code,
+    }
     text = _LLM_TEXTS.get(reason, answer.text)
     fields["message"] = f"{text.removesuffix('.')}: {detail}." if detail else text
     return {"pointer": pointer, **fields} if pointer else fields

@@ -1,6 +1,6 @@
 """The HTTPS rules for a request: redirects, misdirected requests and ACME challenges."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 from smartgw.base.errors import Reason
@@ -30,18 +30,14 @@ class HttpsRules:
         self._port = b"" if port == 443 else b":%d" % port
         self._redirect = redirect
 
-    def set_pending_orders(self, orders: "Iterable[PendingOrder]") -> None:
+    def set_pending_orders(self, orders: "Collection[PendingOrder]") -> None:
         """Set the pending ACME orders, whose challenges are answered here."""
-        answers: dict[bytes, str] = {}
-        names: set[bytes] = set()
-        for order in orders:
-            names.update(map(str.encode, order.names))
-            answers |= {
-                ACME_PATH + token.encode(): key_authorization
-                for token, key_authorization in order.answers.items()
-            }
-        self._answers = answers
-        self._pending_names = frozenset(names)
+        self._answers = {
+            ACME_PATH + token.encode(): key_authorization
+            for order in orders
+            for token, key_authorization in order.answers.items()
+        }
+        self._pending_names = frozenset([name.encode() for order in orders for name in order.names])
 
     def answer_challenge(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Answer an ACME challenge for a pending order, putting the body in `detail`.

@@ -1,9 +1,9 @@
 """Builds gateway-generated responses and headers."""
 
 import json
-import time
 from dataclasses import replace
 from email.utils import formatdate
+from functools import lru_cache
 from typing import Final
 
 from smartgw.base.errors import ERROR_SPECS, ErrorSpec, Reason
@@ -205,17 +205,7 @@ def confirms_upgrade(exchange: Exchange, head: ResponseHead) -> bool:
     return accept is not None and accept == headers.websocket_accept(exchange.request)
 
 
-class Date:
-    """The Date header line, formatted once per second (RFC 9110 6.6.1)."""
-
-    def __init__(self) -> None:
-        self._second = 0
-        self._line = b""
-
-    def line(self) -> bytes:
-        """Return the line for the current second."""
-        second = int(time.time())
-        if second != self._second:
-            self._second = second
-            self._line = b"Date: " + formatdate(second, usegmt=True).encode()
-        return self._line
+@lru_cache(maxsize=1)
+def date_line(second: int) -> bytes:
+    """Return the Date header line for a Unix time (RFC 9110 6.6.1)."""
+    return b"Date: " + formatdate(second, usegmt=True).encode()

@@ -435,8 +435,7 @@ class Formatter:
         """Return a time in Unix seconds as RFC 3339, without the time zone."""
         if len(self._stamps) >= MAX_STAMPS:
             self._stamps.clear()
-        text = f"{datetime.fromtimestamp(second, UTC):%Y-%m-%dT%H:%M:%S}"
-        self._stamps[second] = text
+        text = self._stamps[second] = f"{datetime.fromtimestamp(second, UTC):%Y-%m-%dT%H:%M:%S}"
         return text
 
     def _format_suffix(self, suffix: _SuffixKey) -> str:

@@ -4,6 +4,7 @@
 relay the response, and `refuse` sends an error instead. Every exchange ends in `settle`.
 """
 
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -17,9 +18,9 @@ from smartgw.proxy.error_format import overload_response
 from smartgw.proxy.filters import Filters
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
 from smartgw.proxy.local_reply import (
-    Date,
     add_forward_status,
     confirms_upgrade,
+    date_line,
     error_response_for,
     grpc_media_type,
     is_grpc_stream,
@@ -112,7 +113,6 @@ class Proxy(ExchangeHandler):
         self._headers = ResponseHeaders(self.targets, self.limits, settings.cluster)
         self.open_tunnel: Callable[[Exchange], None] = self._refuse_tunnel
         self.answer_probe: Callable[[Exchange, bool], bytes | None] | None = None
-        self._date = Date()
         self._api_responses = ApiResponses(self)
         pools.handler = self
         self._apply_settings(settings)
@@ -608,7 +608,7 @@ class Proxy(ExchangeHandler):
     ) -> None:
         # If the request was never charged, fall back to the local counts.
         (exchange.limits or self.limits.headers_for(exchange)).add_to(lines)
-        lines.append(self._date.line())
+        lines.append(date_line(int(time.time())))
         lines.append(b"X-Request-Id: " + exchange.request_id)
         exchange.begin_response(status)
         media = grpc_media_type(exchange, status) if grpc or exchange.reason is not None else None

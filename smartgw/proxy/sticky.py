@@ -259,9 +259,7 @@ def cookies(request: RequestHead, name: bytes) -> Iterator[bytes]:
     """
     for header in _values(request.lines, b"cookie"):
         if name in header:
-            for match in islice(
-                _cached_cookie_pattern(name).finditer(header), _MAX_COOKIES_PER_NAME
-            ):
+            for match in islice(_cookie_pattern(name).finditer(header), _MAX_COOKIES_PER_NAME):
                 yield (match[1] or b"").strip(b" \t")
 
 
@@ -330,17 +328,14 @@ def _has_session(request: RequestHead, name: bytes) -> bool:
     return any(cookies(request, name))
 
 
-def _cookie_pattern(names: bytes) -> re.Pattern[bytes]:
-    """Return a pattern that matches the named cookies and their leading semicolons."""
-    return re.compile(rb"(?:\A|;)[ \t]*(?:%b)[ \t]*(?:=([^;]*))?(?=;|\Z)" % names)
-
-
 @lru_cache(maxsize=256)
-def _cached_cookie_pattern(name: bytes) -> re.Pattern[bytes]:
-    return _cookie_pattern(re.escape(name))
+def _cookie_pattern(*names: bytes) -> re.Pattern[bytes]:
+    """Return a pattern that matches the named cookies and their leading semicolons."""
+    alternatives = b"|".join(map(re.escape, names))
+    return re.compile(rb"(?:\A|;)[ \t]*(?:%b)[ \t]*(?:=([^;]*))?(?=;|\Z)" % alternatives)
 
 
-_GATEWAY_COOKIES = _cookie_pattern(b"|".join((STICKY_COOKIE, CALLER_COOKIE)))
+_GATEWAY_COOKIES = _cookie_pattern(STICKY_COOKIE, CALLER_COOKIE)
 
 
 def _companion_cookies(lines: Sequence[bytes], name: bytes, gateway_cookie: bytes) -> list[bytes]:

@@ -142,14 +142,11 @@ def next_upstream(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> Vir
 
     `vhost` is the app whose rules define the upstreams.
     """
-    failure: Reason | None = None
-    while routed.fallbacks:
+    upstream: VirtualHost | Reason = Reason.NO_UPSTREAM
+    while routed.fallbacks and not isinstance(upstream, VirtualHost):
         routed.upstream = routed.fallbacks.pop(0)
         upstream = _resolve_upstream(routed, vhost, snapshot)
-        if isinstance(upstream, VirtualHost):
-            return upstream
-        failure = upstream
-    return failure or Reason.NO_UPSTREAM
+    return upstream
 
 
 def _resolve_upstream(
@@ -173,9 +170,12 @@ def _resolve_upstream(
     other = snapshot.app(upstream.app_id)
     if other is None and not snapshot.complete:
         return Reason.NOT_READY
-    if other is None or other.tenant != vhost.tenant or other.policy.catalog_only:
-        return Reason.UNRESOLVED_UPSTREAM
-    if skips_policy(vhost, other):
+    if (
+        other is None
+        or other.tenant != vhost.tenant
+        or other.policy.catalog_only
+        or skips_policy(vhost, other)
+    ):
         return Reason.UNRESOLVED_UPSTREAM
     return INACTIVE_REASONS.get(other.policy.state, other)
 

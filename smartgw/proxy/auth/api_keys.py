@@ -172,12 +172,8 @@ def verify_key(
         now: Unix seconds.
     """
     digest = api_key_digest(text)
-    current_digest, previous_digest = _DUMMY_DIGEST, _DUMMY_DIGEST
-    if key is not None:
-        current_digest, previous_digest = (
-            key.digest,
-            _DUMMY_DIGEST if key.before is None else key.before[0],
-        )
+    current_digest = _DUMMY_DIGEST if key is None else key.digest
+    previous_digest = _DUMMY_DIGEST if key is None or key.before is None else key.before[0]
     matches_current = hmac.compare_digest(digest, current_digest)
     matches_previous = hmac.compare_digest(digest, previous_digest)
     if key is None or not (matches_current or matches_previous) or key.tenant != tenant:

@@ -214,9 +214,7 @@ class AccessWatch:
 
 def requires_caller(routed: Routed | None) -> bool:
     """Return whether the request's plugins include `require_caller`."""
-    if routed is None:
-        return False
-    return any([plugin.name == consumers.NAME for plugin in routed.plugins])
+    return routed is not None and any([plugin.name == consumers.NAME for plugin in routed.plugins])
 
 
 def signs_in(plugins: Sequence[PluginEntry]) -> bool:
@@ -623,9 +621,7 @@ class Authenticator:
 
 def reaches_tenant(vhost: VirtualHost) -> bool:
     """Return whether requests to this app or catalog may reach a tenant's hosts."""
-    if vhost.tenant and vhost.tenant != DEFAULT_TENANT:
-        return True
-    return _is_catalog(vhost)
+    return (vhost.tenant or DEFAULT_TENANT) != DEFAULT_TENANT or _is_catalog(vhost)
 
 
 def _is_catalog(vhost: VirtualHost | None) -> bool:

@@ -9,6 +9,7 @@ import base64
 import json
 import re
 from collections.abc import Iterable
+from functools import lru_cache, partial
 from typing import Final
 
 from smartgw.routing.credentials import COOKIE, SUBPROTOCOLS, has_key, masked
@@ -30,7 +31,7 @@ class IssuedTokens:
     def __init__(self, issuers: Iterable[tuple[str, str]]) -> None:
         """Take the `(iss, aud)` pair of each configured issuer."""
         self._issuers = tuple(issuers)
-        self._cache: dict[bytes, bool] = {}
+        self._is_issued = lru_cache(_MAX_CACHED)(partial(_names_issuer, self._issuers))
 
     def strip(self, lines: list[bytes]) -> list[bytes]:
         """Return the lines without credentials, or the same list if there are none.
@@ -76,24 +77,17 @@ class IssuedTokens:
             payloads = {payload for payload in payloads if self._is_issued(payload)}
         return payloads if payloads or _has_key(text) else None
 
-    def _is_issued(self, payload: bytes) -> bool:
-        issued = self._cache.get(payload)
-        if issued is None:
-            if len(self._cache) >= _MAX_CACHED:
-                self._cache.clear()
-            issued = self._cache[payload] = self._names_issuer(payload)
-        return issued
 
-    def _names_issuer(self, payload: bytes) -> bool:
-        try:
-            claims = json.loads(base64.urlsafe_b64decode(payload + b"=="))
-        except (ValueError, RecursionError):
-            return False
-        if not isinstance(claims, dict):
-            return False
-        audience = claims.get("aud")
-        audiences = audience if isinstance(audience, list) else [audience]
-        return any(claims.get("iss") == iss and aud in audiences for iss, aud in self._issuers)
+def _names_issuer(issuers: Iterable[tuple[str, str]], payload: bytes) -> bool:
+    try:
+        claims = json.loads(base64.urlsafe_b64decode(payload + b"=="))
+    except (ValueError, RecursionError):
+        return False
+    if not isinstance(claims, dict):
+        return False
+    audience = claims.get("aud")
+    audiences = audience if isinstance(audience, list) else [audience]
+    return any(claims.get("iss") == iss and aud in audiences for iss, aud in issuers)
 
 
 def _contains(text: bytes, payloads: set[bytes]) -> bool:

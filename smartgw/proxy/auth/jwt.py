@@ -285,7 +285,6 @@ def _validate_claims(
     role = _role(claims, issuer.roles)
     if role is None:
         return Refusal.ROLE_NOT_GRANTED
-    roles = _app_roles(claims, issuer.role_claim)
     try:
         permissions = (
             permissions_from_claims(claims, issuer.granted)
@@ -299,7 +298,7 @@ def _validate_claims(
         issuer=issuer.name,
         subject=str(subject),
         session_id=str(session_id),
-        roles=roles,
+        roles=_app_roles(claims, issuer.role_claim),
         ends=expires + skew,
         permissions=permissions,
     )
@@ -331,9 +330,7 @@ def _numeric_date(value: object) -> float | None:
     """Return a NumericDate (RFC 7519 2), or None if it is out of range."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
-    if isinstance(value, float) and not math.isfinite(value):
-        return None
-    return float(value) if 0 <= value < 1 << 40 else None
+    return float(value) if 0 <= value < 1 << 40 else None  # NaN fails both comparisons
 
 
 def _is_name(value: object) -> bool:

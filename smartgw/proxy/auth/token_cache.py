@@ -26,7 +26,7 @@ from smartgw.proxy.auth.jwt import (
 from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.consumer import CallerRefusal, Consumer, ValidCredential
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, spawn
 
 if TYPE_CHECKING:
     from smartgw.settings.core import IssuerConfig
@@ -103,12 +103,11 @@ class AppTokens:
         self._skew = skew
         self._verified.clear()
         for config in issuers:
-            roles = frozenset(map(Role, config.roles))
             entry = _CachedIssuer(
                 Issuer(
                     name=config.issuer,
                     audience=config.audience,
-                    roles=roles,
+                    roles=frozenset(map(Role, config.roles)),
                     keys=NO_KEYS,
                     role_claim=config.role_claim,
                 )
@@ -255,9 +254,7 @@ class AppTokens:
         if issuer.fetching:
             return
         issuer.fetching = True
-        task = asyncio.get_running_loop().create_task(self._query(issuer), name="fetch issuer keys")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        spawn(self._tasks, self._query(issuer), name="fetch issuer keys")
 
     async def _query(self, issuer: _CachedIssuer) -> None:
         """Fetch the issuer's keys once, and resume the requests that the result resolves."""

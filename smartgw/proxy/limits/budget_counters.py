@@ -5,10 +5,12 @@ Budgets have no such fallback, so they use a dedicated connection with a longer 
 that Redis applies after its call has been rejected is refunded.
 """
 
+import asyncio
+import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from smartgw.proxy.limits.redis_connection import RedisConnection
 from smartgw.proxy.limits.shared_counters import (
@@ -22,10 +24,6 @@ from smartgw.proxy.limits.shared_counters import (
 )
 from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.telemetry.counters import StoreFault
-
-if TYPE_CHECKING:
-    import asyncio
-import math
 
 TIMEOUT: Final = 1.0
 """Seconds that a call waits for Redis."""

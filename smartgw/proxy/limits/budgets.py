@@ -12,7 +12,7 @@ from smartgw.base.clock import SECOND
 from smartgw.base.table_quota import TableQuota
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table
-from smartgw.proxy.limits.window import DAY, NEVER, Quota, Window
+from smartgw.proxy.limits.window import NEVER, Quota, Window
 
 REFILL_MS: Final = 60_000
 """Milliseconds for an empty bucket to refill completely."""
@@ -74,7 +74,7 @@ class UnitBucket:
         excess = self._parts - (self._limit - left - 1) * REFILL_MS
         return -(-excess // self._limit) * 1_000
 
-    def is_full(self, now: int) -> bool:
+    def is_expired(self, now: int) -> bool:
         """Return whether the bucket has refilled completely."""
         return self._parts <= max(0, now // 1_000 - self._updated_ms) * self._limit
 
@@ -311,7 +311,7 @@ class MemoryBudgets:
         bucket = self._buckets.get(budget.key)
         if bucket is None:
             if self._bucket_slots.available(budget.tenant) < MAX_QUOTAS // 2:
-                self._sweep_buckets(now)
+                _sweep(self._buckets, self._bucket_sweep, self._bucket_slots, now)
             if not self._bucket_slots.available(budget.tenant):
                 return None
             bucket = UnitBucket()
@@ -333,7 +333,7 @@ class MemoryBudgets:
         quota = self._quotas.get(budget.key)
         if quota is None:
             if self._quota_slots.available(budget.tenant) < MAX_QUOTAS // 2:
-                self._sweep_quotas(wall // DAY)
+                _sweep(self._quotas, self._quota_sweep, self._quota_slots, wall)
             if not self._quota_slots.available(budget.tenant):
                 return None
             quota = self._quotas[budget.key] = Quota(budget.monthly)
@@ -344,24 +344,19 @@ class MemoryBudgets:
             quota.used = budget.floor
         return quota
 
-    def _sweep_buckets(self, now: int) -> None:
-        sweep = self._bucket_sweep
-        for _ in range(min(_SWEEP_BATCH_SIZE, len(sweep))):
-            key, tenant = sweep[0]
-            if self._buckets[key].is_full(now):
-                sweep.popleft()
-                del self._buckets[key]
-                self._bucket_slots.remove(tenant)
-            else:
-                sweep.rotate(-1)
 
-    def _sweep_quotas(self, day: int) -> None:
-        sweep = self._quota_sweep
-        for _ in range(min(_SWEEP_BATCH_SIZE, len(sweep))):
-            key, tenant = sweep[0]
-            if self._quotas[key].day < day:
-                sweep.popleft()
-                del self._quotas[key]
-                self._quota_slots.remove(tenant)
-            else:
-                sweep.rotate(-1)
+def _sweep(
+    counters: dict[Hashable, Quota] | dict[Hashable, UnitBucket],
+    order: deque[tuple[Hashable, str]],
+    slots: TableQuota,
+    now: int,
+) -> None:
+    """Check the next few counters, and free the expired ones. `now` is on their own clock."""
+    for _ in range(min(_SWEEP_BATCH_SIZE, len(order))):
+        key, tenant = order[0]
+        if counters[key].is_expired(now):
+            order.popleft()
+            del counters[key]
+            slots.remove(tenant)
+        else:
+            order.rotate(-1)

@@ -18,7 +18,7 @@ from smartgw.proxy.limits.counter import (
     monotonic_us,
 )
 from smartgw.proxy.limits.meter import RawChargeResult, resolve_future
-from smartgw.proxy.limits.shared_counters import Check, SharedCounters
+from smartgw.proxy.limits.shared_counters import Check, SharedCounters, ignore_reply
 from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.telemetry.counters import Counters
 
@@ -61,14 +61,14 @@ class RedisCounter(Counter):
     def record(self, charge: Charge, now: int) -> None:
         self.local.record(charge, now)
         check = self._check(charge, charge.units)
-        self.store.submit((check,), _ignore_reply, None, charge.store_tenant)
+        self.store.submit((check,), ignore_reply, None, charge.store_tenant)
 
     def peek(self, charge: Charge, now: int) -> tuple[int, int]:
         return self.local.peek(charge, now)
 
     def refund(self, charge: Charge, charged_at: int) -> None:
         """Return the units of an earlier charge."""
-        self.store.submit((self._check(charge, -charge.units, charged_at),), _ignore_reply, None)
+        self.store.submit((self._check(charge, -charge.units, charged_at),), ignore_reply, None)
 
     async def read(self, charge: Charge) -> tuple[int, int]:
         """Like `peek`, but ask Redis. The window appears empty if Redis is unavailable."""
@@ -150,7 +150,3 @@ class RedisCounter(Counter):
         # Callers and kinds contain no spaces, so an app ID cannot collide with another key.
         key = self.store.prefix + " ".join(charge.key)
         return key, charge.limit, self.local.span.length, units, charged_at
-
-
-def _ignore_reply(context: object, wait: int, results: Sequence[int]) -> None:
-    """Ignore the Redis reply."""

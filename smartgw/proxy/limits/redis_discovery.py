@@ -28,9 +28,7 @@ class RedisAddress:
     path: str = ""
 
     def __str__(self) -> str:
-        if self.path:
-            return self.path
-        return format_authority(self.host, self.port)
+        return self.path or format_authority(self.host, self.port)
 
 
 @dataclass(frozen=True, slots=True, repr=False)

@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Sequence
 from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import hiredis
 
@@ -27,11 +27,8 @@ from smartgw.proxy.limits.redis_connection import (
 )
 from smartgw.proxy.limits.redis_discovery import RedisTarget
 from smartgw.proxy.limits.window import CHECK_FAILED
-from smartgw.telemetry.counters import StoreFault
+from smartgw.telemetry.counters import Counters, StoreFault
 from smartgw_hosts.tasks import wait_at_most
-
-if TYPE_CHECKING:
-    from smartgw.telemetry.counters import Counters
 
 SCRIPT: Final = (Path(__file__).with_name("window.lua")).read_text()
 SHA: Final = hashlib.sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
@@ -87,7 +84,7 @@ class SharedCounters:
         tag: str,
         timeout: float,
         window: float,
-        counters: "Counters",
+        counters: Counters,
         tenant_keys: int = TENANT_KEYS,
     ) -> None:
         """`timeout` and `window` are in seconds. `tenant_keys` is the per-tenant key quota."""
@@ -226,25 +223,20 @@ class SharedCounters:
         return pack(command)
 
     def _on_reply(self, reply: object) -> None:
-        batch, self._in_flight = self._in_flight, None
+        batch = self._in_flight
         assert batch is not None
-        if isinstance(reply, list):
+        if isinstance(reply, list) and is_valid_reply(batch, reply):
+            self._in_flight = None
             self._dispatch_results(batch, reply)
         elif isinstance(reply, hiredis.ReplyError) and str(reply).startswith("NOSCRIPT"):
             # Nothing was executed. Resend with the full script, which Redis then caches.
             assert self._connection is not None
-            self._in_flight = batch
             self._connection.send(self._encode_batch(batch, include_script=True), self._on_reply)
         else:
-            self._in_flight = batch
             self._fail(classify_redis_error(str(reply)))
 
     def _dispatch_results(self, batch: "list[QueuedChecks]", reply: list[Any]) -> None:
-        """Pass the results of a call to its checks."""
-        if not is_valid_reply(batch, reply):
-            self._in_flight = batch
-            self._fail(StoreFault.BAD_REPLY)
-            return
+        """Pass the results in a valid reply to the checks of its batch."""
         self._counters.redis_round_trips += 1
         self.now = reply[0]
         self._check_clock(self.now)

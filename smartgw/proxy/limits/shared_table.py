@@ -79,9 +79,10 @@ def initialize(descriptor: int, fingerprint: bytes) -> None:
 
 def has_fingerprint(descriptor: int, fingerprint: bytes) -> bool:
     """Return whether a file is a table that was initialized with this fingerprint."""
-    if os.fstat(descriptor).st_size != _SIZE:
-        return False
-    return os.pread(descriptor, 8, 8 * _FINGERPRINT) == fingerprint
+    return (
+        os.fstat(descriptor).st_size == _SIZE
+        and os.pread(descriptor, 8, 8 * _FINGERPRINT) == fingerprint
+    )
 
 
 def _entry(window: int, position: int) -> int:

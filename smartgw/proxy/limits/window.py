@@ -240,3 +240,7 @@ class Quota:
     def reset(self, now: int) -> int:
         """Return the time until the period ends, or 0 if no units are used."""
         return (self.day + 1) * DAY - now if self.used else 0
+
+    def is_expired(self, now: int) -> bool:
+        """Return whether the period has ended."""
+        return self.day < now // DAY

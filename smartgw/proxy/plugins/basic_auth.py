@@ -7,11 +7,10 @@ import hashlib
 import os
 import secrets
 import threading
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
@@ -23,14 +22,12 @@ from smartgw.proxy.plugins.plugin import (
     PluginOperation,
     PluginRefusal,
     PluginSettings,
+    ResultCallback,
 )
 from smartgw.proxy.plugins.scrypt import MAX_BCRYPT_COST, decoy_hash, is_hash, verify_password
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.fair_queue import FairQueue
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
 
 _MAX_USERS: Final = 100
 _MAX_TEXT: Final = 200
@@ -88,7 +85,7 @@ class BasicAuthPlugin(Plugin):
         if not 0 < len(self._hashes) <= _MAX_USERS:
             settings.refuse("users", f'must be 1 to {_MAX_USERS} users: {{"anna": "$scrypt$..."}}')
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         name, password = _credentials(exchange.request.lines)
         if name is None:
             return self._refusal
@@ -99,7 +96,7 @@ class BasicAuthPlugin(Plugin):
             return CheckPassword(name + b":" + password, self._decoy)
         return CheckPassword(password, hashed)
 
-    def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def resume_request(self, exchange: Exchange, routed: Routed, result: object) -> Outcome:
         if result == BUSY:
             exchange.exceeded_limit = CapacityLimit.PASSWORD_CHECKS
             return PluginRefusal(Reason.OVERLOADED)
@@ -131,18 +128,17 @@ _MAX_WAITERS_PER_CHECK: Final = 256
 _MAX_CACHED_RESULTS: Final = 4_096
 """Maximum cached results per tenant, counted separately for valid and invalid passwords."""
 _NICE: Final = 10
-ResultCallback = Callable[[Exchange, object], None]
 
 
+@dataclass(eq=False, repr=False)
 class _Check:
     """A password to hash, and the requests that wait for the result."""
 
-    def __init__(self, key: bytes, operation: CheckPassword, tenant: str, app_id: str) -> None:
-        self.key = key
-        self.operation = operation
-        self.tenant = tenant
-        self.app_id = app_id
-        self.waiters: list[tuple[Exchange, ResultCallback]] = []
+    key: bytes
+    operation: CheckPassword
+    tenant: str
+    app_id: str
+    waiters: list[tuple[Exchange, ResultCallback]] = field(default_factory=list)
 
 
 class _ResultCache:

@@ -1,13 +1,11 @@
 """The plugins `body_limit` and `timeout`, which bound the size and the duration of a request."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginRefusal, PluginSettings
 from smartgw.routing.rules.routed import Routed
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange import Exchange
 
 _MAX_LIMIT_BYTES: Final = 1 << 50
 MAX_SECONDS: Final = 3_600
@@ -22,7 +20,7 @@ class BodyLimitPlugin(Plugin):
         super().__init__(settings)
         self._max_bytes = settings.number("max_bytes", 0, _MAX_LIMIT_BYTES)
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         if routed.max_body_bytes is None or self._max_bytes < routed.max_body_bytes:
             routed.max_body_bytes = self._max_bytes
         if max(exchange.request.length, exchange.received) > self._max_bytes:
@@ -42,6 +40,6 @@ class TimeoutPlugin(Plugin):
         super().__init__(settings)
         self._seconds = settings.number("seconds", 1, MAX_SECONDS)
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         routed.timeout = self._seconds
         return None

@@ -5,12 +5,13 @@ import sys
 import zlib
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from weakref import finalize
 
 from smartgw.base.fair_share import FairShare, can_acquire_share
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation
 from smartgw.routing.rules.routed import Encoder, PluginResponse, Routed
+from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import first_value
 from smartgw_hosts.http.heads import CHUNKED
 from smartgw_hosts.http.syntax import split_header_list
@@ -128,9 +129,6 @@ def _weight(parameter: bytes) -> float:
         return 0.0
 
 
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
-
 _MIN_BODY_BYTES: Final = 1_000
 """Smaller bodies fit in a single packet anyway."""
 _TEXT: Final = re.compile(
@@ -163,7 +161,7 @@ _GATEWAY_ETAG: Final = re.compile(rb'(?:W/)?("[^"]*)' + _SUFFIX + rb'(gzip|br|zs
 class CompressPlugin(Plugin):
     """Compresses with zstd, Brotli or gzip, as the client prefers."""
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         """Restore the app's original ETags in the request's conditional headers."""
         old = exchange.request
         if not any(_SUFFIX in line for line in old.lines):
@@ -177,7 +175,7 @@ class CompressPlugin(Plugin):
         return None
 
     def response(
-        self, exchange: "Exchange", routed: Routed, response: PluginResponse
+        self, exchange: Exchange, routed: Routed, response: PluginResponse
     ) -> PluginOperation | None:
         if response.status == 304:
             _revalidate((routed.received or exchange.request).lines, response)

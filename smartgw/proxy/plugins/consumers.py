@@ -1,13 +1,11 @@
 """The `require_caller` plugin, which requires a key or token on an otherwise public app."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginRefusal, PluginSettings
 from smartgw.routing.rules.routed import Routed
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange import Exchange
 
 NAME: Final = "require_caller"
 _MAX_NAMES: Final = 1_000
@@ -33,7 +31,7 @@ class RequireCallerPlugin(Plugin):
                 "", 'must specify the allowed callers: set {"any": true}, ids or groups'
             )
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         consumer = exchange.consumer
         if consumer is None:
             return None if exchange.private else PluginRefusal(Reason.UNAUTHORIZED)

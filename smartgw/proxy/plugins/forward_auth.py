@@ -6,7 +6,7 @@ oauth2-proxy.
 
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.base.header_names import (
@@ -31,11 +31,9 @@ from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.paths import may_have_dots
 from smartgw.routing.rules.routed import PluginAnswer, Routed
+from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import PROXY_CREDENTIAL, VIA
 from smartgw_hosts.http.syntax import normalize_header_name
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
 
 _MAX_HEADERS: Final = 50
 _METHODS: Final = ("GET", "HEAD", "POST")
@@ -126,11 +124,11 @@ class ForwardAuthPlugin(Plugin):
         self._method = settings.text("method", _MAX_URL, "GET")
         if self._method not in _METHODS:
             settings.refuse("method", f"must be one of {', '.join(_METHODS)}")
-        self._sign_in: Template | None = None
-        if "sign_in" in settings:
-            self._sign_in = Template(settings, url=True, field="sign_in")
+        self._sign_in = (
+            Template(settings, url=True, field="sign_in") if "sign_in" in settings else None
+        )
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         request = exchange.request
         if _VIA_NAME in request.captured.get(VIA, b""):
             return PluginRefusal(Reason.LOOP_DETECTED)
@@ -146,9 +144,11 @@ class ForwardAuthPlugin(Plugin):
         lines += [line for line in exchange.forwarding if not line.startswith(b"Via:")]
         if PROXY_CREDENTIAL in request.captured:
             lines.append(b"Proxy-Authorization: " + request.captured[PROXY_CREDENTIAL])
-        lines.append(b"Via: 1.1 " + _VIA_NAME)
-        lines.append(b"X-Forwarded-Method: " + request.method)
-        lines.append(b"X-Forwarded-Uri: " + request.target)
+        lines += [
+            b"Via: 1.1 " + _VIA_NAME,
+            b"X-Forwarded-Method: " + request.method,
+            b"X-Forwarded-Uri: " + request.target,
+        ]
         if self._original_headers:
             lines = without_names(lines, (_ORIGINAL_URI,)) + _original_lines(exchange, routed)
         if not self._headers.is_empty:
@@ -164,7 +164,7 @@ class ForwardAuthPlugin(Plugin):
             networks = None  # the controller has checked that the Service is the tenant's own
         return AuthRequest(self._url, tuple(lines), networks, tenant, self._method)
 
-    def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def resume_request(self, exchange: Exchange, routed: Routed, result: object) -> Outcome:
         if isinstance(result, ServiceFailure):
             return PluginRefusal(Reason.AUTH_UNAVAILABLE, f"the login service {result.cause}")
         assert isinstance(result, PluginAnswer)
@@ -197,7 +197,7 @@ class ForwardAuthPlugin(Plugin):
         return None
 
 
-def _original_lines(exchange: "Exchange", routed: Routed) -> list[bytes]:
+def _original_lines(exchange: Exchange, routed: Routed) -> list[bytes]:
     request = exchange.request
     scheme = placeholder_value("scheme", exchange, routed)
     authority = placeholder_value("authority", exchange, routed)

@@ -3,13 +3,14 @@
 import re
 from collections.abc import Callable, Container, Iterable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.secrets import split_secret_reference
 from smartgw.proxy.plugins.plugin import PluginSettings
 from smartgw.proxy.plugins.rewrite import PLACEHOLDERS, placeholder_value
 from smartgw.routing.rules.form import FieldReader, format_value
 from smartgw.routing.rules.routed import Routed
+from smartgw.transport.exchange import Exchange
 from smartgw_hosts.http.syntax import LINE_BYTES, is_token, normalize_header_name
 
 IsReserved = Callable[[bytes], bool]
@@ -108,9 +109,6 @@ def read_names(
     return frozenset(names)
 
 
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
-
 # A brace before a quote starts JSON, as in Report-To and NEL, and is literal text.
 _SYNTAX: Final = re.compile(
     r"""
@@ -185,7 +183,7 @@ class HeaderTemplate:
         """Return the header line of a value without placeholders."""
         return b"%b: %b" % (self._name, self._literal.strip(b" \t"))
 
-    def expand(self, exchange: "Exchange", routed: Routed) -> bytes | None:
+    def expand(self, exchange: Exchange, routed: Routed) -> bytes | None:
         """Return the header line for a request, or None if its placeholders leave it empty."""
         if not self.placeholders:
             return self.constant()
@@ -198,7 +196,7 @@ class HeaderTemplate:
             value = _on_same_site(value, self._network_path)
         return b"%b: %b" % (self._name, value) if value else None
 
-    def _value(self, name: str, exchange: "Exchange", routed: Routed) -> bytes:
+    def _value(self, name: str, exchange: Exchange, routed: Routed) -> bytes:
         if name in self._variables:
             assert routed.found is not None
             return _escape(routed.found.variables[name], _UNSAFE_IN_DECODED)

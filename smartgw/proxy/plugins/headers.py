@@ -1,7 +1,7 @@
 """The `headers` plugin, which modifies request and response headers."""
 
 from collections.abc import Container
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.header_names import (
     LINE_NAMES,
@@ -21,10 +21,8 @@ from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation, Plugi
 from smartgw.routing.rules.form import FieldReader, format_value
 from smartgw.routing.rules.routed import PluginResponse, Routed
 from smartgw.routing.rules.weights import upstreams_of
+from smartgw.transport.exchange import Exchange
 from smartgw_hosts.http.syntax import LINE_BYTES, normalize_header_name
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
 
 _MAX_HEADERS = 100
 _MAX_VALUE = 8_192
@@ -128,7 +126,7 @@ class HeaderRules:
         self.is_empty: bool = not constant
         self._constant: HeaderChanges | None = None if placeholders else constant
 
-    def changes(self, exchange: "Exchange", routed: Routed, lines: list[bytes]) -> HeaderChanges:
+    def changes(self, exchange: Exchange, routed: Routed, lines: list[bytes]) -> HeaderChanges:
         """Return the changes to these header lines, with the placeholders expanded."""
         if self._constant is not None:
             return self._constant
@@ -184,7 +182,7 @@ class HeaderRules:
 
 
 def _expanded(
-    templates: list[tuple[bytes, HeaderTemplate]], exchange: "Exchange", routed: Routed
+    templates: list[tuple[bytes, HeaderTemplate]], exchange: Exchange, routed: Routed
 ) -> list[tuple[bytes, bytes]]:
     headers: list[tuple[bytes, bytes]] = []
     for name, template in templates:
@@ -237,7 +235,7 @@ class HeadersPlugin(Plugin):
         if self._statuses and not self.handles_responses:
             response.refuse("status", "has no effect; it only limits the changes in `response`")
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         if self.upstream and self.upstream != _select_upstream(routed, exchange.request_id):
             return None
         if self._request.scheme is not None:
@@ -248,7 +246,7 @@ class HeadersPlugin(Plugin):
         return None
 
     def response(
-        self, exchange: "Exchange", routed: Routed, response: PluginResponse
+        self, exchange: Exchange, routed: Routed, response: PluginResponse
     ) -> PluginOperation | None:
         if self.upstream and self.upstream != routed.upstream:
             return None
@@ -277,7 +275,7 @@ def change_response(routed: Routed, response: PluginResponse, changes: HeaderCha
         routed.guarded_in_response = (*routed.guarded_in_response, changes.dropped)
 
 
-def change_request(exchange: "Exchange", routed: Routed, changes: HeaderChanges) -> None:
+def change_request(exchange: Exchange, routed: Routed, changes: HeaderChanges) -> None:
     """Apply header changes to a request. Removed headers are also removed from its trailers.
 
     The access log still uses the headers that the client sent.

@@ -1,14 +1,10 @@
 """The `ip_filter` plugin, which allows or denies clients by IP address."""
 
-from typing import TYPE_CHECKING
-
 from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginRefusal, PluginSettings
 from smartgw.routing.rules.networks import Networks
 from smartgw.routing.rules.routed import Routed
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange import Exchange
 
 
 class IpFilterPlugin(Plugin):
@@ -23,7 +19,7 @@ class IpFilterPlugin(Plugin):
         if not self._networks.read(settings, "deny", allowed=False) and self._allow_by_default:
             settings.refuse("", "has no addresses; set allow or deny")
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         allowed = self._networks.find(exchange.client)
         if self._allow_by_default if allowed is None else allowed:
             return None

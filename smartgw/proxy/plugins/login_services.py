@@ -4,7 +4,7 @@ import asyncio
 import errno
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -13,6 +13,7 @@ import aiohttp
 from smartgw.base.fair_share import FairShare
 from smartgw.base.http_client import new_session, read_body
 from smartgw.proxy.plugins.forward_auth import AuthRequest, ServiceFailure
+from smartgw.proxy.plugins.plugin import ResultCallback
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.routed import PluginAnswer
 from smartgw.transport.exchange import Exchange
@@ -31,7 +32,7 @@ _MAX_SERVICES: Final = 64
 """Maximum idle services whose connections are kept open."""
 _MAX_CONNECTIONS: Final = 50
 """Maximum connections per tenant and service."""
-ResultCallback = Callable[[Exchange, object], None]
+
 _Service = tuple[bool, str, int, Networks | None, str, bool]
 """`(tls, host, port, allowed networks, tenant, single-use connections)`."""
 _DEFAULT_BOUNDS: Final = HeadLimits()

@@ -9,16 +9,13 @@ except its arguments.
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from smartgw.base.errors import Reason
 from smartgw.base.secrets import Reveal, split_secret_reference
 from smartgw.routing.rules.form import FieldReader
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange import Exchange
 
 
 @dataclass(frozen=True)
@@ -33,6 +30,9 @@ class PluginRefusal:
 class PluginOperation:
     """Base class for I/O operations that the runner performs on a plugin's behalf."""
 
+
+ResultCallback = Callable[[Exchange, object], None]
+"""Receives the result of an operation that did not finish at once."""
 
 Outcome = PluginAnswer | PluginRefusal | PluginOperation | None
 """A plugin's decision. None means that the request continues."""
@@ -113,23 +113,23 @@ class Plugin(PluginEntry):
         super().__init__(settings.name, settings.entry)
         self.handles_responses = type(self).response is not Plugin.response
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         """Modify, respond to or reject a request."""
         return None
 
-    def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def resume_request(self, exchange: Exchange, routed: Routed, result: object) -> Outcome:
         """Continue `request` with the result of its operation."""
         assert isinstance(result, Decision)
         return result.outcome
 
     def response(
-        self, exchange: "Exchange", routed: Routed, response: PluginResponse
+        self, exchange: Exchange, routed: Routed, response: PluginResponse
     ) -> PluginOperation | None:
         """Modify a response from a host, a plugin or the gateway."""
         return None
 
     def resume_response(
-        self, exchange: "Exchange", routed: Routed, response: PluginResponse, result: object
+        self, exchange: Exchange, routed: Routed, response: PluginResponse, result: object
     ) -> PluginRefusal | None:
         """Continue `response` with the result of its operation, or reject the response."""
         raise NotImplementedError

@@ -2,13 +2,13 @@
 
 import asyncio
 import hashlib
-import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.clock import SECOND
 from smartgw.base.errors import Reason
 from smartgw.base.wording import pluralize
+from smartgw.proxy.limits.counter import monotonic_us
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import Table, TenantTables
 from smartgw.proxy.limits.window import CHECK_FAILED
@@ -18,6 +18,7 @@ from smartgw.proxy.plugins.plugin import (
     PluginOperation,
     PluginRefusal,
     PluginSettings,
+    ResultCallback,
 )
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
@@ -65,10 +66,10 @@ class RateLimitPlugin(Plugin):
         self._seconds = seconds
         self._charge = Charge(key, requests, Span.of(seconds))
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         return self._charge
 
-    def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def resume_request(self, exchange: Exchange, routed: Routed, result: object) -> Outcome:
         if result == 0:
             return None
         assert isinstance(result, int)
@@ -85,7 +86,6 @@ class RateLimitPlugin(Plugin):
 _MAX_WINDOWS: Final = 200_000
 """Maximum windows per tenant, across all window lengths."""
 _CLEANUP_INTERVAL_SECONDS: Final = 1.0
-ResultCallback = Callable[[Exchange, object], None]
 
 
 class PluginLimits:
@@ -106,7 +106,7 @@ class PluginLimits:
         """Return the result of a charge, or None if `callback` will get it later."""
         span = charge.span
         key = _window_key(exchange, charge)
-        now = _now()
+        now = monotonic_us()
         table = self._table(exchange, charge)
         store = self._store()
         if store is not None:
@@ -122,7 +122,7 @@ class PluginLimits:
     def peek(self, exchange: Exchange, charge: Charge) -> int | None:
         """Return the seconds to wait, or None if this process's own count is within the limit."""
         table = self._table(exchange, charge)
-        return _known_wait(table, _window_key(exchange, charge), charge, _now()) or None
+        return _known_wait(table, _window_key(exchange, charge), charge, monotonic_us()) or None
 
     def _on_reply(
         self,
@@ -133,7 +133,7 @@ class PluginLimits:
         """Handle a Redis reply or failure."""
         exchange, charge, key, callback = pending
         if wait == 0 or wait == CHECK_FAILED:
-            now = _now()
+            now = monotonic_us()
             window = self._table(exchange, charge).find(key, now)
             local_wait = window.charge(now, 1, charge.requests, charge.span)
             wait = local_wait if wait == CHECK_FAILED else 0
@@ -146,7 +146,7 @@ class PluginLimits:
         return self._tables.table(exchange.vhost.tenant, charge.span)
 
     def _clean_up(self) -> None:
-        self._tables.evict_idle(_now())
+        self._tables.evict_idle(monotonic_us())
         self._timer = asyncio.get_running_loop().call_later(
             _CLEANUP_INTERVAL_SECONDS, self._clean_up
         )
@@ -165,7 +165,3 @@ def _known_wait(table: Table, key: tuple[str, ...], charge: Charge, now: int) ->
         return 0
     window.settle(now, charge.span)
     return -(-window.wait(now, 1, charge.requests, charge.span) // SECOND)
-
-
-def _now() -> int:
-    return time.monotonic_ns() // 1000

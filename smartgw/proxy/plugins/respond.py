@@ -4,16 +4,14 @@ import html
 import re
 from codecs import BOM_UTF8
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.proxy.error_format import is_model_api, prefers_html
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation, PluginSettings
 from smartgw.proxy.plugins.rewrite import reject_placeholders
 from smartgw.routing.rules.networks import Networks
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange import Exchange
 
 MAX_BODY: Final = 65_536
 _MAX_REQUEST_IDS: Final = 10
@@ -44,7 +42,7 @@ class RespondPlugin(Plugin):
         self._exempt_networks = Networks()
         self._exempt_networks.read(settings, "except", allowed=True)
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         return None if self._exempt_networks.find(exchange.client) else self._answer
 
 
@@ -89,7 +87,7 @@ class ErrorPlugin(Plugin):
             settings.refuse("", 'defines no error pages; add one, such as {"503": "<h1>..."}')
 
     def response(
-        self, exchange: "Exchange", routed: Routed, response: PluginResponse
+        self, exchange: Exchange, routed: Routed, response: PluginResponse
     ) -> PluginOperation | None:
         page = self._bodies.get(response.status)
         # Responses reach a route's plugins first, so the most specific page wins.

@@ -2,7 +2,7 @@
 
 import re
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote, quote_from_bytes
 
 from smartgw.base.errors import Reason
@@ -12,9 +12,7 @@ from smartgw.routing.rules.form import RESERVED_VARIABLES
 from smartgw.routing.rules.paths import decoded, has_dots, may_have_dots, path_after, segments_of
 from smartgw.routing.rules.routed import PluginAnswer, Routed
 from smartgw.routing.rules.table import FoundRoute
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange import Exchange
 
 PLACEHOLDERS: Final = RESERVED_VARIABLES | {
     "authority",
@@ -96,7 +94,7 @@ class Template:
         if has_dots(segments_of(path.partition("?")[0].encode(errors="replace"))):
             settings.refuse(field, "contains a dot segment (. or ..); use a normalized path")
 
-    def target(self, exchange: "Exchange", routed: Routed) -> bytes | None:
+    def target(self, exchange: Exchange, routed: Routed) -> bytes | None:
         """Return the upstream path and query, or None if expansion creates a dot segment."""
         expanded = _expand(self._path, self._variables, exchange, routed)
         path, separator, query = expanded.partition(b"?")
@@ -108,7 +106,7 @@ class Template:
             return None
         return path + (separator + query if self.has_query else query_of(exchange.request.target))
 
-    def location(self, exchange: "Exchange", routed: Routed) -> bytes:
+    def location(self, exchange: Exchange, routed: Routed) -> bytes:
         r"""Return the value of the Location header.
 
         Leading slashes are collapsed, because browsers treat `//x` and `/\\x` as another site.
@@ -129,16 +127,15 @@ def query_of(target: bytes) -> bytes:
 
 def _pieces(text: str) -> tuple[bytes | str, ...]:
     """Split a template into literals (bytes) and placeholder names (str)."""
-    parts = _PIECE.split(text)
-    literals = [quote(part, safe=_ANY, errors="replace").encode() for part in parts[::2]]
-    pieces: list[bytes | str] = [literals[0]]
-    for name, literal in zip(parts[1::2], literals[1:], strict=True):
-        pieces += [name, literal]
-    return tuple(piece for piece in pieces if piece)
+    return tuple(
+        part if index % 2 else quote(part, safe=_ANY, errors="replace").encode()
+        for index, part in enumerate(_PIECE.split(text))
+        if part
+    )
 
 
 def _expand(
-    pieces: tuple[bytes | str, ...], variables: frozenset[str], exchange: "Exchange", routed: Routed
+    pieces: tuple[bytes | str, ...], variables: frozenset[str], exchange: Exchange, routed: Routed
 ) -> bytes:
     """Expand the placeholders. After a literal `?`, values are encoded as query parameters."""
     expanded, in_query = [], False
@@ -164,7 +161,7 @@ def _in_path(found: FoundRoute, name: str) -> bytes:
     return "/".join([quote_from_bytes(decoded(part), safe=_SEGMENT) for part in segments]).encode()
 
 
-def placeholder_value(name: str, exchange: "Exchange", routed: Routed) -> bytes:
+def placeholder_value(name: str, exchange: Exchange, routed: Routed) -> bytes:
     """Return the unescaped value of one of the `PLACEHOLDERS` for a request."""
     request = exchange.request
     match name:
@@ -219,7 +216,7 @@ class RewritePlugin(Plugin):
         self._to = Template(settings, url=False)
         self._append_query = settings.flag("append_query") and self._to.has_query
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         if exchange.request.target == b"*":
             return None
         routed.target = self._to.target(exchange, routed)
@@ -242,7 +239,7 @@ class RedirectPlugin(Plugin):
         if self._status not in _REDIRECTS:
             settings.refuse("status", f"must be one of {', '.join(map(str, _REDIRECTS))}")
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         location = b"Location: " + self._to.location(exchange, routed)
         phrase = HTTPStatus(self._status).phrase.encode()
         return PluginAnswer(self._status, (b"Content-Type: text/plain", location), phrase + b"\n")
@@ -251,7 +248,7 @@ class RedirectPlugin(Plugin):
 class HttpsRedirectPlugin(Plugin):
     """Redirects plain HTTP to port 443, for some of the routes of an app with `plain_http`."""
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         target = exchange.request.target
         is_exempt = target == b"*" or target.startswith(ACME_PATH)
         if is_exempt or placeholder_value("scheme", exchange, routed) == b"https":

@@ -10,7 +10,14 @@ from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.basic_auth import CheckPassword, PasswordChecks
 from smartgw.proxy.plugins.caching import keep_uncacheable
 from smartgw.proxy.plugins.forward_auth import AuthRequest
-from smartgw.proxy.plugins.plugin import Decide, Decision, Plugin, PluginOperation, PluginRefusal
+from smartgw.proxy.plugins.plugin import (
+    Decide,
+    Decision,
+    Plugin,
+    PluginOperation,
+    PluginRefusal,
+    ResultCallback,
+)
 from smartgw.proxy.plugins.python.plugin import CallPython
 from smartgw.proxy.plugins.rate_limit import Charge, PluginLimits
 from smartgw.routing import cors
@@ -20,7 +27,7 @@ from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import MARK, ResponseHead
 from smartgw_hosts.http.syntax import HeadLimits
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, spawn
 
 if TYPE_CHECKING:
     from smartgw.proxy.limits.shared_counters import SharedCounters
@@ -29,7 +36,6 @@ if TYPE_CHECKING:
     from smartgw.settings.core import PluginsConfig
     from smartgw.transport.upstream.dialer import Dialer
 
-ResultCallback = Callable[[Exchange, object], None]
 
 _LOG_INTERVAL_SECONDS: Final = 10.0
 _log = RateLimitedLogger(_LOG_INTERVAL_SECONDS, logging.getLogger(__name__))
@@ -154,9 +160,7 @@ class PluginRunner:
                 self._files = PythonFiles(self._settings)
             return self._files.call(exchange, operation, callback)
         if isinstance(operation, Decide):
-            task = asyncio.create_task(self._decide(exchange, operation, callback))
-            self._decisions.add(task)
-            task.add_done_callback(self._decisions.discard)
+            spawn(self._decisions, self._decide(exchange, operation, callback))
             return None
         assert isinstance(operation, AuthRequest)
         if self._logins is None:

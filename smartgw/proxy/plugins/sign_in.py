@@ -5,15 +5,13 @@ This module has only the rule. `features/sign_in` establishes who the visitor is
 
 import re
 import unicodedata
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import Final, Protocol, cast
 
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings
 from smartgw.routing.rules.form import format_value
 from smartgw.routing.rules.paths import decoded
 from smartgw.routing.rules.routed import Routed
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange import Exchange
 
 _DOMAIN: Final = r"[A-Za-z0-9-]{1,63}(\.[A-Za-z0-9-]{1,63}){0,8}"
 EMAIL: Final = rf"[!-?A-~]{{1,64}}@{_DOMAIN}"
@@ -28,7 +26,7 @@ _MAX_EXEMPT_PATH_BYTES: Final = 2_048
 class Visit(Protocol):
     """The sign-in state of one request, in `Routed.visit`."""
 
-    def authorize(self, rule: "SignInPlugin", exchange: "Exchange", routed: Routed) -> Outcome:
+    def authorize(self, rule: "SignInPlugin", exchange: Exchange, routed: Routed) -> Outcome:
         """Admit or reject the request, or ask the visitor to sign in."""
 
 
@@ -74,7 +72,7 @@ class SignInPlugin(Plugin):
         text = unicodedata.normalize("NFKC", decoded(path).decode(errors="replace"))
         return _AMBIGUOUS.search(text) is None
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         if self._exempt and self.is_exempt(exchange.request.target):
             return None
         return cast("Visit", routed.visit).authorize(self, exchange, routed)

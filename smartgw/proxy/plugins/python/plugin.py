@@ -8,7 +8,7 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from smartgw.base.errors import Reason
 from smartgw.base.header_names import is_managed_request_header, is_managed_response_header
@@ -21,10 +21,8 @@ from smartgw.proxy.plugins.plugin import (
     PluginSettings,
 )
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
+from smartgw.transport.exchange import Exchange
 from smartgw_hosts.http.syntax import LINE_BYTES, is_token, normalize_header_name
-
-if TYPE_CHECKING:
-    from smartgw.transport.exchange import Exchange
 
 FILE: Final = re.compile(r"[A-Za-z0-9_-]{1,64}\.py\Z")
 _TARGET: Final = re.compile(rb"/[!-~\x80-\xff]*\Z")
@@ -84,10 +82,10 @@ class PythonPlugin(Plugin):
             settings.refuse("on_failure", 'must be "refuse" or "pass"')
         self._fail_open = on_failure == "pass"
 
-    def request(self, exchange: "Exchange", routed: Routed) -> Outcome:
+    def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         return self._call("before_request", exchange, routed, response=None)
 
-    def resume_request(self, exchange: "Exchange", routed: Routed, result: object) -> Outcome:
+    def resume_request(self, exchange: Exchange, routed: Routed, result: object) -> Outcome:
         if not isinstance(result, dict):
             return self._failure("failed")
         try:
@@ -103,7 +101,7 @@ class PythonPlugin(Plugin):
         return None
 
     def response(
-        self, exchange: "Exchange", routed: Routed, response: PluginResponse
+        self, exchange: Exchange, routed: Routed, response: PluginResponse
     ) -> PluginOperation | None:
         if response.reason is Reason.PLUGIN_FAILED or response.status < 200:
             return None
@@ -111,7 +109,7 @@ class PythonPlugin(Plugin):
         return self._call("error" if error else "response", exchange, routed, response)
 
     def resume_response(
-        self, exchange: "Exchange", routed: Routed, response: PluginResponse, result: object
+        self, exchange: Exchange, routed: Routed, response: PluginResponse, result: object
     ) -> PluginRefusal | None:
         if not isinstance(result, dict):
             # A gateway error keeps its status even if the plugin fails to render its page.
@@ -128,12 +126,12 @@ class PythonPlugin(Plugin):
         return None
 
     def _call(
-        self, hook: str, exchange: "Exchange", routed: Routed, response: PluginResponse | None
+        self, hook: str, exchange: Exchange, routed: Routed, response: PluginResponse | None
     ) -> PluginOperation:
         return CallPython(self.file, hook, partial(self._encode, hook, exchange, routed, response))
 
     def _encode(
-        self, hook: str, exchange: "Exchange", routed: Routed, response: PluginResponse | None
+        self, hook: str, exchange: Exchange, routed: Routed, response: PluginResponse | None
     ) -> bytes:
         request, match = exchange.request, routed.found
         target = request.target if routed.target is None else routed.target

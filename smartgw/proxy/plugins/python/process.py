@@ -7,23 +7,24 @@ import os
 import sys
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
 from smartgw.proxy.plugins import python as python_package
+from smartgw.proxy.plugins.plugin import ResultCallback
 from smartgw.proxy.plugins.python.circuit import CIRCUIT_SECONDS, Circuit
 from smartgw.proxy.plugins.python.plugin import FAILED, CallPython
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.fair_queue import FairQueue
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.tasks import spawn
 
 _START_TIMEOUT: Final = 10.0
 _EXIT_GRACE_SECONDS: Final = 0.1
 _MAX_RESULT: Final = 1 << 20
 _MAX_PIPELINED: Final = 16
 """Maximum pipelined calls. The rest stay queued, because their clients may disconnect."""
-
-ResultCallback = Callable[[Exchange, object], None]
 
 
 class PluginCall:
@@ -35,7 +36,7 @@ class PluginCall:
         self.callback = callback
         self.line = operation.encode()
         self.tenant = exchange.tenant
-        self.app_id = "" if exchange.vhost is None else exchange.vhost.app_id
+        self.app_id = _app_of(exchange)
 
 
 class PythonProcess(asyncio.SubprocessProtocol):
@@ -342,14 +343,11 @@ class PythonFiles:
                 result = FAILED
             call.callback(call.exchange, result)
 
-        def on_end(process: PythonProcess) -> None:
-            self._on_process_exit(name, file, process)
-
-        process = PythonProcess(self._settings.timeout, on_result, on_end)
+        process = PythonProcess(
+            self._settings.timeout, on_result, partial(self._on_process_exit, name, file)
+        )
         process.retired = self._retired
-        task = self._loop.create_task(self._run(name, process), name=f"plugin {name}")
-        self._starting.add(task)
-        task.add_done_callback(self._starting.discard)
+        spawn(self._starting, self._run(name, process), name=f"plugin {name}")
         return process
 
     async def _run(self, name: str, process: PythonProcess) -> None:
