@@ -20,7 +20,7 @@ import dns.rdatatype
 
 from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.zones.catalog import ZoneCatalog
-from smartgw_dns.zones.zone import wire_of
+from smartgw_dns.zones.zone import name_of
 
 QUERY_TIMEOUT: Final = 3.0
 """Seconds to wait for a response from one server."""
@@ -119,18 +119,14 @@ class NameServerClient:
         self, name: dns.name.Name, rdtype: dns.rdatatype.RdataType
     ) -> tuple[str, dns.message.Message] | None:
         """Answer from the gateway's own zones. Return None for other or delegated names."""
-        catalog = self._catalog()
-        zone = catalog.find(wire_of(name).lower(), rdtype)
-        if zone is None:
-            return None
-        found = catalog.lookup(name, rdtype)
+        found = self._catalog().lookup(name, rdtype)
         if not found.authoritative:
             return None
         message = dns.message.make_response(dns.message.make_query(name, rdtype))
         message.flags |= dns.flags.AA
         message.set_rcode(dns.rcode.Rcode(found.rcode))
         message.answer = [rrset for owned in found.answer for rrset in owned.to_dnspython()]
-        return _text(dns.name.from_wire(zone.origin, 0)[0]), message
+        return _text(name_of(found.steps[0].zone.origin)), message
 
     # ---- Network queries ----
 

@@ -1,6 +1,5 @@
 """Renders answers in the JSON format of Google and Cloudflare DoH."""
 
-import struct
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import chain, islice
@@ -9,15 +8,13 @@ from typing import Any
 import dns.flags
 import dns.message
 import dns.rcode
-import dns.rdata
-import dns.rdataclass
-import dns.rdatatype
 import dns.rrset
 
+from smartgw_dns.query import HEADER, TYPE_AND_CLASS, skip_name
 from smartgw_dns.zones.catalog import AAAA, A, Answer, OwnedRRset
 from smartgw_dns.zones.changes import Difference
 from smartgw_dns.zones.master import rdata_text
-from smartgw_dns.zones.zone import SOA, text_of, type_text
+from smartgw_dns.zones.zone import RECORD_HEAD, SOA, rdata_of, text_of, type_text
 
 MAX_CACHE_SECONDS = 86_400
 MAX_SECTION_RECORDS = 100
@@ -27,7 +24,6 @@ MAX_REPORT_BYTES = 320_000
 as 64 bytes, so this allows 5,000 of them.
 """
 _MIN_RECORD_BYTES = 64
-_RECORD = struct.Struct("!HHIH")
 _MAX_CACHED_RDATA_BYTES = 300  # the text of rdata up to this size is cached
 
 
@@ -86,27 +82,18 @@ def wire_cache_seconds(message: bytes) -> int | None:
     questions, answers, authority = (
         int.from_bytes(message[offset : offset + 2], "big") for offset in (4, 6, 8)
     )
-    offset = 12
+    offset = HEADER
     for _ in range(questions):
-        offset = _skip_name(message, offset) + 4
-    sections: list[list[dict[str, int]]] = []
-    for count in (answers, authority):
-        sections.append([])
-        for _ in range(count):
-            offset = _skip_name(message, offset)
-            rdtype, _, ttl, size = _RECORD.unpack_from(message, offset)
-            sections[-1].append({"type": rdtype, "TTL": ttl})
-            offset += _RECORD.size + size
-    answer, authorities = sections
-    return cache_seconds({"Status": message[3] & 0xF, "Answer": answer, "Authority": authorities})
-
-
-def _skip_name(message: bytes, offset: int) -> int:
-    while length := message[offset]:
-        if length >= 0xC0:
-            return offset + 2
-        offset += length + 1
-    return offset + 1
+        offset = skip_name(message, offset) + TYPE_AND_CLASS
+    records = []
+    for _ in range(answers + authority):
+        offset = skip_name(message, offset)
+        rdtype, _, ttl, size = RECORD_HEAD.unpack_from(message, offset)
+        records.append({"type": rdtype, "TTL": ttl})
+        offset += RECORD_HEAD.size + size
+    return cache_seconds(
+        {"Status": message[3] & 0xF, "Answer": records[:answers], "Authority": records[answers:]}
+    )
 
 
 def _head(qname: bytes, rdtype: int, rcode: int, *, aa: bool, tc: bool, ra: bool) -> dict[str, Any]:
@@ -134,8 +121,7 @@ def _local_records(owned: OwnedRRset) -> Iterator[dict[str, Any]]:
 def _text(rdtype: int, rdata: bytes) -> str:
     if rdtype in (A, AAAA):
         return rdata_text(rdtype, rdata)
-    code = dns.rdatatype.RdataType.make(rdtype)
-    return dns.rdata.from_wire(dns.rdataclass.IN, code, rdata, 0, len(rdata)).to_text()
+    return rdata_of(rdtype, rdata).to_text()
 
 
 # Most answers repeat the same NS and SOA records, and dnspython takes 50 us for each.

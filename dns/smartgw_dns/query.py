@@ -234,7 +234,7 @@ def _read(packet: bytes, counts: tuple[int, ...], parsed: _ParsedPacket) -> None
         parsed.questions += 1
     last = sum(counts[1:]) - 1
     for number in range(last + 1):
-        owner, begin = at, _skip_name(packet, at)
+        owner, begin = at, skip_name(packet, at)
         rdtype, rdclass, _, size = RECORD_HEAD.unpack_from(packet, begin)
         at = begin + RECORD_HEAD.size + size
         if at > len(packet):
@@ -276,7 +276,7 @@ def _name(packet: bytes, at: int) -> tuple[bytes, int]:
     return b"".join(labels) + ROOT, end or at + 1
 
 
-def _skip_name(packet: bytes, at: int) -> int:
+def skip_name(packet: bytes, at: int) -> int:
     """Return the offset after a name, without following its pointers."""
     while length := packet[at]:
         if length >= 0xC0:

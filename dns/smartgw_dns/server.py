@@ -271,7 +271,6 @@ class _Connection(asyncio.BufferedProtocol):
     __slots__ = (
         "_address",
         "_buffer",
-        "_paused",
         "_retry_scheduled",
         "_server",
         "_write_paused",
@@ -287,7 +286,6 @@ class _Connection(asyncio.BufferedProtocol):
         self._buffer = b""
         self._write_paused = False
         self._retry_scheduled = False
-        self._paused = False
         self._address = ""
         self.deadline = 0.0
 
@@ -363,9 +361,8 @@ class _Connection(asyncio.BufferedProtocol):
                 self._write_paused
                 or len(answers) == _MESSAGES_PER_ITERATION
                 or octets >= _BYTES_PER_ITERATION
+                or server.responder.slow_packets >= slow_limit
             ):
-                break
-            if server.responder.slow_packets >= slow_limit:
                 break
             packet = buffer[at + _LENGTH_BYTES : end]
             answer = server.responder.tcp(packet, self._address)
@@ -388,7 +385,10 @@ class _Connection(asyncio.BufferedProtocol):
             self._try_later()
         elif end and not self._write_paused:
             server.loop.call_soon(self._process)
-        self._set_reading_paused(bool(end))
+        if end:
+            self.transport.pause_reading()
+        else:
+            self.transport.resume_reading()
 
     def _try_later(self) -> None:
         if not self._retry_scheduled:
@@ -398,14 +398,6 @@ class _Connection(asyncio.BufferedProtocol):
     def _retry(self) -> None:
         self._retry_scheduled = False
         self._process()
-
-    def _set_reading_paused(self, paused: bool) -> None:
-        if paused != self._paused and not self.transport.is_closing():
-            self._paused = paused
-            if paused:
-                self.transport.pause_reading()
-            else:
-                self.transport.resume_reading()
 
 
 def _message_end(buffer: bytes, at: int) -> int:

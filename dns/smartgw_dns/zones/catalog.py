@@ -4,7 +4,7 @@ The zone with the longest matching origin answers (RFC 1034 4.3.2), except that 
 answers for the DS of a delegation (RFC 4035 3.1.4.1).
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 import dns.name
@@ -26,6 +26,7 @@ from smartgw_dns.zones.zone import (
     label_offsets,
     name_of,
     parent,
+    rdata_of,
     wire_of,
     within,
 )
@@ -67,7 +68,8 @@ class OwnedRRset:
 
     def to_dnspython(self) -> list[dns.rrset.RRset]:
         """Convert to dnspython RRsets, with a separate RRset for each SIG record."""
-        name, ttl, rdatas = name_of(self.owner), self.rrset.ttl, self.rrset.to_dnspython()
+        name, ttl = name_of(self.owner), self.rrset.ttl
+        rdatas = [rdata_of(self.rrset.rdtype, wire) for wire in self.rrset.rdatas]
         sets = [[rdata] for rdata in rdatas] if self.rrset.rdtype == SIG else [rdatas]
         return [dns.rrset.from_rdata_list(name, ttl, group) for group in sets]
 
@@ -111,36 +113,6 @@ OFF_ZONE = Answer(REFUSED, authoritative=False)
 UNKNOWN = Answer(SERVFAIL, authoritative=False)
 
 
-def answer(find: Callable[[bytes, int], Zone | None], qname: bytes, qtype: int) -> Answer:
-    """Answer a query of class IN.
-
-    Args:
-        find: returns the zone for a name (its key) and type, or None.
-        qname: the name in wire format. The answer preserves its case.
-        qtype: the type code. Types in `META_TYPES` are refused.
-    """
-    name, key = qname, qname.lower()
-    zone = find(key, qtype)
-    if zone is None or qtype in META_TYPES:
-        return OFF_ZONE
-    if not zone.known:
-        return UNKNOWN
-    builder = _AnswerBuilder()
-    while zone is not None and zone.known:
-        place = zone.match(key)
-        builder.steps.append(LookupStep(name, zone, place))
-        target = _step(builder, zone, place, name, qtype)
-        if target is None:
-            break
-        name, key = target, target.lower()
-        if len(builder.steps) > MAX_ALIAS_STEPS or any(
-            key == s.name.lower() for s in builder.steps
-        ):
-            break
-        zone = find(key, qtype)
-    return builder.done()
-
-
 class _AnswerBuilder:
     """An answer under construction."""
 
@@ -170,11 +142,8 @@ class _AnswerBuilder:
 
     def done(self) -> Answer:
         if self.synthesized_end and self._records() > MAX_RECORDS_AFTER_DNAME:
-            self.rcode = NOERROR
-            self.glue = 0
-            self.answer = self.answer[: self.synthesized_end]
-            self.authority = []
-            self.additional = []
+            aliases = tuple(self.answer[: self.synthesized_end])
+            return Answer(NOERROR, authoritative=True, answer=aliases, steps=tuple(self.steps))
         # AA refers to the first owner in the answer, even if a CNAME leaves the zone (RFC 1035
         # 4.1.1).
         return Answer(
@@ -340,8 +309,27 @@ class ZoneCatalog:
             qname: an absolute name.
             rdtype: the type code. Types in `META_TYPES` are refused.
         """
-        return answer(self.find, wire_of(qname), rdtype)
+        return self.lookup_wire(wire_of(qname), rdtype)
 
     def lookup_wire(self, qname: bytes, rdtype: int) -> Answer:
         """Answer as `lookup` does, for a name in wire format."""
-        return answer(self.find, qname, rdtype)
+        name, key = qname, qname.lower()
+        zone = self.find(key, rdtype)
+        if zone is None or rdtype in META_TYPES:
+            return OFF_ZONE
+        if not zone.known:
+            return UNKNOWN
+        builder = _AnswerBuilder()
+        while zone is not None and zone.known:
+            place = zone.match(key)
+            builder.steps.append(LookupStep(name, zone, place))
+            target = _step(builder, zone, place, name, rdtype)
+            if target is None:
+                break
+            name, key = target, target.lower()
+            if len(builder.steps) > MAX_ALIAS_STEPS or any(
+                key == s.name.lower() for s in builder.steps
+            ):
+                break
+            zone = self.find(key, rdtype)
+        return builder.done()

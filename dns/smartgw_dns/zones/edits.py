@@ -160,9 +160,7 @@ def edit_serial(zone: Zone, serial: int) -> Zone:
     soa = zone.soa
     rdata = soa.rdatas[0]
     new_soa = RRset(SOA, soa.ttl, (rdata[:-20] + serial.to_bytes(4, "big") + rdata[-16:],))
-    draft = _Draft(zone)
-    draft.put(Change(zone.apex.owner, SOA, new_soa))
-    return draft.zone()
+    return apply(zone, [Change(zone.apex.owner, SOA, new_soa)])
 
 
 def difference(old: Zone, new: Zone) -> tuple[Change, ...]:
@@ -242,29 +240,32 @@ class _Draft:
 
     def __init__(self, zone: Zone) -> None:
         self.origin = zone.origin
-        self.entries = zone.entries
         self.records = zone.records
         self.changed: dict[bytes, Entry | None] = {}
-        self._leading = zone.leading
-        self._declared = zone.declared
-        self._declarations: dict[bytes, bool] = {}
+        self._base = zone
 
     def zone(self) -> Zone:
         leading: dict[bytes, Entry | None] = {}
         for key, entry in self.changed.items():
             if entry is not None and any(rrset.rdtype in LEADING for rrset in entry.rrsets):
                 leading[key] = entry
-            elif self._leading.get(key) is not None:
+            elif self._base.leading.get(key) is not None:
                 leading[key] = None
-        entries = self.entries.changed(self.changed)
-        declared = self._declared
-        if self._declarations:
-            added = (key for key, present in self._declarations.items() if present)
-            declared = declared.difference(self._declarations).union(added)
-        return Zone.of(self.origin, entries, self.records, self._leading.changed(leading), declared)
+        entries = self._base.entries.changed(self.changed)
+        declared = self._base.declared
+        toggled = {
+            key
+            for key, entry in self.changed.items()
+            if (key in declared) != bool(entry and entry.get(GATEWAYS))
+        }
+        if toggled:
+            declared ^= toggled
+        return Zone.of(
+            self.origin, entries, self.records, self._base.leading.changed(leading), declared
+        )
 
     def get(self, key: bytes) -> Entry | None:
-        return self.changed[key] if key in self.changed else self.entries.get(key)
+        return self.changed[key] if key in self.changed else self._base.entries.get(key)
 
     def put(self, change: Change) -> None:
         owner, rdtype, rrset = change.owner, change.rdtype, change.rrset
@@ -277,8 +278,6 @@ class _Draft:
                 return
             self._attach_to_parent(parent(owner), key)
             entry = Entry(key if key == owner else owner, (), 0)
-        if rdtype == GATEWAYS:
-            self._declarations[key] = rrset is not None
         rrsets = [r for r in entry.rrsets if r.rdtype != rdtype]
         self.records -= sum(len(r.rdatas) for r in entry.rrsets if r.rdtype == rdtype)
         if rrset is not None:

@@ -6,15 +6,13 @@ dnspython parses the tokens and the rdata.
 """
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 
 import dns.exception
 import dns.inet
 import dns.name
 import dns.rdata
-import dns.rdataclass
-import dns.rdatatype
 import dns.tokenizer
 import dns.ttl
 
@@ -47,7 +45,9 @@ from smartgw_dns.zones.zone import (
     MatchKind,
     RRset,
     Zone,
+    intern_ttl,
     name_of,
+    rdata_of,
     text_of,
     type_text,
     wire_of,
@@ -79,7 +79,6 @@ _NEXT_TAG = re.compile(r"\s?[a-z]{1,6}=")  # what follows a `;` in DKIM and DMAR
 # In a comment. Cloudflare lists its tags after `cf_tags=`, separated by commas.
 _PROVIDER_FEATURE = re.compile(r"(?<=[=,])cf-proxied:true|AWS routing=")
 _CLOUDFLARE_MARKERS = ("\n;; Domain:", "; cf_tags=")
-_PROGRESS_INTERVAL = 10_000
 _SMALL_RRSET = 8  # RRsets up to this many records are summed again on each addition
 
 
@@ -88,32 +87,22 @@ class MasterRefused(ValueError):
 
     Attributes:
         line: the 1-based line number, or 0 if the error concerns the whole file.
-        detail: the message without the line number.
         rule: the violated zone rule, or None for a syntax error.
     """
 
     def __init__(self, line: int, message: str, rule: ZoneRule | None = None) -> None:
         super().__init__(f"line {line}: {message}" if line else message)
         self.line = line
-        self.detail = message
         self.rule = rule
 
 
-def read(
-    text: str,
-    origin: bytes | None = None,
-    *,
-    max_records: int = MAX_ZONE_RECORDS,
-    progress: Callable[[int], None] | None = None,
-) -> Zone:
+def read(text: str, origin: bytes | None = None) -> Zone:
     """Parse a master file into a zone. Raises `MasterRefused`.
 
     Args:
         origin: the apex in wire format. None uses the owner of the SOA, which must be first.
-        max_records: maximum number of records.
-        progress: called with the number of records after every 10,000.
     """
-    reader = _Reader(text, origin, max_records, progress)
+    reader = _Reader(text, origin)
     changes = reader.changes()
     if reader.zone is None:
         raise MasterRefused(0, "the file has no record", ZoneRule.SOA_MISSING)
@@ -171,16 +160,16 @@ def write(zone: Zone) -> Iterator[str]:
 
 def rdata_text(rdtype: int, wire: bytes) -> str:
     """Format rdata as text, using the RFC 3597 form if the normal one does not round-trip."""
-    code = dns.rdatatype.RdataType.make(rdtype)
     family = _FAMILIES.get(rdtype)
     if family is not None:
         # Fast path for the most common records: 2 us instead of 100.
         return dns.inet.inet_ntop(family, wire)
     if rdtype == GATEWAYS and wire in GATEWAY_MODES:
         return wire.decode()
-    text = dns.rdata.from_wire(dns.rdataclass.IN, code, wire, 0, len(wire)).to_text()
+    rdata = rdata_of(rdtype, wire)
+    text = rdata.to_text()
     try:
-        round_trips = dns.rdata.from_text(dns.rdataclass.IN, code, text).to_wire() == wire
+        round_trips = dns.rdata.from_text(rdata.rdclass, rdata.rdtype, text).to_wire() == wire
     except (dns.exception.DNSException, ValueError):
         round_trips = False
     return text if round_trips else f"\\# {len(wire)} {wire.hex()}"
@@ -245,13 +234,7 @@ class _Tokenizer(dns.tokenizer.Tokenizer):
 class _Reader:
     """Parses one file. For the arguments, see `read`."""
 
-    def __init__(
-        self,
-        text: str,
-        origin: bytes | None,
-        max_records: int,
-        progress: Callable[[int], None] | None,
-    ) -> None:
+    def __init__(self, text: str, origin: bytes | None) -> None:
         self.tok = _Tokenizer(text)
         self.from_cloudflare = any(marker in text for marker in _CLOUDFLARE_MARKERS)
         self.zone = origin
@@ -259,8 +242,6 @@ class _Reader:
         self.owner: bytes | None = None
         self.default_ttl: int | None = None
         self.last_ttl: int | None = None
-        self.max_records = max_records
-        self.progress = progress
         self.generated = self.generated_text = 0
         self.records = 0
         self.line = 0
@@ -268,8 +249,6 @@ class _Reader:
         self.sets: dict[bytes, tuple[Change, ...]] = {}
         # Running byte totals of the larger RRsets.
         self.sizes: dict[tuple[bytes, int], int] = {}
-        # TTLs are interned to save memory.
-        self.ttls: dict[int, int] = {}
 
     def changes(self) -> Iterator[Change]:
         """Parse everything. Return the changes that create the zone."""
@@ -341,7 +320,7 @@ class _Reader:
         ttl = dns.ttl.from_text(text)
         if ttl > MAX_TTL:
             raise self._error(f"the TTL is longer than {MAX_TTL} s (RFC 2181 8)")
-        return self.ttls.setdefault(ttl, ttl)
+        return intern_ttl(ttl)
 
     def _head(self, token: dns.tokenizer.Token) -> tuple[int | None, int]:
         """Parse the optional TTL and class, in either order, and the type."""
@@ -434,10 +413,8 @@ class _Reader:
             message = f"{text_of(owner)} {ZoneRule.OUT_OF_ZONE.description} {text_of(self.zone)}"
             raise self._error(message, ZoneRule.OUT_OF_ZONE)
         self.records += 1
-        if self.records > self.max_records:
-            raise self._error(f"the zone has more than {self.max_records} records")
-        if self.progress is not None and self.records % _PROGRESS_INTERVAL == 0:
-            self.progress(self.records)
+        if self.records > MAX_ZONE_RECORDS:
+            raise self._error(f"the zone has more than {MAX_ZONE_RECORDS} records")
 
     @property
     def _apex(self) -> bytes:

@@ -19,6 +19,7 @@ from smartgw_dns.zones.zone import (
     GATEWAYS,
     RRset,
     name_of,
+    rdata_of,
     text_of,
     type_text,
     wire_of,
@@ -63,10 +64,9 @@ def strings(tok: dns.tokenizer.Tokenizer) -> Strings | None:
 
     Raises dnspython's SyntaxError.
     """
-    token = tok.get()
-    if token.is_identifier() and token.value == _GENERIC:
-        tok.unget(token)
+    if _is_generic(tok):
         return None
+    token = tok.get()
     found, quoted = [], False
     while not token.is_eol_or_eof():
         quoted = quoted or token.is_quoted_string()
@@ -82,8 +82,7 @@ def text_rdata(rdtype: int, found: Strings) -> dns.rdata.Rdata:
     wire = b"".join(
         bytes((len(piece),)) + piece for string in found.strings for piece in _pieces(string)
     )
-    code = dns.rdatatype.RdataType.make(rdtype)
-    rdata = dns.rdata.from_wire(dns.rdataclass.IN, code, wire, 0, len(wire))
+    rdata = rdata_of(rdtype, wire)
     return rdata.replace(rdcomment=found.comment) if found.comment is not None else rdata
 
 
@@ -138,10 +137,8 @@ def absolute(text: str) -> str:
     return text if before != text and not escaped else f"{text}."
 
 
-def read_name(text: object) -> bytes:
+def read_name(text: str) -> bytes:
     """Return the wire format of an absolute name. Raises RecordRefused."""
-    if not isinstance(text, str):
-        raise RecordRefused("name", "the name is not a string")
     if not text.isascii():
         raise RecordRefused("name", "the name is not ASCII; write its A-labels (xn--...)")
     if not all("!" <= char <= "~" for char in text):
@@ -159,9 +156,9 @@ def read_name(text: object) -> bytes:
     return wire_of(name)
 
 
-def read_type(text: object) -> int:
+def read_type(text: str) -> int:
     """Return the code of a record type. Raises RecordRefused."""
-    if not isinstance(text, str) or not text.isascii():
+    if not text.isascii():
         raise RecordRefused("type", "the type must be a string such as A or TYPE65280")
     if text.upper() == type_text(GATEWAYS):
         return GATEWAYS
@@ -202,20 +199,8 @@ def read_question_type(text: str) -> int:
     return code
 
 
-def read_ttl(value: object) -> int:
-    """Return a TTL. Raises RecordRefused."""
-    # In Python, True is an integer, and the JSON number 1e400 is infinite.
-    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= MAX_TTL:
-        raise RecordRefused(
-            "ttl", f"the TTL is not a whole number of seconds from 0 to {MAX_TTL} (RFC 2181 8)"
-        )
-    return value
-
-
-def read_rdata(rdtype: int, text: object) -> bytes:
+def read_rdata(rdtype: int, text: str) -> bytes:
     """Return the wire format of rdata with absolute names. Raises RecordRefused."""
-    if not isinstance(text, str):
-        raise RecordRefused("rdata", "the rdata is not a string")
     if any(char < " " or char == "\x7f" for char in text):
         raise RecordRefused("rdata", "the rdata has a control character; write it as \\010")
     try:
@@ -277,16 +262,15 @@ def _gateways_rdata(tok: dns.tokenizer.Tokenizer) -> dns.rdata.Rdata:
     return dns.rdata.GenericRdata(dns.rdataclass.IN, dns.rdatatype.RdataType.make(GATEWAYS), mode)
 
 
-def read_rrset(name: object, rdtype: object, ttl: object, rdatas: Sequence[object]) -> Change:
+def read_rrset(name: str, rdtype: str, ttl: int, rdatas: Sequence[str]) -> Change:
     """Return the change that sets these records. Raises RecordRefused.
 
     Args:
+        ttl: seconds, at most `MAX_TTL`.
         rdatas: the rdata of each record, at least one. Duplicates count once.
     """
     owner, code = read_name(name), read_type(rdtype)
-    if not rdatas:
-        raise RecordRefused("rdata", "an RRset needs at least one record; delete it instead")
-    rrset = RRset(code, read_ttl(ttl), distinct(code, (read_rdata(code, r) for r in rdatas)))
+    rrset = RRset(code, ttl, distinct(code, (read_rdata(code, r) for r in rdatas)))
     _refuse_self_loop(owner, rrset)
     return Change(owner, code, rrset)
 
@@ -298,14 +282,8 @@ def distinct(rdtype: int, rdatas: Iterable[bytes]) -> tuple[bytes, ...]:
         return found
     unique: dict[bytes, bytes] = {}
     for rdata in found:
-        unique.setdefault(canonical(rdtype, rdata), rdata)
+        unique.setdefault(rdata_of(rdtype, rdata).to_digestable(), rdata)
     return tuple(unique.values())
-
-
-def canonical(rdtype: int, rdata: bytes) -> bytes:
-    """Return rdata with its names in lower case, for the types that require it (RFC 4034)."""
-    code = dns.rdatatype.RdataType.make(rdtype)
-    return dns.rdata.from_wire(dns.rdataclass.IN, code, rdata, 0, len(rdata)).to_digestable()
 
 
 def _refuse_self_loop(owner: bytes, rrset: RRset) -> None:

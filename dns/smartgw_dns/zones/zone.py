@@ -16,7 +16,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache
 from itertools import compress
 from operator import is_not
 from typing import Generic, TypeVar
@@ -121,12 +121,16 @@ class BytesMap(Generic[V]):
 
     def changed(self, changes: Mapping[bytes, V | None]) -> "BytesMap[V]":
         """Return a copy with these changes applied. A value of None removes its key."""
+        needed = self.size + len(changes)
+        if needed > _MAX_SHARD_ENTRIES * len(self._parts):
+            count = len(self._parts)
+            while needed > _MAX_SHARD_ENTRIES * count:
+                count *= _GROWTH
+            # The shards can start as one dictionary, because each is copied before it is written.
+            empty: BytesMap[V] = BytesMap(({},) * count)
+            return empty.changed(dict(self.items())).changed(changes)
         parts = list(self._parts)
-        if self.size + len(changes) > _MAX_SHARD_ENTRIES * len(parts):
-            parts = _reshard(self.items(), self.size + len(changes))
-            fresh = set(range(len(parts)))
-        else:
-            fresh = set()
+        fresh: set[int] = set()
         size, mask = self.size, len(parts) - 1
         for key, value in changes.items():
             at = (hash(key) >> _SHARD_SHIFT) & mask
@@ -140,16 +144,6 @@ class BytesMap(Generic[V]):
                 parts[at][key] = value
                 size += 1
         return BytesMap(tuple(parts), size)
-
-
-def _reshard(items: Iterator[tuple[bytes, V]], size: int) -> list[dict[bytes, V]]:
-    count = 1
-    while count * _MAX_SHARD_ENTRIES < size:
-        count *= _GROWTH
-    parts: list[dict[bytes, V]] = [{} for _ in range(count)]
-    for key, value in items:
-        parts[(hash(key) >> _SHARD_SHIFT) & (count - 1)][key] = value
-    return parts
 
 
 _RUN_LENGTH = 4_096
@@ -186,13 +180,17 @@ class RRset:
             owner + RECORD_HEAD.pack(rdtype, _IN, ttl, len(rdata)) + rdata for rdata in self.rdatas
         ]
 
-    def to_dnspython(self) -> list[dns.rdata.Rdata]:
-        """Return the rdata as dnspython objects."""
-        rdtype = dns.rdatatype.RdataType.make(self.rdtype)
-        return [
-            dns.rdata.from_wire(dns.rdataclass.IN, rdtype, wire, 0, len(wire))
-            for wire in self.rdatas
-        ]
+
+def rdata_of(rdtype: int, wire: bytes) -> dns.rdata.Rdata:
+    """Convert wire-format rdata to a dnspython object."""
+    code = dns.rdatatype.RdataType.make(rdtype)
+    return dns.rdata.from_wire(dns.rdataclass.IN, code, wire, 0, len(wire))
+
+
+@lru_cache(1_000)
+def intern_ttl(ttl: int) -> int:
+    """Return the same object for equal TTLs, to save memory."""
+    return ttl
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,13 +6,10 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 
 import dns.exception
-import dns.rdata
-import dns.rdataclass
-import dns.rdatatype
 
 from smartgw_dns.zones.catalog import AAAA, A
 from smartgw_dns.zones.edits import Change
-from smartgw_dns.zones.zone import MAX_NAME_BYTES, SOA, RRset, Zone
+from smartgw_dns.zones.zone import MAX_NAME_BYTES, SOA, RRset, Zone, intern_ttl, rdata_of
 
 MAX_UNSHARDED_BYTES = 40_000
 """Maximum size in bytes of a zone that is stored without shards."""
@@ -146,7 +143,7 @@ def unpack(packed: bytes) -> Change:
         _check(rdtype, rdata)
         rdatas.append(rdata)
         at = end
-    return Change(owner, rdtype, RRset(rdtype, _intern_ttl(ttl), tuple(rdatas)))
+    return Change(owner, rdtype, RRset(rdtype, intern_ttl(ttl), tuple(rdatas)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,8 +183,7 @@ def difference(before: bytes, after: bytes) -> StoredDifference:
 
 
 def _pack(owner: bytes, rrset: RRset) -> bytes:
-    chunks = [bytes((len(owner),)), owner]
-    chunks.append(_HEAD.pack(rrset.rdtype, rrset.ttl, len(rrset.rdatas)))
+    chunks = [bytes((len(owner),)), owner, _HEAD.pack(rrset.rdtype, rrset.ttl, len(rrset.rdatas))]
     for rdata in rrset.rdatas:
         chunks += (len(rdata).to_bytes(2, "big"), rdata)
     return b"".join(chunks)
@@ -212,20 +208,8 @@ def _check(rdtype: int, rdata: bytes) -> None:
             raise ValueError("invalid address length")
         return
     try:
-        code = dns.rdatatype.RdataType.make(rdtype)
-        read = dns.rdata.from_wire(dns.rdataclass.IN, code, rdata, 0, len(rdata))
-        round_trips = read.to_wire() == rdata
+        round_trips = rdata_of(rdtype, rdata).to_wire() == rdata
     except (dns.exception.DNSException, ValueError) as error:
         raise ValueError(f"invalid rdata of type {rdtype}") from error
     if not round_trips:
         raise ValueError(f"non-canonical rdata of type {rdtype}")
-
-
-_TTLS: dict[int, int] = {}
-
-
-def _intern_ttl(ttl: int) -> int:
-    """Return the same object for equal TTLs, to save memory."""
-    if len(_TTLS) > 1_000:
-        _TTLS.clear()
-    return _TTLS.setdefault(ttl, ttl)

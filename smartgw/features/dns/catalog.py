@@ -191,7 +191,7 @@ class Zones:
                     self._built[origin] = built
                     self.errors.pop(origin, None)
             except Exception as error:
-                self._record_failure(origin, _describe_error(error))
+                self._record_failure(origin, error)
             now = time.monotonic()
             if self.known and now - last_publish > PUBLISH_SECONDS:
                 self._publish()
@@ -211,7 +211,7 @@ class Zones:
             self._built[origin] = await self._executor.run(large.run)
             self.errors.pop(origin, None)
         except Exception as error:
-            self._record_failure(origin, _describe_error(error))
+            self._record_failure(origin, error)
         finally:
             del self._large_builds[origin]
             if origin in self._rebuild:
@@ -279,18 +279,14 @@ class Zones:
             return _LargeBuild(before, stored, head, contents)
         return Version(zone, stored, contents)
 
-    def _record_failure(self, origin: bytes, reason: str) -> None:
+    def _record_failure(self, origin: bytes, error: Exception) -> None:
+        reason = str(error)
+        if not isinstance(error, ValueError):
+            reason = f"internal error: {type(error).__name__}: {reason}"
         self.errors[origin] = reason
         name = text_of(origin)
         text = f"zones: the latest version of {name} could not be applied: {reason}"
         self._log(logging.WARNING, f"{name} {reason}", text)
-
-
-def _describe_error(error: Exception) -> str:
-    """Describe why a zone could not be built. Anything but a ValueError is an internal error."""
-    if isinstance(error, ValueError):
-        return str(error)
-    return f"internal error: {type(error).__name__}: {error}"
 
 
 def _contents(state: ConfigState, head: ZoneHead) -> Contents:

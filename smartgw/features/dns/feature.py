@@ -87,7 +87,7 @@ class DnsFeature(Feature):
         self.nameserver.configure(self.context.settings)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        self.nameserver.apply(state, changed_zones(changed))
+        self.nameserver.zones.apply(state, changed_zones(changed))
 
     async def wait_applied(self) -> None:
         await self.nameserver.zones.wait_applied()

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,7 +20,6 @@ from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.store import ZoneStore
 from smartgw.settings.core import Settings
 from smartgw.settings.values import Networks, split_host_port
-from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import StateStore
 from smartgw.state.problems import CHANGE_NOT_APPLIED
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
@@ -122,10 +121,6 @@ class Nameserver:
         )
         self._clients.append(client)
         return client
-
-    def apply(self, state: ConfigState, origins: Collection[bytes]) -> None:
-        """Apply a shared state change that affects these zones."""
-        self.zones.apply(state, origins)
 
     async def release(self) -> None:
         """Stop serving the sockets, so that the next generation can take over."""

@@ -101,9 +101,7 @@ class DnsConfig(FeatureSection):
         if name != cls.name or not state:
             return
         key = next((key for key in ("listen", "public_addresses") if getattr(valid[name], key)), "")
-        if not key:
-            return
-        if state.sources:
+        if key and state.sources:
             refuse("is not supported on a remote gateway, which has no zones", "remove it", key)
 
 

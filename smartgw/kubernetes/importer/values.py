@@ -106,21 +106,14 @@ def login_hostnames(objects: Objects, classes: Classes) -> dict[str, list[str]]:
 
 def gateway_values(objects: Objects) -> dict[str, list[str]]:
     """Return the allowlists that the Gateways need."""
-    annotations: set[str] = set()
-    labels: set[str] = set()
-    addresses: set[str] = set()
+    values = defaultdict[str, set[str]](set)
     for gateway in objects.gateways.values():
         infrastructure = gateway.spec.get("infrastructure", {})
-        annotations.update(infrastructure.get("annotations", ()))
-        labels.update(infrastructure.get("labels", ()))
+        values["gatewayAnnotations"].update(infrastructure.get("annotations", ()))
+        values["gatewayLabels"].update(infrastructure.get("labels", ()))
         for address in gateway.spec.get("addresses", ()):
             with suppress(ValueError):  # The translator reports other kinds of addresses.
-                addresses.add(str(ip_network(address.get("value", ""))))
-    values = {
-        "gatewayAnnotations": annotations,
-        "gatewayLabels": labels,
-        "gatewayAddresses": addresses,
-    }
+                values["gatewayAddresses"].add(str(ip_network(address.get("value", ""))))
     return {name: sorted(entries) for name, entries in values.items() if entries}
 
 

@@ -40,7 +40,7 @@ def addresses(count: int, first: int) -> Iterator[str]:
 def one_large() -> list[Zone]:
     """One zone of 100,000 records."""
     text = "$ORIGIN large.test.\n" + HEAD + "".join(addresses(99_998, 0))
-    return [master.read(text, progress=lambda count: print(f"  {count} records", flush=True))]
+    return [master.read(text)]
 
 
 def many_small() -> list[Zone]:

@@ -19,7 +19,7 @@ def test_answers_match_the_reference_servers_where_they_agree(count: int) -> Non
     """Answers match those of BIND, NSD, Knot and PowerDNS."""
     zones = [generate(1, number) for number in range(count)]
     assert sum(len(zone.questions) for zone in zones) == 40 * count
-    catalog = ZoneCatalog.of(master.read(zone.text, max_records=1_000) for zone in zones)
+    catalog = ZoneCatalog.of(master.read(zone.text) for zone in zones)
     with run_reference_servers({zone.origin: zone.text for zone in zones}) as servers:
         assert len(servers) == len(REFERENCE_SERVERS)
         for zone in zones:

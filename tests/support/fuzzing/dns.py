@@ -73,9 +73,7 @@ def catalog() -> ZoneCatalog:
         for name in NESTED_ZONES
     )
     generated = (generate(7, number) for number in range(ZONES))
-    return ZoneCatalog.of(
-        [edge_cases, *nested, *(master.read(zone.text, max_records=500) for zone in generated)]
-    )
+    return ZoneCatalog.of([edge_cases, *nested, *(master.read(zone.text) for zone in generated)])
 
 
 def small_cache() -> AbstractContextManager[object]:

@@ -199,15 +199,13 @@ def test_generate_counts() -> None:
     ]
 
 
-def test_import_is_bounded_and_reports_progress(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Import is bounded and reports progress."""
-    monkeypatch.setattr(master, "_PROGRESS_INTERVAL", 100)
+def test_import_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The number of records in a file is limited."""
     text = HEAD + "".join(f"a{n} 60 A 192.0.2.1\n" for n in range(200))
-    progress: list[int] = []
-    assert master.read(text, ORIGIN, progress=progress.append).records == 202
-    assert progress == [100, 200]
+    assert master.read(text, ORIGIN).records == 202
+    monkeypatch.setattr(master, "MAX_ZONE_RECORDS", 100)
     with pytest.raises(MasterRefused, match="line 101: the zone has more than 100 records"):
-        master.read(text, ORIGIN, max_records=100)
+        master.read(text, ORIGIN)
 
 
 def test_records_of_one_type_have_one_ttl() -> None:
@@ -385,7 +383,7 @@ def test_unsupported_lines_are_refused_with_the_alternative(line: str, alternati
     with pytest.raises(MasterRefused) as refused:
         master.read(f"{EXAMPLE}{line}\n")
     assert refused.value.line == 5
-    assert alternative in refused.value.detail
+    assert alternative in str(refused.value)
 
 
 @pytest.mark.parametrize(

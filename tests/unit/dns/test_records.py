@@ -14,17 +14,10 @@ from tests.support.dns.zones import wire, zone
         ("a b.z.", "A", 1, "192.0.2.1", "name"),
         ("a.z", "A", 1, "192.0.2.1", "name"),
         ("\u00fc.z.", "A", 1, "192.0.2.1", "name"),
-        (None, "A", 1, "192.0.2.1", "name"),
         (f"{'a.' * 130}z.", "A", 1, "192.0.2.1", "name"),
         ("a.z.", "AXFR", 1, "x", "type"),
         ("a.z.", "TYPE65536", 1, "x", "type"),
-        ("a.z.", 1, 1, "192.0.2.1", "type"),
-        ("a.z.", "A", -1, "192.0.2.1", "ttl"),
-        ("a.z.", "A", 1.0, "192.0.2.1", "ttl"),
-        ("a.z.", "A", "1", "192.0.2.1", "ttl"),
-        ("a.z.", "A", False, "192.0.2.1", "ttl"),
         ("a.z.", "A", 1, "192.0.2.1\nb.z. A 192.0.2.2", "rdata"),
-        ("a.z.", "A", 1, None, "rdata"),
         ("a.z.", "A", 1, "", "rdata"),
         ("a.z.", "MX", 1, "10 mail", "rdata"),
         ("a.z.", "TXT", 1, "v=DKIM1; p=abc", "rdata"),
@@ -35,7 +28,7 @@ from tests.support.dns.zones import wire, zone
     ],
 )
 def test_error_names_the_invalid_field(
-    name: object, rdtype: object, ttl: object, rdata: object, field: str
+    name: str, rdtype: str, ttl: int, rdata: str, field: str
 ) -> None:
     """An invalid record is rejected, naming the offending field."""
     with pytest.raises(RecordRefused) as refused:
@@ -89,12 +82,6 @@ def test_non_ascii_names_must_be_a_labels() -> None:
     """The error suggests the correct form."""
     with pytest.raises(RecordRefused, match="xn--"):
         read_name("b\u00fccher.z.")
-
-
-def test_empty_rrset_is_rejected() -> None:
-    """Deleting an RRset requires a separate API call."""
-    with pytest.raises(RecordRefused, match="delete it instead"):
-        read_rrset("a.z.", "A", 1, [])
 
 
 def test_duplicate_record_is_ignored() -> None:

@@ -333,13 +333,9 @@ def _read(read: Callable[[str], T], text: str, pointer: str) -> T:
 def parse_change(change: RRsetChange, pointer: str) -> Change:
     """Parse one entry in a list of changes. Raises BadBody."""
     if change.rdata is None:
-        errors = BodyErrors()
-        with errors:
-            owner = _read(read_name, change.name, f"{pointer}/name")
-        with errors:
-            rdtype = _read(read_type, change.type, f"{pointer}/type")
-        errors.raise_if_any()
-        return Change(owner, rdtype, rrset=None)
+        if errors := _rrset_errors(change.name, change.type, (), pointer):
+            raise BadBody(*errors)
+        return Change(read_name(change.name), read_type(change.type), rrset=None)
     if change.ttl is None:
         other_errors = _rrset_errors(change.name, change.type, change.rdata, pointer)
         raise BadBody((f"{pointer}/ttl", "is required when rdata is set"), *other_errors)
@@ -392,11 +388,9 @@ def parse_addresses(texts: Sequence[str]) -> dict[int, tuple[bytes, ...]]:
     for number, text in enumerate(texts):
         rdtype = AAAA if ":" in text else A
         with errors:
-            rdata = _read(partial(read_rdata, rdtype), text, f"/addresses/{number}")
-            if rdata not in by_type[rdtype]:
-                by_type[rdtype].append(rdata)
+            by_type[rdtype].append(_read(partial(read_rdata, rdtype), text, f"/addresses/{number}"))
     errors.raise_if_any()
-    return {rdtype: tuple(rdatas) for rdtype, rdatas in by_type.items()}
+    return {rdtype: distinct(rdtype, rdatas) for rdtype, rdatas in by_type.items()}
 
 
 # ---- building zones ----
@@ -465,9 +459,7 @@ def zone_summary(version: Version) -> dict[str, Any]:
 
 def zone_json(version: Version) -> dict[str, Any]:
     """Return a zone's full JSON representation."""
-    apex = version.zone.apex
-    soa, servers = apex.get(SOA), apex.get(NS)
-    assert soa is not None
+    soa, servers = version.zone.soa, version.zone.apex.get(NS)
     assert servers is not None
     words = rdata_text(SOA, soa.rdatas[0]).split(" ")
     return {

@@ -230,9 +230,7 @@ class ZoneWrites:
 
         Concurrent writes would conflict in the store, and all but one would have to be retried.
         """
-        lock = self._locks.get(origin)
-        if lock is None:
-            lock = self._locks[origin] = asyncio.Lock()
+        lock = self._locks.setdefault(origin, asyncio.Lock())
         try:
             async with asyncio.timeout(_LOCK_TIMEOUT):
                 await lock.acquire()
@@ -292,9 +290,8 @@ def _as_api_errors() -> Iterator[None]:
         raise not_stored(error) from None
 
 
-def plan_edit(before: Version | None, changes: Sequence[Change]) -> Plan:
+def plan_edit(before: Version, changes: Sequence[Change]) -> Plan:
     """Return the plan for these changes. Raises EditRefused."""
-    assert before is not None, "only an existing zone can be edited"
     changes = with_address_deletions(before.zone, changes)
     return Plan(edit(before.zone, changes), changes)
 
@@ -361,9 +358,7 @@ def _changed_answers(catalog: ZoneCatalog, attempt: _Attempt) -> Differences:
         return Differences((), (), complete=False)
     if before is None or plan.zone is None:
         return compare_zone_presence(catalog, None if before is None else before.zone, plan.zone)
-    changes = plan.changes
-    if changes is None:
-        changes = difference(before.zone, plan.zone)
+    changes = difference(before.zone, plan.zone) if plan.changes is None else plan.changes
     return compare(before.zone, plan.zone, changes, catalog)
 
 

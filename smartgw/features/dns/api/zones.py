@@ -4,6 +4,7 @@ import heapq
 import time
 from codecs import BOM_UTF8
 from collections.abc import Callable, Sequence
+from functools import cache, partial
 from typing import Any
 
 from aiohttp import web
@@ -59,10 +60,9 @@ from smartgw.features.dns.records import HEADS, head_key
 from smartgw.features.dns.service import Nameserver
 from smartgw_dns.zones.declarations import DEFAULT_TTL, Addresses
 from smartgw_dns.zones.edits import Change, build
-from smartgw_dns.zones.lint import Finding
 from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
 from smartgw_dns.zones.records import ALL_GATEWAYS, absolute, read_name, read_type
-from smartgw_dns.zones.zone import GATEWAYS, SOA, RRset, Zone, text_of, type_text
+from smartgw_dns.zones.zone import GATEWAYS, SOA, RRset, text_of, type_text
 
 MASTER = "text/dns"
 
@@ -407,12 +407,10 @@ class ZonesApi(Endpoints, tag="zones"):
     ) -> Reply:
         """Create or replace a zone from a master file for an authorized caller. Raises ApiError."""
         # Parse the file only once, even if the change is retried after a conflict.
-        parsed: list[tuple[Zone, list[Finding]]] = []
+        parse = cache(partial(parse_zone_file, text, origin))
 
         def make(before: Version | None) -> Plan:
-            if not parsed:
-                parsed.append(parse_zone_file(text, origin))
-            zone, advice = parsed[0]
+            zone, advice = parse()
             if before is not None:
                 # Compare with the addresses in place, so that an unchanged file changes nothing.
                 zone = self._writes.with_addresses(before, Plan(zone, None)).zone or zone
