@@ -76,10 +76,10 @@ class DrainReporter:
 
     def update(self) -> None:
         """Follow a change of the shared state."""
-        moving = self._moving()
-        self._drained = {
-            app_id: epoch for app_id, epoch in self._drained.items() if moving.get(app_id) == epoch
-        }
+        moving, before = self._moving(), self._drained
+        self._drained = {app: epoch for app, epoch in before.items() if moving.get(app) == epoch}
+        if self._own_file is not None and self._drained != before:
+            self._report()  # An app that is deleted and created again repeats its epochs.
         if self._draining() and (self._task is None or self._task.done()):
             self._task = asyncio.create_task(self._poll(), name="moves")
 
@@ -144,9 +144,10 @@ class DrainReporter:
         return [app for app, epoch in self._moving().items() if self._drained.get(app) != epoch]
 
     async def _poll(self) -> None:
-        while before := self._draining():
+        while self._draining():
             answers = await self._context.data_plane.call_all(DRAINED_APPS, None)
             answers += map(self._drained_by, self._running_predecessors())
+            before = self._draining()
             if time.monotonic() >= self._unknown_until:
                 for app_id, epoch in self._moving().items():
                     if all(answer and answer.get(app_id) == epoch for answer in answers):
