@@ -99,7 +99,8 @@ class Forwarder:
 def reply(query: bytes, answer: dns.message.Message) -> bytes | None:
     """Build a client's response from the resolver's answer, or None if the query is invalid."""
     try:
-        response = dns.message.make_response(dns.message.from_wire(query), recursion_available=True)
+        request = dns.message.from_wire(query)
+        response = dns.message.make_response(request, recursion_available=True)
     except (dns.exception.DNSException, ValueError):
         return None
     response.set_rcode(answer.rcode())

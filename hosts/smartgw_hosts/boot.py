@@ -22,7 +22,8 @@ def last_boot(boot_file: Path | None) -> int:
 def next_boot(boot_file: Path | None) -> int:
     """Return a new boot number: Unix milliseconds, forced to increase."""
     global _last_boot
-    _last_boot = max(time.time_ns() // 1_000_000, last_boot(boot_file) + 1)
+    previous = last_boot(boot_file)
+    _last_boot = max(time.time_ns() // 1_000_000, previous + 1)
     if boot_file is not None:
         try:
             write_atomic(boot_file, f"{_last_boot}\n")

@@ -40,7 +40,8 @@ def _show(api: ApiClient, last_seen: int, *, as_json: bool) -> int:
         if as_json:
             print(json.dumps({**event, "gateway": api.gateway.address}))
             continue
-        print_lines(with_label(f"{event['time'][:19].replace('T', ' ')}  ", event["text"]))
+        timestamp = f"{event['time'][:19].replace('T', ' ')}  "
+        print_lines(with_label(timestamp, event["text"]))
     sys.stdout.flush()
     return int(events[-1]["number"]) if events else last_seen
 

@@ -372,7 +372,8 @@ def main(argv: Sequence[str]) -> int:
         if "gateway" in extras and not system.IS_LINUX:
             print_error(f"smartgw {name}", f"needs {error.name}; {_LINUX_ONLY}")
             return 1
-        print_error(f"smartgw {name}", f"needs {error.name}; run: {install_command(extras)}")
+        fix = install_command(extras)
+        print_error(f"smartgw {name}", f"needs {error.name}; run: {fix}")
     except CommandError as error:
         print_error(f"smartgw {name}", str(error))
     except UnicodeEncodeError as error:

@@ -221,10 +221,8 @@ def _wait_for_gateway(settings: Settings, revision: int) -> None:
             case {"state": {"age_seconds": 0, "revision": int(applied)}} if applied >= revision:
                 return
         time.sleep(_POLL_INTERVAL)
-    report(
-        ["warning: this gateway has not loaded the restored state yet; see `smartgw status`"],
-        sys.stderr,
-    )
+    warning = "warning: this gateway has not loaded the restored state yet; see `smartgw status`"
+    report([warning], sys.stderr)
 
 
 def _served_state(live: BucketSnapshot | None, settings: Settings) -> Records:

@@ -67,11 +67,12 @@ def run(args: argparse.Namespace) -> int:
     log_to_stderr(settings.log.level, as_json=args.json)
     raise_open_file_limit()
     try:
+        inherited_sockets = activated_sockets(os.environ, os.getpid())
         uvloop.run(
             _serve(
                 settings,
                 read_settings,
-                activated_sockets(os.environ, os.getpid()),
+                inherited_sockets,
                 early_sighups,
                 as_json=args.json,
                 require_ready=args.require_ready,

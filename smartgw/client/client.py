@@ -558,7 +558,8 @@ class ApiClient:
             is_new = create and current.status == 404
             before = {} if is_new else self.result(current, name=name)
             condition = {"If-None-Match": "*"} if is_new else {"If-Match": str(current.etag)}
-            answer = self.request("PUT", path + query, {**before, **change(before)}, condition)
+            fields = change(before)
+            answer = self.request("PUT", path + query, {**before, **fields}, condition)
             if answer.status != 412:
                 break
         if answer.status != 200:

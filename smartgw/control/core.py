@@ -279,7 +279,8 @@ class Core(Context):
         if step is DrainStep.STOP and not self.drain.final:
             # Refuse new connections once all workers have stopped accepting. The sockets stay open,
             # because another program could otherwise take the addresses before the drain is undone.
-            self._refuse_timer = asyncio.get_running_loop().call_later(
+            loop = asyncio.get_running_loop()
+            self._refuse_timer = loop.call_later(
                 _REFUSE_DELAY_SECONDS, refuse_clients, self.listeners.public
             )
         elif step is DrainStep.RELEASE:

@@ -171,9 +171,8 @@ class CredentialUse(BackgroundService):
             live = {credential.id for credential in credentials_in(self._context.state).values()}
             kept = nlargest(_MAX_ENTRIES * 2 // 3, live & merged.keys(), key=merged.__getitem__)
             merged = {name: merged[name] for name in kept}
-        await self._bucket().put(
-            key, json.dumps(merged).encode(), jetstream.put_headers(key_revision=revision)
-        )
+        headers = jetstream.put_headers(key_revision=revision)
+        await self._bucket().put(key, json.dumps(merged).encode(), headers)
         self._documents[key] = merged
 
 

@@ -121,9 +121,8 @@ class HealthMonitor(BackgroundService):
 
     def _record(self, findings: list[Finding], wall_time: float) -> None:
         """Update the history, and log and report the problems that began or ended."""
-        started, ended = self.history.update(
-            root_causes(findings, self._subject, self.runtime), wall_time
-        )
+        problems = root_causes(findings, self._subject, self.runtime)
+        started, ended = self.history.update(problems, wall_time)
         for tracked in started:
             problem = tracked.problem
             self._events.record(EventKind.PROBLEM, problem.id, problem.message)

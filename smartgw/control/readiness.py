@@ -57,7 +57,8 @@ class ReadinessTracker:
     @property
     def complete(self) -> bool:
         """Whether all hosts and the shared state are known."""
-        return self.discovery_complete and self._context.shared.loaded
+        shared = self._context.shared
+        return self.discovery_complete and (shared.loaded)
 
     def on_nats_state(self, connected: bool) -> None:
         """Restart the heartbeat interval, because heartbeats sent during an outage are lost."""
@@ -69,9 +70,8 @@ class ReadinessTracker:
         self.stop()
         if self._connected_at is not None and not self.discovery_complete:
             delay = self._context.settings.discovery.heartbeat_interval + _SETTLE_MARGIN
-            self._timer = asyncio.get_running_loop().call_at(
-                self._connected_at + delay, self._interval_ended
-            )
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_at(self._connected_at + delay, self._interval_ended)
 
     def stop(self) -> None:
         """Cancel the heartbeat interval."""

@@ -33,7 +33,8 @@ class RedisHealth:
         self._kind: str = settings.redis.mode if settings.redis.servers else "memory"
         self._rejected = CounterWindow()
         # Server URLs contain no secrets, because the password is in a separate file.
-        self._servers = ", ".join(server.partition("://")[2] for server in settings.redis.servers)
+        servers = (server.partition("://")[2] for server in settings.redis.servers)
+        self._servers = ", ".join(servers)
 
     def findings(self, counters: Counters) -> Iterator[Finding]:
         """Yield a finding if Redis is unavailable. `counters` are summed over all processes."""

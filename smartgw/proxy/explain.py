@@ -392,10 +392,11 @@ class Explanation:
         if route_match is not None:
             route = route_match.route
             number = route.matches.index(route_match.match) + 1
+            upstream_weights = [{"name": name, "weight": weight} for name, weight in route.to]
             self._result["route"] = {
                 "name": route.name,
                 "match": number,
-                "to": [{"name": name, "weight": weight} for name, weight in route.to],
+                "to": upstream_weights,
                 "upstream": None,
                 "plugins": plugins,
             }
@@ -610,10 +611,11 @@ class Explanation:
     ) -> dict[str, Any]:
         if role is AttemptTarget.LOCAL:
             return {"role": "local", "cluster": cluster, "circuit_open": False, **local}
+        circuit_open = cluster in self._proxy.chooser.failover.open_circuits()
         return {
             "role": role.name.lower(),
             "cluster": cluster,
-            "circuit_open": cluster in self._proxy.chooser.failover.open_circuits(),
+            "circuit_open": circuit_open,
             "hosts": [],
             "hosts_total": None,
         }

@@ -183,13 +183,14 @@ def add_forward_status(
     if other_epoch is None and exchange.reason is None and not declined:
         return
     sent = _SENT_WORDS[exchange.sent]
+    restarting = exchange.attempts is not None and exchange.attempts.restarting is not None
     line = forward_status.line(
         exchange.reason,
         exchange.status,
         sent,
         other_epoch,
         declined=declined,
-        restarting=exchange.attempts is not None and exchange.attempts.restarting is not None,
+        restarting=restarting,
     )
     if line is not None:
         lines.append(line)

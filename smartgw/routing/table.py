@@ -226,7 +226,7 @@ class RoutingTable:
                     policy=host.policy,
                 )
                 old = self.entry(host.host_id)
-                if old is not None and _entry_fields(old) == _entry_fields(entry):
+                if old is not None and _entries_equal(old, entry):
                     entry = old
             self._queue(host.host_id, Placement(entry, frozenset(host.apps), host.granted))
         return self._next(()) if behind else self.step()
@@ -581,6 +581,10 @@ def _toggled(hosts: tuple[str, ...], host_id: str) -> tuple[str, ...]:
     if hosts[index : index + 1] == (host_id,):
         return hosts[:index] + hosts[index + 1 :]
     return (*hosts[:index], host_id, *hosts[index:])
+
+
+def _entries_equal(entry: HostEntry, other: HostEntry) -> bool:
+    return _entry_fields(entry) == _entry_fields(other)
 
 
 def _entry_fields(host: HostEntry) -> tuple[object, ...]:

@@ -127,10 +127,11 @@ def load(
                 )
         lines.update(() if lines else _lines(text))
         heads = (place[:length] for length in range(len(place), 0, -1))
+        line = next((lines[head] for head in heads if head in lines), None)
         return ConfigProblem(
             source=str(path) if path else "environment",
             key=dotted,
-            line=next((lines[head] for head in heads if head in lines), None),
+            line=line,
             fault=fault,
             fix=fix,
         )
@@ -248,12 +249,13 @@ def _text(path: Path) -> str:
     try:
         return data.decode("utf-8")
     except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(
             [
                 ConfigProblem(
                     source=str(path),
                     key="",
-                    line=data.count(b"\n", 0, error.start) + 1,
+                    line=line,
                     fault="is not UTF-8",
                     fix="save the file as UTF-8 text",
                 )

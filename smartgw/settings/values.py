@@ -85,7 +85,8 @@ def refuse(fault: str, fix: str, member: str | None = None) -> NoReturn:
 
     If the value is a table, `member` names the invalid key.
     """
-    raise PydanticCustomError(REFUSED, "{fault}", {"fault": fault, "fix": fix, "member": member})
+    context = {"fault": fault, "fix": fix, "member": member}
+    raise PydanticCustomError(REFUSED, "{fault}", context)
 
 
 def readable_hint() -> str:

@@ -47,7 +47,8 @@ def outage_findings(nats: NatsClient, hosts: int) -> Iterator[Finding]:
     refused = all(error.refused for error in errors)
     reason = "refused" if refused else "; ".join(sorted({error.text for error in errors}))
     details = {"why": reason, "addresses": ", ".join(addresses), "hosts": hosts}
-    yield Finding(NATS_DOWN, details, Subject(SubjectKind.NATS, ", ".join(sorted(addresses))))
+    subject = Subject(SubjectKind.NATS, ", ".join(sorted(addresses)))
+    yield Finding(NATS_DOWN, details, subject)
 
 
 def bucket_findings(nats: NatsClient, findings: Iterable[Finding]) -> Iterable[Finding]:

@@ -389,9 +389,8 @@ class JetStreamStore:
                     if isinstance(existing, Stored) and existing.revision == revision:
                         return existing
                     # The record has already been overwritten, or has not been received yet.
-                    return Stored(
-                        record, revision, time.time(), digest_part_of(key, revision, value)
-                    )
+                    digest_part = digest_part_of(key, revision, value)
+                    return Stored(record, revision, time.time(), digest_part)
         finally:
             if holds_claim_lock:
                 self._claim_lock.release()

@@ -80,9 +80,8 @@ class BucketLost(WatchInterrupted):
 
 def bucket_lost(bucket: str, reason: str, effect: str) -> Finding:
     """Return the finding for a bucket that must be restored."""
-    return Finding(
-        BUCKET_LOST, {"why": reason, "effect": effect}, Subject(SubjectKind.NATS, bucket)
-    )
+    subject = Subject(SubjectKind.NATS, bucket)
+    return Finding(BUCKET_LOST, {"why": reason, "effect": effect}, subject)
 
 
 class BucketConsumer:

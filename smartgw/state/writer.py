@@ -177,10 +177,11 @@ class BucketWriter:
 
     async def request_pause(self) -> int:
         """Ask all other writers to pause, and return the revision of that request."""
+        headers = jetstream.put_headers(jetstream.DELETION)
         return await self.send(
             key=PAUSE_KEY,
             value=b"",
-            headers=jetstream.put_headers(jetstream.DELETION),
+            headers=headers,
             change={PAUSE_KEY: None},
             progress=WriteProgress(),
         )

@@ -69,15 +69,17 @@ class Trace:
         # Each attempt ends when the next one starts. A rejected request has no attempts.
         ends = [*(start for start, _ in self.attempts), ended][1:]
         for number, ((start, target), end) in enumerate(zip(self.attempts, ends, strict=True), 1):
+            attempt_attributes = {"server.address": target}
+            server_span_id = self._id(0)
             spans.append(
                 self._span(
                     number,
-                    parent=self._id(0),
+                    parent=server_span_id,
                     kind=_CLIENT,
                     name=method,
                     started=start,
                     ended=end,
-                    facts={"server.address": target},
+                    facts=attempt_attributes,
                     offset=offset,
                 )
             )

@@ -444,7 +444,8 @@ class _Reader:
             self.generated_text += len(name) + len(data)
             if self.generated_text > MAX_GENERATED_CHARS:
                 raise self._error(f"$GENERATE makes more than {MAX_GENERATED_CHARS} characters")
-            self.owner = wire_of(self._name(dns.tokenizer.Token(owner.ttype, name)))
+            token = dns.tokenizer.Token(owner.ttype, name)
+            self.owner = wire_of(self._name(token))
             tok = dns.tokenizer.Tokenizer(data, idna_codec=ASCII_NAMES)
             self._add(self.owner, ttl, rdtype, self._rdata(rdtype, tok))
 

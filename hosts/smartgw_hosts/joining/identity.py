@@ -100,7 +100,8 @@ def _ensure_key(token: JoinToken, key_file: Path) -> str:
         # Stored, because the enrolled ID must survive a change of the machine's name.
         write_atomic(name_file, f"{to_label(socket.gethostname().partition('.')[0])}\n")
         keyfile.generate(key_file)
-    suffix = keyfile.load(key_file).public_key.key_id[:8]
+    key_id = keyfile.load(key_file).public_key.key_id
+    suffix = key_id[:8]
     # A key that was created elsewhere may be mounted into containers with random names.
     name = name_file.read_text() if name_file.exists() else "-".join(token.apps[:1])
     room = max(0, _MAX_ID_LENGTH - len(token.prefix) - len(suffix) - 1)

@@ -69,6 +69,16 @@ def valid_signature(key: bytes, signed: bytes, signature: bytes) -> bool:
 
 
 @lru_cache(maxsize=65_536)
+def _is_usable_point(value: bytes) -> bool:
+    """Return whether a key is canonical and in the prime-order subgroup.
+
+    The result is cached, because every heartbeat has the host's key, and the check costs as much as
+    a signature.
+    """
+    return crypto_core_ed25519_is_valid_point(value)
+
+
+@lru_cache(maxsize=65_536)
 def _key_bytes(text: str) -> bytes:
     """Parse a key or raise KeyRefused. Cached, because every heartbeat carries the host's key."""
     if _HEX.fullmatch(text):
@@ -90,7 +100,7 @@ class PublicKey:
     def __post_init__(self) -> None:
         if not isinstance(self.value, bytes) or len(self.value) != KEY_BYTES:
             raise KeyRefused(f"public key: must be {KEY_BYTES} bytes")
-        if not crypto_core_ed25519_is_valid_point(self.value):
+        if not _is_usable_point(self.value):
             raise KeyRefused(
                 "public key: not a canonical point of the prime-order group "
                 "(off the curve, not canonical, or of small order)"

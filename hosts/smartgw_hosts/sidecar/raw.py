@@ -164,7 +164,8 @@ class RawConnection(SidecarConnection):
         self._refused = True
         self._input = b""
         lines = error_headers("app_unreachable", sent=False)
-        self.transport.write(local_reply(502, b"", *lines, b"Connection: close"))
+        answer = local_reply(502, b"", *lines, b"Connection: close")
+        self.transport.write(answer)
         # Closing with unread bytes would send a reset that could overtake the response (RFC 9112
         # 9.6).
         self.deadline = time.monotonic() + LINGER

@@ -532,13 +532,14 @@ class TunnelClient(ABC):
 
     def _warn_unreached(self) -> None:
         if self._plan.unreached - self._unreached:
+            replicas = ", ".join(sorted(self._plan.unreached))
             _log.warning(
                 (
                     "%d dials did not reach these gateways: %s. Check whether a load balancer "
                     "pins each source address to one gateway"
                 ),
                 MAX_MISSED_DIALS,
-                ", ".join(sorted(self._plan.unreached)),
+                replicas,
             )
         self._unreached = self._plan.unreached
 

@@ -113,9 +113,8 @@ class _Check:
         try:
             agent, sidecar = create_host()
         except OSError as error:
-            yield CheckResult(
-                "options", f"{error.filename}: {error.strerror}", "check the file path"
-            )
+            detail = f"{error.filename}: {error.strerror}"
+            yield CheckResult("options", detail, "check the file path")
             return
         except ValueError as error:
             yield CheckResult("options", str(error), "check the corresponding option")
@@ -204,7 +203,8 @@ class _Check:
     # ---- a host that is already running ----
 
     async def _port_in_use(self, error: OSError) -> CheckResult:
-        address = self._args.listen.authority
+        args = self._args
+        address = args.listen.authority
         if error.errno == errno.EADDRINUSE and await asyncio.to_thread(self._is_this_host):
             return CheckResult(
                 "port", f"this host is already running on {address}; checking the running process"
@@ -219,6 +219,7 @@ class _Check:
     def _is_this_host(self) -> bool:
         """Challenge the program at this host's address to find out whether it is this host."""
         args, identity = self._args, keyfile.load(self._args.key)
+        now_ms = time.time_ns() // 1_000_000
         probe = challenge.Challenge(
             nonce=os.urandom(challenge.NONCE_BYTES),
             gateway_id="check",
@@ -226,7 +227,7 @@ class _Check:
             host_id=args.id,
             address=args.announce,
             key=identity.public_key,
-            issued_ms=time.time_ns() // 1_000_000,
+            issued_ms=now_ms,
         )
         body = challenge.request(probe).partition(b"\r\n\r\n")[2]
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(args.listen.host, args.listen.host)

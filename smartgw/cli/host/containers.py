@@ -50,13 +50,15 @@ def _kubernetes_source(args: argparse.Namespace) -> Source:
         networks = [ip_network(text) for text in args.external_network or ()]
     except ValueError as error:
         args.usage_error(f"--external-network: {error}")
+    backends = _object_key(args, "backends")
+    agents = _object_key(args, "agents")
     return KubernetesSource(
         load_credentials(args.kubeconfig),
         node=node,
         namespaces=namespaces,
-        backends=_object_key(args, "backends"),
+        backends=backends,
         networks=networks,
-        agents=_object_key(args, "agents"),
+        agents=agents,
     )
 
 

@@ -68,20 +68,16 @@ def _list(args: argparse.Namespace) -> int:
 
 def _enroll(args: argparse.Namespace) -> int:
     api = connect(args, exact=not args.cluster)
-    body = {
-        "key": _public_key(args.key),
-        "apps": args.apps,
-        "expires": args.expires and args.expires.timestamp,
-    }
+    expires = args.expires and args.expires.timestamp
+    body = {"key": _public_key(args.key), "apps": args.apps, "expires": expires}
     placement = Placement.fetch(api)
     cluster = args.cluster or _default_cluster(placement, args)
     if args.cluster:
         print_notes(placement.pin(cluster, args.apps))
     result = api.put(f"{_PATH}/{cluster}/{args.host}", body)
     print_notes(placement.warnings(cluster, result["apps"]))
-    return print_result(
-        args, result, [f"host {args.host} of {cluster} may serve {', '.join(result['apps'])}"]
-    )
+    text = f"host {args.host} of {cluster} may serve {', '.join(result['apps'])}"
+    return print_result(args, result, [text])
 
 
 def _default_cluster(placement: Placement, args: argparse.Namespace) -> str:
@@ -154,7 +150,8 @@ def print_notes(notes: Iterable[str]) -> None:
 
 
 def gateway_cluster(api: ApiClient) -> str:
-    return str(api.get("/api/v3/status")["gateway"]["cluster"])
+    status = api.get("/api/v3/status")
+    return str(status["gateway"]["cluster"])
 
 
 def _public_key(key: str) -> str:

@@ -503,6 +503,10 @@ def _weight(text: str) -> int:
     return int(text)
 
 
+def _shutdown_timeout(text: str) -> float:
+    return check_shutdown_timeout(parse_duration(text, low="0s"))
+
+
 def _yes_or_no(text: str) -> bool:
     if text not in ("yes", "no"):
         raise ValueError(f"{text[:80]!a} must be yes or no")
@@ -631,7 +635,7 @@ _COMMON = (
     _option(
         "shutdown-timeout",
         "DURATION",
-        lambda text: check_shutdown_timeout(parse_duration(text, low="0s")),
+        _shutdown_timeout,
         "time allowed for in-flight requests and streams to finish after SIGTERM (default: "
         f"{SHUTDOWN_TIMEOUT:g}s)",
         default=SHUTDOWN_TIMEOUT,

@@ -31,9 +31,8 @@ class Placement:
         response = api.request("GET", CLUSTERS)
         if response.status != 200:
             return cls(api)
-        clusters = tuple(
-            item["id"] for item in response.body["clusters"] if item["state"] != "gone"
-        )
+        listed = response.body["clusters"]
+        clusters = tuple(item["id"] for item in listed if item["state"] != "gone")
         return cls(api, clusters, has_owners=response.body["affinity"] and len(clusters) > 1)
 
     def default_cluster(self, apps: Sequence[str]) -> str | None:
@@ -62,9 +61,8 @@ class Placement:
         for app, owner in self._owners(apps):
             if owner == cluster:
                 continue
-            response = self.api.request(
-                "POST", f"/api/v3/apps/{segment(app)}/pin", {"cluster": cluster}
-            )
+            path = f"/api/v3/apps/{segment(app)}/pin"
+            response = self.api.request("POST", path, {"cluster": cluster})
             if response.status != 200:
                 # Don't fail, because a failover host is needed most when the owner is unreachable.
                 notes.append(f'App "{app}" was not pinned to {cluster}: {response.error}')

@@ -99,7 +99,8 @@ class Service:
 
     def options(self) -> list[tuple[str, str]]:
         """Return the unit's options as names without dashes, and values. Raises OSError."""
-        words = shlex.split(self.setting("ExecStart").replace("%%", "%").replace("$$", "$"))
+        command = self.setting("ExecStart")
+        words = shlex.split(command.replace("%%", "%").replace("$$", "$"))
         return [word[2:].partition("=")[::2] for word in words if word.startswith("--")]
 
 
@@ -288,9 +289,8 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
     if args.json:
         urls = [url] if url else []
         app_id = args.app[0] if args.app else None
-        print(
-            json.dumps({"app_id": app_id, "host_id": args.id, "urls": urls, "unit": service.name})
-        )
+        result = {"app_id": app_id, "host_id": args.id, "urls": urls, "unit": service.name}
+        print(json.dumps(result))
         return 0
     print(f"Started {service.name}, which also starts at boot.", file=sys.stderr)
     print(f"  User:    {service.user}", file=sys.stderr)
@@ -483,9 +483,8 @@ def _path_of(name: str, text: str) -> str:
 
 def _readable_paths(args: argparse.Namespace, user: str) -> list[Path]:
     """Return the paths that the options name. Raises CommandError for an unreadable file."""
-    files = [
-        Path(_path_of(name, text)) for name, text in _absolute(args.given) if name in _FILE_OPTIONS
-    ]
+    options = _absolute(args.given)
+    files = [Path(_path_of(name, text)) for name, text in options if name in _FILE_OPTIONS]
     for path in files:
         if not _may_access(user, path, stat.S_IROTH):
             raise CommandError(

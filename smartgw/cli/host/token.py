@@ -129,11 +129,12 @@ def print_url(args: argparse.Namespace, url: str) -> None:
     """Print the URL that a gateway has reported for the host's first app."""
     if not url:
         app = ascii(args.app[0])[1:-1]
+        fix = f"smartgw apps set {app} --label NAME"
         _log.info(
             "%s is ready and has no public URL, as expected for an internal app such as a "
             "catalog's deployment. If it should be public but has no hostname, run: %s",
             app,
-            f"smartgw apps set {app} --label NAME",
+            fix,
         )
         return
     print_app_url(args, args.app[0], url)

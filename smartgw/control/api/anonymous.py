@@ -26,7 +26,8 @@ class _Place:
 
 
 def _too_many() -> ApiError:
-    return rate_limited("too many requests without a valid token are in progress; try again", 1)
+    message = "too many requests without a valid token are in progress; try again"
+    return rate_limited(message, 1)
 
 
 def anonymous_allowance() -> Middleware:

@@ -238,10 +238,11 @@ class HealthApi(Endpoints, tag="health"):
         }
 
     def _common_families(self) -> Iterable[Family]:
+        readiness = self._gateway.readiness.check()
         yield metrics.gauge(
             "smartgw_ready",
             "Whether the gateway is ready for traffic (1) or not (0).",
-            int(self._gateway.readiness.check().ready),
+            int(readiness.ready),
         )
         usage = resource.getrusage(resource.RUSAGE_SELF)
         yield Family(

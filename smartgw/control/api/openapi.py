@@ -140,7 +140,8 @@ def _operation(
     first = operation.outcomes[0].status
     outcomes = (*operation.outcomes, *_implied_responses(operation, internal))
     for outcome in sorted(outcomes, key=lambda spec: spec.status):
-        entry["responses"].setdefault(str(outcome.status), _response(operation, outcome, first))
+        responses = entry["responses"]
+        responses.setdefault(str(outcome.status), _response(operation, outcome, first))
     return entry
 
 

@@ -667,11 +667,10 @@ def app_in_path(request: web.Request, operation: Operation) -> str:
 
 def _path(operation: Operation, path: str) -> dict[str, str]:
     """Return the path's parameters, decoded exactly once."""
-    values = {
-        pattern[1:-1]: _percent_decode(segment, pattern[1:-1])
-        for pattern, segment in zip(operation.path.split("/"), path.split("/"), strict=True)
-        if pattern.startswith("{")
-    }
+    values: dict[str, str] = {}
+    for pattern, segment in zip(operation.path.split("/"), path.split("/"), strict=True):
+        if pattern.startswith("{"):
+            values[pattern[1:-1]] = _percent_decode(segment, pattern[1:-1])
     return values
 
 
@@ -751,11 +750,9 @@ def validated(model: type[M], data: bytes) -> M:
     try:
         return model.model_validate_json(data, strict=True)
     except ValidationError as error:
+        errors = error.errors(include_url=False)
         raise BadBody(
-            *(
-                (json_pointer(item["loc"]), _error_message(item))
-                for item in error.errors(include_url=False)
-            )
+            *((json_pointer(item["loc"]), _error_message(item)) for item in errors)
         ) from None
 
 

@@ -123,9 +123,8 @@ class Relay:
         try:
             reply = await self._run(query)
         except ApiError as error:
-            return QueryAnswer(
-                status=error.status, body={"reason": error.reason, "message": error.message}
-            )
+            body = {"reason": error.reason, "message": error.message}
+            return QueryAnswer(status=error.status, body=body)
         return QueryAnswer(status=reply.status, body=reply.body)
 
     async def _run(self, query: GatewayQuery) -> Reply:
@@ -177,9 +176,8 @@ class Relay:
             if answer.status == 200:
                 return Reply(dict(answer.body))
             if answer.status != TOO_LARGE:
-                raise ApiError(
-                    answer.status, str(answer.body.get("reason")), str(answer.body.get("message"))
-                )
+                reason = str(answer.body.get("reason"))
+                raise ApiError(answer.status, reason, str(answer.body.get("message")))
             if values.get("limit", 1) == 1:
                 raise ApiError(
                     503,

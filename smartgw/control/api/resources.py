@@ -312,9 +312,8 @@ class Records:
             raise unknown(self._name, name)
         call.require_permission()
         if len(encode(record)) > MAX_BYTES:
-            raise BadBody(
-                ("", f"the {self._name} is larger than {MAX_BYTES} bytes; shorten its lists")
-            )
+            text = f"the {self._name} is larger than {MAX_BYTES} bytes; shorten its lists"
+            raise BadBody(("", text))
         self.check_conditions(call, before)
         return record
 

@@ -47,10 +47,11 @@ class WriteWaiter:
 
         async def write(call: ApiRequest) -> Reply | web.StreamResponse:
             seconds, settings = _wait_seconds(call), self._gateway.settings
+            gateway_name = f"{settings.cluster}/{settings.gateway}"
             author = Authorship(
                 call.service.subject,
                 call.request_id,
-                f"{settings.cluster}/{settings.gateway}",
+                gateway_name,
                 permissions=call.service.permissions,
                 tokens=call.service.tokens,
             )

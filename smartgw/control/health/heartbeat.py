@@ -545,9 +545,8 @@ class ReportTable:
                 if report.tenants
                 else _redundancy_note(report.cluster, serving[report.cluster]),
             }
-            yield Finding(
-                GATEWAY_NOT_REPORTING, facts, gateway_subject(report.cluster, report.gateway)
-            )
+            subject = gateway_subject(report.cluster, report.gateway)
+            yield Finding(GATEWAY_NOT_REPORTING, facts, subject)
 
 
 def outdated_finding(cluster: str, gateway: str, revision: int | None, wanted: int) -> Finding:

@@ -105,9 +105,10 @@ def root_causes(
         and not (kind.symptom and subject in affected)
     )
     # Select before rendering, because rendering thousands of findings would stall requests.
+    most_urgent = heapq.nsmallest(MAX_PROBLEMS, causes, key=_urgency)
     return tuple(
         _render(finding, others.get((finding.type, subject), ()), gateway, runtime)
-        for subject, finding in heapq.nsmallest(MAX_PROBLEMS, causes, key=_urgency)
+        for subject, finding in most_urgent
     )
 
 

@@ -114,9 +114,8 @@ class NatsMonitor:
         """Start monitoring the servers that `client` knows, and the buckets if there is a store."""
         self._tasks.append(asyncio.create_task(self._watch_servers(client), name="NATS servers"))
         if store is not None:
-            self._tasks.append(
-                asyncio.create_task(self._watch_buckets(client, store), name="NATS buckets")
-            )
+            watch = self._watch_buckets(client, store)
+            self._tasks.append(asyncio.create_task(watch, name="NATS buckets"))
 
     async def stop(self) -> None:
         """Stop monitoring. The connections from `connection` stay open."""

@@ -401,10 +401,9 @@ class ChangeApplier(BackgroundService):
         batches = tuple(self._batches)
         refused += _unreadable_records(target, batches)
         if (problems := self.rejected_settings()) and (stored := target.stored(SETTINGS_KEY)):
+            written = stored.revision + target.generation_offset
             refusal = ReportedRefusal(
-                generation=_generation_of(
-                    SETTINGS_KEY, stored.revision + target.generation_offset, batches
-                ),
+                generation=_generation_of(SETTINGS_KEY, written, batches),
                 reason=NackReason.BAD_SETTING,
                 detail=str(problems[0])[:256],
             )

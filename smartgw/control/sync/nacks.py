@@ -146,12 +146,13 @@ class ChangeFilter:
             if key not in held and (detail := self._missing_plugin((key,))):
                 # There are no previous rules to fall back to, so these rules fail closed.
                 generation, former = self._generation(key), _records(self.target, (key,))
+                reason = NackReason.MISSING_PLUGIN
                 self.refused.append(
                     TrackedChange(
                         generations=(generation,),
                         before=generation,
                         former=former,
-                        reason=NackReason.MISSING_PLUGIN,
+                        reason=reason,
                         detail=detail,
                     )
                 )
@@ -273,9 +274,8 @@ class ChangeFilter:
         accepted = []
         for change in changes:
             if detail := self._missing_plugin(change.former):
-                self.refused.append(
-                    replace(change, reason=NackReason.MISSING_PLUGIN, detail=detail)
-                )
+                reason = NackReason.MISSING_PLUGIN
+                self.refused.append(replace(change, reason=reason, detail=detail))
             else:
                 accepted.append(change)
         if accepted:

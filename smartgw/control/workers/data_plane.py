@@ -100,7 +100,8 @@ class DataPlane:
 
     def apply(self, updates: Sequence[HostUpdate], removed: Sequence[str]) -> None:
         """Publish changed and removed hosts."""
-        self.publish(HOSTS, {host.host_id: host for host in updates} | dict.fromkeys(removed))
+        changed = {host.host_id: host for host in updates}
+        self.publish(HOSTS, changed | dict.fromkeys(removed))
 
     def set_complete(self, complete: bool) -> None:
         """Publish whether all hosts and apps are known."""
@@ -364,7 +365,8 @@ class WorkerPool(DataPlane):
                 "why": f"only {serving} of {len(self.slots)} workers are running.",
                 "effect": "The other workers are being restarted, and their connections were lost.",
             }
-            yield Finding(PROCESS_FAILING, facts, severity=None if serving else Severity.CRITICAL)
+            severity = None if serving else Severity.CRITICAL
+            yield Finding(PROCESS_FAILING, facts, severity=severity)
 
     async def explain(self, query: ExplainRequest) -> dict[str, Any] | None:
         for slot in self.slots:

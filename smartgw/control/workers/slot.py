@@ -127,9 +127,8 @@ class Feed:
                     for part in topic.split(due[topic], value.get):
                         await self._send(Publication(topic.name, part))
                 else:
-                    await self._send(
-                        Publication(topic.name, value, isinstance(topic, DeferredTopic))
-                    )
+                    deferred = isinstance(topic, DeferredTopic)
+                    await self._send(Publication(topic.name, value, deferred))
                 if topic is APPS:
                     await self._send(Publication(APPS_COMMITTED.name, linked))
                 if topic.acknowledged:
@@ -327,11 +326,12 @@ class WorkerSlot:
     def tick(self) -> None:
         """Kill the worker if it has been silent for too long. Called once a second."""
         if self.feed is not None and self._watchdog.tick():
+            kernel_state = _kernel_state(self.pid)
             _log.error(
                 "worker %d (pid %s%s) is not responding; killing it",
                 self.number,
                 self.pid,
-                _kernel_state(self.pid),
+                kernel_state,
             )
             self._kill()
 

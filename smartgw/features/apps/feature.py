@@ -97,7 +97,8 @@ class AppsFeature(Feature):
         return await self._monitor.check()
 
     def findings(self) -> Iterable[Finding]:
-        sites = list(self.context.state.index(DISAGREEMENTS).items())
+        state = self.context.state
+        sites = list(state.index(DISAGREEMENTS).items())
         if sites:
             app_id, change = min(sites, key=lambda site: (not site[1].guards, site[0]))
             facts = {

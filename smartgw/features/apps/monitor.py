@@ -81,10 +81,11 @@ def _open_catalogs(deployed: str, catalogs: Sequence[App]) -> Iterator[Finding]:
     closed = [candidate for candidate in catalogs if not (candidate.access or OPEN_ACCESS).anyone]
     for catalog in catalogs if closed else ():
         if _missing_protection(catalog):
+            description = f'also deploys "{deployed}" and requires no key'
             yield _bypass_finding(
                 catalog,
                 closed,
-                f'also deploys "{deployed}" and requires no key',
+                description,
                 f"smartgw apps set {shlex.quote(catalog.app_id)} --callers keys",
             )
 
@@ -145,7 +146,8 @@ class RegisteredApps:
         return None if app is None else app.effective_tenant
 
     def uses_foreign_hosts(self, app_id: str) -> bool:
-        used = referenced_apps(self._context.state, app_key(app_id))
+        state = self._context.state
+        used = referenced_apps(state, app_key(app_id))
         return any(self.tenant(other) != self.tenant(app_id) for other in used)
 
     def is_active(self, app_id: str) -> bool:

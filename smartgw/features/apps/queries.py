@@ -35,7 +35,7 @@ from smartgw.features.apps.records import (
 )
 from smartgw.features.apps.restricted_urls import restricted_hosts
 from smartgw.routing.model_catalog import Provider
-from smartgw.routing.policy import UNREADABLE_POLICY, AppState
+from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.snapshot import ORPHAN_PREFIX
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
 from smartgw.state.config_state import (
@@ -494,11 +494,7 @@ def routing_update(
         return _closed_update(desired, app_id)
     label, hostnames = app_names(desired, app)
     rules = effective_rules(desired, app_id)
-    policy = (
-        replace(app.as_internal().routing_policy, catalog_only=True)
-        if is_catalog_only(desired, app_id)
-        else app.routing_policy
-    )
+    policy = _catalog_only_policy(app) if is_catalog_only(desired, app_id) else app.routing_policy
     tenant_policy = desired.index(TENANT_POLICIES).get(app.effective_tenant) or _DEFAULT_POLICY
     if tenant_policy.suspended:
         policy = replace(policy, state=AppState.SUSPENDED)
@@ -532,3 +528,7 @@ def _closed_update(desired: ConfigState, app_id: str) -> AppUpdate | None:
         served = label.encode() if label is not None and label not in desired.claims else None
         return AppUpdate(app_id, served, free, UNREADABLE_POLICY)
     return None
+
+
+def _catalog_only_policy(app: App) -> AppPolicy:
+    return replace(app.as_internal().routing_policy, catalog_only=True)

@@ -514,9 +514,10 @@ def salvage_deployments(value: bytes) -> frozenset[str]:
     """Extract the deployed apps, where possible, from a catalog that `decode` rejects."""
     try:
         record: Any = parse_object(value[:MAX_BYTES], MAX_VALUES)
+        models = record["catalog"]["models"].values()
         return frozenset(
             check_app_id(deployment["app"])
-            for deployments in record["catalog"]["models"].values()
+            for deployments in models
             for deployment in deployments
             if "app" in deployment
         )

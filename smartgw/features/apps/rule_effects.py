@@ -226,12 +226,11 @@ def _overlaps(old: list[_Route], new: list[_Route]) -> list[tuple[_Route, _Route
     guarded = {path: route for route in old if route.guards for path in route.paths}
     ranked = sorted(new, key=lambda route: route.priority)
     highest = {path: route for route in ranked for path in route.paths}
-    pairs = {
-        (route.name, other.name): (route, other)
-        for other in new
-        for route in _routes_above(other, guarded)
-        if other.priority[0] >= route.priority[0]
-    }
+    pairs = {}
+    for other in new:
+        for route in _routes_above(other, guarded):
+            if other.priority[0] >= route.priority[0]:
+                pairs[route.name, other.name] = route, other
     for route in old:
         for other in _routes_above(route, highest):
             if other.priority > route.priority:

@@ -140,7 +140,8 @@ class RecordCache(RecordReader):
 
     def latest(self, key: str) -> int:
         """Return a record's revision, including uncommitted writes, or 0 if it does not exist."""
-        row = self._write.execute("SELECT revision FROM records WHERE key = ?", (key,)).fetchone()
+        query = "SELECT revision FROM records WHERE key = ?"
+        row = self._write.execute(query, (key,)).fetchone()
         return 0 if row is None else int(row[0])
 
     def put(self, entry: KeyValueEntry) -> None:

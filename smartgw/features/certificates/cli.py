@@ -71,7 +71,7 @@ def _ca_details(args: argparse.Namespace, path: str) -> Any:
 
 
 def _root(args: argparse.Namespace) -> int:
-    response = _ca_details(args, f"{_PATH}?root_of={segment(args.name)}" if args.name else _PATH)
+    response = _ca_details(args, root_path(args.name) if args.name else _PATH)
     if response["roots"]:
         return print_result(args, response, "".join(response["roots"].values()).splitlines())
     if args.name:
@@ -98,9 +98,8 @@ def _run_dns_provider(args: argparse.Namespace) -> int:
         connect(args).delete(_provider_path(args.name))
         text = f"Removed the DNS provider of {args.name}."
     elif args.provider and args.credentials and not args.remove:
-        set_dns_provider(
-            connect(args), args.name, args.provider, read_dns_credentials(args.credentials)
-        )
+        credentials = read_dns_credentials(args.credentials)
+        set_dns_provider(connect(args), args.name, args.provider, credentials)
         text = f"Stored the credentials. To follow the order, run: smartgw certs show {args.name}"
     else:
         raise CommandError("pass either --provider NAME and --credentials FILE, or --remove")
@@ -130,6 +129,11 @@ def set_dns_provider(
 
 def _provider_path(domain: str) -> str:
     return f"{_PATH}/{segment(domain)}/dns-provider"
+
+
+def root_path(name: str) -> str:
+    """Return the API path that fetches the private root certificate for a hostname."""
+    return f"{_PATH}?root_of={segment(name)}"
 
 
 def _read_pem(path: Path) -> str:

@@ -68,12 +68,13 @@ class CredentialsFeature(Feature):
         context.credentials.verify_api_token = self._verify
 
     def routes(self) -> Iterable[BoundOperation]:
+        sessions = SessionsApi(self.context, lambda: self.provider)
         return (
             *KeysApi(self.context).routes(),
             *BudgetGroupsApi(self.context).routes(),
             *self._join_tokens.routes(),
             *TokensApi(self.context).routes(),
-            *SessionsApi(self.context, lambda: self.provider).routes(),
+            *sessions.routes(),
         )
 
     async def load(self) -> None:

@@ -265,13 +265,14 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         now = time.time()
         token_id = ID_PREFIXES[body.role] + secrets.token_hex(6)
         secret = body.secret or token_text(token_id, secrets.token_bytes(SECRET_BYTES))
+        ttl = body.ttl_seconds or _default_ttl(body)
         token = EnrollmentToken(
             token_id=secret.partition(".")[0],
             digest=digest_of(secret.partition(".")[2]),
             role=body.role,
             apps=tuple(body.apps),
             uses=body.uses,
-            expires=int(now) + (body.ttl_seconds or _default_ttl(body)),
+            expires=int(now) + ttl,
             prefix=body.prefix,
             cluster=body.cluster or self._context.settings.cluster,
             ephemeral=body.ephemeral,
@@ -363,7 +364,8 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             if (access := self._context.host_access) is None:
                 raise unavailable("gateways cannot be invited without the gateways feature")
             text = access.gateway_invitation(secret)
-            installer = await self._distribution.command(access.own_urls())
+            own_urls = access.own_urls()
+            installer = await self._distribution.command(own_urls)
             return {
                 "join": text,
                 "installer": installer,
@@ -522,7 +524,8 @@ def _no_address(call: ApiRequest, cluster: str) -> ApiError:
     fix = "ask the operator to enable tunnels"
     if call.can_access(None):
         fix = "ask a gateway of that cluster, or pass its public HTTPS address with --url"
-    return state_conflict(f'this gateway does not know how hosts reach cluster "{cluster}"; {fix}')
+    message = f'this gateway does not know how hosts reach cluster "{cluster}"; {fix}'
+    return state_conflict(message)
 
 
 def _token_json(token: EnrollmentToken) -> dict[str, Any]:

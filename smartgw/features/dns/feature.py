@@ -69,7 +69,10 @@ class DnsFeature(Feature):
             self._failover,
         )
         self._shadows = ShadowMonitor()
-        context.heartbeat.reporters.append(lambda: {"dns": DnsReport(**self._failover.report())})
+        context.heartbeat.reporters.append(self._report)
+
+    def _report(self) -> Mapping[str, Any]:
+        return {"dns": DnsReport(**self._failover.report())}
 
     @classmethod
     def addresses(cls, settings: Settings) -> Sequence[str]:

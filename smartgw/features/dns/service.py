@@ -201,10 +201,11 @@ class Nameserver:
         )
         if self._server is not None:
             yield from _wire_families(self._server)
+            limited = self.responder.rates.limited
             yield counter(
                 "smartgw_dns_rate_limited_total",
                 "DNS responses that exceeded the response rate limit.",
-                self.responder.rates.limited,
+                limited,
             )
             yield counter(
                 "smartgw_dns_queries_dropped_total",

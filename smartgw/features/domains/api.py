@@ -420,7 +420,8 @@ class Domains(Endpoints, tag="domains"):
         key = domain_key(domain, app_id)
         if get_claim(store.state, domain, app_id) is None:
             await store.sync()
-        if get_claim(store.state, domain, app_id) is None:
+        claim = get_claim(store.state, domain, app_id)
+        if claim is None:
             raise ApiError(404, "unknown_domain", f"{app_id} has no domain {domain}")
         wait = watcher.cooldown(key)
         if wait > 0:

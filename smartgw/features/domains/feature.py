@@ -50,7 +50,8 @@ class DomainsFeature(Feature):
 
     def configure(self) -> None:
         config = self.context.settings.section(DomainsConfig)
-        self._dns.nameserver.configure_lookups(config.resolvers, config.private_networks)
+        nameserver = self._dns.nameserver
+        nameserver.configure_lookups(config.resolvers, config.private_networks)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         needed = changed.of(DOMAINS) or changed.of(PROBERS) or self.running_watcher is not None
@@ -89,9 +90,10 @@ class DomainsFeature(Feature):
             from smartgw.features.domains.service import DomainWatcher
 
             settings = context.settings
+            nameserver = self._dns.nameserver
             prober = ProofProber(
                 self._resolver,
-                self._dns.nameserver.check_address,
+                nameserver.check_address,
                 lambda: context.settings.base_domains,
                 lambda: reserved_names(context.settings),
                 shared_token=self._shared_token,

@@ -94,9 +94,8 @@ def with_routing(
     host, name = _host_and_name(domain, zone)
 
     def routing_record(kind: str, value: str, note: str = "") -> ProofRecord:
-        return ProofRecord(
-            None, kind, host, name, value, f"routes traffic to the gateways{note}", routes=True
-        )
+        text = f"routes traffic to the gateways{note}"
+        return ProofRecord(None, kind, host, name, value, text, routes=True)
 
     chosen = next((record for record in ownership if record.proof is proof), ownership[0])
     candidates = list(ownership)

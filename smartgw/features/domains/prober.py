@@ -199,7 +199,8 @@ class ProofProber:
         zone, answers = await self._query(name, "TXT", zones)
         finding = proofs.evaluate_servers(claim.token, answers)
         if finding is None:
-            return proofs.evaluate_resolver(claim.token, await self._resolver.resolve(name, "TXT"))
+            response = await self._resolver.resolve(name, "TXT")
+            return proofs.evaluate_resolver(claim.token, response)
         if finding.verdict is not ProofVerdict.GONE or claim.proof is not None:
             return finding
         texts = {

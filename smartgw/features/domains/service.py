@@ -377,9 +377,10 @@ class DomainWatcher:
         try:
             if watched is not None:
                 watched.due = started
+                assigned = self._is_assigned(key, watched.record)
                 due = (
                     await self.run_check(watched.record)
-                    if self._is_assigned(key, watched.record)
+                    if assigned
                     else self._clock() + lifecycle.DAY
                 )
         except StateUnavailable:

@@ -131,11 +131,12 @@ class HostsFolder(StateFolder):
     """Stores the host snapshot, which is replaced atomically, and its generation number."""
 
     def __init__(self, path: Path, cluster: str, seed_file: Path | None = None) -> None:
+        consequence = "hosts will be rediscovered through NATS"
         names = FileKind(
             name="snapshot",
             prefix="",
             max_bytes=HOST_SNAPSHOT_FORMAT.max_bytes,
-            consequence="hosts will be rediscovered through NATS",
+            consequence=consequence,
         )
         super().__init__(path, names, seed_file)
         self._cluster = cluster
@@ -143,12 +144,13 @@ class HostsFolder(StateFolder):
     def load(self) -> HostSnapshot | None:
         """Read the snapshot. An invalid file is renamed and logged."""
         keys = self.trusted_keys()
+        min_generation = self._read_generation()[0]
         contents = self._load(
             lambda: decode(
                 self._read(self.name),
                 cluster=self._cluster,
                 keys=keys,
-                min_generation=self._read_generation()[0],
+                min_generation=min_generation,
             )
         )
         if contents is not None:

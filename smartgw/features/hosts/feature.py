@@ -170,11 +170,12 @@ class HostsFeature(Feature):
         if changed_apps(changed) or changed.of(POLICIES):
             self.registrar.on_apps(changed.of(REASSIGNED) | changed.of(POLICY_CHANGED))
         if changed.of(DRAINS):
+            cluster = self.context.settings.cluster
             self.known.apply_drains(
                 {
                     drain.host_id
                     for drain in state.listed_records(DRAINS, HostDrain)
-                    if drain.cluster == self.context.settings.cluster
+                    if drain.cluster == cluster
                 }
             )
         if placed := changed.of(PLACED):

@@ -229,7 +229,8 @@ def _untrusted_finding(reason: str, records: Sequence[HostRecord], cluster: str)
     # A host that was verified before is legitimate, so losing its enrollment deserves a warning.
     was_verified = any(record.verified_at is not None for record in records)
     severity = Severity.WARNING if was_verified else Severity.INFO
-    return Finding(HOST_UNTRUSTED, facts, Subject(SubjectKind.CLUSTER, cluster), severity)
+    subject = Subject(SubjectKind.CLUSTER, cluster)
+    return Finding(HOST_UNTRUSTED, facts, subject, severity)
 
 
 def _names(records: Sequence[HostRecord]) -> str:

@@ -191,9 +191,8 @@ class UsageApi(Endpoints, tag="apps"):
         if as_csv:
             return await _csv_response(report, f"usage-{first}-{last}.csv")
         rows = [json_row(row) async for row in _iterate_cooperatively(report.rows())]
-        return Reply(
-            {"usage": rows, "total": json_row(amounts(report.total)), "complete": report.complete}
-        )
+        total = json_row(amounts(report.total))
+        return Reply({"usage": rows, "total": total, "complete": report.complete})
 
     async def _fill(self, report: UsageReport, call: ApiRequest, first: date, last: date) -> None:
         """Add the matching rows that the caller may see, a few days at a time to limit memory."""

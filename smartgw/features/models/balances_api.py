@@ -106,10 +106,8 @@ class BalancesApi(Endpoints, tag="apps"):
                 if (key := api_key_of(state, spender)) and key.budget_group:
                     groups.add((key.tenant, key.budget_group))
         if not query.app and not query.caller:
-            groups = {
-                (group.tenant, group.name)
-                for group in state.listed_records(GROUPS.prefix, BudgetGroup)
-            }
+            records = state.listed_records(GROUPS.prefix, BudgetGroup)
+            groups = {(group.tenant, group.name) for group in records}
         return [Spender(tenant, group=name) for tenant, name in sorted(groups)] + callers
 
 

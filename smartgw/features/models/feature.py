@@ -79,8 +79,9 @@ class ModelsFeature(Feature):
 
     def _record(self, traffic: TrafficCounts) -> None:
         # Workers report the tenant only when there are several tenants, but every row needs one.
+        apps = self.context.apps
         tenants = {
-            app_id: traffic.tenants.get(app_id) or self.context.apps.tenant_of(app_id)
+            app_id: traffic.tenants.get(app_id) or apps.tenant_of(app_id)
             for app_id, *_ in traffic.calls
         }
         groups = {}

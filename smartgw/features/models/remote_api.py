@@ -139,9 +139,8 @@ class RemoteUsageApi(Endpoints, tag="gateways"):
                 self._context.credential_use.note(key.key_id, used_at)
         # The limit is per tenant, because a tenant can register gateways under ever new names.
         account = gateway.tenants[0]
-        gateways = sum(
-            other.tenants[:1] == (account,) for other in tokens_in(state, TokenRole.GATEWAY)
-        )
+        registered = tokens_in(state, TokenRole.GATEWAY)
+        gateways = sum(other.tenants[:1] == (account,) for other in registered)
         limit = DOCUMENTS_PER_TENANT + DOCUMENTS_PER_GATEWAY * gateways
         document = RemoteDocument(
             day=query.day,

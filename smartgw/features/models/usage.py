@@ -208,10 +208,8 @@ def read_document(document: bytes) -> Iterator[tuple[UsageKey, list[int]]]:
             case [str(app_id), str(caller), str(model), str(tenant), str(group), *numbers] if len(
                 numbers
             ) in (_ROW_NUMBERS, _ROW_NUMBERS + 1):
-                yield (
-                    UsageKey(app_id, caller, model, tenant, group),
-                    [int(number) for number in numbers],
-                )
+                key = UsageKey(app_id, caller, model, tenant, group)
+                yield key, [int(number) for number in numbers]
             case _:
                 raise ValueError("invalid row format")
 

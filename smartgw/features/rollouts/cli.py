@@ -115,7 +115,9 @@ def begin_rollout(args: argparse.Namespace, applied: Item, change_lines: Iterabl
 
 def _rollout_request(api: ApiClient, rollout_id: str, action: str | None = None) -> Any:
     path = f"{_PATH}/{segment(rollout_id)}"
-    return api.get(path) if action is None else api.post(f"{path}/{action}")
+    if action is None:
+        return api.get(path)
+    return api.post(f"{path}/{action}")
 
 
 def _wait_for_rollout(
@@ -206,9 +208,8 @@ def _lines(rollout: Item) -> Iterator[str]:
     yield ""
     hidden = rollout.get("hidden_gateways", 0)
     if rows or not hidden:
-        yield from listing(
-            ("GATEWAY", "FROM WAVE", "CALLERS", "STATUS"), rows, "no gateways remain"
-        )
+        headings = ("GATEWAY", "FROM WAVE", "CALLERS", "STATUS")
+        yield from listing(headings, rows, "no gateways remain")
     if hidden:
         yield f"Not listed: {plural(hidden, 'gateways')} operated by the platform."
     steps = [f"smartgw rollouts {action} {rollout['id']}" for action in rollout["actions"]]

@@ -56,10 +56,11 @@ class ReportTracker:
 
     def leader(self, now: float) -> str | None:
         """Return the gateway that most recently reported being the leader, or None."""
+        newest = reversed(self._reports.values())
         return next(
             (
                 entry.name
-                for entry, received_at in reversed(self._reports.values())
+                for entry, received_at in newest
                 if entry.leads and now - received_at < SILENT_SECONDS
             ),
             None,

@@ -102,9 +102,8 @@ class SignInPages:
                     return await self._consent(request)
                 return await self._start(request)
         except ApiError as error:
-            return _page(
-                error.status, "Sign-in failed", f"{error.message[0].upper()}{error.message[1:]}."
-            )
+            text = f"{error.message[0].upper()}{error.message[1:]}."
+            return _page(error.status, "Sign-in failed", text)
 
     async def _start(self, request: web.Request) -> web.Response:
         ticket = self._tickets.open(Purpose.REQUEST, request.query.get("request", ""), time.time())
@@ -188,9 +187,8 @@ class SignInPages:
             "client_ip": request[CLIENT],
         }
         self._context.audit.event("app.sign_in", details)
-        code = self._tickets.seal(
-            Purpose.CODE, replace(ticket, expires=int(time.time()) + CODE_SECONDS)
-        )
+        expires = int(time.time()) + CODE_SECONDS
+        code = self._tickets.seal(Purpose.CODE, replace(ticket, expires=expires))
         deletion = browser.set_cookie(browser.state_name(ticket.api_cookie))
         return _redirect(f"{ticket.origin}{CALLBACK_PATH}?code={code}", [deletion])
 
@@ -209,9 +207,10 @@ def _with_identity(ticket: Ticket, claims: Claims, groups_claim: str) -> Ticket:
     if len(json.dumps(groups)) > _MAX_GROUP_BYTES:
         raise _rejected("your groups do not fit in a session; ask the app's owner to list fewer")
     # Some providers let people choose their subject, which must not pass for an email address.
+    user = email or f"sub:{quote(claims['sub'], safe='|')}"
     return replace(
         ticket,
-        user=email or f"sub:{quote(claims['sub'], safe='|')}",
+        user=user,
         email=email,
         groups=groups,
         has_groups=bool(value),
@@ -230,9 +229,8 @@ def _rejected(message: str) -> ApiError:
 
 
 def _page(status: int, title: str, text: str, action: str = "") -> web.Response:
-    return web.Response(
-        status=status, body=browser.page(title, text, action), headers=browser.PAGE_HEADERS
-    )
+    body = browser.page(title, text, action)
+    return web.Response(status=status, body=body, headers=browser.PAGE_HEADERS)
 
 
 def _redirect(location: str, cookies: Iterable[str]) -> web.Response:

@@ -163,7 +163,8 @@ def with_dns_step(status: Status, claim: DomainClaim, *, base: str, shared_token
     if status.reason not in ("no_address", "wrong_address"):
         return status
     zone = claim.zone or registered_domain(proof_domain(claim.domain))
-    step = hints.routing_step(claim.domain, zone, cname_target(shared_token or claim.token, base))
+    target = cname_target(shared_token or claim.token, base)
+    step = hints.routing_step(claim.domain, zone, target)
     if status.reason == "wrong_address":
         step += " If that server is your CDN, make it forward the Host header and /.well-known/."
     return replace(status, next_step=step)

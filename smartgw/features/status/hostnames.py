@@ -396,9 +396,8 @@ class HostnameStatuses:
         if entry.is_probed:
             # A subdomain needs no DNS record of its own, so it can wait for its routine probe.
             is_subdomain = hostname.partition(".")[2] in settings.base_domains
-            self._probes.watch(
-                hostname, self._context.apps.tenant_of(app_id), at_once=not is_subdomain
-            )
+            tenant = self._context.apps.tenant_of(app_id)
+            self._probes.watch(hostname, tenant, at_once=not is_subdomain)
         elif not any(
             self._entries[other][hostname].is_probed for other in self._apps_by_hostname[hostname]
         ):

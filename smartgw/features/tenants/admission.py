@@ -189,13 +189,9 @@ class TenantAdmission(Admission):
             usage = self._in_progress[name]
             limit = self._tenant(name).limit(Quota.CONCURRENT_REQUESTS)
             if usage >= limit and not fair_share_only:
+                quota = Quota.CONCURRENT_REQUESTS
                 raise _quota_error(
-                    name,
-                    Quota.CONCURRENT_REQUESTS,
-                    limit=limit,
-                    usage=usage,
-                    requested=1,
-                    retry_after=1,
+                    name, quota, limit=limit, usage=usage, requested=1, retry_after=1
                 )
             if not can_acquire_share(shared, self._listener_requests[internal], usage):
                 raise rate_limited("Too many tenant API requests are in progress. Retry later.", 1)
@@ -230,13 +226,9 @@ class TenantAdmission(Admission):
             window = self._windows.find((quota, name), now)
             if wait := window.charge(now, math.ceil(amount / unit), limit // unit, _MINUTE):
                 seconds = 60 if wait == NEVER else math.ceil(wait / SECOND)
+                usage = window.used * unit
                 raise _quota_error(
-                    name,
-                    quota,
-                    limit=limit,
-                    usage=window.used * unit,
-                    requested=amount,
-                    retry_after=seconds,
+                    name, quota, limit=limit, usage=usage, requested=amount, retry_after=seconds
                 )
 
     def usage(self, tenant: str) -> dict[Quota, int]:

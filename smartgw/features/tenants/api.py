@@ -321,9 +321,8 @@ class TenantsApi(Endpoints, tag="tenants"):
         still has apps.
         """
         name = _tenant_id(call)
-        commits = await commit_in_batches(
-            store_of(self._context), partial(self._plan_deletion, call, name)
-        )
+        store = store_of(self._context)
+        commits = await commit_in_batches(store, partial(self._plan_deletion, call, name))
         state = commits[0].before
         revoked = sorted(map(str, credentials_of(state, name).values()))
         before = {**_tenant_json(state, tenant_in(state, name)), "credentials": revoked}

@@ -370,9 +370,8 @@ class NotEntitled(ChangeRefused):
     status = 403
 
     def __init__(self, tenant: Tenant, restriction: str) -> None:
-        super().__init__(
-            "not_entitled", f"tenant {tenant.tenant} {restriction}", {"tenant": tenant.tenant}
-        )
+        message = f"tenant {tenant.tenant} {restriction}"
+        super().__init__("not_entitled", message, {"tenant": tenant.tenant})
 
 
 class Entitlements:
@@ -416,9 +415,8 @@ class Entitlements:
         for name in sorted(tenants_touched(desired, counted)):
             self._check_quotas(desired, change, _tenant_after(desired, change, name))
         for app_id in sorted(apps_with_new_rules):
-            _check_rules(
-                after, app_tenant(after, app_id), rules_key(app_id), get_rules(after, app_id)
-            )
+            tenant_id = app_tenant(after, app_id)
+            _check_rules(after, tenant_id, rules_key(app_id), get_rules(after, app_id))
         for app_id in expanded:
             policies |= policy_keys_of(after, app_id) - policy_keys_of(desired, app_id)
         for key in sorted(policies):

@@ -113,11 +113,8 @@ def shared_deployments(desired: ConfigState, app: App | None) -> set[Grant]:
 
 def deployed_apps(desired: ConfigState) -> Iterator[str]:
     """Yield the IDs of all apps that serve a catalog deployment."""
-    return (
-        deployed
-        for app in desired.listed_records(APPS, App)
-        for _, _, deployed in _deployments(app)
-    )
+    apps = desired.listed_records(APPS, App)
+    return (deployed for app in apps for _, _, deployed in _deployments(app))
 
 
 def _check_owner(permissions: Permissions, before: object, after: object) -> None:
@@ -211,9 +208,8 @@ def _check_hostnames(
 
 
 def _suspended_error(app_id: str, name: str) -> NotAllowed:
-    return NotAllowed(
-        "not_allowed", f"app {app_id} is suspended; only the platform can reassign {name}"
-    )
+    message = f"app {app_id} is suspended; only the platform can reassign {name}"
+    return NotAllowed("not_allowed", message)
 
 
 # ---- models ----

@@ -89,10 +89,11 @@ def _rate_limited_finding(
     # A single client only hurts itself. Many clients may mean that all traffic comes through an
     # untrusted proxy.
     severity = Severity.INFO if share >= 50 else Severity.WARNING
+    subject = Subject(SubjectKind.APP, app_id)
     return Finding(
         type=CLIENTS_RATE_LIMITED,
         facts=facts,
-        subject=Subject(SubjectKind.APP, app_id),
+        subject=subject,
         severity=severity,
         requests=refused,
     )

@@ -112,9 +112,8 @@ class Peers:
         own_name = self._relay.own_name
         answers: dict[str, A] = {}
         async with self._slots:
-            bodies = await self._relay.query_all(
-                kind.operation, {}, query.model_dump(), among=among
-            )
+            values = query.model_dump()
+            bodies = await self._relay.query_all(kind.operation, {}, values, among=among)
             if among is None or own_name in among:
                 answers[own_name] = await self._handlers[kind.name](query)
         for name, body in bodies.items():

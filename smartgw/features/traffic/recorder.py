@@ -220,10 +220,8 @@ class Recorder:
         for cluster, count in counts.forwards.items():
             yield Row(Table.FORWARDS, HANDLED, cluster), Tally(count)
         for (app_id, model, deployment_id), calls in counts.deployments.items():
-            yield (
-                Row(Table.DEPLOYMENTS, key_of(app_id), deployment_name(model, deployment_id)),
-                Tally.of(calls),
-            )
+            name = deployment_name(model, deployment_id)
+            yield Row(Table.DEPLOYMENTS, key_of(app_id), name), Tally.of(calls)
 
     def _count(self, number: int, row: Row, tally: Tally) -> None:
         if self._steps[number].add(row, tally):
@@ -249,9 +247,8 @@ class Recorder:
             if row.table is Table.HEALTH:
                 self._baselines.add(row.key, number * STEP_SECONDS, tally)
             elif row.table is Table.DEPLOYMENTS:
-                self._baselines.add(
-                    part_key(row.key, (row.table, row.name)), number * STEP_SECONDS, tally
-                )
+                key = part_key(row.key, (row.table, row.name))
+                self._baselines.add(key, number * STEP_SECONDS, tally)
             yield
 
     # ---- reading ----
@@ -286,9 +283,8 @@ class Recorder:
         Args:
             with_minute: Include the last minute, which matters only if a successor is waiting.
         """
-        yield json.dumps(
-            {"format": _FORMAT, "gateway": self._name, "evicted_at": self.history.evicted_at}
-        )
+        header = {"format": _FORMAT, "gateway": self._name, "evicted_at": self.history.evicted_at}
+        yield json.dumps(header)
         for series in self.history.dump():
             yield json.dumps(["history", series])
         if with_minute:

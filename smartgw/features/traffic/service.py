@@ -36,10 +36,7 @@ class TrafficRecording:
     """
 
     def __init__(self, context: Context, on_recorded: Callable[[TrafficCounts], None]) -> None:
-        self.recorder = Recorder(
-            context.heartbeat.name,
-            lambda app_id: self._context.apps.tenant_of(app_id) or DEFAULT_TENANT,
-        )
+        self.recorder = Recorder(context.heartbeat.name, self._tenant_of)
         self._context = context
         self._on_recorded = on_recorded
         folder = context.settings.state.dir
@@ -98,6 +95,9 @@ class TrafficRecording:
             counts, now = self._pending.popleft()
             await slices.run(self.recorder.add(counts, now))
             self._on_recorded(counts)
+
+    def _tenant_of(self, app_id: str) -> str:
+        return self._context.apps.tenant_of(app_id) or DEFAULT_TENANT
 
     async def _load(self, path: Path) -> None:
         try:

@@ -128,9 +128,8 @@ class WebhooksApi(Endpoints, tag="webhooks"):
         )
         self._validate(call, webhook)
         reply = await self._records.put(call, webhook, {"webhook": webhook_id})
-        return replace(
-            reply, body={**reply.body, "secret": f"whsec_{base64.b64encode(secret).decode()}"}
-        )
+        shown = f"whsec_{base64.b64encode(secret).decode()}"
+        return replace(reply, body={**reply.body, "secret": shown})
 
     @endpoint("GET", _ITEM_PATH, WebhookResource, scope=OperationScope.TENANTS)
     async def read_webhook(self, call: ApiRequest) -> Reply:
@@ -153,9 +152,8 @@ class WebhooksApi(Endpoints, tag="webhooks"):
         return await self._records.delete(call, webhook_key(webhook_id), {"webhook": webhook_id})
 
     def _validate(self, call: ApiRequest, webhook: Webhook) -> None:
-        known = [
-            name for source in self._context.event_sources for name in (source.name, *source.types)
-        ]
+        sources = self._context.event_sources
+        known = [name for source in sources for name in (source.name, *source.types)]
         for index, name in enumerate(webhook.events):
             if name not in known:
                 raise BadBody((f"/events/{index}", f"must be one of {', '.join(known)}"))

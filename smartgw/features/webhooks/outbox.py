@@ -140,9 +140,8 @@ class Outbox:
         elif now - entry.events[0].time > RETENTION_SECONDS:
             self._update_summary(dropped=self.summary.dropped + 1)
         else:
-            self._update_summary(
-                failing_since=self.summary.failing_since or rfc3339(now), error=error
-            )
+            since = self.summary.failing_since or rfc3339(now)
+            self._update_summary(failing_since=since, error=error)
             delay = self._retry_delays.get(key, 1)
             self._retry_delays[key] = min(2 * delay, MAX_RETRY_SECONDS)
             heapq.heappush(self._schedule, (now + delay, 0, key))

@@ -122,9 +122,8 @@ async def _observe_problems(
         await asyncio.sleep(0)
         visible = active
         if tenant is not None:
-            visible = tenant_problems(
-                active, types, partial(owns, tenant), context.monitor.tenant_findings
-            )
+            findings = context.monitor.tenant_findings
+            visible = tenant_problems(active, types, partial(owns, tenant), findings)
         for shared in visible:
             problem = shared.problem
             # One problem can cover many apps, and the next app that it takes down is news.

@@ -71,9 +71,8 @@ def run(args: argparse.Namespace) -> int:
 
     def report(api: ApiEndpoint) -> None:
         membership = wait_for_machine(ApiClient(api), machine.id, "active")
-        print_result(
-            args, {"machine": machine.id, "cluster": machine.cluster}, _summary(membership, machine)
-        )
+        result = {"machine": machine.id, "cluster": machine.cluster}
+        print_result(args, result, _summary(membership, machine))
         sys.stdout.flush()
 
     start(directory, report, foreground=args.foreground)

@@ -74,8 +74,9 @@ def read(path: Path, key_file: Path) -> Source:
         raise CommandError(f"{path} was written while its keys were changing; use another backup")
     settings = next(backup.records_of(SETTINGS_KIND), SharedSettings())
     tokens = backup.records_of(TOKEN_KIND)
+    local_apps = frozenset(token.app_id for token in tokens if token.app_id and token.local_to)
     return Source(
-        local_apps=frozenset(token.app_id for token in tokens if token.app_id and token.local_to),
+        local_apps=local_apps,
         path=path,
         archive=path.read_bytes(),
         key_file=key_file.read_bytes(),
@@ -107,9 +108,8 @@ def prepare(directory: MachineDirectory, source: Source, cluster: str) -> None:
         write_atomic(directory.restored_cluster_key(other), source.secrets[other].cluster_key)
     write_atomic(directory.cluster_key, source.secrets[cluster].cluster_key)
     write_atomic(directory.encryption_key, source.secrets[cluster].encryption_key)
-    write_atomic(
-        directory.secondary_encryption_key, source.secrets[cluster].secondary_encryption_key
-    )
+    secondary_key = source.secrets[cluster].secondary_encryption_key
+    write_atomic(directory.secondary_encryption_key, secondary_key)
 
 
 def check_repeat(

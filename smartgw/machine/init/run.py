@@ -188,9 +188,8 @@ def _store_dns_provider(api: ApiEndpoint, domain: str, provider: DnsProvider) ->
 
 
 def _current_settings(api: ApiEndpoint) -> dict[str, Any]:
-    return {
-        item["key"]: item["value"] for item in ApiClient(api).get("/api/v3/settings")["settings"]
-    }
+    settings = ApiClient(api).get("/api/v3/settings")["settings"]
+    return {item["key"]: item["value"] for item in settings}
 
 
 def _uses_local_ca(installation: Installation, settings: Mapping[str, Any]) -> bool:

@@ -127,9 +127,8 @@ class AddressFollower:
             record = replace(
                 machine.record, address=address, public_address=public_address, public_ipv6=ipv6
             )
-            return config.settings(
-                directory, machine.membership.installation, record, address_lost=lost
-            )
+            installation = machine.membership.installation
+            return config.settings(directory, installation, record, address_lost=lost)
 
         wanted = (
             machine.record.address,

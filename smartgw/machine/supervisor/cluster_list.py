@@ -33,6 +33,5 @@ class ClusterListStep(Step):
     name = "clusters"
 
     async def reconcile(self, machine: LocalMachine) -> None:
-        write_if_changed(
-            machine.directory.cluster_directory, render_cluster_list(machine.membership)
-        )
+        text = render_cluster_list(machine.membership)
+        write_if_changed(machine.directory.cluster_directory, text)

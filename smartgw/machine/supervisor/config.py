@@ -61,6 +61,7 @@ def settings(
         *_PRIVATE_NETWORKS, *_networks_around(machine.address), *installation.host_networks
     )
     public_ips = None if is_name(machine.public_address) else list(machine.public_addresses)
+    own_url = machine.host_url(machine.public_address)
     return {
         "": {
             "cluster": machine.cluster,
@@ -77,7 +78,7 @@ def settings(
         "tunnels": {
             # Hosts dial every gateway at its own URL, so they need no load balancer. A name
             # may resolve only among the gateways, so hosts then keep dialing their token's URLs.
-            "url": None if is_name(machine.address) else machine.host_url(machine.public_address),
+            "url": None if is_name(machine.address) else own_url,
             "server_names": _unique(*machine.public_addresses, machine.address, *loopback),
         },
         "log": {"access": "off"},
@@ -235,6 +236,11 @@ def listen_addresses(address: str, port: int) -> list[str]:
     """
     if ip_address(bind_address(address)).is_loopback:
         return [format_authority(address, port)]
+    return wildcard_addresses(port)
+
+
+def wildcard_addresses(port: int) -> list[str]:
+    """Return the addresses for a port on all interfaces, IPv4 first."""
     return [f"0.0.0.0:{port}", *([f"[::]:{port}"] if has_ipv6() else [])]
 
 

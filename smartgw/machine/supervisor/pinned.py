@@ -46,7 +46,8 @@ class PinnedGateway:
         """Return the gateway of a machine, as the machines of `own_cluster` reach it."""
         cluster = membership.cluster(machine.cluster)
         pins = tuple(map(PublicKey.parse, () if cluster is None else cluster.keys))
-        return cls(address=machine.address_from(own_cluster), port=machine.ports.peers, pins=pins)
+        address = machine.address_from(own_cluster)
+        return cls(address=address, port=machine.ports.peers, pins=pins)
 
     def is_up(self) -> bool:
         """Return whether the gateway responds, even if only with an error."""

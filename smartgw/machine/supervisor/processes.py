@@ -219,6 +219,9 @@ class Service:
             self._adopted = True
             self._watch(Process(exported["pid"]))
 
+    def _spawn(self, command: Sequence[str]) -> Process:
+        return Process.start(command, self.log)
+
     def _watch(self, process: Process) -> None:
         self.process = process
         process.on_exit = self._on_exit
@@ -228,7 +231,7 @@ class Service:
         assert self._command is not None
         self._program = _digest(self._command[0])
         try:
-            self._watch(Process.start(self._command, self.log))
+            self._watch(self._spawn(self._command))
         except (OSError, subprocess.SubprocessError) as error:
             self._on_failure(f"cannot be started: {error}")
 

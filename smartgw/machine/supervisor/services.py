@@ -65,9 +65,8 @@ class GatewayService(Service):
         self._handover = asyncio.Lock()
 
     def command(self, python: str = sys.executable) -> list[str]:
-        return smartgw_command(
-            python, "serve", "--config", str(self._directory.config), "--require-ready"
-        )
+        config = str(self._directory.config)
+        return smartgw_command(python, "serve", "--config", config, "--require-ready")
 
     async def keep_running(self) -> None:
         """Start the gateway unless it is running or about to be."""

@@ -196,9 +196,8 @@ class MembershipSync:
                 receipt=receipts.receipt_of(peer),
                 confirmations=list(confirmations),
             )
-            return peer.id, await self._send(
-                peer.address_from(self.record.cluster), peer.ports.peers, message
-            )
+            address = peer.address_from(self.record.cluster)
+            return peer.id, await self._send(address, peer.ports.peers, message)
 
         peers = (peer for peer in membership.trusted if peer.id != self.machine_id)
         return dict(await asyncio.gather(*map(query, peers)))

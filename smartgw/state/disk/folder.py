@@ -461,12 +461,13 @@ class SnapshotWriter(ABC, Generic[T]):
 
     def status(self) -> dict[str, Any]:
         """Return this writer's section of the status. Ages are in seconds."""
+        now = self._wall()
         return {
             "dir": str(self.folder.path),
             "generation": self.folder.generation,
             "written_age_seconds": None
             if self._written_at is None
-            else round(self._wall() - self._written_at, 1),
+            else round(now - self._written_at, 1),
             "error": self.fault or None,
             "refused": self.folder.refused,
         }

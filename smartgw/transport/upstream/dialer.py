@@ -179,7 +179,8 @@ class Dialer:
         The DNS server may be unreachable by the time the first connection is needed.
         """
         if host.resolved:
-            self.hosts.learn(parse_address(host.address).host, host.resolved, host.host_id)
+            name = parse_address(host.address).host
+            self.hosts.learn(name, host.resolved, host.host_id)
 
     async def dial(self, host_id: str, address: str, key: PublicKey) -> UpstreamConnection:
         """Open a connection to a host, which must answer a challenge.
@@ -278,9 +279,10 @@ class Dialer:
                 raise AddressRefused("the server's TLS key does not match the pinned key")
             return connection
 
+        owner = url_owner(tenant)
         return await self._dial_name(
             name=url.host,
-            owner=url_owner(tenant),
+            owner=owner,
             resolver=self.urls,
             allowed=allowed,
             connect=connect,
@@ -316,8 +318,9 @@ class Dialer:
                     gateways=self._gateways,
                 )
             elif url.https:
+                external = self._external_networks
                 refusal = check_external_ip(
-                    ip, url.port, host_networks, own=self._gateways, allowed=self._external_networks
+                    ip, url.port, host_networks, own=self._gateways, allowed=external
                 )
             else:
                 refusal = check_host_ip(ip, url.port, host_networks, self._gateways)

@@ -184,7 +184,8 @@ class RulesApi(Endpoints, tag="apps"):
         durable = store_of(self._context)
         if reply.status != 200:
             return reply
-        return replace(reply, body=json.loads(get_rules(durable.state, app_id) or b"{}"))
+        document = get_rules(durable.state, app_id)
+        return replace(reply, body=json.loads(document or b"{}"))
 
     @endpoint("GET", f"{_RULES_PATH}/formatted", FormattedRules, versioned=True)
     async def read_formatted_rules(self, call: ApiRequest) -> Reply:

@@ -179,9 +179,8 @@ def _set(args: argparse.Namespace) -> int:
     headers["Content-Type"] = "application/toml" if sends_toml else "application/json"
     # The options name whom they admit, and the output says who can sign in.
     intended = "" if args.file or args.exempt else "exposed"
-    result = api.result(
-        api.request("PUT", _path(args, query), text.encode(), headers, intended=intended)
-    )
+    response = api.request("PUT", _path(args, query), text.encode(), headers, intended=intended)
+    result = api.result(response)
     if not old:
         hint = f"To use it, run: smartgw apps set APP --policy {args.name}"
         lines = [f"Created policy {args.name}. {hint}", *changes[-1:]]

@@ -41,9 +41,8 @@ class MovesFeature(Feature):
         return MovesApi(self.context).routes()
 
     async def load(self) -> None:
-        self.context.data_plane.handlers.subscribe(
-            WORKER_EXITED, lambda _: self._reporter.record_crash()
-        )
+        handlers = self.context.data_plane.handlers
+        handlers.subscribe(WORKER_EXITED, lambda _: self._reporter.record_crash())
         folder = self.context.settings.state.dir
         if folder is not None and not predecessor.holds_locks() and (folder / _MARKER).exists():
             self._reporter.record_crash()
@@ -71,9 +70,8 @@ class MovesFeature(Feature):
 
     async def check(self, now: float) -> Sequence[Finding]:
         state = self.context.state
-        self._first_seen = {
-            move: self._first_seen.get(move, now) for move in state.index(MOVING).items()
-        }
+        moves = state.index(MOVING).items()
+        self._first_seen = {move: self._first_seen.get(move, now) for move in moves}
         return [
             Finding(
                 MOVE_UNFINISHED,

@@ -116,11 +116,8 @@ class CaAccounts:
         has_key = self._bucket.records.get(ACCOUNT) is not None
         issuers = {ca for name in names for ca in self.candidates(name)}
         unused: set[str] = set() if has_key else PUBLIC_CAS.keys() - issuers
-        return tuple(
-            ca
-            for ca in settings.section(AcmeConfig).directories
-            if ca != LOCAL and ca not in unused
-        )
+        cas = settings.section(AcmeConfig).directories
+        return tuple(ca for ca in cas if ca != LOCAL and ca not in unused)
 
     async def register(self, cas: tuple[str, ...]) -> None:
         """Register an account with each CA and update its contact address.
@@ -179,10 +176,8 @@ class CaAccounts:
         return roots
 
     def _domain_of(self, name: str) -> str:
-        return next(
-            (base for base in self._settings().base_domains if f".{name}".endswith(f".{base}")),
-            name,
-        )
+        bases = self._settings().base_domains
+        return next((base for base in bases if f".{name}".endswith(f".{base}")), name)
 
     async def _secret(
         self, record: str, create: Callable[[], tuple[bytes, dict[str, str]]]

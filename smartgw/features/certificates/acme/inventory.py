@@ -76,9 +76,9 @@ class CertificateInventory:
     def owner(self, name: str) -> str | None:
         """Return the tenant of the app that needs a certificate, or None if there is no app."""
         site = self.site(name)
-        return (
-            None if site is None or site.app_id is None else app_tenant(self.state(), site.app_id)
-        )
+        if site is None or site.app_id is None:
+            return None
+        return app_tenant(self.state(), site.app_id)
 
     def tenant(self, site: Site | None) -> str:
         """Return the tenant that an order is charged to, or `PLATFORM`."""

@@ -71,11 +71,8 @@ class RecentOrders:
             for name, (tenant, until, started) in self._in_progress.items()
             if until > now
         }
-        return {
-            name: tenant
-            for name, (tenant, _, started) in self._in_progress.items()
-            if started <= before
-        }
+        orders = self._in_progress.items()
+        return {name: tenant for name, (tenant, _, started) in orders if started <= before}
 
     def track(self, record: CertificateRecord, now: float, revision: float = math.inf) -> None:
         """Track a certificate's recent orders. `revision` is that of the record, if it is known."""
@@ -222,9 +219,8 @@ class OrderRunner:
         ca = self._available(candidates, tenant) or candidates[0]
         if site.challenge_type is ChallengeType.DNS and site.txt_name is None and ca != LOCAL:
             changes = self.zone_changes
-            txt_name = await self._proofs.record_name(
-                name.removeprefix(WILDCARD), site.allowed_alias
-            )
+            domain = name.removeprefix(WILDCARD)
+            txt_name = await self._proofs.record_name(domain, site.allowed_alias)
             site = replace(site, txt_name=txt_name)
             if site.txt_name is None and not await self._orderer.preflight.persistent_records(name):
                 inventory.obstacles[name] = Obstacle.NO_CHALLENGE

@@ -226,9 +226,8 @@ class OrderScheduler:
         settings = self._settings()
         if without_wildcard != inventory.tenants.without_wildcard:
             inventory.tenants.without_wildcard = without_wildcard
-            self._backlog.add(
-                self._apply_app, tuple(app.app_id for app in inventory.state().all_of(App))
-            )
+            registered = (app.app_id for app in inventory.state().all_of(App))
+            self._backlog.add(self._apply_app, tuple(registered))
         sites = own_sites(
             settings.base_domains,
             settings.hostnames,
@@ -445,9 +444,8 @@ class OrderScheduler:
                 self._start(name, slot=tenant)
 
     def _start(self, name: str, *, slot: str | None) -> None:
-        self._attempts[name] = asyncio.create_task(
-            self._attempt(name, slot), name="certificate attempt"
-        )
+        attempt = self._attempt(name, slot)
+        self._attempts[name] = asyncio.create_task(attempt, name="certificate attempt")
 
     async def _attempt(self, name: str, slot: str | None) -> None:
         """Order a certificate or delete an obsolete one, and plan the next check.

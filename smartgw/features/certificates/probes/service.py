@@ -81,9 +81,8 @@ class Probes:
         port = split_host_port((https or settings.listen.http)[0])[1]
         if https:
             port = self._gateway.settings.section(CertsConfig).redirect_port or port
-        return ProbeTicket(
-            hostname, nonce, generation, self._fingerprint(hostname), bool(https), port
-        )
+        certificate = self._fingerprint(hostname)
+        return ProbeTicket(hostname, nonce, generation, certificate, bool(https), port)
 
     async def reaches_gateways(self, domain: str) -> bool:
         """Return whether a request for a domain gets an answer that one of our gateways signed."""

@@ -189,7 +189,8 @@ class CertificateReceiver:
             certificate.names, chain=certificate.chain, key=certificate.sealed_key
         )
         # Workers reload a certificate when its revision changes, so the fingerprint serves as one.
-        self._records.put(KeyValueEntry(key, record.encode(), certificate.fingerprint, time.time()))
+        entry = KeyValueEntry(key, record.encode(), certificate.fingerprint, time.time())
+        self._records.put(entry)
         _log.info("certificates: received the certificate for %s", certificate.names[0])
 
     def _failed(self, reason: str, *, is_temporary: bool = False) -> None:

@@ -109,8 +109,9 @@ class CertificateSource:
             inputs = (state.revision, self._reserved(), self.bucket.position)
             start = time.monotonic()
             if inputs != self._scan.inputs and start >= self._next_scan:
+                path = self.bucket.records.path
                 self._scan = await self._executor.run(
-                    _scan, self.bucket.records.path, state, self._reserved(), self._scan.summaries
+                    _scan, path, state, self._reserved(), self._scan.summaries
                 )
                 self._scan.inputs = inputs
                 end = time.monotonic()

@@ -519,7 +519,8 @@ class ApplyApi(Endpoints, tag="changes"):
 
         def plan(desired: ConfigState) -> StateChange:
             nonlocal planned, is_full
-            change = resolve(desired).document.plan(desired)
+            planned = resolve(desired)
+            change = planned.document.plan(desired)
             change = {**change, **self._deletions.released_claims(desired, change)}
             self._deletions.check(desired, change)
             # Put the inventories first, because the history names a change after its last record.
@@ -547,9 +548,8 @@ class ApplyApi(Endpoints, tag="changes"):
                 if author is not None:
                     author.generation = committed.generation
         except NameTaken as error:
-            raise name_taken(
-                call, durable.state, error, _conflict_pointer(planned.document, error)
-            ) from None
+            pointer = _conflict_pointer(planned.document, error)
+            raise name_taken(call, durable.state, error, pointer) from None
         except Conflict:
             raise newer_version("a record of the change") from None
         except StateUnavailable as error:

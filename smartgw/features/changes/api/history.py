@@ -100,9 +100,8 @@ class ChangesApi(Endpoints, tag="gateway"):
         changes, total = self._history.find(
             query.match, query.limit, permissions=call.service.permissions, app_id=query.app
         )
-        return Reply(
-            {"changes": [_change_summary(call, change) for change in changes], "found": total}
-        )
+        summaries = [_change_summary(call, change) for change in changes]
+        return Reply({"changes": summaries, "found": total})
 
     @endpoint("GET", "/api/v3/changes/{request_id}", ChangeDetailList, scope=OperationScope.TENANTS)
     async def read_change(self, call: ApiRequest) -> Reply:

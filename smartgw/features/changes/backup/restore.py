@@ -283,9 +283,8 @@ async def _apply(client: BucketClient, kind: BucketKind, plan: RestorePlan, live
         await client.put(kind, entry.key, entry.value or b"", headers)
 
     async def delete(entry: KeyValueEntry) -> None:
-        await client.put(
-            kind, entry.key, b"", jetstream.put_headers(jetstream.DELETION, history(entry.key))
-        )
+        headers = jetstream.put_headers(jetstream.DELETION, history(entry.key))
+        await client.put(kind, entry.key, b"", headers)
 
     await for_each(delete, plan.delete)
     # The order of revisions decides which of two apps gets a contested name.

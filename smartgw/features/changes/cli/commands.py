@@ -50,7 +50,8 @@ examples:
 def _apply(args: argparse.Namespace) -> int:
     files = ChangeFiles(args.files)
     options = {**prune_options(args), **requested_rollout(args, files.rollout)}
-    return _report(args, files.send(*connect_for_write(args), note=args.note, **options))
+    applied = files.send(*connect_for_write(args), note=args.note, **options)
+    return _report(args, applied)
 
 
 DIFF_EXAMPLES = """\

@@ -114,9 +114,8 @@ def parse_value(text: str, kind: str | None) -> object:
 
 
 def _unset(args: argparse.Namespace) -> int:
-    shared = [
-        item["key"] for item in connect(args).get(PATH)["settings"] if item["scope"] == "shared"
-    ]
+    settings = connect(args).get(PATH)["settings"]
+    shared = [item["key"] for item in settings if item["scope"] == "shared"]
     keys = []
     for name in args.keys:
         keys += [key for key in shared if _is_under(key, name)] or [name]

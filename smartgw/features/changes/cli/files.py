@@ -214,9 +214,8 @@ def _manager_required(default: str | None) -> str:
 
 def _post(api: ApiClient, query: str, document: object) -> ApiResponse:
     body = json.dumps(document, default=str, separators=(",", ":")).encode()
-    return api.request(
-        "POST", f"/api/v3/changes{query}", body, headers={"Content-Type": "application/json"}
-    )
+    headers = {"Content-Type": "application/json"}
+    return api.request("POST", f"/api/v3/changes{query}", body, headers=headers)
 
 
 def _files(name: str) -> list[str]:

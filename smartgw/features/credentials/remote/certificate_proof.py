@@ -32,9 +32,8 @@ class CertificateProver:
         """Return the `PROOF_HEADER` value for a request with this token."""
         import jwt
 
-        return jwt.encode(
-            {"sub": token_digest, "iat": int(now)}, self._key, self._algorithm, self._jwt_header
-        )
+        claims = {"sub": token_digest, "iat": int(now)}
+        return jwt.encode(claims, self._key, self._algorithm, self._jwt_header)
 
 
 def verify_certificate_proof(proof: str, pinned: str, token_digest: str, now: float) -> bool:

@@ -8,12 +8,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 from urllib.parse import urlencode
 
-import dns.rcode
-
 from smartgw.client.client import GATEWAY_OPTIONS, ApiResponse, connect, response_body
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument
-from smartgw_dns.zones.zone import type_text
 
 EXAMPLES = """\
 The query is sent over HTTP and counts against the session's query quota. The gateway and token are
@@ -24,6 +21,36 @@ examples:
   smartgw debug dig example.com MX --token-file session.token --endpoint https://api.smart-app.example
   smartgw debug dig example.com TXT --json
 """
+_STATUS = {
+    0: "NOERROR",
+    1: "FORMERR",
+    2: "SERVFAIL",
+    3: "NXDOMAIN",
+    4: "NOTIMP",
+    5: "REFUSED",
+    6: "YXDOMAIN",
+}
+_TYPES = {
+    1: "A",
+    2: "NS",
+    5: "CNAME",
+    6: "SOA",
+    12: "PTR",
+    15: "MX",
+    16: "TXT",
+    28: "AAAA",
+    33: "SRV",
+    35: "NAPTR",
+    39: "DNAME",
+    43: "DS",
+    44: "SSHFP",
+    52: "TLSA",
+    64: "SVCB",
+    65: "HTTPS",
+    99: "SPF",
+    255: "ANY",
+    257: "CAA",
+}
 _FLAGS = ("AA", "TC", "RD", "RA", "AD", "CD")
 _BUDGET_HEADERS = (
     ("x-ratelimit-", "for this address"),
@@ -41,24 +68,28 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _lines(result: Mapping[str, Any], answer: ApiResponse) -> Iterator[str]:
-    status = dns.rcode.to_text(result["Status"])
+    status = _STATUS.get(result["Status"], str(result["Status"]))
     flags = " ".join(flag.lower() for flag in _FLAGS if result[flag])
     yield f";; status: {status}, flags: {flags}"
     for question in result["Question"]:
-        yield f";{question['name']} {type_text(question['type'])}"
+        yield f";{question['name']} {_type(question['type'])}"
     for section in ("Answer", "Authority", "Additional"):
         records = result.get(section) or ()
         if records:
             yield ""
             yield f";; {section.upper()}"
         for record in records:
-            yield f"{record['name']} {record['TTL']} {type_text(record['type'])} {record['data']}"
+            yield f"{record['name']} {record['TTL']} {_type(record['type'])} {record['data']}"
     yield ""
     for prefix, scope in _BUDGET_HEADERS:
         limit = answer.headers.get(f"{prefix}limit")
         if limit is not None:
             remaining = answer.headers.get(f"{prefix}remaining")
             yield f";; {remaining} of {limit} queries left {scope}"
+
+
+def _type(number: int) -> str:
+    return _TYPES.get(number, f"TYPE{number}")
 
 
 COMMAND = Command(

@@ -267,11 +267,12 @@ class DirectoryFollower:
 
     def families(self) -> Iterable[Family]:
         """Return the metrics of the directory."""
+        modes = {mode.value: int(mode is self.view.mode) for mode in Mode}
         yield by_label(
             name="smartgw_directory_mode",
             help="Current mode of the cluster directory: 1 for the active mode, 0 for the others.",
             label="mode",
-            values={mode.value: int(mode is self.view.mode) for mode in Mode},
+            values=modes,
             kind="gauge",
         )
         yield by_label(

@@ -132,10 +132,11 @@ class ListenersApi(Endpoints, tag="listeners"):
         Returns the ports in this gateway's `listen.pool`.
         """
         context = self._context
+        ports = list(context.listeners.pool_ports)
         return Reply(
             ListenerPool(
                 cluster=context.settings.cluster,
-                ports=list(context.listeners.pool_ports),
+                ports=ports,
                 base_domains=list(context.settings.base_domains),
             )
         )

@@ -176,7 +176,8 @@ class DrainApi(Endpoints, tag="gateway"):
         shared = await self._apply(drain, undo=undo)
         result = {"host": drain.host_id, "cluster": drain.cluster, "drained": not undo}
         action = "drain.undo" if undo else "drain"
-        await self._gateway.audit.record(call, action, {"host_id": drain.host_id}, before, result)
+        subject = {"host_id": drain.host_id}
+        await self._gateway.audit.record(call, action, subject, before, result)
         pending = await self._wait_for_confirmations(drain) if shared else []
         return Reply({**result, "shared": shared, "pending": pending})
 

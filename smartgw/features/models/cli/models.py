@@ -169,10 +169,11 @@ def _show(args: argparse.Namespace) -> int:
     pages = list(api.pages(f"/api/v3/traffic/apps/{segment(args.app)}/models"))
     warn_about_coverage("models", pages[-1])
     models = [model for page in pages for model in page["models"]]
+    settings = {"hostnames": app["served"], "budget": app["budget"], **(app["llm"] or {})}
     lines = [
         *_table({args.app: app["catalog"]} if app["catalog"] else {}),
         "",
-        *field_lines({"hostnames": app["served"], "budget": app["budget"], **(app["llm"] or {})}),
+        *field_lines(settings),
         *_traffic_lines(models),
     ]
     # A token that is limited to apps cannot read budgets, and the usage ledger may be down.

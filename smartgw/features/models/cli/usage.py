@@ -42,9 +42,8 @@ def run(args: argparse.Namespace) -> int:
         return 0
     report = api.get(path)
     if not args.json and _is_used(report["usage"], "caller"):
-        names = {
-            key["id"]: key["labels"].get("name") for key in api.visible_items(KEYS.path, KEYS.key)
-        }
+        keys = api.visible_items(KEYS.path, KEYS.key)
+        names = {key["id"]: key["labels"].get("name") for key in keys}
         for row in report["usage"]:
             if name := names.get(row["caller"]):
                 row["caller"] = f"{name} ({row['caller']})"

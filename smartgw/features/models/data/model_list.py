@@ -60,10 +60,8 @@ def list_filter(consumer: Consumer, method: bytes, target: bytes) -> ModelListFi
 
 def _allowed_models(consumer: Consumer, document: Mapping[str, object]) -> object:
     models = _by_name(document.get("data"), "id")
-    return {
-        "object": "list",
-        "data": [models[name] for name in models if may_use_model(consumer, name)],
-    }
+    allowed = [models[name] for name in models if may_use_model(consumer, name)]
+    return {"object": "list", "data": allowed}
 
 
 def _allowed_tags(consumer: Consumer, document: Mapping[str, object]) -> object:

@@ -158,8 +158,9 @@ class Catalogs:
             return deployed
 
         for candidate in order:
+            deployment = candidate.deployment
             key = CooldownKey(
-                catalog.app_id, model, candidate.deployment.deployment_id, candidate.remote, caller
+                catalog.app_id, model, deployment.deployment_id, candidate.remote, caller
             )
             cooling = self.cooldowns.active(key, now)
             others = self._servers(catalog, candidate) - cooling if cooling else frozenset()
@@ -240,13 +241,14 @@ class Catalogs:
         field = b"%b: %b" % (DEPLOYMENT_HEADER, deployment.deployment_id.encode())
         values = [salt.encode() for salt in salts]
         lines = [b"%b: %b" % pair for pair in zip(self._salt_names, values, strict=False)]
+        peer_line = b" ".join((field, *values, quote(catalog_id).encode()))
         deployed = DeployedCall(
             catalog_id,
             model,
             deployment.app_id,
             deployment.deployment_id,
             [field, *lines],
-            b" ".join((field, *values, quote(catalog_id).encode())),
+            peer_line,
         )
         deployed.cache_salt = salts[0] if salts else ""
         return deployed

@@ -129,10 +129,11 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | No
     if not caps:
         cap_field = call.cap or terms.cap
         changes = _with_field(changes, cap_field, cap)
+    reserved = cost(weights, prompt, 0, cap * answers)
     return CallPlan(
         prompt,
         cap,
-        cost(weights, prompt, 0, cap * answers),
+        reserved,
         changes,
         adds_cap=not caps,
         hides_usage=hides,

@@ -68,7 +68,8 @@ class Gate(Plugin):
         ]
         visit = cast("Visit | None", routed.visit)
         if visit is not None:
-            lines.extend(b"Set-Cookie: " + cookie.encode() for cookie in visit.new_cookies)
+            for cookie in visit.new_cookies:
+                lines.append(b"Set-Cookie: " + cookie.encode())
         response.lines = lines
 
 
@@ -105,7 +106,7 @@ class Visit:
             return PluginRefusal(Reason.NOT_ALLOWED, "another origin cannot use this session")
         change_request(exchange, routed, HeaderChanges(_IDENTITY, [], session.lines))
         routed.user = session.user
-        routed.is_still_allowed = lambda exchange: self._session(exchange) is not None
+        routed.is_still_allowed = self._has_session
         return None
 
     async def serve_endpoint(self, exchange: Exchange) -> Outcome:
@@ -144,6 +145,9 @@ class Visit:
         if cookie and (self._verified is None or not self._sessions.is_valid(self._verified, now)):
             self._verified = self._sessions.verify(exchange, cookie, now)
         return self._verified
+
+    def _has_session(self, exchange: Exchange) -> bool:
+        return self._session(exchange) is not None
 
     async def _challenge(
         self, rule: SignInPlugin, exchange: Exchange, session: Session | None

@@ -257,9 +257,8 @@ def with_outcomes(
     why = _FAILURES.get(reason) or f"of the error {_printable(reason)}"
     total = failed.count + served.count
     detail = f": {failed.count:,} of {total:,} in the last minute, mostly because {why}"
-    return fault(
-        cause, app_id, state, detail=detail, example=_printable(by_reason[reason].request_id)
-    )
+    example = _printable(by_reason[reason].request_id)
+    return fault(cause, app_id, state, detail=detail, example=example)
 
 
 def _verdict(

@@ -168,9 +168,8 @@ class AppStatuses(BackgroundService):
                 found = await asyncio.to_thread(destinations, app, document)
                 if document != effective_rules(context.state, app_id):
                     continue  # the rules or a policy have changed again
-                self._set_routing(
-                    app_id, _Routing(app, state.records.get(rules_key(app_id)), found)
-                )
+                rules = state.records.get(rules_key(app_id))
+                self._set_routing(app_id, _Routing(app, rules, found))
                 if context.state is not state and not self._load_routing(app):
                     continue  # the app has changed again
             self._stale.discard(app_id)

@@ -283,10 +283,8 @@ class View:
         async for name, (model, deployment) in slices.sliced(deployments.items()):
             row = self._deployment_row(app_id, deployment, minute[name], hour[name])
             rows[model]["deployments"].append(row)
-        return {
-            "models": list(rows.values()),
-            **self._page_fields(query, len(found), len(catalog.models)),
-        }
+        fields = self._page_fields(query, len(found), len(catalog.models))
+        return {"models": list(rows.values()), **fields}
 
     async def _deployment_calls(
         self, key: SeriesKey, names: tuple[str, ...]
@@ -328,9 +326,8 @@ class View:
     async def hosts(self, query: models.HostQuery) -> Json:
         """Return a `HostList`."""
         keys = (self._find_app(query.app),) if query.app else None
-        busiest = messages.MinuteQuery(
-            tables=(Table.HOSTS, Table.UNANSWERED), tenants=self._tenants, keys=keys
-        )
+        tables = (Table.HOSTS, Table.UNANSWERED)
+        busiest = messages.MinuteQuery(tables=tables, tenants=self._tenants, keys=keys)
         await self._load_hosts()
         hosts = self._hosts.hosts
         visible = await self._visible_hosts()

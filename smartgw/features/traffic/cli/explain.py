@@ -153,9 +153,10 @@ def _problems(
         *(("cluster", item["owner"]) for item in responses),
         *(("cluster", attempt["cluster"]) for item in responses for attempt in item["attempts"]),
     }
+    problems = ApiClient(gateways[0]).get("/api/v3/problems")["problems"]
     return [
         problem
-        for problem in ApiClient(gateways[0]).get("/api/v3/problems")["problems"]
+        for problem in problems
         if problem["resolved_at"] is None
         and (problem["subject"]["kind"], problem["subject"]["name"]) in subjects
         # Less severe cluster problems affect only individual hosts, which are already listed.

@@ -177,9 +177,8 @@ class PrimaryFollower:
         self._primary = primary
         self._keep_awake()
         if primary.machine_id != self._machine_id:
-            self._copying = asyncio.create_task(
-                self._copy_budgets(primary.machine_id), name="valkey budgets"
-            )
+            copying = self._copy_budgets(primary.machine_id)
+            self._copying = asyncio.create_task(copying, name="valkey budgets")
 
     async def _copy_budgets(self, primary_id: str) -> None:
         """Give a new primary the counts that it lacks, and then keep a copy of its counts."""
