@@ -102,8 +102,10 @@ class LoginServices:
         except (TimeoutError, aiohttp.ClientError, OSError, ValueError) as error:
             cause, log_detail = _diagnose(error, bounds)
             result = ServiceFailure(cause)
-            # Break aiohttp's reference cycle, which would keep the client connection alive.
+            # Break the errors' reference cycles, which would keep the client connection alive.
             error.__traceback__ = None
+            if error.__cause__ is not None:
+                error.__cause__.__traceback__ = None
         finally:
             self._in_flight.remove(exchange.tenant, app)
             self._release(service)
