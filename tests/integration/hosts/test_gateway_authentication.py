@@ -87,7 +87,7 @@ class Host:
 
     async def connect(self) -> Client:
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
-        self.stack.callback(writer.transport.abort)
+        self.stack.callback(writer.close)
         return Client(reader, writer)
 
     async def serve_aiohttp(self, *middlewares: Any) -> None:
