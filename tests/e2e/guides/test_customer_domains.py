@@ -17,13 +17,14 @@ def test_customer_domains_are_served_over_https(operator: Operator) -> None:
     operator.connect_app("shop", "shop-1")
     with follow("guides/customer-domains.md") as guide:
         add_with_cli(operator, guide)
-        add_with_api(operator, guide)
+        etag = add_with_api(operator, guide)
         add_apex(operator, guide)
         move_live_site(operator, guide)
         move_shared_name(operator, guide)
 
         operator.run(guide.next("domains delete"))
-        operator.run(guide.next("-X DELETE"))
+        deletion = guide.next("-X DELETE")
+        operator.run(replace(deletion, line=deletion.line.replace("ETAG", etag)))
     wait_until(lambda: operator.get(f"store.{ZONE}") != "shop-1")
     wait_until(lambda: operator.get(f"outlet.{ZONE}") != "shop-1")
     assert operator.get(ZONE) == "shop-1"
@@ -51,7 +52,8 @@ def add_with_cli(operator: Operator, guide: Guide) -> None:
     operator.repeat(guide.next("curl"), "shop-1")
 
 
-def add_with_api(operator: Operator, guide: Guide) -> None:
+def add_with_api(operator: Operator, guide: Guide) -> str:
+    """Return the live domain's ETag."""
     operator.run(guide.next("tokens create"))
     domain = call_api(operator, guide.next("-X PUT"))
     assert domain["state"] == "pending"
@@ -59,8 +61,10 @@ def add_with_api(operator: Operator, guide: Guide) -> None:
     assert record["value"] == domain["target"]
     operator.internet.add_record(f"{record['host']}.{ZONE}", record["type"], f"{record['value']}.")
     assert call_api(operator, guide.next("/check"))["state"] == "active"
-    assert call_api(operator, guide.next("?wait="))["status"]["live"]
+    domain = call_api(operator, guide.next("?wait="))
+    assert domain["status"]["live"]
     operator.wait_until_served({f"outlet.{ZONE}": "shop-1"})
+    return str(domain["etag"])
 
 
 def add_apex(operator: Operator, guide: Guide) -> None:
