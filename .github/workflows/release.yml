@@ -19,19 +19,19 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           fetch-depth: 0
           persist-credentials: false
 
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
           python-version: |
             3.11
             3.12
             3.13
 
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with:
           environment-name: release
           create-args: -c conda-forge osv-scanner=2.2.2
@@ -44,13 +44,14 @@ jobs:
           # This folder exists only if the scan passed and the tag matches the version.
           mv "dist/${GITHUB_REF_NAME#v}" release
 
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: release
           path: release
 
   publish:
     needs: build
+    environment: release # Its required reviewers approve the build before anything is signed or pushed.
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
@@ -60,11 +61,11 @@ jobs:
     env:
       REGISTRY: ghcr.io
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0 # v5.0.0
         with:
           name: release
 
-      - uses: sigstore/cosign-installer@v4.1.2
+      - uses: sigstore/cosign-installer@6f9f17788090df1f26f669e9d70d6ae9567deba6 # v4.1.2
         with:
           cosign-release: v3.0.4 # The version in .ci/packages.
 
