@@ -273,7 +273,13 @@ class RulesApi(Endpoints, tag="apps"):
                 value[FIELD] = sorted(added.union(value.get(FIELD) or ()))
         return await self._put(call, app_id, value, rules)
 
-    @endpoint("GET", _PLUGINS_PATH, GlobalPlugins, versioned=True)
+    @endpoint(
+        "GET",
+        _PLUGINS_PATH,
+        GlobalPlugins,
+        ResponseSpec(404, "No global plugins are set."),
+        versioned=True,
+    )
     async def read_plugins(self, call: ApiRequest) -> Reply:
         """Get the global plugins.
 
