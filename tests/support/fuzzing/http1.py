@@ -6,6 +6,7 @@ differences are listed with their reasons.
 
 from __future__ import annotations
 
+import re
 import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -99,6 +100,13 @@ def _only_an_eight_bit_target(difference: Difference) -> bool:
     return line != plain and not differences(Case(data, case.method, case.bounds))[0]
 
 
+def _only_proxy_connection(difference: Difference) -> bool:
+    """Return whether the difference disappears when Proxy-Connection has another name."""
+    case = difference.case
+    data, count = re.subn(rb"(?i)\r\nproxy-connection:", b"\r\nAn-Ordinary-Name:", case.data)
+    return count > 0 and not differences(Case(data, case.method, case.bounds))[0]
+
+
 _CONTROL_HEADERS = frozenset((b"connection", b"transfer-encoding", b"content-length", b"upgrade"))
 
 
@@ -133,6 +141,13 @@ ALLOWED = (
         _has_control_trailer,
         "llhttp obeys Connection and Transfer-Encoding in a trailer section. A trailer never "
         "steers the connection, and none of these is passed on.",
+    ),
+    Allowance(
+        frozenset(("keeps",)),
+        "llhttp",
+        _only_proxy_connection,
+        "llhttp takes Proxy-Connection for Connection. It is not a standard header (RFC 9112 "
+        "C.2.2), so we ignore it, as h11 does, and never pass it on.",
     ),
     Allowance(
         frozenset(("trailers",)),
