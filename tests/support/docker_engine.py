@@ -213,7 +213,9 @@ def run_engine(
         disk = Path(folder)
         disk.chmod(0o755)
         network = Network().machine(_ADDRESS)
-        machine = LinuxMachine("box", _ADDRESS, network, disk, trust=disk / "root.pem")
+        trust = disk / "root.pem"
+        trust.touch()
+        machine = LinuxMachine("box", _ADDRESS, network, disk, trust)
         try:
             machine.power_on()
             engine = Engine(machine, kind, live_restore=live_restore)

@@ -43,7 +43,9 @@ def test_the_printed_values_serve_the_existing_ingress() -> None:
         create_existing_objects(cloud)
         output = cloud.run(guide.next("import ingress"))
         report, values = output.split("# Values for the Helm chart")
-        assert report.partition("Differences from")[0].strip() in guide.text
+        # The guide shows the report as a terminal wraps it.
+        summary = report.partition("Differences from")[0]
+        assert " ".join(summary.split()) in " ".join(guide.text.split())
         assert yaml.safe_load(values).items() <= yaml.safe_load(guide.file("smartgw.yaml")).items()
 
         cloud.save(guide, "smartgw.yaml")
