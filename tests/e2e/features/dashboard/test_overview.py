@@ -12,6 +12,7 @@ from smartgw.cli.main import main
 from tests.support.api import issuer
 from tests.support.browser import Chromium
 from tests.support.cli.host import host as run_host
+from tests.support.config_changes import apply, fetch_text, gateways_with_shared_state, respond_with
 from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, Dashboard, open_dashboard
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
@@ -334,21 +335,22 @@ async def test_a_runbook_refers_to_other_pages_by_their_path(
         await dashboard.wait_text("(docs/features/capacity.md)", ".prose")
 
 
-async def test_a_failing_change_is_rolled_back_from_its_problem(
-    federation: Federation, gateway: Gateway, app: str, chromium: Chromium
+async def test_a_rejected_change_is_rolled_back_from_its_problem(
+    chromium: Chromium, tmp_path: Path
 ) -> None:
-    federation.host("c2", app)
-    async with traffic(gateway, app), open_as("operator", chromium, gateway) as dashboard:
-        # A change is blamed only for requests that succeeded before it.
-        wait_until(lambda: gateway.request(Federation.hostname(app), "/cart").status == 200)
-        wait_until(lambda: call(gateway, "GET", f"traffic/apps/{app}")["stats"]["requests"])
-        rules = {"routes": [{"name": "api", "match": [{"path": "/api"}]}]}
-        assert call(gateway, "PUT", f"apps/{app}/rules?wait=20", rules)["acked"]
-        await dashboard.click("Roll back", within=f"Requests to {app}")
-        await dashboard.wait_text("CLI equivalent", DIALOG)
-        await dashboard.click("Roll back")
-        await dashboard.wait_dialog_closed()
-        wait_until(lambda: gateway.request(Federation.hostname(app), "/cart").status == 200)
+    with gateways_with_shared_state(tmp_path, {}, {}) as (first, second):
+        # The second gateway lacks this file, so it rejects rules that use it.
+        (tmp_path / "gw-0/plugins/geo.py").write_text("def before_request(request):\n    pass\n")
+        apply(first, apps={"shop": {}}, rules={"shop": respond_with("old")})
+        change = apply(first, rules={"shop": respond_with("new", {"python": {"file": "geo.py"}})})
+        assert fetch_text(first, "shop") == "new"
+        async with open_as("operator", chromium, first) as dashboard:
+            await dashboard.click("Roll back", within=f"rejected generation {change['generation']}")
+            await dashboard.wait_text("CLI equivalent", DIALOG)
+            await dashboard.click("Roll back")
+            await dashboard.wait_dialog_closed()
+        wait_until(lambda: fetch_text(first, "shop") == "old")
+        wait_until(lambda: "change_not_applied" not in second.problems())
 
 
 async def test_a_read_only_session_has_no_write_controls(

@@ -156,6 +156,11 @@ CASES = {
     ),
     "rare errors": ("live", ERRORS, WORKS._replace(per_second=30)),
     "4xx": ("live", Traffic(404, paths=MANY), Traffic(401, "unauthorized")),
+    "stranger requests unrouted paths": (
+        "live",
+        WORKED,
+        Traffic(404, "no_route", MANY, cluster=None),
+    ),
     "fixed error": ("live", Traffic(503, cluster=None)),
     "visitors leave": ("live", Traffic(0, paths=MANY, seconds=0.3)),
     "idle streams end": ("live", Traffic(200, "upstream_timeout")),
