@@ -21,7 +21,8 @@ async def _echo(request: web.Request) -> web.Response:
 
 
 async def _stream(request: web.Request) -> web.StreamResponse:
-    return await _send_events(request, range(10))
+    # Three seconds, because a host that stops gives its requests only five.
+    return await _send_events(request, range(6))
 
 
 async def _complete(request: web.Request) -> web.StreamResponse:

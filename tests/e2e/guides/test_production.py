@@ -183,7 +183,7 @@ def test_any_gateway_can_lose_power(operator: Operator, name: str) -> None:
         operator[name].power_on()
         operator[name].start("smartgw run")
     operator.wait_until_served(PAGES, GATEWAYS)
-    retry(operator[name], f"smartgw apps show {others[0]}-without-{name}")
+    retry(operator[name], "smartgw apps show shop --json", f'"{others[0]}": "without-{name}"')
     retry(operator[name], "smartgw status", "changes survive the loss of one machine")
 
 
