@@ -50,13 +50,12 @@ class Builder:
 
     def locked_wheels(self, lock: Path, out: Path) -> list[Path]:
         """Download the packages in a lock file, building wheels for those that have none."""
-        options = (
-            "--no-deps",
-            "--no-build-isolation",
-            "--require-hashes",
-            "--ignore-requires-python",
-        )
-        call(self._python, "-m", "pip", "wheel", *options, "-r", lock, "-w", out)
+        pip = (self._python, "-m", "pip")
+        options = ("--no-deps", "--no-build-isolation", "--ignore-requires-python")
+        # `pip wheel` does not find versions for a newer Python, despite the last option.
+        with tempfile.TemporaryDirectory() as downloads:
+            call(*pip, "download", *options, "--require-hashes", "-r", lock, "-d", downloads)
+            call(*pip, "wheel", *options, "--no-index", "-w", out, *Path(downloads).iterdir())
         return [*out.iterdir()]
 
     def _build(self, kind: str, source: Path, out: Path, *, compiled: bool) -> Path:
