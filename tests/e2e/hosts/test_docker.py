@@ -228,7 +228,7 @@ class TestAgent:
         site.client.wait_for("shop", "good")
         for text in ("did you mean smartgw.port?", "container intruder"):
             site.agent.wait_for(text)
-        wait_until(lambda: "smartgw.port? (and 1 more)" in site.status(), description=site.status)
+            wait_until(lambda: text in site.status(), description=site.status)  # noqa: B023
         assert site.client.request("bank").startswith("error")
 
     def test_traffic_continues_while_the_daemon_is_down(self, site: Site) -> None:
