@@ -865,7 +865,8 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
                 self._on_window_update(event.stream_id)
             elif kind is SettingsReceived:
                 self._on_settings()
-                self._apply_settings()
+                if not self._closing:  # One frame too many ends the connection.
+                    self._apply_settings()
             elif kind is PingReceived:
                 self._count_window(PING_COST)
             elif kind is GoAwayReceived:

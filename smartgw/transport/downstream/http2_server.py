@@ -150,7 +150,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self._terminate()
         if deferred and not self._closing:
             self._process(deferred)
-        if self.progressed and self._reads_responses():
+        if self.progressed and not self._closing and self._reads_responses():
             self.listener.scheduler.credit(connection_key(self.client_address.peer))
         self.progressed = False
         if not self._deferred and not self.transport.is_closing():
@@ -160,7 +160,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         window = self._h2.remote_settings.get(
             http2_library.Setting.INITIAL_WINDOW_SIZE, _MIN_INITIAL_WINDOW
         )
-        return not self._closing and window >= _MIN_INITIAL_WINDOW
+        return window >= _MIN_INITIAL_WINDOW
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.listener.remove(self)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from socket import socket, socketpair
 from unittest.mock import Mock
 
@@ -13,7 +13,7 @@ from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.scheduling import FairScheduler
 from smartgw_hosts.http.heads import HeadLimits
-from tests.support.http2_frames import literal
+from tests.support.http2_frames import WINDOW, literal
 from tests.support.in_process_proxy import InProcessProxy
 from tests.support.local_plane import until
 from tests.support.raw_tunnel_host import END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame
@@ -73,3 +73,17 @@ async def test_a_waiting_connection_takes_the_place_of_one_that_closes(
         await until(lambda: gateway.host.received)
         assert (counters.connections, counters.connections_rejected) == (1, 2)
         assert not listener.postponed
+
+
+async def test_a_protocol_error_in_a_turn_only_closes_the_connection() -> None:
+    loop = asyncio.get_running_loop()
+    gateway = InProcessProxy()
+    gateway.put_app("a")
+    listener = Listener(gateway.settings, gateway.proxy, loop, Mock(), HeadLimits())
+    connection = Http2Connection(listener, listener.address(b"http", "192.0.2.1", untrusted=False))
+    client, server = socketpair()
+    with client, closing(listener):
+        transport, _ = await loop.connect_accepted_socket(lambda: connection, server)
+        client.sendall(HTTP2 + frame(WINDOW, 0, 0, bytes(4)))
+        await until(transport.is_closing)
+        connection.run_step()

@@ -20,6 +20,7 @@ from smartgw_hosts.http.http2_session import StreamTransport
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.tunnel.http2_app import AppSession, AppStream
 from smartgw_hosts.tunnel.windows import WindowBudget
+from tests.support.http2_frames import SETTINGS, frame
 
 POST = ((b":method", b"POST"), (b":scheme", b"http"), (b":authority", b"a"), (b":path", b"/"))
 
@@ -54,6 +55,7 @@ class Wire:
             loop=self.loop, bounds=HeadLimits(), idle_timeout=5.0, checker=Mock(probe_after=2.0)
         )
         listener.handler.flush_queue = self.flushes
+        listener.handler.counters.http2_floods = 0
         listener.hand_over.return_value = self.transport
         self.client = TunnelClient(
             listener, Mock(), Mock(resets=resets, takeover=1), WindowBudget(), b"{}", 100
@@ -90,6 +92,16 @@ def test_heads_that_cross_a_reset_are_no_flood() -> None:
         wire.flushes.flush_all()
         tunnel.data_received(heads)
     assert not wire.transport.close.called
+
+
+def test_a_flood_of_settings_only_closes_the_connection() -> None:
+    wire = Wire()
+    tunnel = wire.tunnel(None)
+    wire.transport.write = Mock()  # A real server would reject the acknowledgments.
+    for _ in range(5_000):
+        tunnel.data_received(frame(SETTINGS, 0, 0))
+        wire.flushes.flush_all()
+    assert wire.transport.close.called
 
 
 def test_websockets_that_end_count_as_resets() -> None:
