@@ -63,8 +63,8 @@ mount --bind "$data" "$root$data"
 exec env --ignore-environment $variables "$chroot" --userspec="$user:$user" --groups= "$root" "$@"
 """
 """Runs a program in the image with a read-only root and writable /tmp and state."""
-# This machine's package sources. They are mounted for the build and do not end up in the image.
-_SOURCES = ("/etc/apt", "/etc/pip.conf", "/etc/ssl/certs", "/usr/share/ca-certificates")
+# How this machine reaches packages. These are mounted for the build and do not end up in the image.
+_SOURCES = ("/etc/apt/apt.conf.d", "/etc/pip.conf", "/etc/ssl/certs", "/usr/share/ca-certificates")
 _VARIABLES = re.compile(r"(PIP|SSL)_|(https?|no)_proxy$", re.IGNORECASE)
 
 
