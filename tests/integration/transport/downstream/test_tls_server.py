@@ -90,6 +90,8 @@ class Server:
                         server_hostname=WILDCARDS[0],
                         local_addr=(source, 0),
                     )
+                    # This also keeps the writer, which would close the connection when collected.
+                    self._stack.callback(writer.close)
                     self._stack.callback(writer.transport.abort)
                     assert await reader.read(5) == b"hello"
                     return count
