@@ -143,13 +143,16 @@ class GatewayService(Service):
 
     async def stop(self, number: int = signal.SIGTERM) -> None:
         """Drain the gateway, and cut its predecessors' long drains short."""
-        for process in self._draining:
-            process.signal(number)
-        predecessors = (process.wait_or_kill(self.STOP_SECONDS) for process in self._draining)
-        await asyncio.gather(super().stop(number), *predecessors)
-        if self._listener is not None:
-            self._listener.close()
-            self._listener = None
+        # Without the lock, the exiting gateway would look `displaced`, and a successor that started
+        # in the meantime would report to a closed listener.
+        async with self._handover:
+            for process in self._draining:
+                process.signal(number)
+            predecessors = (process.wait_or_kill(self.STOP_SECONDS) for process in self._draining)
+            await asyncio.gather(super().stop(number), *predecessors)
+            if self._listener is not None:
+                self._listener.close()
+                self._listener = None
 
     def reload(self) -> None:
         super().reload()

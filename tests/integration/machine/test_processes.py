@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.client.errors import CommandError
+from smartgw.client.operator_proof import FILE_NAME
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.supervisor import native, processes, systemd
 from smartgw.machine.supervisor.processes import Process, Service
@@ -74,6 +75,46 @@ async def test_a_gateway_has_started_only_once_it_serves(
     await until(lambda: gateway.started)
     assert (gateway.error, gateway.start_error) == (None, None)
     await gateway.stop()
+
+
+SLOWLY_EXITING_GATEWAY = """
+import json, os, pathlib, signal, sys
+from smartgw.base.os import notify
+
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+token = pathlib.Path(sys.argv[1])
+token.write_text(json.dumps({"pid": os.getpid(), "endpoint": "127.0.0.1:1", "token": "t"}))
+notify.send("READY=1")
+signal.sigwait([signal.SIGTERM])
+token.unlink()
+signal.pause()
+"""
+
+
+@pytest.mark.usefixtures("reaping")
+async def test_a_handover_waits_for_a_stopping_gateway(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A gateway deletes its token before it exits, which must not look like a takeover."""
+    directory = MachineDirectory(tmp_path)
+    directory.config.write_text('state.dir = "."')
+    gateway = GatewayService(directory)
+    command = [sys.executable, "-c", SLOWLY_EXITING_GATEWAY, str(tmp_path / FILE_NAME)]
+    monkeypatch.setattr(gateway, "command", lambda python="": command)
+    await gateway.keep_running()
+    await until(lambda: gateway.started and gateway.endpoint())
+    old = gateway.process
+    assert old is not None
+
+    stopping = asyncio.create_task(gateway.stop())
+    await until(lambda: gateway.endpoint() is None)
+    assert not gateway.displaced
+    replacing = asyncio.create_task(gateway.replace())
+    await asyncio.sleep(0)
+    old.kill()
+    await asyncio.gather(stopping, replacing)
+    assert gateway.endpoint() is not None
+    await gateway.stop(signal.SIGKILL)
 
 
 @pytest.mark.usefixtures("reaping")
