@@ -304,7 +304,7 @@ def _status_deadline(history: History, wrong_since: float, now: float) -> float:
         event.start
         for event in history.during(wrong_since, now)
         if event.step.machine in GATEWAYS
-        and event.step.kind in ("freeze-gateway", "kill-gateway", "power-loss")
+        and event.step.kind in ("freeze-gateway", "kill-gateway", "power-loss", *DISK_REPLACEMENTS)
     ]
     return min(max([wrong_since, *failures]) + STATUS_SECONDS, wrong_since + MAX_STATUS_SECONDS)
 
