@@ -130,21 +130,31 @@ class TunneledHosts:
         host = self._hosts.get(split_host_id(host_id)[0])
         return {} if host is None else host.tunnels
 
-    def disconnected(self, lost: Mapping[str, set[str]], before: set[str]) -> set[str]:
+    def disconnected(self, lost: Mapping[str, set[str]], before: set[str], now: float) -> set[str]:
         """Return the hosts that a replica has lost, and to which no other has a working tunnel.
 
         A frozen worker is ignored, and so is its replacement until the host has connected to it.
+        An expected host is lost as soon as any other without tunnels, although its requests wait.
 
         Args:
             lost: the hosts that each responding replica has lost.
             before: the previous result, because a replica may exit or forget a host.
         """
+        overdue = (
+            host_id
+            for host_id, seconds in self.waiting_times(now).items()
+            if seconds >= self._reconnect_timeout
+        )
         return {
             host_id
-            for host_id in before.union(*lost.values())
+            for host_id in before.union(overdue, *lost.values())
             if (host := self._hosts.get(host_id)) is not None
             and all(host_id in lost[replica] for replica, _ in host.tunnels if replica in lost)
         }
+
+    def waiting_times(self, now: float) -> dict[str, float]:
+        """Return for how many seconds each expected host has been without a tunnel."""
+        return {key: now - host.lost_at for key, host in self._hosts.items() if host.expected_until}
 
     def pins(self, host_id: str) -> tuple[PublicKey, ...] | None:
         """Return the cluster keys that a known host reported in its newest handshake."""
@@ -192,6 +202,8 @@ class TunneledHosts:
         host = self._get_or_create_host(handshake, now)
         host.lost_at = now
         host.expected_until = now + timeout
+        if description.ready:  # only the loss of a verified host is reported
+            self._change(host, verified_at=now)
         self.invalidate(host_id)
         self._evaluate(host, grant, now)
 

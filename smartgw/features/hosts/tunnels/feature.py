@@ -104,7 +104,7 @@ class TunnelsFeature(Feature):
         )
         expected = takeover.state.get("dialled", ())
         agents = takeover.state.get("agents", ())
-        self.service.expect(expected, agents)
+        self.service.expect(expected, agents, takeover.state.get("waited", {}))
         if not (expected or agents):
             return
         plane = self.context.data_plane

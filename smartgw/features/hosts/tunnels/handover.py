@@ -45,7 +45,11 @@ class TunnelHandover:
 
     def state(self) -> Mapping[str, Any]:
         """Return the hosts that have tunnels as JSON, for the next generation's `expect`."""
-        return {"dialled": self._known(), "agents": self._known_agents()}
+        return {
+            "dialled": self._known(),
+            "agents": self._known_agents(),
+            "waited": self._hosts.waiting_times(time.monotonic()),
+        }
 
     def _known(self) -> list[object]:
         """Return the hosts that have tunnels as JSON: id, boot and description."""
@@ -88,21 +92,29 @@ class TunnelHandover:
         # Successors are advertised only briefly, or hosts would keep dialing them after they exit.
         return self._successors if time.monotonic() < self._successors_until else ()
 
-    def expect(self, known: Sequence[object], agents: Sequence[object]) -> None:
-        """Hold requests for the previous generation's hosts and containers while they reconnect."""
+    def expect(
+        self, known: Sequence[object], agents: Sequence[object], waited: Mapping[str, float]
+    ) -> None:
+        """Hold requests for the previous generation's hosts and containers while they reconnect.
+
+        Args:
+            waited: the seconds that earlier generations have already waited for each host. They
+                count, or a series of handovers would keep a dead host healthy.
+        """
         for host_id, boot, fields in cast("Sequence[tuple[str, int, dict[str, object]]]", known):
             description = read_description(fields)
-            self._expect(KnownHost(host_id, boot, description), description.apps)
+            self._expect(KnownHost(host_id, boot, description), description.apps, waited)
         for host_id, boot, fields, listed in cast(
             "Sequence[tuple[str, int, dict[str, object], str]]", agents
         ):
             inventory, _ = read_inventory(listed.encode())
             apps = tuple({container.app for container in inventory.containers})
-            self._expect(KnownHost(host_id, boot, read_description(fields)), apps)
+            self._expect(KnownHost(host_id, boot, read_description(fields)), apps, waited)
             if (agent := self._hosts.agents.get(host_id)) is not None and not agent.boot:
                 # Version 0 makes the agent send its full inventory when it reconnects.
                 agent.set_inventory(boot, replace(inventory, version=0), invalid=())
                 self._hosts.update_containers(host_id, time.monotonic())
 
-    def _expect(self, host: KnownHost, apps: tuple[str, ...]) -> None:
-        self._hosts.expect(host, self._grant_of(host, apps), time.monotonic(), HANDOVER_SECONDS)
+    def _expect(self, host: KnownHost, apps: tuple[str, ...], waited: Mapping[str, float]) -> None:
+        since = time.monotonic() - waited.get(host.host_id, 0.0)
+        self._hosts.expect(host, self._grant_of(host, apps), since, HANDOVER_SECONDS)

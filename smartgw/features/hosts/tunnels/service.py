@@ -6,7 +6,7 @@ With several workers, the service runs in the control process.
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 from typing import Final
 
@@ -156,10 +156,12 @@ class HostTunnels:
         if not self.readiness.is_starting:
             yield from self.keys.findings()
 
-    def expect(self, known: Sequence[object], agents: Sequence[object]) -> None:
+    def expect(
+        self, known: Sequence[object], agents: Sequence[object], waited: Mapping[str, float]
+    ) -> None:
         """Take over the previous generation's hosts and agents. See `TunnelHandover.expect`."""
         self.readiness.has_taken_over = True
-        self.handover.expect(known, agents)
+        self.handover.expect(known, agents, waited)
         if known or agents:
             self._publish_and_poll()
 

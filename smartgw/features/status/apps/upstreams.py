@@ -7,6 +7,7 @@ fetched when their digest changes, unless this gateway's own list has the same d
 import asyncio
 import contextlib
 import json
+import time
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
@@ -157,7 +158,7 @@ class Upstreams:
             return set()
         answers = await self._context.data_plane.call_all(topics.LOST_HOSTS, None)
         lost = {replica: set(host_ids) for replica, host_ids in filter(None, answers)}
-        return self._hosts.dialed.disconnected(lost, self._disconnected)
+        return self._hosts.dialed.disconnected(lost, self._disconnected, time.monotonic())
 
     async def _fetch(self, report: GatewayReport) -> UpstreamsPage | None:
         """Return a gateway's latest complete list as one page, or None if there is none."""

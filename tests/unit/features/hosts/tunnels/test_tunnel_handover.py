@@ -6,7 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from smartgw.control.health.events import EventLog
 from smartgw.features.hosts.dialed import TunneledHosts
+from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.tunnels import handover
 from smartgw.features.hosts.tunnels.handover import TunnelHandover
 from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelReplica
@@ -34,13 +36,42 @@ def with_tunnel(*apps: str) -> TunnelHandover:
 def test_the_next_generation_expects_a_host_for_its_granted_apps_only() -> None:
     state = json.loads(json.dumps(with_tunnel("shop", "bank").state()))
     hosts, grant_of = TunneledHosts(2.0, 300.0), Mock(return_value=GRANT)
-    TunnelHandover(hosts, grant_of).expect(state["dialled"], state["agents"])
+    TunnelHandover(hosts, grant_of).expect(state["dialled"], state["agents"], state["waited"])
     assert hosts.is_expected("gpu-7")
     assert grant_of.call_args.args[1] == ("shop",)
 
 
 def test_a_host_that_may_serve_nothing_is_not_handed_over() -> None:
-    assert with_tunnel("bank").state() == {"dialled": [], "agents": []}
+    assert with_tunnel("bank").state() == {"dialled": [], "agents": [], "waited": {}}
+
+
+def hand_over(previous: TunnelHandover) -> tuple[TunnelHandover, TunneledHosts]:
+    """Return the next generation, to which no host connects."""
+    state = json.loads(json.dumps(previous.state()))
+    hosts = TunneledHosts(2.0, 300.0)
+    successor = TunnelHandover(hosts, Mock(return_value=GRANT))
+    successor.expect(state["dialled"], state["agents"], state["waited"])
+    return successor, hosts
+
+
+def test_handovers_do_not_hide_a_dead_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monotonic = Mock(return_value=100.0)
+    monkeypatch.setattr(handover, "time", Mock(monotonic=monotonic))
+    second, hosts = hand_over(with_tunnel("shop"))
+    assert not hosts.disconnected({}, set(), 101.0)
+    assert hosts.disconnected({}, set(), 102.0) == {"gpu-7"}
+
+    monotonic.return_value = 110.0
+    _, hosts = hand_over(second)
+    assert hosts.is_expected("gpu-7")
+    assert hosts.disconnected({}, set(), 110.0) == {"gpu-7"}
+
+    now = 100.0 + HANDOVER_SECONDS
+    hosts.tick(lambda _: GRANT, now)
+    monitor = HostMonitor("eu-1", Mock(spec=EventLog))
+    monitor.apply_changes(*hosts.changes())
+    (finding,) = monitor.faults(now, skewed=())
+    assert (finding.facts["hosts"], finding.facts["why"]) == ("gpu-7", "tunnels_lost")
 
 
 def test_successors_are_advertised_only_briefly(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -47,16 +47,16 @@ def test_only_a_responding_worker_with_a_tunnel_keeps_a_lost_host_connected() ->
     hosts.add_tunnel(("a", 1), handshake(), GRANT, 1.0)
     hosts.add_tunnel(("b", 1), handshake(), GRANT, 1.0)
     lost = {"gpu-7"}
-    assert not hosts.disconnected({"a": lost, "b": set()}, set())
-    assert not hosts.disconnected({"a": set()}, set())  # b is frozen
-    assert hosts.disconnected({"a": lost}, set()) == lost
+    assert not hosts.disconnected({"a": lost, "b": set()}, set(), 5.0)
+    assert not hosts.disconnected({"a": set()}, set(), 5.0)  # b is frozen
+    assert hosts.disconnected({"a": lost}, set(), 5.0) == lost
     hosts.remove_replica("b", 2.0)
-    assert not hosts.disconnected({"a": set(), "new": lost}, set())
-    assert hosts.disconnected({"a": lost, "new": set()}, set()) == lost
+    assert not hosts.disconnected({"a": set(), "new": lost}, set(), 5.0)
+    assert hosts.disconnected({"a": lost, "new": set()}, set(), 5.0) == lost
     hosts.remove_tunnel(("a", 1), "lost", 3.0)
-    assert hosts.disconnected({"a": set(), "new": set()}, lost) == lost
+    assert hosts.disconnected({"a": set(), "new": set()}, lost, 5.0) == lost
     hosts.add_tunnel(("new", 1), handshake(), GRANT, 4.0)
-    assert not hosts.disconnected({"a": lost, "new": set()}, lost)
+    assert not hosts.disconnected({"a": lost, "new": set()}, lost, 5.0)
 
 
 def test_newest_handshake_wins() -> None:
