@@ -60,7 +60,10 @@ def test_forged_messages_are_reported(gateway: Gateway, make_host: MakeHost) -> 
 
 
 def test_deploys_restarts_and_scanners_raise_no_critical_problem(tmp_path: Path) -> None:
-    with Federation(tmp_path, ("c1", "c2"), settings=FAST_SHUTDOWN) as federation:
+    with Federation(tmp_path, ("c1",), settings=FAST_SHUTDOWN) as federation:
+        # If both started together, the faster one would rightly report the other as unreachable,
+        # and a resolved problem stays listed.
+        federation.add_cluster("c2")
         port = free_port()
         federation.urls["c1"].append(f"http://127.0.0.1:{port}")
         federation.update_directory()
