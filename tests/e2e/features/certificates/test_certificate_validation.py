@@ -93,10 +93,11 @@ def test_every_validation_method_issues_and_renews(tmp_path: Path) -> None:
             _claim(first)
             _order((first, second), pebble)
         finally:
-            cluster.stop()
-            pebble.stop()
+            # The resolvers forward to the first gateway, so they must stop before it does.
             for resolver in resolvers:
                 resolver.close()
+            cluster.stop()
+            pebble.stop()
 
 
 def _call(gateway: Gateway, method: str, path: str, body: object = None) -> dict[str, object]:
