@@ -174,6 +174,8 @@ defaults
  timeout connect 2s
  timeout client 1h
  timeout server 1h
+ # Without this, `inter` is also the timeout, and a busy machine takes healthy gateways out.
+ timeout check 30s
  option redispatch 1
  default-server inter 200ms fall 1 rise 1
 listen clients
@@ -265,7 +267,8 @@ def test_hosts_follow_gateways_behind_a_load_balancer(cluster: Cluster) -> None:
             _await_hosts(killed)
             load.wait_for_requests()
     load.check(app)
-    assert sum(status != 200 for status, _ in load.outcomes.values()) <= CLIENTS
+    failed = {target: outcome for target, outcome in load.outcomes.items() if outcome[0] != 200}
+    assert len(failed) <= CLIENTS, failed
 
 
 @pytest.mark.needs("haproxy")
