@@ -19,6 +19,7 @@ from smartgw.features.hosts.registry.grants import Grant, partition_apps
 from smartgw.features.hosts.registry.precedence import RESTART_SECONDS, outranked
 from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
 from smartgw.features.hosts.registry.timers import Timers
+from smartgw.routing.tunnels import HANDOVER_SECONDS
 from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, MessageKind, RejectionReason
@@ -134,7 +135,8 @@ class TunneledHosts:
         """Return the hosts that a replica has lost, and to which no other has a working tunnel.
 
         A frozen worker is ignored, and so is its replacement until the host has connected to it.
-        An expected host is lost as soon as any other without tunnels, although its requests wait.
+        An expected host is lost after half of its time to reconnect, although its requests wait.
+        The takeover itself may need the first half.
 
         Args:
             lost: the hosts that each responding replica has lost.
@@ -143,7 +145,7 @@ class TunneledHosts:
         overdue = (
             host_id
             for host_id, seconds in self.waiting_times(now).items()
-            if seconds >= self._reconnect_timeout
+            if seconds > HANDOVER_SECONDS / 2
         )
         return {
             host_id
@@ -155,6 +157,15 @@ class TunneledHosts:
     def waiting_times(self, now: float) -> dict[str, float]:
         """Return for how many seconds each expected host has been without a tunnel."""
         return {key: now - host.lost_at for key, host in self._hosts.items() if host.expected_until}
+
+    def leaving(self) -> list[str]:
+        """Return the hosts that are shutting down, whose absence after a handover is no fault."""
+        return [
+            host_id
+            for host_id, host in self._hosts.items()
+            if all(tunnel.draining for tunnel in host.tunnels.values())
+            and (host.tunnels or (host.expected_until and host.last_end == "drained"))
+        ]
 
     def pins(self, host_id: str) -> tuple[PublicKey, ...] | None:
         """Return the cluster keys that a known host reported in its newest handshake."""
@@ -175,10 +186,10 @@ class TunneledHosts:
             for entry in handshakes
         ]
 
-    def expect(self, known: KnownHost, grant: Grant, now: float, timeout: float) -> None:
+    def expect(self, known: KnownHost, grant: Grant, now: float, *, leaving: bool) -> None:
         """Add a host that had tunnels to the previous generation.
 
-        The host counts as healthy for `timeout` seconds, which gives it time to reconnect.
+        The host counts as healthy for `HANDOVER_SECONDS`, which gives it time to reconnect.
         """
         host_id, boot, description = known.host_id, known.boot, known.description
         claims = Message(
@@ -201,7 +212,8 @@ class TunneledHosts:
         )
         host = self._get_or_create_host(handshake, now)
         host.lost_at = now
-        host.expected_until = now + timeout
+        host.expected_until = now + HANDOVER_SECONDS
+        host.last_end = "drained" if leaving else ""
         if description.ready:  # only the loss of a verified host is reported
             self._change(host, verified_at=now)
         self.invalidate(host_id)

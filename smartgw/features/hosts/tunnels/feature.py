@@ -102,10 +102,8 @@ class TunnelsFeature(Feature):
                 ]
             }
         )
-        expected = takeover.state.get("dialled", ())
-        agents = takeover.state.get("agents", ())
-        self.service.expect(expected, agents, takeover.state.get("waited", {}))
-        if not (expected or agents):
+        self.service.expect(takeover.state)
+        if not (takeover.state.get("dialled") or takeover.state.get("agents")):
             return
         plane = self.context.data_plane
         with contextlib.suppress(TimeoutError):

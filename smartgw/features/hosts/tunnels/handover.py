@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.registry.grants import Grant
@@ -49,6 +49,7 @@ class TunnelHandover:
             "dialled": self._known(),
             "agents": self._known_agents(),
             "waited": self._hosts.waiting_times(time.monotonic()),
+            "leaving": dict.fromkeys(self._hosts.leaving(), True),
         }
 
     def _known(self) -> list[object]:
@@ -92,29 +93,26 @@ class TunnelHandover:
         # Successors are advertised only briefly, or hosts would keep dialing them after they exit.
         return self._successors if time.monotonic() < self._successors_until else ()
 
-    def expect(
-        self, known: Sequence[object], agents: Sequence[object], waited: Mapping[str, float]
-    ) -> None:
+    def expect(self, state: Mapping[str, Any]) -> None:
         """Hold requests for the previous generation's hosts and containers while they reconnect.
 
         Args:
-            waited: the seconds that earlier generations have already waited for each host. They
-                count, or a series of handovers would keep a dead host healthy.
+            state: the result of that generation's `state`.
         """
-        for host_id, boot, fields in cast("Sequence[tuple[str, int, dict[str, object]]]", known):
+        for host_id, boot, fields in state.get("dialled", ()):
             description = read_description(fields)
-            self._expect(KnownHost(host_id, boot, description), description.apps, waited)
-        for host_id, boot, fields, listed in cast(
-            "Sequence[tuple[str, int, dict[str, object], str]]", agents
-        ):
+            self._expect(KnownHost(host_id, boot, description), description.apps, state)
+        for host_id, boot, fields, listed in state.get("agents", ()):
             inventory, _ = read_inventory(listed.encode())
             apps = tuple({container.app for container in inventory.containers})
-            self._expect(KnownHost(host_id, boot, read_description(fields)), apps, waited)
+            self._expect(KnownHost(host_id, boot, read_description(fields)), apps, state)
             if (agent := self._hosts.agents.get(host_id)) is not None and not agent.boot:
                 # Version 0 makes the agent send its full inventory when it reconnects.
                 agent.set_inventory(boot, replace(inventory, version=0), invalid=())
                 self._hosts.update_containers(host_id, time.monotonic())
 
-    def _expect(self, host: KnownHost, apps: tuple[str, ...], waited: Mapping[str, float]) -> None:
-        since = time.monotonic() - waited.get(host.host_id, 0.0)
-        self._hosts.expect(host, self._grant_of(host, apps), since, HANDOVER_SECONDS)
+    def _expect(self, host: KnownHost, apps: tuple[str, ...], state: Mapping[str, Any]) -> None:
+        # Earlier waiting counts, or a series of handovers would keep a dead host healthy.
+        since = time.monotonic() - state["waited"].get(host.host_id, 0.0)
+        leaving = host.host_id in state["leaving"]
+        self._hosts.expect(host, self._grant_of(host, apps), since, leaving=leaving)

@@ -8,7 +8,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import REPORT_SECONDS
@@ -156,13 +156,11 @@ class HostTunnels:
         if not self.readiness.is_starting:
             yield from self.keys.findings()
 
-    def expect(
-        self, known: Sequence[object], agents: Sequence[object], waited: Mapping[str, float]
-    ) -> None:
+    def expect(self, state: Mapping[str, Any]) -> None:
         """Take over the previous generation's hosts and agents. See `TunnelHandover.expect`."""
         self.readiness.has_taken_over = True
-        self.handover.expect(known, agents, waited)
-        if known or agents:
+        self.handover.expect(state)
+        if state.get("dialled") or state.get("agents"):
             self._publish_and_poll()
 
     def hand_over(self, successors: Sequence[TunnelReplica]) -> None:

@@ -36,13 +36,13 @@ def with_tunnel(*apps: str) -> TunnelHandover:
 def test_the_next_generation_expects_a_host_for_its_granted_apps_only() -> None:
     state = json.loads(json.dumps(with_tunnel("shop", "bank").state()))
     hosts, grant_of = TunneledHosts(2.0, 300.0), Mock(return_value=GRANT)
-    TunnelHandover(hosts, grant_of).expect(state["dialled"], state["agents"], state["waited"])
+    TunnelHandover(hosts, grant_of).expect(state)
     assert hosts.is_expected("gpu-7")
     assert grant_of.call_args.args[1] == ("shop",)
 
 
 def test_a_host_that_may_serve_nothing_is_not_handed_over() -> None:
-    assert with_tunnel("bank").state() == {"dialled": [], "agents": [], "waited": {}}
+    assert with_tunnel("bank").state() == {"dialled": [], "agents": [], "waited": {}, "leaving": {}}
 
 
 def hand_over(previous: TunnelHandover) -> tuple[TunnelHandover, TunneledHosts]:
@@ -50,7 +50,7 @@ def hand_over(previous: TunnelHandover) -> tuple[TunnelHandover, TunneledHosts]:
     state = json.loads(json.dumps(previous.state()))
     hosts = TunneledHosts(2.0, 300.0)
     successor = TunnelHandover(hosts, Mock(return_value=GRANT))
-    successor.expect(state["dialled"], state["agents"], state["waited"])
+    successor.expect(state)
     return successor, hosts
 
 
@@ -58,8 +58,8 @@ def test_handovers_do_not_hide_a_dead_host(monkeypatch: pytest.MonkeyPatch) -> N
     monotonic = Mock(return_value=100.0)
     monkeypatch.setattr(handover, "time", Mock(monotonic=monotonic))
     second, hosts = hand_over(with_tunnel("shop"))
-    assert not hosts.disconnected({}, set(), 101.0)
-    assert hosts.disconnected({}, set(), 102.0) == {"gpu-7"}
+    assert not hosts.disconnected({}, set(), 107.0)
+    assert hosts.disconnected({}, set(), 108.0) == {"gpu-7"}
 
     monotonic.return_value = 110.0
     _, hosts = hand_over(second)
@@ -72,6 +72,16 @@ def test_handovers_do_not_hide_a_dead_host(monkeypatch: pytest.MonkeyPatch) -> N
     monitor.apply_changes(*hosts.changes())
     (finding,) = monitor.faults(now, skewed=())
     assert (finding.facts["hosts"], finding.facts["why"]) == ("gpu-7", "tunnels_lost")
+
+
+def test_a_host_that_shuts_down_during_handovers_has_left() -> None:
+    first = with_tunnel("shop")
+    (tunnel,) = first._hosts.tunnels("gpu-7")
+    first._hosts.mark_draining(tunnel)
+    _, hosts = hand_over(hand_over(first)[0])
+    assert hosts.is_expected("gpu-7")
+    hosts.tick(lambda _: GRANT, time.monotonic() + HANDOVER_SECONDS)
+    assert [record.reason for record in hosts.records()] == ["left"]
 
 
 def test_successors_are_advertised_only_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
