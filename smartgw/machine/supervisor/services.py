@@ -150,7 +150,8 @@ class GatewayService(Service):
                 process.signal(number)
             predecessors = (process.wait_or_kill(self.STOP_SECONDS) for process in self._draining)
             await asyncio.gather(super().stop(number), *predecessors)
-            if self._listener is not None:
+            # An upgrade that sees its new gateway exit starts the previous one again.
+            if self._listener is not None and self.process is None:
                 self._listener.close()
                 self._listener = None
 
