@@ -302,6 +302,8 @@ def test_a_handover_keeps_the_largest_pool(platform: Platform) -> None:
             assert "192.0.2.7" in str(json.loads(response.body)["headers"])
         with connect_tls(pool[-1], SHOP, PROXY_HEADER) as client:
             assert get(client).header("x-app") == "blue"
+        # On a new connection, because the previous generation closes those that are idle.
+        with connect_tls(pool[-1], SHOP, PROXY_HEADER) as client:
             assert get(client, "other.test").status == 421
 
     with ExitStack() as stack:
