@@ -34,7 +34,7 @@ const rules = await api.PUT("/api/v3/apps/{app_id}/rules", {
     upstreams: { v2: { hosts: { version: "2.*" } } },
   },
 });
-check(rules.data?.digest && rules.data.acked?.length === 1, rules);
+check(rules.data && "digest" in rules.data && rules.data.digest && rules.data.acked?.length === 1, rules);
 const stored = await api.GET("/api/v3/apps/{app_id}/rules", { params });
 check(stored.data?.routes?.[0].name === "hello", stored);
 

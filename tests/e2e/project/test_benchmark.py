@@ -62,7 +62,7 @@ def test_every_process_of_an_installation_is_measured(machines: int) -> None:
         assert programs.total() >= 4 * machines + 1
         host = Path(f"/proc/{running.pid}")
         assert "\0host\0" in (host / "cmdline").read_text()
-        assert f"{native.VARIABLE}=off" in (host / "environ").read_text().split("\0")
+        assert f"{native.VARIABLE}=off" not in (host / "environ").read_text().split("\0")
         if machines > 1:
             assert installation.counter(running.site, "smartgw_redis_checks_total") > 0
 
