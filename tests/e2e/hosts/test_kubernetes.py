@@ -202,6 +202,8 @@ def test_a_wrong_label_is_reported_and_affects_only_its_service(
 ) -> None:
     def events(name: str) -> list[str]:
         selector = f"--field-selector involvedObject.name={name},type=Warning"
+        # Kubernetes itself sometimes warns about a Service that it has only just created.
+        selector += ",reason!=ClusterIPNotAllocated"
         return [event["message"] for event in node.get(f"-n prod events {selector}")["items"]]
 
     with load_without_failures(gateway, "api--prod"):
