@@ -18,7 +18,7 @@ from smartgw.features.webhooks.records import WEBHOOKS, Webhook, webhook_key
 from smartgw.features.webhooks.sender import Sender
 from smartgw.state.interface import StateUnavailable
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.lease import LeaderLease
+from smartgw.state.lease import LEASE_TTL_SECONDS, LeaderLease
 from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.problem import Finding, Severity, Subject
 from smartgw_hosts.nats_client.client import NatsUnavailable
@@ -56,10 +56,13 @@ class Dispatcher:
         """The version and the audiences of each source when it was last observed."""
         self._errors: dict[str, tuple[float, str]] = {}
         """For each job that cannot use NATS, the Unix time of its first error, and the last one."""
+        self._led_until = 0.0
+        """The monotonic time at which this gateway last stopped leading."""
 
     async def run(self) -> None:
         """Return once there are no webhooks, and their queues have been deleted."""
         await self._retry("lease", self._compete)
+        self._errors.clear()
 
     async def _retry(self, name: str, job: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -84,10 +87,15 @@ class Dispatcher:
                 leading = asyncio.create_task(self._retry("leader", self._lead))
                 try:
                     # After any gap in the lease, another gateway may have changed the queues.
-                    while not leading.done() and self._lease.held and await self._claim():
+                    while not leading.done() and self._lease.held and await self._renew():
                         await asyncio.wait([leading], timeout=_TICK_SECONDS)
                 finally:
                     await cancel_and_wait(leading)
+                    # Errors end with their jobs, which would hide a leader that keeps restarting.
+                    self._errors.setdefault("resume", (time.time(), "delivery was interrupted"))
+                    self._led_until = time.monotonic()
+            elif time.monotonic() > self._led_until + 2 * LEASE_TTL_SECONDS:
+                self._errors.pop("resume", None)  # another gateway has had time to take over
             await asyncio.sleep(_TICK_SECONDS)
 
     async def _claim(self) -> bool:
@@ -95,6 +103,15 @@ class Dispatcher:
         is_leader = is_informed and await self._lease.claim()
         self._errors.pop("lease", None)
         return is_leader
+
+    async def _renew(self) -> bool:
+        """Renew the lease if possible, and return whether to keep leading.
+
+        While the watch is interrupted, the leader uses the rest of its lease, because loading long
+        queues again can take until the next interruption.
+        """
+        await self._claim()
+        return self._lease.held and self._context.heartbeat.reporting
 
     async def _lead(self) -> None:
         await self._store.sync()
@@ -113,6 +130,8 @@ class Dispatcher:
                 for webhook in webhooks:
                     self._start(webhook.id)
                 self._errors.pop("leader", None)
+                if len(self._outboxes) == len(self._tasks):  # all queues are loaded
+                    self._errors.pop("resume", None)
                 await asyncio.sleep(max(_TICK_SECONDS, pause))
         finally:
             self._snapshots = {}
@@ -150,6 +169,7 @@ class Dispatcher:
         queue = Queue(self._bucket, webhook_id)
         if (webhook := self._store.state.get(key, Webhook)) is not None:
             outbox = Outbox(queue, webhook.wants, partial(self._sender.send, webhook_id))
+            await outbox.load()
             self._outboxes[webhook] = outbox
             try:
                 await self._run_outbox(webhook, outbox)
@@ -160,7 +180,6 @@ class Dispatcher:
             await queue.clear()
 
     async def _run_outbox(self, webhook: Webhook, outbox: Outbox) -> None:
-        await outbox.load()
         reconciled: _Snapshot = {}
         while self._lease.held and webhook.key in self._store.state.records:
             for source, observed in self._snapshots.get(webhook.tenant, {}).items():
