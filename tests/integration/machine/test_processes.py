@@ -91,18 +91,24 @@ signal.pause()
 """
 
 
-@pytest.mark.usefixtures("reaping")
-async def test_a_handover_waits_for_a_stopping_gateway(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A gateway deletes its token before it exits, which must not look like a takeover."""
+@pytest.fixture
+async def gateway(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reaping: None
+) -> AsyncIterator[GatewayService]:
+    """A serving gateway that keeps running after SIGTERM, until the test kills it."""
     directory = MachineDirectory(tmp_path)
     directory.config.write_text('state.dir = "."')
-    gateway = GatewayService(directory)
-    command = [sys.executable, "-c", SLOWLY_EXITING_GATEWAY, str(tmp_path / FILE_NAME)]
-    monkeypatch.setattr(gateway, "command", lambda python="": command)
-    await gateway.keep_running()
-    await until(lambda: gateway.started and gateway.endpoint())
+    service = GatewayService(directory)
+    arguments = ["-c", SLOWLY_EXITING_GATEWAY, str(tmp_path / FILE_NAME)]
+    monkeypatch.setattr(service, "command", lambda python=sys.executable: [python, *arguments])
+    await service.keep_running()
+    await until(lambda: service.started and service.endpoint())
+    yield service
+    await service.stop(signal.SIGKILL)
+
+
+async def test_a_handover_waits_for_a_stopping_gateway(gateway: GatewayService) -> None:
+    """A gateway deletes its token before it exits, which must not look like a takeover."""
     old = gateway.process
     assert old is not None
 
@@ -114,7 +120,20 @@ async def test_a_handover_waits_for_a_stopping_gateway(
     old.kill()
     await asyncio.gather(stopping, replacing)
     assert gateway.endpoint() is not None
-    await gateway.stop(signal.SIGKILL)
+
+
+async def test_a_gateway_that_starts_during_a_stop_becomes_ready(gateway: GatewayService) -> None:
+    """An upgrade starts the previous version as soon as its new gateway exits."""
+    old = gateway.process
+    assert old is not None
+    stopping = asyncio.create_task(gateway.stop())
+    await until(lambda: gateway.endpoint() is None)
+    old.kill()
+    await old.exited.wait()
+    assert not stopping.done()
+    await gateway.ensure(gateway.command())
+    await stopping
+    await until(lambda: gateway.started)
 
 
 @pytest.mark.usefixtures("reaping")
