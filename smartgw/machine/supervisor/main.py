@@ -380,6 +380,11 @@ class Supervisor:
             await upgrade.upgrade_gateway(self._directory, self._services.gateway, request.python)
             async with self._round:
                 await cancel_and_wait(self._tasks.get("compile"))
+                # A round that applies a new address restarts the gateway with our own version.
+                if request.python not in (self._services.gateway.export()["command"] or ()):
+                    raise upgrade.UpgradeFailed(
+                        "the gateway was restarted with the previous version; upgrade again"
+                    )
                 inherited = {
                     "lock": self._lock,
                     "upgrade": request.id,

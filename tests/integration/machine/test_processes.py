@@ -7,13 +7,15 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from smartgw.client.errors import CommandError
 from smartgw.client.operator_proof import FILE_NAME
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.machine.supervisor import native, processes, systemd
+from smartgw.machine.supervisor import native, processes, systemd, upgrade
+from smartgw.machine.supervisor.main import Supervisor
 from smartgw.machine.supervisor.processes import Process, Service
 from smartgw.machine.supervisor.services import GatewayService, MachineServices
 from smartgw.machine.supervisor.start import check_config
@@ -134,6 +136,28 @@ async def test_a_gateway_that_starts_during_a_stop_becomes_ready(gateway: Gatewa
     await gateway.ensure(gateway.command())
     await stopping
     await until(lambda: gateway.started)
+
+
+async def test_an_upgrade_fails_if_a_round_starts_the_previous_version(
+    gateway: GatewayService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A round applies a new address while the upgrade waits to replace the supervisor."""
+    supervisor = Mock(_round=asyncio.Lock(), _tasks={}, _services=Mock(gateway=gateway))
+    become = Mock()
+    monkeypatch.setattr(upgrade, "become", become)
+    request = upgrade.UpgradeRequest(id="1", python=f"/.{sys.executable}")
+    monkeypatch.setattr(upgrade, "upgrade_gateway", lambda *_: gateway.replace(request.python))
+    old = gateway.process
+    async with supervisor._round:
+        upgrading = asyncio.create_task(Supervisor._upgrade(supervisor, request))
+        await until(lambda: gateway.process is not old)
+        await gateway.replace()
+    await upgrading
+    become.assert_not_called()
+    assert "previous version" in supervisor._upgraded[1]
+
+    await Supervisor._upgrade(supervisor, request)
+    become.assert_called_once()
 
 
 @pytest.mark.usefixtures("reaping")
