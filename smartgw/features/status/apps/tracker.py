@@ -40,6 +40,7 @@ from smartgw_hosts.ticks import repeat
 _REFRESH_SECONDS: Final = 1.0
 _MAX_INLINE_RULES_BYTES: Final = 8_192
 """Larger rules are parsed in a thread, and the app keeps its status until then."""
+_MAX_HANDOVER_APPS: Final = 10_000
 
 _log = logging.getLogger(__name__)
 
@@ -146,6 +147,22 @@ class AppStatuses(BackgroundService):
             return self.status(app_id)
         destination = Destination("", (deployment_target(app, deployment),))
         return decide.serving_status(app, [destination], self._facts())
+
+    def outages(self) -> dict[str, float]:
+        """Return since when, in Unix seconds, each app has been down for lack of hosts."""
+        return {
+            app_id: status.since
+            for app_id, status in list(self._down.items())[:_MAX_HANDOVER_APPS]
+            if _has_had_hosts(status)
+        }
+
+    def inherit(self, outages: Mapping[str, float]) -> None:
+        """Continue the previous generation's `outages`, whose hosts this one has never seen."""
+        self._routable |= {
+            app_id: replace(decide.fault("no_hosts", app_id, where="", option=""), since=since)
+            for app_id, since in outages.items()
+        }
+        self._stale.update(outages)
 
     def metric(self) -> Family:
         """Return the metric that counts apps by state."""

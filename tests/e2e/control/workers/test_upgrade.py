@@ -30,8 +30,9 @@ from tests.support.generations import (
     signal_and_wait,
 )
 from tests.support.raw_http import Downstream
+from tests.support.rollout_gateways import call
 from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
-from tests.support.tunnel_hosts import TunnelHostProcess, tunneled_host
+from tests.support.tunnel_hosts import StartAnyHost, TunnelHostProcess, tunneled_host
 from tests.support.upstreams import Connection, Request, Upstream, per_request, serve
 
 
@@ -181,6 +182,28 @@ def test_either_process_is_killed_at_each_step(
             current = generation().start()
             assert exit_code(victim) == -signal.SIGKILL, step
             wait_until(lambda gateway=current: serves(gateway), description=step)  # type: ignore[misc]
+
+
+def test_an_app_that_has_lost_its_host_stays_down(
+    cluster: Cluster, generations: list[Gateway], start_any_host: StartAnyHost
+) -> None:
+    """The next generation never sees the host, which must not make the app look new."""
+    before = gateway_with_handover(cluster, {"processes": {"workers": 1}})
+    after = Successor(before)
+    generations += [before, after]
+    app, unused = cluster.new_app(), cluster.new_app()
+    call(before, "POST", "changes?wait=20", {"apps": {app: {}, unused: {}}})
+
+    def state(gateway: Gateway, app_id: str) -> str:
+        return str(call(gateway, "GET", f"apps/{app_id}")["status"]["state"])
+
+    host = start_any_host(before, app=app)
+    wait_until(lambda: state(before, app) == "live")
+    host.stop()
+    wait_until(lambda: before.state(host.host_id) == "unhealthy" and state(before, app) == "down")
+    after.start()
+    exit_code(before)
+    assert (state(after, app), state(after, unused)) == ("down", "pending")
 
 
 def test_requests_wait_for_slow_tunnel_hosts(
