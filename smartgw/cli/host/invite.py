@@ -10,7 +10,7 @@ from smartgw.cli.host.placement import Placement
 from smartgw.client.client import ApiClient, action, connect, segment
 from smartgw.client.durations import expires_option
 from smartgw.client.errors import CommandError
-from smartgw.client.output import plural, print_error, print_result, print_secret
+from smartgw.client.output import plural, print_error, print_secret
 from smartgw.client.parser import Command, Parser, address, argument, argument_type, int_in_range
 from smartgw.features.apps.cli.access import (
     POLICY_HELP,
@@ -200,7 +200,8 @@ def _upgrade(args: argparse.Namespace) -> int:
             "run ./install on that machine, in a clone or release of the gateway's version"
         )
     role = "gateway" if args.for_gateway else "host"
-    return print_result(args, result, f"{result['installer']} --role {role}")
+    note = f"Run this on each {role} in turn, with sudo in front if it runs as a systemd service."
+    return print_secret(args, result, f"{result['installer']} --role {role}", [note])
 
 
 def _create_host_token(api: ApiClient, args: argparse.Namespace, body: Mapping[str, Any]) -> Any:

@@ -103,6 +103,15 @@ def test_the_first_line_downloads_and_runs_the_installer(
     assert result.stdout.endswith(" --appended\n")
 
 
+@pytest.mark.parametrize(("options", "role"), [((), "host"), (("--gateway",), "gateway")])
+def test_an_upgrade_line_comes_with_instructions(
+    machine: InstalledMachine, options: tuple[str, ...], role: str
+) -> None:
+    _, output, notes = machine.run("invite", "upgrade", *options)
+    assert output.count("\n") == 1
+    assert f"Run this on each {role} in turn, with sudo" in notes
+
+
 def test_an_app_id_cannot_inject_shell_text(machine: InstalledMachine) -> None:
     app = "a';$(id)`id`\"&"
     machine.api.post("/api/v3/changes", {"apps": {app: {"tenant": "acme"}}})
