@@ -92,7 +92,7 @@ class ListedProblem(Model):
     resolved_at: Time | None = Field(
         description="When the problem was resolved. It stays listed for 10 minutes."
     )
-    message: str = Field(examples=["Cluster us-1 is unreachable: 2 of 2 gateways are failing."])
+    message: str = Field(examples=["Cluster us-1 is unreachable: requests to gw-3 are failing."])
     effect: str = Field(description="The impact on clients.")
     next_step: str = Field(description="The suggested command or action.")
     runbook: str = Field(examples=["docs/reference/problems.md#cluster_unreachable"])

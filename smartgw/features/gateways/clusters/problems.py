@@ -12,7 +12,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 CLUSTER_UNREACHABLE = ProblemType(
     id="cluster_unreachable",
     severity=Severity.CRITICAL,
-    message="Cluster {cluster} is unreachable: {count} of {count} gateways are failing ({why}).",
+    message="Cluster {cluster} is unreachable: requests to {gateways} are failing ({why}).",
     effect="Writes to its apps get 502 or 504. Reads go to other clusters' hosts.",
     next="On its machines ({addresses}): smartgw status",
 )
@@ -30,14 +30,16 @@ def unreachable_findings(
 ) -> Iterator[Finding]:
     """Yield a finding for each cluster in which no gateway responds."""
     for cluster, errors in unreachable.items():
+        # This problem hides the gateways' own problems, so it must name them.
+        gateways = frozenset(reports.gateways(cluster))
+        names = sorted(gateway.name.partition("/")[2] for gateway in gateways)
         facts = {
             "cluster": cluster,
-            "count": len(errors),
+            "gateways": summarize_names(names) or "its gateways",
             "why": ", ".join(sorted(set(errors.values()))),
             "addresses": summarize_names(url.partition("://")[2] for url in errors),
         }
         subject = Subject(SubjectKind.CLUSTER, cluster)
-        gateways = frozenset(reports.gateways(cluster))
         yield Finding(CLUSTER_UNREACHABLE, facts, subject, affects=gateways)
 
 
