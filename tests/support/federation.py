@@ -116,14 +116,6 @@ class Federation:
 
     # ---- gateways and hosts ----
 
-    def add_cluster(self, cluster_id: str) -> None:
-        """Start another cluster with one gateway, and list it in the directory once it is ready."""
-        port = self.peer_ports[cluster_id] = free_port()
-        self.clusters[cluster_id] = Cluster(cluster_id, self.nats)
-        self.gateways[cluster_id] = self.start(cluster_id, port)
-        self.urls[cluster_id] = [self._url(cluster_id, port)]
-        self.update_directory()
-
     def start(self, cluster_id: str, port: int | None = None, **changes: Any) -> Gateway:
         """Start another gateway in a cluster, accepting peer connections on `port`."""
         gateway = self._gateway(cluster_id, port or free_port(), changes)

@@ -4,7 +4,9 @@ import json
 import signal
 import time
 from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -60,10 +62,7 @@ def test_forged_messages_are_reported(gateway: Gateway, make_host: MakeHost) -> 
 
 
 def test_deploys_restarts_and_scanners_raise_no_critical_problem(tmp_path: Path) -> None:
-    with Federation(tmp_path, ("c1",), settings=FAST_SHUTDOWN) as federation:
-        # If both started together, the faster one would rightly report the other as unreachable,
-        # and a resolved problem stays listed.
-        federation.add_cluster("c2")
+    with Federation(tmp_path, ("c1", "c2"), settings=FAST_SHUTDOWN) as federation:
         port = free_port()
         federation.urls["c1"].append(f"http://127.0.0.1:{port}")
         federation.update_directory()
@@ -71,6 +70,18 @@ def test_deploys_restarts_and_scanners_raise_no_critical_problem(tmp_path: Path)
         serving = [*owners, federation.gateways["c2"]]
         app = federation.app("c1")
         hosts = [federation.host("c1", app) for _ in range(2)]
+
+        def critical_problems(gateway: Gateway) -> list[dict[str, Any]]:
+            listed = json.loads(gateway.internal("/api/v3/problems")[1])["problems"]
+            return [problem for problem in listed if problem["severity"] == "critical"]
+
+        # The cluster that started first may rightly have reported the other as unreachable.
+        wait_until(lambda: not any("cluster_unreachable" in each.problems() for each in serving))
+        settled_at = datetime.now(UTC)
+
+        def is_new(problem: dict[str, Any]) -> bool:
+            resolved_at = problem["resolved_at"]
+            return resolved_at is None or datetime.fromisoformat(resolved_at) > settled_at
 
         def send_traffic_and_check() -> None:
             # The traffic lasts long enough for every gateway to evaluate its problems again.
@@ -80,8 +91,7 @@ def test_deploys_restarts_and_scanners_raise_no_critical_problem(tmp_path: Path)
                     gateway.request(federation.hostname(f"admin{number}"), "/.env")
                 time.sleep(0.1)
             for gateway in serving:
-                listed = json.loads(gateway.internal("/api/v3/problems")[1])["problems"]
-                assert [problem for problem in listed if problem["severity"] == "critical"] == []
+                assert list(filter(is_new, critical_problems(gateway))) == []
 
         send_traffic_and_check()
         register(serving[0], app, labels={"release": "2"})
