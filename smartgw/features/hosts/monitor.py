@@ -99,7 +99,9 @@ class HostMonitor:
         if after is not None and after.state is HostState.HEALTHY:
             for app_id in after.apps if self._last_lost else ():
                 self._last_lost.pop(app_id, None)
-        elif before is not None and before.state is HostState.HEALTHY:
+        elif before is not None and (
+            before.state is HostState.HEALTHY or before.reason == "restored"  # it used to serve
+        ):
             self._last_lost.update(dict.fromkeys(before.apps, before))
         self._unhealthy.pop(host_id, None)
         self.outdated.pop(host_id, None)

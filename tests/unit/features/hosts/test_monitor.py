@@ -8,6 +8,7 @@ from smartgw.control.health.events import EventLog
 from smartgw.control.health.history import root_causes
 from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.registry.anomalies import Duplicate
+from smartgw.features.hosts.registry.records import HostState
 from tests.support.problems.hosts import host, problems
 from tests.support.reported_errors import GATEWAY
 
@@ -76,6 +77,17 @@ def test_the_last_host_of_an_app_is_remembered_after_it_expires() -> None:
     monitor.apply_changes([], ["h0"])
     list(monitor.forget_apps(expected=lambda app: False))
     assert monitor.restart_advice(["shop"]) is None
+
+
+@pytest.mark.parametrize(("reason", "is_named"), [("restored", True), ("unverified", False)])
+def test_a_host_that_died_during_a_restart_is_the_last_host(reason: str, is_named: bool) -> None:
+    """Unlike a host from the gateway's own cache, one that announces itself may be an impostor."""
+    monitor = HostMonitor("east", EventLog())
+    provisional = replace(host("h0", reason), state=HostState.PROVISIONAL, verified_at=None)
+    monitor.apply_changes([provisional], [])
+    monitor.apply_changes([replace(host("h0", "verification: timeout"), verified_at=None)], [])
+    assert ("h0" in str(monitor.restart_advice(["shop"]))) == is_named
+    assert not problems(monitor)
 
 
 @pytest.mark.parametrize(
