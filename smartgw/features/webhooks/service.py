@@ -130,7 +130,8 @@ class Dispatcher:
                 for webhook in webhooks:
                     self._start(webhook.id)
                 self._errors.pop("leader", None)
-                if len(self._outboxes) == len(self._tasks):  # all queues are loaded
+                loaded = {webhook.id for webhook in self._outboxes}
+                if all(webhook.id in loaded for webhook in webhooks):
                     self._errors.pop("resume", None)
                 await asyncio.sleep(max(_TICK_SECONDS, pause))
         finally:

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Final
 
 from smartgw.base import slices
@@ -150,11 +151,12 @@ class AppStatuses(BackgroundService):
 
     def outages(self) -> dict[str, float]:
         """Return since when, in Unix seconds, each app has been down for lack of hosts."""
-        return {
-            app_id: status.since
-            for app_id, status in list(self._down.items())[:_MAX_HANDOVER_APPS]
+        outages = (
+            (app_id, status.since)
+            for app_id, status in self._down.items()
             if _has_had_hosts(status)
-        }
+        )
+        return dict(islice(outages, _MAX_HANDOVER_APPS))
 
     def inherit(self, outages: Mapping[str, float]) -> None:
         """Continue the previous generation's `outages`, whose hosts this one has never seen."""
