@@ -125,6 +125,8 @@ def test_an_app_can_be_moved_out_of_any_lost_cluster(tmp_path: Path) -> None:
         for lost, target in (("east", "west"), ("west", "north"), ("north", "east")):
             survivor = clusters[target][-1]
             wait_for_status(survivor, "9 of 9 up", "survive the loss of any one cluster")
+            # A machine is up as soon as its NATS server runs, which is before its gateway does.
+            wait_until(lambda: all(post(each) == 200 for each in everyone), 90)
             assert apps(survivor) == {"shop": lost}
             for machine in clusters[lost]:
                 machine.stop(signal.SIGKILL)
