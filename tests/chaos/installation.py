@@ -208,14 +208,14 @@ class Installation:
 
     def join(self, name: str, inviters: tuple[str, ...] = MEMBERS) -> None:
         workers = 2 if name == topology.WITH_WORKERS else 1
-        # The clients' feeds never end, so the machine that leaves waits for all of this time.
-        settings = "SMARTGW_PROCESSES__STREAM_DRAIN_TIMEOUT=40" if name == topology.SPARE else ""
+        if name == topology.SPARE:
+            # The clients' feeds never end, so the machine that leaves waits for all of this time.
+            self[name].env["SMARTGW_PROCESSES__STREAM_DRAIN_TIMEOUT"] = "40"
 
         def attempt() -> None:
             token = find_token(self.administer("smartgw invite gateway", inviters))
             self[name].start(
-                f"exec env {settings} smartgw join {token}"
-                f" --cluster {GATEWAYS[name]} --workers {workers}"
+                f"exec smartgw join {token} --cluster {GATEWAYS[name]} --workers {workers}"
             ).wait_for(f"*.{BASE_DOMAIN}.")
 
         retry(attempt)
