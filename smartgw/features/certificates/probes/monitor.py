@@ -42,6 +42,8 @@ ROUTINE_PROBES_PER_SECOND: Final = 2.0
 """With many hostnames, the interval grows so that this rate is not exceeded on average."""
 RETRY_SECONDS: Final = 5.0
 """The delay after a first failure. It doubles with each failure, up to the routine interval."""
+URGENT_RETRIES: Final = 6
+"""How many retries skip the queue. They span a few minutes, which outlasts a brief outage."""
 MAX_CONCURRENT: Final = 16
 _MAX_STALE: Final = 1_000
 
@@ -90,8 +92,9 @@ class ProbeSchedule:
         while self._queue and self._queue[0][0] <= now:
             due, hostname = heapq.heappop(self._queue)
             if (plan := self._plans.get(hostname)) is not None and plan.due == due:
-                # The confirmation of a failure must not wait for thousands of first probes.
-                self._slots.enqueue(plan.tenant, hostname, first=plan.failures == 1)
+                # A failure or a recovery must not wait for thousands of first probes.
+                is_urgent = 0 < plan.failures <= URGENT_RETRIES
+                self._slots.enqueue(plan.tenant, hostname, first=is_urgent)
         while (job := self._slots.acquire_next()) is not None and job[1] not in self._plans:
             self._slots.release(job[0])
         return job

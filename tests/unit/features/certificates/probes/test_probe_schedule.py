@@ -1,6 +1,8 @@
 """When hostnames are probed."""
 
-from smartgw.features.certificates.probes.monitor import ProbeSchedule
+import pytest
+
+from smartgw.features.certificates.probes.monitor import URGENT_RETRIES, ProbeSchedule
 
 
 def run_due(schedule: ProbeSchedule, now: float, *, failed: bool = False) -> list[str]:
@@ -40,11 +42,15 @@ def test_tenants_take_turns() -> None:
     assert "x.test" in run_due(schedule, 0)[:2]
 
 
-def test_a_failure_is_confirmed_ahead_of_a_backlog() -> None:
+@pytest.mark.parametrize(
+    ("failures", "is_first"), [(1, True), (2, True), (URGENT_RETRIES + 1, False)]
+)
+def test_only_a_recent_failure_is_retried_ahead_of_a_backlog(failures: int, is_first: bool) -> None:
     schedule = ProbeSchedule()
     for number in range(50):
         schedule.add(f"{number}.test", "acme", now=0)
         schedule.expedite(f"{number}.test")
     schedule.add("broken.test", "acme", now=0)
-    schedule.record("broken.test", now=0, failed=True)
-    assert run_due(schedule, 5)[0] == "broken.test"
+    for _ in range(failures):
+        schedule.record("broken.test", now=0, failed=True)
+    assert (run_due(schedule, 400)[0] == "broken.test") == is_first
