@@ -200,7 +200,7 @@ def _upgrade(args: argparse.Namespace) -> int:
             "run ./install on that machine, in a clone or release of the gateway's version"
         )
     role = "gateway" if args.for_gateway else "host"
-    note = f"Run this on each {role} in turn, with sudo if smartgw runs as a systemd service."
+    note = f"Run this on each {role} in turn, with sudo if the {role} is a systemd service."
     return print_secret(args, result, f"{result['installer']} --role {role}", [note])
 
 
