@@ -3,113 +3,24 @@
 import asyncio
 import os
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
-from ipaddress import ip_address
 from typing import Any
 
 from smartgw.base.build import native
-from smartgw.control.health.capacity import CounterWindow, exhaustion_findings
-from smartgw.control.health.problems import NOT_COMPILED, PYTHON_CHANGED, REDIS_DOWN
+from smartgw.control.health.capacity import exhaustion_findings
+from smartgw.control.health.compiled import compilation_findings
+from smartgw.control.health.problems import PYTHON_CHANGED
+from smartgw.control.health.redis_health import RedisHealth
 from smartgw.control.readiness import ReadinessTracker
 from smartgw.control.services import Services
 from smartgw.control.workers.slot import WorkerSlot
-from smartgw.settings.core import ListenConfig, Settings
-from smartgw.settings.values import split_host_port
 from smartgw.state.nats_connection import bucket_findings
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.telemetry.outcomes import totals
-from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
+from smartgw.telemetry.problem import Finding
 from smartgw_hosts.version import python_changed
-
-
-class RedisHealth:
-    """The findings and the status of the gateway's connections to Redis."""
-
-    def __init__(self, settings: Settings) -> None:
-        self._workers = settings.processes.workers
-        self._kind: str = settings.redis.mode if settings.redis.servers else "memory"
-        self._rejected = CounterWindow()
-        # Server URLs contain no secrets, because the password is in a separate file.
-        servers = (server.partition("://")[2] for server in settings.redis.servers)
-        self._servers = ", ".join(servers)
-
-    def findings(self, counters: Counters) -> Iterator[Finding]:
-        """Yield a finding if Redis is unavailable. `counters` are summed over all processes."""
-        # The control process counts too, because it rate limits API requests.
-        processes = 1 if self._workers == 1 else self._workers + 1
-        disconnected = counters.redis_disconnected
-        rejected = self._rejected.increase(counters.budget_check_failures, time.monotonic())
-        if disconnected:
-            effect = "Requests that have a budget, such as session DNS queries, would get 503."
-            if rejected:
-                effect = f"{rejected:,} requests with a budget got 503 in the last minute."
-            facts = {
-                "effect": effect,
-                "why": f"{self._servers} is not responding",
-                "processes": f"{disconnected} of {processes} processes",
-                "next": f"Check that Redis is running and reachable at {self._servers}.",
-            }
-            subject = Subject(SubjectKind.REDIS, self._servers)
-            severity = Severity.CRITICAL if rejected else Severity.WARNING
-            yield Finding(
-                type=REDIS_DOWN,
-                facts=facts,
-                subject=subject,
-                severity=severity,
-                requests=rejected,
-            )
-
-    def status(self, counters: Counters) -> dict[str, Any]:
-        """Return the Redis section of the status."""
-        return {
-            "kind": self._kind,
-            "servers": self._servers,
-            "disconnected_processes": counters.redis_disconnected,
-            "checks": counters.redis_checks,
-            "round_trips": counters.redis_round_trips,
-            "errors": {
-                error_reason.value: n for error_reason, n in counters.redis_errors.items() if n
-            },
-        }
-
-
-def compilation_findings(
-    listen: ListenConfig, *, compiled: bool, disabled: bool, checkout: bool, platform: str
-) -> Iterator[Finding]:
-    """Yield a finding if the gateway is not compiled, unless it is only used for development.
-
-    A source checkout that only local clients can reach counts as development.
-
-    Args:
-        compiled: Whether the gateway uses compiled modules.
-        disabled: Whether the environment turns compiled modules off.
-        checkout: Whether the gateway runs from a source checkout.
-        platform: The value of `sys.platform`. Only Linux is supported in production.
-    """
-    if compiled or platform != "linux":
-        return
-    addresses = (*listen.http, *listen.https, *listen.edge, *listen.private)
-    if checkout and all(map(_is_loopback, addresses)):
-        return
-    if disabled:
-        fix = "Remove SMARTGW_NATIVE=off from the gateway's environment"
-    else:
-        fix = (
-            "If no background build is running, install gcc and python3-dev (in a manual setup, "
-            "also run `smartgw compile`)"
-        )
-    yield Finding(NOT_COMPILED, {"fix": fix})
-
-
-def _is_loopback(address: str) -> bool:
-    host, _ = split_host_port(address)
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 class GatewayHealth:

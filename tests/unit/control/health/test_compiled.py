@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.control.status import compilation_findings
+from smartgw.control.health.compiled import compilation_findings
 from smartgw.settings.core import ListenConfig
 from smartgw.telemetry.problem import Problem, Subject, render_finding
 
