@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 _DESTRUCTIVE = frozenset(
     {"abort", "delete", "drain", "leave", "remove", "restore", "retire", "revoke", "rollback"}
-    | {"rotate", "suspend", "unset", "unsign"}
+    | {"rotate", "suspend", "unset"}
 )
 """Commands that are never suggested merely because they resemble the word that was typed."""
 

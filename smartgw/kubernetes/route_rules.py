@@ -238,10 +238,10 @@ def _grpc_match(match: Fields) -> _RankedMatch:
 def _match_error(match: Fields, criteria: list[Fields]) -> str:
     if unknown := sorted(match.keys() - _MATCH_FIELDS):
         return f"the match field {unknown[0]} is not supported"
-    errors = (
-        _type_error(entry["name"], entry.get("type", "Exact"), entry["value"]) for entry in criteria
-    )
-    return next(filter(None, errors), "")
+    for entry in criteria:
+        if error := _type_error(entry["name"], entry.get("type", "Exact"), entry["value"]):
+            return error
+    return ""
 
 
 @lru_cache(maxsize=4_096)  # every change translates all routes again

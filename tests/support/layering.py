@@ -33,13 +33,13 @@ DOES_IO = _patterns("""
     smartgw.base: allowance backlog build encryption http_client os slices
     smartgw.control: api core credential_use handover limit_table monitor readiness settings status
         workers
-    smartgw.control.health: heartbeat_service nats_monitor queries
+    smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health
     smartgw.control.sync: acks applier
     smartgw.features.*: api cli data feature service settings
     smartgw.features.*.*: api cli feature service
     smartgw.features.apps: monitor
     smartgw.features.certificates: acme bucket bucket_file
-    smartgw.features.certificates.probes: addresses client monitor
+    smartgw.features.certificates.probes: addresses client monitor schedule
     smartgw.features.certificates.remote: receiver source
     smartgw.features.certificates.supplied: checks
     smartgw.features.changes: backup history

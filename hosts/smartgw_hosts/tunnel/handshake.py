@@ -226,14 +226,16 @@ def encode_handshake(
     """Build the signed handshake message, which declares no limit on stream resets."""
     document = messages.message_to_json(message)
     document |= {"cluster": greeting.cluster, "nonce": greeting.nonce, "resets": 0}
-    optional = {
-        "token": token,
-        "pins": None if pins is None else sorted(key.text for key in pins),
-        "nats_user": nats_user,
-        "leave": leave,
-        "standby": standby,
-    }
-    document |= {name: value for name, value in optional.items() if value not in (None, False)}
+    if token is not None:
+        document["token"] = token
+    if pins is not None:
+        document["pins"] = sorted(key.text for key in pins)
+    if nats_user is not None:
+        document["nats_user"] = nats_user
+    if leave:
+        document["leave"] = True
+    if standby:
+        document["standby"] = True
     return messages.sign(_subject(greeting.cluster, message.host_id), document, _CONTEXT, identity)
 
 

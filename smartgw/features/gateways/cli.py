@@ -87,11 +87,9 @@ def _details(row: Item) -> Iterator[str]:
     )
     fields = {name: row[name] for name in names if row[name]}
     for section in ("machine", "config", "stats"):
-        fields |= {
-            f"{section}.{name}": value
-            for name, value in (row[section] or {}).items()
-            if value is not None and not isinstance(value, dict | list)
-        }
+        for name, value in (row[section] or {}).items():
+            if value is not None and not isinstance(value, dict | list):
+                fields[f"{section}.{name}"] = value
     yield from field_lines(fields)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from smartgw.features.gateways.local.nats_health import MIN_FREE_BYTES
-from smartgw.machine.supervisor.nats.step import RestartPolicy
+from smartgw.machine.supervisor.nats.recovery import RestartPolicy
 
 
 @pytest.mark.parametrize(

@@ -6,24 +6,21 @@ gateway with a different result then repeats its own probe. The schedule uses mo
 
 import asyncio
 import contextlib
-import heapq
 import json
 import logging
-import random
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_PROBED, GatewayReport
+from smartgw.features.certificates.probes.schedule import MIN_INTERVAL_SECONDS, ProbeSchedule
 from smartgw.features.certificates.probes.service import Probes
 from smartgw.features.certificates.probes.verdict import Routing
-from smartgw.features.domains.scheduler import FairSlots
-from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.tasks import cancel_and_wait, spawn, wait_at_most
 
@@ -37,93 +34,6 @@ _ANNOUNCE_SECONDS: Final = 3.0
 """How long heartbeats list a changed result."""
 
 _log = logging.getLogger(__name__)
-MIN_INTERVAL_SECONDS: Final = 300.0
-ROUTINE_PROBES_PER_SECOND: Final = 2.0
-"""With many hostnames, the interval grows so that this rate is not exceeded on average."""
-RETRY_SECONDS: Final = 5.0
-"""The delay after a first failure. It doubles with each failure, up to the routine interval."""
-URGENT_RETRIES: Final = 6
-"""How many retries skip the queue. They span a few minutes, which outlasts a brief outage."""
-MAX_CONCURRENT: Final = 16
-_MAX_STALE: Final = 1_000
-
-
-@dataclass(slots=True)
-class _Plan:
-    tenant: str
-    due: float
-    failures: int = 0
-
-
-class ProbeSchedule:
-    """The next probe of each hostname. Tenants take turns when several probes are due."""
-
-    def __init__(self) -> None:
-        self._plans: dict[str, _Plan] = {}
-        self._queue: list[tuple[float, str]] = []
-        self._slots = FairSlots(MAX_CONCURRENT)
-
-    def __contains__(self, hostname: str) -> bool:
-        return hostname in self._plans
-
-    @property
-    def next_due(self) -> float | None:
-        """When the next probe becomes due, or None if none is planned."""
-        return self._queue[0][0] if self._queue else None
-
-    def add(self, hostname: str, tenant: str, now: float) -> None:
-        """Plan routine probes of a hostname, or update its tenant."""
-        if hostname in self._plans:
-            self._plans[hostname].tenant = tenant
-        else:
-            self._plans[hostname] = _Plan(tenant, now)
-            self._plan(hostname, now + self._interval())
-
-    def remove(self, hostname: str) -> None:
-        self._plans.pop(hostname, None)
-
-    def expedite(self, hostname: str) -> None:
-        """Probe a hostname ahead of its tenant's other hostnames."""
-        if (plan := self._plans.get(hostname)) is not None:
-            self._slots.enqueue(plan.tenant, hostname, first=True)
-
-    def acquire(self, now: float) -> tuple[str, str] | None:
-        """Return the tenant and hostname of a probe to start, or None. Call `release` after it."""
-        while self._queue and self._queue[0][0] <= now:
-            due, hostname = heapq.heappop(self._queue)
-            if (plan := self._plans.get(hostname)) is not None and plan.due == due:
-                # A failure or a recovery must not wait for thousands of first probes.
-                is_urgent = 0 < plan.failures <= URGENT_RETRIES
-                self._slots.enqueue(plan.tenant, hostname, first=is_urgent)
-        while (job := self._slots.acquire_next()) is not None and job[1] not in self._plans:
-            self._slots.release(job[0])
-        return job
-
-    def release(self, tenant: str) -> None:
-        self._slots.release(tenant)
-
-    def record(self, hostname: str, now: float, *, failed: bool) -> int:
-        """Plan the probe after this one, and return the number of consecutive failures."""
-        if (plan := self._plans.get(hostname)) is None:
-            return 0
-        delay = self._interval()
-        if failed:
-            delay = backoff_delay(plan.failures, RETRY_SECONDS, delay)
-        plan.failures = plan.failures + 1 if failed else 0
-        self._plan(hostname, now + delay)
-        return plan.failures
-
-    def _interval(self) -> float:
-        interval = max(MIN_INTERVAL_SECONDS, len(self._plans) / ROUTINE_PROBES_PER_SECOND)
-        # Jitter spreads out the hostnames that were added together.
-        return interval * random.uniform(0.8, 1.2)
-
-    def _plan(self, hostname: str, due: float) -> None:
-        self._plans[hostname].due = due
-        heapq.heappush(self._queue, (due, hostname))
-        if len(self._queue) > 2 * len(self._plans) + _MAX_STALE:
-            self._queue = [(plan.due, name) for name, plan in self._plans.items()]
-            heapq.heapify(self._queue)
 
 
 class ProbeMonitor:

@@ -1,6 +1,5 @@
 """The records of API keys in the shared state."""
 
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import Annotated, Any, Final
 
@@ -9,16 +8,13 @@ from pydantic import Field
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, as_tuple, sorted_pairs, stored_as
 from smartgw.control.api.models import AppPatterns, Id, Model, OptionalExpiry, Writable, checked_by
 from smartgw.features.apps.access_policy import BudgetSpec, PeriodUnits, Units, write_budget
-from smartgw.features.apps.exposure import AccessLevel, direct_access
-from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import Labels
+from smartgw.features.credentials.keys.effects import key_effects
 from smartgw.proxy.auth.api_keys import ID_ALPHABET, MAX_SCOPE_LENGTH, ApiKey, parse_scope
-from smartgw.routing.access_policy import BUDGET_SCOPES, OPEN_ACCESS, UnitBudgets
-from smartgw.state.config_state import ConfigState, LinkedKind
+from smartgw.routing.access_policy import UnitBudgets
+from smartgw.state.config_state import LinkedKind
 from smartgw.state.credentials import Digest, StoredCreator
-from smartgw.state.effects import Effect, name_some
 from smartgw.state.kinds import Credential
-from smartgw_hosts.protocol.enrollment import allows
 
 KEYS: Final = "keys"
 """The prefix of API key records in the shared state."""
@@ -26,51 +22,6 @@ MAX_APPS: Final = 100
 MAX_SCOPES: Final = 100
 MAX_GROUPS: Final = 100
 _ID_LENGTH: Final = 12
-
-
-def key_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
-    """Yield the effects of creating or changing an API key."""
-    old, new = before.get(key, ApiKey), after.get(key, ApiKey)
-    if new is None or new.revoked is not None:
-        return
-    known = old.apps if old is not None and old.tenant == new.tenant else ()
-    for app_id in new.apps:
-        if "*" not in app_id and app_id not in known and (text := _mismatch(after, new, app_id)):
-            yield Effect(key, "ineffective", text)
-    if old is None:
-        return
-    subject = f"key {new.key_id}"
-    if lost := [app_id for app_id in old.apps if not allows(new.apps, app_id)]:
-        yield Effect(key, "revoked", f"{subject} loses access to {name_some(lost)}")
-    if old.expires is not None and new.expires is None:
-        yield Effect(key, "exposed", f"{subject} no longer expires")
-    for field, everything in (("apps", "*"), ("scopes", "* /*"), ("models", "*")):
-        if everything in getattr(new, field) and everything not in getattr(old, field):
-            yield Effect(key, "exposed", f"{subject} is no longer limited to certain {field}")
-    for scope in BUDGET_SCOPES:
-        units = getattr(old.budget, scope, None)
-        if units is not None and getattr(new.budget, scope, None) is None:
-            yield Effect(key, "removed", f"{subject} loses its budget {scope}={units}")
-    if old.budget_group is not None and new.budget_group is None:
-        yield Effect(key, "removed", f"{subject} leaves its budget group {old.budget_group}")
-
-
-def _mismatch(state: ConfigState, key: ApiKey, app_id: str) -> str:
-    """Return why a key does not control access to an app, or "" if it does."""
-    app = get_app(state, app_id)
-    # Another tenant's app must look like a missing one.
-    if app is None or app.effective_tenant != key.tenant:
-        return f"the key's tenant {key.tenant} has no app {app_id}; check the ID and the tenant"
-    access = app.access or OPEN_ACCESS
-    if access.anyone:
-        level = direct_access(state, app_id).level
-        if level is AccessLevel.PRIVATE or (app.policy and level is AccessLevel.PARTLY_PUBLIC):
-            return ""  # Requiring keys would lock out the people whom the app's guards admit.
-        return (
-            f"anyone can call app {app_id} without a key; to require one, set its callers to keys: "
-            f"smartgw apps set {app_id} --callers keys"
-        )
-    return "" if access.keys else f"app {app_id} does not accept keys; add keys to its callers"
 
 
 def api_key_record_key(key_id: str) -> str:

@@ -78,7 +78,7 @@ def find_witness(
 
     witnesses = [machine for machine in membership.trusted if has_removed(machine, local)]
     others = [machine for machine in membership.trusted if machine not in witnesses]
-    remaining = (
-        witness for witness in witnesses if not any(has_removed(other, witness) for other in others)
-    )
-    return next(remaining, None)
+    for witness in witnesses:
+        if not any(has_removed(other, witness) for other in others):
+            return witness
+    return None

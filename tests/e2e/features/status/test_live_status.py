@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.certificates.probes.monitor import MIN_INTERVAL_SECONDS
+from smartgw.features.certificates.probes.schedule import MIN_INTERVAL_SECONDS
 from smartgw_certs.local import _CLOCK_SKEW, LEAF_LIFETIME
 from tests.support.cdn import Cdn, CdnConfig, Mode
 from tests.support.certs.frontend import CAA_IDENTITY, CaFault

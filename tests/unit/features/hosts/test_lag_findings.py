@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 from smartgw.features.hosts.cache import lag_findings
-from smartgw.features.hosts.registry.discovery import Lag
+from smartgw.features.hosts.registry.loop_lag import Lag
 
 
 def test_lag_during_the_start_is_never_reported() -> None:

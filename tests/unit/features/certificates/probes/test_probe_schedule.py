@@ -2,7 +2,7 @@
 
 import pytest
 
-from smartgw.features.certificates.probes.monitor import URGENT_RETRIES, ProbeSchedule
+from smartgw.features.certificates.probes.schedule import URGENT_RETRIES, ProbeSchedule
 
 
 def run_due(schedule: ProbeSchedule, now: float, *, failed: bool = False) -> list[str]:

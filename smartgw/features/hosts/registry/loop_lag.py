@@ -1,0 +1,39 @@
+"""Records how late the event loop runs."""
+
+from collections import deque
+from typing import Final
+
+RECENT_SECONDS: Final = 10.0
+"""Seconds for which a delay counts as recent, so that one or two scrapes see it."""
+
+
+class Lag:
+    """Tracks the all-time and recent maximum event loop lag. `now` is monotonic."""
+
+    __slots__ = ("_peaks", "maximum")
+
+    def __init__(self) -> None:
+        self.maximum = 0.0
+        # A monotonic queue: times increase and lags decrease, so the first entry is the maximum.
+        self._peaks: deque[tuple[float, float]] = deque()
+
+    def record(self, seconds: float, now: float) -> None:
+        """Record a delay."""
+        self.maximum = max(self.maximum, seconds)
+        while self._peaks and self._peaks[-1][1] <= seconds:
+            self._peaks.pop()
+        self._peaks.append((now, seconds))
+        self._drop_old(now)
+
+    def recent(self, now: float) -> float:
+        """Return the largest lag in the last `RECENT_SECONDS`, or 0."""
+        self._drop_old(now)
+        return self._peaks[0][1] if self._peaks else 0.0
+
+    def clear_recent(self) -> None:
+        """Forget the recent delays, but keep the all-time maximum."""
+        self._peaks.clear()
+
+    def _drop_old(self, now: float) -> None:
+        while self._peaks and self._peaks[0][0] < now - RECENT_SECONDS:
+            self._peaks.popleft()
