@@ -1,5 +1,8 @@
 """TLS that authenticates the server by its Ed25519 key, regardless of who signed
 the certificate.
+
+Hosts do not install `cryptography`, so this module finds a certificate's key by itself. Code that
+runs on gateways uses `smartgw.base.certificate_keys` for that.
 """
 
 import hashlib

@@ -7,9 +7,10 @@ from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from smartgw.base.certificate_keys import peer_public_key
 from smartgw.client.errors import CommandError
 from smartgw_hosts.joining.token import JoinToken
-from smartgw_hosts.pinned_tls import peer_public_key, pinned_client_context
+from smartgw_hosts.pinned_tls import pinned_client_context
 
 
 def require_tls(address: str) -> None:

@@ -30,7 +30,7 @@ def _patterns(table: str) -> list[str]:
 # files of a new feature need no entry.
 DOES_IO = _patterns("""
     smartgw: __main__ app cli client machine transport
-    smartgw.base: allowance backlog build encryption http_client os slices
+    smartgw.base: allowance backlog build certificate_keys encryption http_client os slices
     smartgw.control: api core credential_use handover limit_table monitor readiness settings status
         workers
     smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health

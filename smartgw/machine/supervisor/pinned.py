@@ -7,12 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from smartgw.base.certificate_keys import peer_public_key
 from smartgw.base.hostnames import MACHINE_API_HOSTNAME
 from smartgw.client.client import ApiResponse, Unreachable, response_body
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine
-from smartgw_hosts.pinned_tls import host_client_context, peer_public_key
+from smartgw_hosts.pinned_tls import host_client_context
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import PublicKey
 

@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping
 from typing import cast
 
+from smartgw.base.certificate_keys import peer_public_key
 from smartgw.base.errors import Reason
 from smartgw.routing.clusters.forward_tokens import (
     MAX_REMAINING_MS,
@@ -33,7 +34,6 @@ from smartgw.transport.upstream.pool import REASON_FOR_PROOF, ExchangePool, Pool
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.ownership.clusters import Cluster, Gateway
-from smartgw_hosts.pinned_tls import peer_public_key
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 

@@ -25,6 +25,7 @@ from tests.support.paths import REPO
 # Libraries that are optional or slow to load, and so are imported only inside functions.
 LAZY_IMPORTS = {
     "smartgw_hosts.middleware": {"aiohttp"},
+    "smartgw.base.certificate_keys": {"cryptography"},
     "smartgw.transport.peer_tls": {"cryptography"},
     "smartgw.routing.rules.reader": {"cryptography"},
     "smartgw.routing.rules.regex": {"re2"},

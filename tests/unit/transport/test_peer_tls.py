@@ -9,8 +9,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from smartgw.base.certificate_keys import peer_public_key
 from smartgw.transport.peer_tls import peer_server_context
-from smartgw_hosts.pinned_tls import peer_public_key, pinned_client_context
+from smartgw_hosts.pinned_tls import pinned_client_context
 from smartgw_hosts.protocol.identity import Identity
 
 _C1 = Identity.from_seed(b"1" * 32)

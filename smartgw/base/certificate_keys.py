@@ -1,0 +1,50 @@
+"""Reads the public key of a TLS peer, to compare it with a pin.
+
+`cryptography` is imported on first use, because it takes 7 MiB and many workers never check a pin.
+Hosts do not install it, so they use the reader in `smartgw_hosts.pinned_tls` instead.
+"""
+
+import hashlib
+import ssl
+from typing import TYPE_CHECKING
+
+from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
+
+
+def peer_public_key(tls: ssl.SSLObject | ssl.SSLSocket) -> PublicKey | None:
+    """Return the peer's public key, or None if it is not a usable Ed25519 key."""
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+    key = _certificate_key(tls)
+    if not isinstance(key, Ed25519PublicKey):
+        return None
+    try:
+        return PublicKey(key.public_bytes_raw())
+    except KeyRefused:
+        return None
+
+
+def key_hash(tls: ssl.SSLObject) -> bytes | None:
+    """Return the SHA-256 hash of the peer's public key, or None if unreadable (RFC 7469 2.4)."""
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+    key = _certificate_key(tls)
+    if key is None:
+        return None
+    key_info = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return hashlib.sha256(key_info).digest()
+
+
+def _certificate_key(tls: ssl.SSLObject | ssl.SSLSocket) -> "CertificatePublicKeyTypes | None":
+    """Return the peer's key, or None if it is unreadable or TLS has failed since the handshake."""
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+
+    try:
+        certificate = tls.getpeercert(binary_form=True) or b""
+        return x509.load_der_x509_certificate(certificate).public_key()
+    except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
+        return None
