@@ -43,11 +43,11 @@ def _load_provider(name: str, options: Mapping[str, str], zone: str) -> Callable
     provider_class = load_provider_module(name).Provider
     parser = argparse.ArgumentParser(add_help=False)
     provider_class.configure_parser(parser)
-    known = [action.dest for action in parser._actions]
-    if not options or not options.keys() <= {*known}:
+    known = vars(parser.parse_args([]))
+    if not options or not options.keys() <= known.keys():
         # An unknown option is not named, because it could be a misplaced secret.
         raise _Rejected(f"the credentials for {name} must use these fields: {', '.join(known)}")
-    defaults = {action.dest: action.default for action in parser._actions if action.default}
+    defaults = {option: default for option, default in known.items() if default}
     values = {"provider_name": name, "domain": zone, "ttl": _TTL, name: {**defaults, **options}}
     config = ConfigResolver().with_dict(values)  # type: ignore[no-untyped-call]
     return partial(provider_class, config)

@@ -2,11 +2,13 @@
 
 Malformed requests get the standard JSON error. They are neither logged nor echoed, because anyone
 who can reach the listener could fill the disk.
+
+aiohttp has no public hooks for progress timeouts or connection limits, so this module uses private
+ones. tests/integration/project/test_private_apis.py checks them.
 """
 
 import asyncio
 import contextlib
-import re
 import secrets
 import socket
 from asyncio import BaseTransport, Transport
@@ -17,12 +19,7 @@ from pathlib import Path
 from typing import Any, Final, Generic, TypeVar, cast
 
 from aiohttp import web
-from aiohttp.base_protocol import BaseProtocol
-from aiohttp.http_exceptions import BadHttpMethod, HttpProcessingError
-from aiohttp.http_parser import HttpRequestParser, RawRequestMessage
-from aiohttp.streams import EMPTY_PAYLOAD
-from aiohttp.web_protocol import RequestHandler
-from aiohttp.web_urldispatcher import MatchInfoError, UrlMappingMatchInfo
+from aiohttp.web_urldispatcher import MatchInfoError
 
 from smartgw.base.fair_share import connection_key
 from smartgw.base.os import descriptors
@@ -100,13 +97,6 @@ class ConnectionTable(Generic[T]):
 _MAX_PATH_SEGMENTS = 32
 # Larger than the data path's limits, so that those limits are the effective ones.
 _MAX_LINE_BYTES = 65_536
-# A method token (RFC 9110 5.6.2, 9.1). No legitimate method is longer than 32 characters.
-_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
-_OPERATION_METHODS: Final = frozenset(("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"))
-_PLACEHOLDER_METHOD: Final = b"SEARCH"
-"""A method that the parser accepts but no operation uses."""
-
-
 _BACKLOG: Final = 4_096
 """Holds the connections of several workers. A full Unix socket fails a connection at once."""
 _CHECK_SECONDS: Final = 1.0
@@ -182,7 +172,7 @@ async def serve_on(
 
 
 class _Router(web.UrlDispatcher):
-    async def resolve(self, request: web.Request) -> UrlMappingMatchInfo:
+    async def resolve(self, request: web.Request) -> web.UrlMappingMatchInfo:
         if request.rel_url.raw_path.count("/") > _MAX_PATH_SEGMENTS:
             return MatchInfoError(web.HTTPNotFound())
         return await super().resolve(request)
@@ -214,7 +204,7 @@ class _Server(web.Server):
         )
         self.watch.configure(min(_CHECK_SECONDS, shortest))
 
-    def __call__(self) -> RequestHandler:
+    def __call__(self) -> web.RequestHandler:
         return _Connection(self, loop=self._loop, **self._kwargs)
 
     async def drain(self) -> None:
@@ -230,7 +220,7 @@ class _Server(web.Server):
             cast(_Connection, connection).close_if_idle()
 
 
-class _Connection(RequestHandler):
+class _Connection(web.RequestHandler):
     """An API connection. `deadline` is the time of its next progress check."""
 
     __slots__ = (
@@ -343,37 +333,6 @@ class _Connection(RequestHandler):
             self._head_started = True
             self.deadline = self._last_read_at + self._server.timeouts.request_headers
         super().data_received(data)
-        if self._messages and isinstance(
-            getattr(self._messages[-1][0], "exc", None), BadHttpMethod
-        ):
-            message = self._parse_unknown_method(data)
-            if message is not None:
-                self._messages[-1] = (message, EMPTY_PAYLOAD)
-
-    def _parse_unknown_method(self, data: bytes) -> RawRequestMessage | None:
-        """Parse a request that is valid except for its unknown method, or return None.
-
-        No operation has that method, so the request has no effect. The connection closes afterward.
-        """
-        method, end = _METHOD.match(data), data.find(b"\r\n\r\n")
-        if method is None or end < 0 or method[1].decode() in _OPERATION_METHODS:
-            return None
-        parser = HttpRequestParser(
-            BaseProtocol(self._loop),
-            self._loop,
-            _MAX_LINE_BYTES,
-            max_line_size=_MAX_LINE_BYTES,
-            max_field_size=_MAX_LINE_BYTES,
-            max_headers=self.max_headers,
-        )
-        try:
-            messages, _, _ = parser.feed_data(_PLACEHOLDER_METHOD + data[method.end(1) : end + 4])
-        except HttpProcessingError:
-            return None
-        if not messages:
-            return None
-        message: RawRequestMessage = messages[0][0]
-        return message._replace(method=method[1].decode(), should_close=True)
 
     def handle_error(
         self,

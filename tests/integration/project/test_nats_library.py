@@ -42,9 +42,11 @@ async def test_the_private_attributes_exist() -> None:
         "_pongs_received",
         "_ps",
         "_reading_task",
+        "_server_info",
         "_status",
         "_subs",
         "_transport",
     }
     assert used <= vars(Client()).keys()
+    assert inspect.iscoroutinefunction(Client._process_op_err)
     assert hasattr(TcpTransport(), "_io_writer")  # type: ignore[no-untyped-call]

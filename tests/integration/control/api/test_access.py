@@ -176,23 +176,21 @@ async def test_authentication_precedes_request_validation(listener: ApiListener)
 
 
 async def test_an_unknown_method_does_not_bypass_authentication(listener: ApiListener) -> None:
-    """Every non-service caller gets the same 401, whatever the method."""
+    """A method that no operation has gets the usual 401, or 400 if aiohttp does not know it."""
     host, port = listener.address.removeprefix("http://").split(":")
 
     async def send_request(path: str, method: str, *header_values: str) -> tuple[int, bytes, bytes]:
         reader, writer = await asyncio.open_connection(host, int(port))
         head = [f"{method} {path} HTTP/1.1", "Host: localhost", "Content-Length: 4", *header_values]
-        # This is the connection's last request, so any data after it is ignored.
-        rest = "" if method == "POST" else "GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
-        writer.write("\r\n".join([*head, "", f"body{rest}"]).encode())
+        writer.write("\r\n".join([*head, "Connection: close", "", "body"]).encode())
         top, _, body = (await reader.read()).partition(b"\r\n\r\n")
         writer.close()
         return int(top.split()[1]), body, top
 
-    unauthorized = (await send_request("/api/v3/apps", "POST", "Connection: close"))[:2]
+    unauthorized = (await send_request("/api/v3/apps", "POST"))[:2]
     assert unauthorized[0] == 401
     service = f"Authorization: Bearer {issuing.token()}"
-    methods = ("FOO", "get", "GETX", "x!#$%&'*+.^_`|~-")
+    methods = ("PROPFIND", "SEARCH")
     paths = sorted(
         {operation.path.format(**PARAMETERS) for operation in control_operations(listener)}
     )
@@ -207,7 +205,7 @@ async def test_an_unknown_method_does_not_bypass_authentication(listener: ApiLis
             assert (status, b"\r\nAllow: " in top) == (405, True), (method, path)
         assert (await send_request("/healthz", method))[0] == 405
         assert (await send_request("/nowhere", method))[0] == 404
-    for method in ("F@O", "FOO\t", "(", "x" * 40):
+    for method in ("FOO", "get", "F@O", "FOO\t", "(", "x" * 40):
         assert (await send_request("/api/v3/apps", method, service))[0] == 400
     assert listener.store.writes == 0
 
