@@ -1,17 +1,18 @@
-"""Suite-wide pytest configuration: parallelism, Hypothesis profiles and coverage."""
+"""Suite-wide pytest configuration: isolation, parallelism, Hypothesis profiles and coverage."""
 
 import functools
 import gc
 import gettext
 import os
 import sys
-import tempfile
-from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.constants_ast import Constants
 
-from tests.support import nursery
+from tests.support import isolation
+
+isolation.isolate()
 
 pytest_plugins = [
     "pytester",
@@ -20,6 +21,7 @@ pytest_plugins = [
     "tests.support.fixtures",
     "tests.support.missing_programs",
     "tests.support.shared_collection",
+    "tests.support.timeouts",
     "tests.support.tracebacks",
 ]
 
@@ -32,17 +34,15 @@ settings.register_profile(
     "smartgw",
     deadline=None,
     max_examples=15,
+    derandomize=True,
+    database=None,
     print_blob=True,
     suppress_health_check=[HealthCheck.too_slow],
 )
-settings.register_profile("thorough", settings.get_profile("smartgw"), max_examples=1_000)
+settings.register_profile(
+    "thorough", settings.get_profile("smartgw"), max_examples=1_000, derandomize=False
+)
 settings.load_profile("smartgw")
-# Commands under test must never use the contexts that the developer saved with `smartgw login`.
-os.environ["XDG_CONFIG_HOME"] = str(Path(tempfile.gettempdir(), f"smartgw-config-{os.getpid()}"))
-os.environ.pop("SMARTGW_CONTEXT", None)
-# No test may reach the default CA. The ACME client uses `requests`, which accepts a proxy for a
-# single origin, and nothing listens on this port. Machines in namespaces have no route to the CA.
-os.environ["https://acme-v02.api.letsencrypt.org_proxy"] = "http://127.0.0.1:1"  # noqa: SIM112
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -50,8 +50,14 @@ def pytest_configure(config: pytest.Config) -> None:
     # translations three times each.
     patch = pytest.MonkeyPatch()
     patch.setattr("argparse._", functools.cache(gettext.gettext))
+    if config.getoption("hypothesis_profile") is None:
+        # Hypothesis also draws constants from the modules that happen to be imported, so the
+        # examples would depend on which tests ran earlier.
+        patch.setattr("hypothesis.internal.conjecture.providers._get_local_constants", Constants)
     config.add_cleanup(patch.undo)
     if config.getoption("cov_source"):
+        from tests.support import nursery  # records the environment, so it comes after isolate()
+
         # Coverage cannot trace compiled modules.
         nursery.disable_compiled_modules()
 

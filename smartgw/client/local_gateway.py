@@ -27,6 +27,7 @@ CONFIG_NAME = "smartgw.toml"
 SYSTEM_CONFIG = Path("/etc/smartgw/smartgw.toml")
 DEMO_FOLDER = Path(".demo")
 DEMO_FILE = "demo.json"
+DEMO_LOCK = "demo.lock"
 _MAX_FILE_BYTES = 1 << 20
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
 
@@ -66,14 +67,16 @@ def demo_machine(explicit: Path | None) -> Path | None:
     """
     if not system.IS_LINUX or (explicit is None and is_named_by_environment()):
         return None
+    from smartgw.base.os import locks  # needs Linux
+
     folder = explicit or DEMO_FOLDER
     try:
+        if not locks.is_locked(folder / DEMO_LOCK):
+            return None  # a demo that was killed leaves its files behind
         content = credentials.read_trusted_file(
             folder / DEMO_FILE, _MAX_FILE_BYTES, allow_other_owner=explicit is not None
         )
-        demo = json.loads(content)
-        os.kill(demo["pid"], 0)  # a demo that was killed leaves its file behind
-        return Path(os.path.abspath(folder), demo["machine"])
+        return Path(os.path.abspath(folder), json.loads(content)["machine"])
     except (OSError, ValueError, LookupError, TypeError):
         return None
 

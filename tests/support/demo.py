@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
+from smartgw.base.os import locks
 from tests.support.process_logs import ProcessLog
 from tests.support.programs import SMARTGW, Program
 from tests.support.servers import WAIT_TIMEOUT, alive, command
@@ -63,6 +64,8 @@ def plant_demo(folder: Path, address: str) -> Path:
     path = folder / ".demo/demo.json"
     path.write_text(json.dumps({"pid": os.getpid(), "machine": "east"}))
     path.chmod(0o600)
+    # The lock is held until the test process exits.
+    assert locks.try_lock(os.open(folder / ".demo/demo.lock", os.O_RDWR | os.O_CREAT))
     return path
 
 

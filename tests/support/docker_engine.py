@@ -23,12 +23,12 @@ import pytest
 from tests.support.gateway import wait_until
 from tests.support.internet import Job, LinuxMachine, can_create_namespaces
 from tests.support.networks import Network
+from tests.support.paths import DOWNLOADS
 from tests.support.servers import find_binary
 
 APP_IMAGE = "localhost/web:1"
 """Responds with the container's hostname on port 80, and exits a second after SIGTERM."""
 
-_CACHE = Path.home() / ".cache" / "smartgw-tests"
 _ADDRESS = "10.18.0.11"
 _SOCKET = "/var/lib/engine.sock"
 
@@ -80,11 +80,11 @@ hostname
 
 def _install_docker() -> Path:
     """Download Docker unless it is cached, and return the root of its files."""
-    root = _CACHE / "docker"
+    root = DOWNLOADS / "docker"
     with _cache_lock():
         if not root.exists():
             # Unpacked rather than installed, because installing it would start a system service.
-            with tempfile.TemporaryDirectory(dir=_CACHE) as download:
+            with tempfile.TemporaryDirectory(dir=DOWNLOADS) as download:
                 script = "apt-get download -q docker.io containerd runc"
                 script += " && for package in *.deb; do dpkg -x $package root; done"
                 subprocess.run(script, shell=True, cwd=download, check=True)
@@ -94,7 +94,7 @@ def _install_docker() -> Path:
 
 def install_compose() -> Path:
     """Download Docker Compose unless it is cached, and return the program."""
-    prefix = _CACHE / "docker-compose"
+    prefix = DOWNLOADS / "docker-compose"
     program = prefix / "bin" / "docker-compose"
     with _cache_lock():
         if not program.exists():
@@ -106,8 +106,8 @@ def install_compose() -> Path:
 
 @contextlib.contextmanager
 def _cache_lock() -> Iterator[None]:
-    _CACHE.mkdir(parents=True, exist_ok=True)
-    with (_CACHE / "docker.lock").open("w") as lock:
+    DOWNLOADS.mkdir(parents=True, exist_ok=True)
+    with (DOWNLOADS / "docker.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 

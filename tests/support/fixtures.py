@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -65,11 +64,9 @@ def chromium() -> Iterator[Chromium]:
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _no_local_gateway() -> Iterator[None]:
-    """Keep commands in the test process from finding the gateways of concurrent tests."""
+def _no_local_gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep commands from finding a demo in the clone, or the gateways of other tests."""
     with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(tmp_path_factory.mktemp("cwd"))
         patch.setattr("smartgw.base.os.scratch.folders_in_use", lambda users: [])
-        patch.setattr(
-            "smartgw.client.local_gateway.SYSTEM_CONFIG", Path("/nonexistent/smartgw.toml")
-        )
         yield

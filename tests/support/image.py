@@ -27,12 +27,12 @@ from typing import Any
 
 import pytest
 
-from tests.support.paths import REPO
+from tests.support.paths import DOWNLOADS, REPO
 
 IMAGE = "localhost/smartgw:test"
 """The name under which the archive loads."""
 
-_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "smartgw-tests/image"
+_CACHE = DOWNLOADS / "image"
 _DOCKERFILE = REPO / "infra/docker/Dockerfile"
 _SYSTEM_SCRIPT = REPO / "infra/docker/system.sh"
 _LOCK = REPO / "requirements.lock"

@@ -6,6 +6,8 @@ from pathlib import Path
 
 REPO = Path(__file__).parents[2]
 DATA_DIR = REPO / "tests" / "data"
+DOWNLOADS = REPO / ".pytest_cache" / "downloads"
+"""Packages and programs that tests download, which are kept between runs."""
 
 
 def tracked_files(root: Path, suffix: str) -> list[Path]:

@@ -1,6 +1,5 @@
 """The demo's machines and hosts, their ports, and where their files are."""
 
-import fcntl
 import hashlib
 import itertools
 import json
@@ -13,9 +12,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final, Self
 
+from smartgw.base.os import locks
 from smartgw.base.os.network import has_ipv6
 from smartgw.client.client import ApiClient, ApiEndpoint
 from smartgw.client.errors import CommandError
+from smartgw.client.local_gateway import DEMO_FILE, DEMO_LOCK
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.cli.options import DEFAULT_PORTS
 from smartgw.machine.supervisor.preflight import MAX_DIRECTORY_BYTES
@@ -179,14 +180,14 @@ def locked_folder(folder: Path) -> Iterator[Path]:
     """
     fix = "choose another directory with --dir"
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    lock_file = folder / "demo.lock"
+    lock_file = folder / DEMO_LOCK
     if not lock_file.exists() and any(folder.iterdir()):
         raise CommandError(f"{folder} contains files that do not belong to a demo; {fix}")
     with lock_file.open("a") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise CommandError(f"a demo is running in {folder}; stop it, or {fix}") from None
+        if not locks.try_lock(lock.fileno()):
+            raise CommandError(f"a demo is running in {folder}; stop it, or {fix}")
+        # Commands would take the file of a killed demo for ours.
+        (folder / DEMO_FILE).unlink(missing_ok=True)
         if len(bytes(folder / max(CLUSTER_IDS, key=len))) <= MAX_DIRECTORY_BYTES:
             yield folder
             return

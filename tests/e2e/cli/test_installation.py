@@ -239,7 +239,6 @@ def test_commands_find_the_local_gateway(
                     yield folder
 
     monkeypatch.setattr("smartgw.base.os.scratch.folders_in_use", without_other_tests)
-    monkeypatch.setattr("smartgw.client.client.DEFAULT_ENDPOINT", "127.0.0.1:1")
     monkeypatch.delenv("SMARTGW_ENDPOINT", raising=False)
     monkeypatch.chdir(tmp_path)
     cluster = Cluster("solo")

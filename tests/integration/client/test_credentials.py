@@ -216,7 +216,6 @@ def test_another_users_demo_is_ignored_by_default(
     monkeypatch.setenv("SMARTGW_TOKEN", SECRET)
     monkeypatch.delenv("SUDO_UID", raising=False)
     # Nothing may be sent to a gateway that runs at the default address.
-    monkeypatch.setattr("smartgw.client.client.DEFAULT_ENDPOINT", "127.0.0.1:1")
     main(["status"])
     assert not server.requests
     main(["status", "--dir", ".demo"])

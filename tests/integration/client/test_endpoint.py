@@ -9,6 +9,7 @@ from aiohttp import web
 
 from smartgw.cli import main
 from smartgw.client.client import (
+    DEFAULT_ENDPOINT,
     ApiClient,
     ApiEndpoint,
     Unreachable,
@@ -36,14 +37,13 @@ def resolve_endpoint(folder: Path | None, *args: str) -> ApiEndpoint:
 
 def test_endpoint_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The order is the option, SMARTGW_ENDPOINT, a demo, then the default."""
-    assert resolve_endpoint(None) == ApiEndpoint("127.0.0.1:9080")
+    assert resolve_endpoint(None) == ApiEndpoint(DEFAULT_ENDPOINT)
     demo = plant_demo(tmp_path, "127.0.0.1:9")
     folder = demo.parent
     running = demo.read_text()
-    killed = '{"pid": 2147483647, "machine": "east"}'
-    for broken in ("", "[]", "{", killed):
+    for broken in ("", "[]", "{"):
         demo.write_text(broken)
-        assert resolve_endpoint(None) == ApiEndpoint("127.0.0.1:9080")
+        assert resolve_endpoint(None) == ApiEndpoint(DEFAULT_ENDPOINT)
         with pytest.raises(CommandError, match="no machine or running demo"):
             resolve_endpoint(folder)
         assert resolve_endpoint(folder, "--endpoint", "h:1") == ApiEndpoint("h:1")
@@ -66,9 +66,17 @@ def test_a_demo_must_listen_on_loopback(tmp_path: Path, address: str) -> None:
         resolve_endpoint(None)
 
 
+def test_a_killed_demo_is_ignored_although_its_process_id_is_in_use(tmp_path: Path) -> None:
+    lock = plant_demo(tmp_path, "127.0.0.1:9").with_name("demo.lock")
+    assert resolve_endpoint(None) == ApiEndpoint("127.0.0.1:9")
+    lock.unlink()
+    lock.touch()
+    assert resolve_endpoint(None) == ApiEndpoint(DEFAULT_ENDPOINT)
+
+
 def test_a_demo_that_others_can_write_to_is_ignored(tmp_path: Path) -> None:
     plant_demo(tmp_path, "127.0.0.1:9").chmod(0o666)
-    assert resolve_endpoint(None) == ApiEndpoint("127.0.0.1:9080")
+    assert resolve_endpoint(None) == ApiEndpoint(DEFAULT_ENDPOINT)
 
 
 def test_token_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -292,7 +292,13 @@ def test_a_full_disk_is_named(root: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert not root.exists()
 
 
-@pytest.mark.parametrize("folder", ["/opt/smartgw", "/home/ann/.local/share/smartgw-install"])
+@pytest.mark.parametrize(
+    "folder",
+    [
+        pytest.param(str(installer._SYSTEM_DIRECTORY), id="system"),
+        "/home/ann/.local/share/smartgw-install",
+    ],
+)
 def test_a_host_service_is_never_skipped_silently(
     folder: str, root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

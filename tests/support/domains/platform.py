@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.client.client import DEFAULT_ENDPOINT, ApiClient, ApiEndpoint, ApiResponse, Body
+from smartgw.client.client import ApiClient, ApiEndpoint, ApiResponse, Body
 from tests.support import echo_backend
 from tests.support.certs.frontend import CaFrontend
 from tests.support.guides import TOKEN
@@ -92,7 +92,7 @@ class Platform:
         self, method: str, path: str, body: Body = None, *, gateway: str = "gw-1", token: str = ""
     ) -> ApiResponse:
         """Call a path below `/api/v3` on a gateway, by default as the operator."""
-        client = ApiClient(ApiEndpoint(DEFAULT_ENDPOINT, token or self.token, timeout=90))
+        client = ApiClient(ApiEndpoint("127.0.0.1:9080", token or self.token, timeout=90))
         with self.internet.machines[gateway].network.inside():
             return client.request(method, f"/api/v3{path}", body)
 

@@ -31,6 +31,7 @@ import pytest
 from tests.support.gateway import wait_until
 from tests.support.internet import can_create_namespaces
 from tests.support.networks import Machine
+from tests.support.paths import DOWNLOADS
 from tests.support.servers import find_binary
 from tests.support.system_packages import find_file
 
@@ -43,7 +44,6 @@ DNS_ADDRESS = "10.96.0.10"
 BUSYBOX_IMAGE = "localhost/busybox:1"
 TIMEOUT = 180.0
 
-_CACHE = Path.home() / ".cache" / "smartgw-tests"
 _CONDA_PACKAGES = ("kubernetes-server=1.34", "kubernetes-client=1.34", "etcd")
 _CNI_PLUGINS = Path("/usr/lib/cni")
 ADMIN_TOKEN = "admin"
@@ -136,19 +136,19 @@ kube-apiserver --etcd-servers http://127.0.0.1:2379 --secure-port 443 --cert-dir
 
 @contextlib.contextmanager
 def _locked_cache() -> Iterator[None]:
-    _CACHE.mkdir(parents=True, exist_ok=True)
-    with (_CACHE / "kubernetes.lock").open("w") as lock:
+    DOWNLOADS.mkdir(parents=True, exist_ok=True)
+    with (DOWNLOADS / "kubernetes.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
 
 def conda_program(environment: str, program: str, *packages: str) -> Path:
     """Return the path of a program from conda-forge, downloading it unless it is cached."""
-    path = _CACHE / environment / "bin" / program
+    path = DOWNLOADS / environment / "bin" / program
     with _locked_cache():
         if not path.exists():
             create = [find_binary("micromamba"), "create", "-q", "-y", "-c", "conda-forge"]
-            subprocess.run([*create, "-p", _CACHE / environment, *packages], check=True)
+            subprocess.run([*create, "-p", DOWNLOADS / environment, *packages], check=True)
     return path
 
 
@@ -159,11 +159,11 @@ def kubernetes_folder() -> Path:
 
 def _install() -> list[Path]:
     """Download the Kubernetes programs unless they are cached, and return their folders."""
-    containerd = _CACHE / "kubernetes-containerd"
+    containerd = DOWNLOADS / "kubernetes-containerd"
     with _locked_cache():
         if not containerd.exists():
             # Unpacked rather than installed, because installing it would start a system service.
-            with tempfile.TemporaryDirectory(dir=_CACHE) as download:
+            with tempfile.TemporaryDirectory(dir=DOWNLOADS) as download:
                 script = "apt-get download -q containerd && dpkg -x containerd*.deb root"
                 subprocess.run(script, shell=True, cwd=download, check=True)
                 Path(download, "root").rename(containerd)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from smartgw_hosts.protocol import challenge as challenge_module
@@ -404,13 +404,17 @@ _json = st.recursive(
     ),
     st.lists(st.tuples(st.binary(max_size=12), st.binary(max_size=12)), max_size=3),
 )
+@example(_body(), [])
+@example(body_with(gateway="0"), [])
 def test_the_responder_never_raises(body: bytes, headers: list[tuple[bytes, bytes]]) -> None:
     """Every request is signed or rejected in JSON, and never with 404."""
     status, answer = send_challenge(_responder(), body, headers=headers)
     assert status in (200, 400, 403, 405, 409)
     assert ("signature" in json.loads(answer)) == (status == 200)
     if status == 200:
-        assert verify_response(_CHALLENGE, status, answer).ok
+        # The host signs what it was sent, so the signature fits only an unchanged challenge.
+        is_unchanged = json.loads(body) == json.loads(_body())
+        assert verify_response(_CHALLENGE, status, answer).ok == is_unchanged
 
 
 def test_invalid_challenge_cannot_be_constructed() -> None:

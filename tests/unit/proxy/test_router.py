@@ -147,7 +147,7 @@ def test_forwarded_write_waits_for_the_end_of_a_move() -> None:
     assert script.result == 200
 
 
-@settings(max_examples=1_000, derandomize=True)
+@settings(max_examples=1_000)
 @given(
     scenario=st.builds(
         Scenario,

@@ -1,19 +1,14 @@
 """The files through which commands and the gateway communicate with the supervisor."""
 
-import fcntl
 import json
 import os
-import struct
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from enum import StrEnum
-from typing import Final
 
+from smartgw.base.os import locks
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw_hosts.files import write_atomic
-
-_FLOCK: Final = struct.Struct("hhqqi")
-_WHOLE_FILE: Final = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
 
 
 class Departure(StrEnum):
@@ -71,14 +66,11 @@ def acquire_lock(directory: MachineDirectory) -> int | None:
         The descriptor that holds the lock, or None if another supervisor is running.
     """
     descriptor = os.open(directory.supervisor_lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    if not _is_locked(descriptor):
+    if not locks.is_locked(directory.supervisor_lock):
         # Remove the predecessor's files first, so that nobody attributes them to this process.
         directory.supervisor_status.unlink(missing_ok=True)
         directory.upgrade_request.unlink(missing_ok=True)
-    try:
-        # Unlike flock(2), this kind of lock can be tested without being taken.
-        fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, _WHOLE_FILE)
-    except BlockingIOError:
+    if not locks.try_lock(descriptor):
         os.close(descriptor)
         return None
     return descriptor
@@ -86,11 +78,7 @@ def acquire_lock(directory: MachineDirectory) -> int | None:
 
 def read_status(directory: MachineDirectory) -> SupervisorStatus | None:
     """Return the supervisor's status, or None if no supervisor is running. Raises OSError."""
-    try:
-        with directory.supervisor_lock.open("rb") as lock:
-            if not _is_locked(lock.fileno()):
-                return None
-    except FileNotFoundError:
+    if not locks.is_locked(directory.supervisor_lock):
         return None
     try:
         document = json.loads(directory.supervisor_status.read_bytes())
@@ -148,8 +136,3 @@ def explain_departure(directory: MachineDirectory) -> str:
 def write_status(directory: MachineDirectory, status: SupervisorStatus) -> None:
     """Publish the supervisor's status. Raises OSError."""
     write_atomic(directory.supervisor_status, json.dumps(asdict(status)), sync=False)
-
-
-def _is_locked(descriptor: int) -> bool:
-    holder = _FLOCK.unpack(fcntl.fcntl(descriptor, fcntl.F_OFD_GETLK, _WHOLE_FILE))
-    return bool(holder[0] != fcntl.F_UNLCK)

@@ -13,7 +13,7 @@ from tests.support.lifecycle.site import Site, running_site
 # Shrinking would take hundreds of runs of several seconds each.
 _SEARCH = settings(
     phases=[Phase.generate],
-    database=None,
+    derandomize=False,
     report_multiple_bugs=False,
     suppress_health_check=list(HealthCheck),
 )
