@@ -19,7 +19,7 @@ from typing import Any
 import aiohttp
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import RawTestServer
+from pytest_aiohttp import AiohttpRawServer
 
 from infra.release.artifacts import call, environment
 from smartgw_hosts.ownership.clusters import owner
@@ -300,13 +300,11 @@ async def upgrade_and_roll_back(fleet: Fleet, load: Load) -> None:
 
 
 async def test_upgrade_and_rollback_lose_no_request_or_record(
-    tmp_path: Path, baseline_python: str
+    tmp_path: Path, baseline_python: str, aiohttp_raw_server: AiohttpRawServer
 ) -> None:
     app, timeout = CountingApp(), aiohttp.ClientTimeout(WAIT_TIMEOUT)
-    async with (
-        RawTestServer(app.handle) as server,
-        aiohttp.ClientSession(timeout=timeout) as session,
-    ):
+    server = await aiohttp_raw_server(app.handle)
+    async with aiohttp.ClientSession(timeout=timeout) as session:
         # Otherwise aiohttp would retry a GET or PUT whose connection was closed.
         session._retry_connection = False
         with Fleet(tmp_path, baseline_python, sys.executable) as fleet:

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 import kosoku
 import pytest
 from aiohttp import WSMsgType, web
+from pytest_aiohttp import AiohttpServer
 
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
 
@@ -27,18 +28,14 @@ async def _echo(request: web.Request) -> web.WebSocketResponse:
     return answer
 
 
-@contextlib.asynccontextmanager
-async def echo() -> AsyncIterator[int]:
-    """Run an echo server on loopback and yield its port."""
+@pytest.fixture
+async def echo_port(aiohttp_server: AiohttpServer) -> int:
+    """Run an echo server on loopback and return its port."""
     application = web.Application()
     application.router.add_get("/", _echo)
-    runner = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
-    await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", 0).start()
-    try:
-        yield int(runner.addresses[0][1])
-    finally:
-        await runner.cleanup()
+    server = await aiohttp_server(application, access_log=None, shutdown_timeout=1.0)
+    assert server.port is not None
+    return server.port
 
 
 async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -110,7 +107,7 @@ async def failures(
     ],
 )
 async def test_autobahn_cases(
-    gateway: Gateway, cluster: Cluster, cases: list[str], excluded: list[str]
+    gateway: Gateway, cluster: Cluster, echo_port: int, cases: list[str], excluded: list[str]
 ) -> None:
     """Every case that passes against the echo server also passes through the gateway.
 
@@ -118,11 +115,10 @@ async def test_autobahn_cases(
     """
     app = cluster.new_app("echo")
     async with (
-        echo() as port,
-        Sidecar(cluster, cluster.new_host_id(), [app], port),
+        Sidecar(cluster, cluster.new_host_id(), [app], echo_port),
         host_rewriting_relay(gateway.public, f"{app}.{BASE_DOMAIN}") as relay_port,
     ):
-        direct_count, direct_failures = await failures(port, cases, excluded)
+        direct_count, direct_failures = await failures(echo_port, cases, excluded)
         proxied_count, proxied_failures = await failures(relay_port, cases, excluded)
     assert proxied_count == direct_count > 90
     assert proxied_failures <= direct_failures

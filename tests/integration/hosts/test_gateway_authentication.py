@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import uvicorn
 from aiohttp import web
+from pytest_aiohttp import AiohttpServer
 
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.middleware import SmartgwASGI, aiohttp_middleware
@@ -90,18 +91,16 @@ class Host:
         self.stack.callback(writer.close)
         return Client(reader, writer)
 
-    async def serve_aiohttp(self, *middlewares: Any) -> None:
+    async def serve_aiohttp(self, aiohttp_server: AiohttpServer, *middlewares: Any) -> None:
         async def handle(request: web.Request) -> web.Response:
             self.seen.append({name.lower() for name, _ in request.raw_headers})
             return web.Response()
 
         app = web.Application(middlewares=middlewares)
         app.router.add_get("/", handle)
-        runner = web.AppRunner(app)
-        await runner.setup()
-        self.stack.push_async_callback(runner.cleanup)
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        self.port = runner.addresses[0][1]
+        server = await aiohttp_server(app)
+        assert server.port is not None
+        self.port = server.port
 
     async def serve_asgi(self) -> None:
         async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -123,15 +122,17 @@ class Host:
 
 
 @pytest.fixture(params=["sidecar", "raw", "aiohttp", "asgi"])
-async def host(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Host]:
+async def host(
+    request: pytest.FixtureRequest, tmp_path: Path, aiohttp_server: AiohttpServer
+) -> AsyncIterator[Host]:
     async with AsyncExitStack() as stack:
         host = Host(make_agent(tmp_path), stack)
         if request.param == "asgi":
             await host.serve_asgi()
         elif request.param == "aiohttp":
-            await host.serve_aiohttp(aiohttp_middleware(host.agent))
+            await host.serve_aiohttp(aiohttp_server, aiohttp_middleware(host.agent))
         else:
-            await host.serve_aiohttp()
+            await host.serve_aiohttp(aiohttp_server)
             listen, app = ("127.0.0.1", 0), ("127.0.0.1", host.port)
             sidecar = Sidecar(host.agent.responder, listen, app, request.param == "raw")
             await sidecar.start()

@@ -9,7 +9,9 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from aiohttp import ClientSession, web
+from aiohttp import web
+from aiohttp.test_utils import TestClient
+from pytest_aiohttp import AiohttpClient
 
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.middleware import SmartgwASGI, aiohttp_middleware
@@ -28,6 +30,7 @@ from tests.support.hosts.challenges import (
 from tests.support.servers import WAIT_TIMEOUT
 
 Event = MutableMapping[str, Any]
+Client = TestClient[web.Request, web.Application]
 IDS = ("c1", "c2", "c3")
 LOCAL_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c1")
 REMOTE_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c2")
@@ -183,9 +186,8 @@ async def test_apps_that_are_announced_later() -> None:
 # ---- aiohttp ----
 
 
-@asynccontextmanager
-async def served(source: HostAgent, **options: Any) -> AsyncIterator[tuple[str, list[str]]]:
-    """Yield the URL of an aiohttp app behind the middleware, and the requests that it handled."""
+def guarded_app(source: HostAgent, **options: Any) -> tuple[web.Application, list[str]]:
+    """Return an aiohttp app behind the middleware, and the requests that it handled."""
     handled: list[str] = []
 
     async def hello(request: web.Request) -> web.StreamResponse:
@@ -202,47 +204,47 @@ async def served(source: HostAgent, **options: Any) -> AsyncIterator[tuple[str, 
     middleware: Any = aiohttp_middleware(source, **options)
     app = web.Application(middlewares=[middleware])
     app.router.add_route("*", "/{path:.*}", hello)
-    runner = web.AppRunner(app)
-    await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0)
-    await site.start()
-    try:
-        yield f"http://127.0.0.1:{runner.addresses[0][1]}", handled
-    finally:
-        await runner.cleanup()
+    return app, handled
 
 
 async def send_request(
-    url: str, app: str, method: str = "POST", data: bytes = b"{}"
+    client: Client, app: str, method: str = "POST", data: bytes = b"{}", path: str = "/"
 ) -> tuple[int, str | None, bytes]:
     """Return the status, the owner or owner-unknown header, and the body."""
     fields = {"Host": f"{app}.smart-app.example"}
-    async with (
-        ClientSession() as session,
-        session.request(method, url, headers=fields, data=data, allow_redirects=False) as reply,
-    ):
+    async with client.request(
+        method, path, headers=fields, data=data, allow_redirects=False
+    ) as reply:
         owner_header = reply.headers.get("x-smartgw-owner")
         flag = reply.headers.get("x-smartgw-owner-unknown")
         return reply.status, owner_header or (flag and f"unknown: {flag}"), await reply.read()
 
 
-async def test_aiohttp_refuses_a_write() -> None:
+async def test_aiohttp_refuses_a_write(aiohttp_client: AiohttpClient) -> None:
     """By default the SDK returns 421 with the owner and epoch, without calling the app."""
-    async with agent() as source, served(source) as (url, handled):
-        assert_refused(*await send_request(url, REMOTE_APP))
-        assert_refused(*await send_request(url, REMOTE_APP, "PUT", b"x" * 200_000))
+    async with agent() as source:
+        app, handled = guarded_app(source)
+        client = await aiohttp_client(app)
+        assert_refused(*await send_request(client, REMOTE_APP))
+        assert_refused(*await send_request(client, REMOTE_APP, "PUT", b"x" * 200_000))
         assert handled == []
-        assert await send_request(url, LOCAL_APP) == (200, None, b"app")
-        assert await send_request(url, REMOTE_APP, "GET", b"") == (200, None, b"app")
+        assert await send_request(client, LOCAL_APP) == (200, None, b"app")
+        assert await send_request(client, REMOTE_APP, "GET", b"") == (200, None, b"app")
         assert handled == ["POST", "GET"]
-    async with agent() as source, served(source, guard=False) as (url, _):
-        assert (await send_request(url, REMOTE_APP))[0] == 200
+    async with agent() as source:
+        app, _ = guarded_app(source, guard=False)
+        client = await aiohttp_client(app)
+        assert (await send_request(client, REMOTE_APP))[0] == 200
 
 
-async def test_aiohttp_flags_writes_when_the_owner_is_unknown() -> None:
+async def test_aiohttp_flags_writes_when_the_owner_is_unknown(
+    aiohttp_client: AiohttpClient,
+) -> None:
     """The write is accepted and flagged, unless the handler already sent the headers."""
-    async with agent(listed=False) as source, served(source) as (url, _):
-        assert await send_request(url, REMOTE_APP) == (200, "unknown: yes", b"app")
-        assert (await send_request(f"{url}/moved", REMOTE_APP))[:2] == (302, "unknown: yes")
-        assert await send_request(f"{url}/stream", REMOTE_APP) == (200, None, b"app")
-        assert await send_request(url, REMOTE_APP, "GET", b"") == (200, None, b"app")
+    async with agent(listed=False) as source:
+        app, _ = guarded_app(source)
+        client = await aiohttp_client(app)
+        assert await send_request(client, REMOTE_APP) == (200, "unknown: yes", b"app")
+        assert (await send_request(client, REMOTE_APP, path="/moved"))[:2] == (302, "unknown: yes")
+        assert await send_request(client, REMOTE_APP, path="/stream") == (200, None, b"app")
+        assert await send_request(client, REMOTE_APP, "GET", b"") == (200, None, b"app")

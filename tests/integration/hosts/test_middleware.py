@@ -3,11 +3,12 @@
 import asyncio
 import subprocess
 import sys
-from collections.abc import AsyncIterator, MutableMapping
+from collections.abc import MutableMapping
 from typing import Any
 
 import pytest
 from aiohttp import web
+from pytest_aiohttp import AiohttpServer
 
 from smartgw_hosts import middleware
 from smartgw_hosts.middleware import SmartgwASGI, aiohttp_middleware
@@ -131,18 +132,15 @@ async def test_asgi_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-async def port() -> AsyncIterator[int]:
+async def port(aiohttp_server: AiohttpServer) -> int:
     async def hello(request: web.Request) -> web.Response:
         return web.Response(text="app")
 
     app = web.Application(middlewares=[aiohttp_middleware(responder())])
     app.router.add_get("/", hello)
-    runner = web.AppRunner(app)
-    await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0)
-    await site.start()
-    yield runner.addresses[0][1]
-    await runner.cleanup()
+    server = await aiohttp_server(app)
+    assert server.port is not None
+    return server.port
 
 
 async def exchange(port: int, *parts: bytes, end: bool = False) -> tuple[int, bytes]:

@@ -1,12 +1,13 @@
 """Tests for fetching a domain's verification file over real sockets."""
 
 import gzip
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from functools import partial
 from ipaddress import ip_network
 
 import pytest
 from aiohttp import web
+from pytest_aiohttp import AiohttpServer
 
 from smartgw.features.domains import prober
 from smartgw.features.domains.proofs import (
@@ -32,19 +33,9 @@ class Site:
         self.requests: list[web.Request] = []
         self.port = 0
 
-    async def start(self) -> web.AppRunner:
-        async def answer(request: web.Request) -> web.StreamResponse:
-            self.requests.append(request)
-            return self.answer(request)
-
-        application = web.Application()
-        application.router.add_get("/{path:.*}", answer)
-        runner = web.AppRunner(application)
-        await runner.setup()
-        site = web.TCPSite(runner, "127.0.0.1", 0)
-        await site.start()
-        self.port = runner.addresses[0][1]
-        return runner
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        self.requests.append(request)
+        return self.answer(request)
 
     async def fetch(
         self, *addresses: str, validate_address: Callable[[str], str | None] = LOOPBACK
@@ -61,11 +52,14 @@ class Site:
 
 
 @pytest.fixture
-async def site() -> AsyncIterator[Site]:
+async def site(aiohttp_server: AiohttpServer) -> Site:
     web_site = Site()
-    runner = await web_site.start()
-    yield web_site
-    await runner.cleanup()
+    application = web.Application()
+    application.router.add_get("/{path:.*}", web_site.handle)
+    server = await aiohttp_server(application)
+    assert server.port is not None
+    web_site.port = server.port
+    return web_site
 
 
 async def test_the_file_proves_the_domain(site: Site) -> None:

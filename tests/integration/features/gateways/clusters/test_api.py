@@ -1,13 +1,13 @@
 """Tests for the public cluster discovery API, with and without a cluster list."""
 
-from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestClient, TestServer
+from aiohttp.test_utils import TestClient
+from pytest_aiohttp import AiohttpClient
 
 from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.api.operations import AccessGuard, mount
@@ -46,7 +46,7 @@ def stub() -> Stub:
 
 
 @pytest.fixture
-async def client(stub: Stub) -> AsyncIterator[Client]:
+async def client(stub: Stub, aiohttp_client: AiohttpClient) -> Client:
     application = web.Application(middlewares=[handle_errors])
     routes = ClustersApi(cast(Any, stub), cast(Any, SimpleNamespace(state=ConfigState()))).routes()
     credentials = Credentials(issuing.auth(), Operator())
@@ -57,8 +57,7 @@ async def client(stub: Stub) -> AsyncIterator[Client]:
         AccessGuard(credentials, ServiceRates(RateLimitsConfig), internal=False),
     )
     headers = {"Authorization": f"Bearer {issuing.token()}"}
-    async with TestClient(TestServer(application), headers=headers) as test_client:
-        yield test_client
+    return await aiohttp_client(application, headers=headers)
 
 
 async def get_discovery(client: Client, path: str) -> tuple[int, dict[str, Any]]:
