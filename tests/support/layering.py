@@ -70,8 +70,9 @@ DOES_IO = _patterns("""
         local_reply proxy readmission response_headers router selection targets tracer upstreams
         waiting worker write_fence
     smartgw.proxy.auth: filter token_cache
-    smartgw.proxy.limits: budget_counters counter deferred filter meter redis_connection
-        redis_counter redis_discovery selector shared_counters shared_table table_counter
+    smartgw.proxy.limits: budget_counters counter deferred filter meter redis_client
+        redis_connection redis_counter redis_discovery selector shared_counters shared_table
+        table_counter
     smartgw.proxy.plugins: basic_auth login_services rate_limit runner
     smartgw.proxy.plugins.python: interpreter process
     smartgw.settings: core keys load values

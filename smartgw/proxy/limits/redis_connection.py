@@ -98,7 +98,7 @@ class RedisBreaker:
         self.doubted_until = now + self.window
 
 
-_MAX_REPLY_BYTES: Final = 1 << 20
+MAX_REPLY_BYTES: Final = 1 << 20
 """Maximum buffered reply size, over ten times the largest expected reply."""
 
 ReplyCallback = Callable[[object], None]
@@ -110,6 +110,11 @@ class StoreError(Exception):
     def __init__(self, fault: StoreFault, text: str) -> None:
         super().__init__(text)
         self.fault = fault
+
+
+def error_from_reply(reply: str) -> StoreError:
+    """Convert an error reply. It may echo our arguments, so only its first word is reported."""
+    return StoreError(classify_redis_error(reply), f"replied with {reply.split(' ')[0][:40]}")
 
 
 def pack(args: Sequence[str | bytes | int]) -> bytes:
@@ -150,7 +155,7 @@ class RedisConnection(asyncio.Protocol):
         except hiredis.ProtocolError:
             self.close(StoreFault.BAD_REPLY)
             return
-        if reader.len() > _MAX_REPLY_BYTES:
+        if reader.len() > MAX_REPLY_BYTES:
             self.close(StoreFault.BAD_REPLY)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -196,10 +201,7 @@ class RedisConnection(asyncio.Protocol):
         finally:
             self.on_lost = previous_callback
         if isinstance(reply, hiredis.ReplyError):
-            # The error text may echo our arguments, so report only its first word.
-            raise StoreError(
-                classify_redis_error(str(reply)), f"replied with {str(reply).split(' ')[0][:40]}"
-            )
+            raise error_from_reply(str(reply))
         return reply
 
     def close(self, fault: StoreFault = StoreFault.CLOSED) -> None:

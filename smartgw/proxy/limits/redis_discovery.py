@@ -5,10 +5,13 @@ the slot.
 """
 
 import asyncio
+import importlib
 import socket
 import ssl
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Literal
+from functools import partial
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 from smartgw.base.os.exhaustion import exhausted
 from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
@@ -17,6 +20,11 @@ from smartgw.settings.values import split_host_port
 from smartgw.telemetry.counters import StoreFault
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.resolver import CachingResolver
+
+if TYPE_CHECKING:
+    from smartgw.proxy.limits.redis_client import RedisClient
+
+_P = TypeVar("_P", bound=asyncio.Protocol)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,92 +82,77 @@ async def connect(target: RedisTarget, tag: str) -> RedisConnection:
                 StoreFault.READONLY, "the server that Sentinel reports as primary is a replica"
             )
         return connection
-    return await _connect_and_authenticate(target, await _find_slot_owner(target, slot_of(tag)), 0)
+    return await _connect_and_authenticate(target, await _find_slot_owner(target, tag), 0)
 
 
-def slot_of(tag: str) -> int:
-    """Return the slot of a hash tag in a Redis Cluster."""
-    # Imported lazily: the import takes 100 ms and is needed only for Redis Cluster.
-    from redis.crc import key_slot
+def _client(target: RedisTarget, address: RedisAddress, *, authenticate: bool) -> "RedisClient":
+    # Imported lazily, so that workers with a standalone server never load the redis package.
+    from smartgw.proxy.limits.redis_client import RedisClient
 
-    slot: int = key_slot(tag.encode())
-    return slot
+    dial = partial(_dial, target, address)
+    if authenticate and target.password is not None:
+        return RedisClient(dial, username=target.username, password=target.password)
+    return RedisClient(dial)
 
 
 async def _find_primary(target: RedisTarget) -> RedisAddress:
     error = StoreError(StoreFault.REFUSED, "no Sentinel knows the primary")
     for address in target.addresses:
         try:
-            sentinel = await _open(target, address)
-            try:
-                reply = await _query_sentinel(sentinel, target)
-            finally:
-                sentinel.close()
+            primary = await _query_sentinel(target, address)
         except StoreError as failure:
             error = failure
             continue
-        if isinstance(reply, list) and len(reply) == 2:
-            return _parse_address(reply, address)
+        if primary:
+            return _parse_address(primary, address)
     raise error
 
 
-async def _query_sentinel(sentinel: RedisConnection, target: RedisTarget) -> object:
+async def _query_sentinel(target: RedisTarget, address: RedisAddress) -> object:
     """Ask a Sentinel for the primary, authenticating only if the Sentinel requires it."""
-    args = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", target.primary)
+    command = ("SENTINEL GET-MASTER-ADDR-BY-NAME", target.primary)
     try:
-        return await sentinel.call(*args)
+        async with _client(target, address, authenticate=False) as sentinel:
+            return await sentinel.execute_command(*command)
     except StoreError as error:
-        if error.fault is not StoreFault.AUTH:
+        if error.fault is not StoreFault.AUTH or target.password is None:
             raise
-    await _authenticate(sentinel, target)
-    return await sentinel.call(*args)
+    async with _client(target, address, authenticate=True) as sentinel:
+        return await sentinel.execute_command(*command)
 
 
-async def _find_slot_owner(target: RedisTarget, slot: int) -> RedisAddress:
+async def _find_slot_owner(target: RedisTarget, tag: str) -> RedisAddress:
     error = StoreError(StoreFault.REFUSED, "no Redis Cluster node is reachable")
     for address in target.addresses:
         try:
-            node = await _connect_and_authenticate(target, address, 0)
-            try:
-                slots = await node.call("CLUSTER", "SLOTS")
-            finally:
-                node.close()
+            async with _client(target, address, authenticate=True) as node:
+                owner = await node.slot_owner(tag)
         except StoreError as failure:
             error = failure
             continue
-        for slot_range in slots if isinstance(slots, list) else ():
-            if _covers_slot(slot_range, slot):
-                return _parse_address(slot_range[2], address)
-        error = StoreError(StoreFault.MOVED, f"no Redis Cluster node serves slot {slot}")
+        if owner is not None:
+            return _parse_address(owner, address)
+        error = StoreError(StoreFault.MOVED, f"no Redis Cluster node serves the slot of {{{tag}}}")
     raise error
 
 
-def _covers_slot(slot_range: object, slot: int) -> bool:
-    """Return whether a CLUSTER SLOTS entry includes this slot."""
-    match slot_range:
-        case [int() as first, int() as last, [*_], *_]:
-            return first <= slot <= last
-    return False
-
-
-def _parse_address(reply: list[object], queried_address: RedisAddress) -> RedisAddress:
-    """Parse an address in a reply. An empty hostname means the server that was queried."""
+def _parse_address(reply: object, queried_address: RedisAddress) -> RedisAddress:
+    """Validate an address in a reply. An empty hostname means the server that was queried."""
     match reply:
-        case [bytes() as host, (bytes() | int()) as port, *_] if len(host) < 256:
-            try:
-                return RedisAddress(host.decode("ascii") or queried_address.host, int(port))
-            except ValueError:
-                pass
+        case [(bytes() | str()) as host, int() as port] if len(host) < 256 and host.isascii():
+            name = host.decode() if isinstance(host, bytes) else host
+            return RedisAddress(name or queried_address.host, port)
     raise StoreError(StoreFault.BAD_REPLY, f"{queried_address}: replied with an invalid address")
 
 
 async def _connect_and_authenticate(
     target: RedisTarget, address: RedisAddress, database: int
 ) -> RedisConnection:
-    connection = await _open(target, address)
+    _, connection = await _dial(target, address, RedisConnection)
     try:
         if target.password is not None:
-            await _authenticate(connection, target)
+            user = () if target.username is None else (target.username,)
+            await connection.call("AUTH", *user, target.password)
         if database:
             await connection.call("SELECT", database)
     except BaseException:
@@ -168,20 +161,13 @@ async def _connect_and_authenticate(
     return connection
 
 
-async def _authenticate(connection: RedisConnection, target: RedisTarget) -> None:
-    user = () if target.username is None else (target.username,)
-    await connection.call("AUTH", *user, target.password or "")
-
-
-async def _open(target: RedisTarget, address: RedisAddress) -> RedisConnection:
-    loop = asyncio.get_running_loop()
+async def _dial(
+    target: RedisTarget, address: RedisAddress, protocol: Callable[[], _P]
+) -> tuple[asyncio.Transport, _P]:
     try:
         if address.path:
-            _, connection = await loop.create_unix_connection(RedisConnection, address.path)
-        else:
-            _, connection = await target.resolver.connect(
-                RedisConnection, address.host, address.port, target.tls
-            )
+            return await asyncio.get_running_loop().create_unix_connection(protocol, address.path)
+        return await target.resolver.connect(protocol, address.host, address.port, target.tls)
     except ssl.SSLError as error:
         raise StoreError(StoreFault.TLS, f"{address}: {error.reason or error}") from None
     except socket.gaierror as error:
@@ -190,7 +176,6 @@ async def _open(target: RedisTarget, address: RedisAddress) -> RedisConnection:
         if text := exhausted(error):
             raise StoreError(StoreFault.NOT_TRIED, f"{address}: {text}") from None
         raise StoreError(StoreFault.REFUSED, f"{address}: {error.strerror or error}") from None
-    return connection
 
 
 def redis_target(settings: Settings) -> RedisTarget | None:
@@ -201,6 +186,9 @@ def redis_target(settings: Settings) -> RedisTarget | None:
     store = settings.redis
     if not store.servers:
         return None
+    if store.mode != "standalone":
+        # The import is slow, and would otherwise use up the first connection attempt's timeout.
+        importlib.import_module("smartgw.proxy.limits.redis_client")
     database, tls = 0, False
     addresses = []
     for server in store.servers:

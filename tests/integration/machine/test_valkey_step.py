@@ -28,6 +28,7 @@ from smartgw.machine.supervisor.valkey.links import Links
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, Charged
 from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.proxy.limits.shared_counters import SharedCounters
 from smartgw.proxy.limits.span import Span
@@ -235,6 +236,23 @@ async def test_only_current_machines_of_the_cluster_are_admitted(site: Site) -> 
     assert await reader.readline() == b"+PONG\r\n"
     for _, writer in streams:
         writer.transport.abort()
+
+
+async def test_commands_go_only_to_the_machine_with_the_pinned_key(site: Site) -> None:
+    _, second, _ = [await site.join(name) for name in "abc"]
+    await until(lambda: second.primary == "a")
+    await second.power_off()
+    first, own, third = site.membership.machines
+    with_swapped_port = replace(third, ports=first.ports)
+    links = Links(second.directory, second.id)
+    await links.update([first, own, with_swapped_port])
+    try:
+        async with links.client("a") as genuine, links.client("c") as impostor:
+            assert await genuine.ping()
+            with pytest.raises(StoreError, match="another machine answers"):
+                await impostor.ping()
+    finally:
+        await links.close()
 
 
 async def test_a_machine_cannot_reconfigure_another_machines_server(site: Site) -> None:

@@ -29,7 +29,6 @@ LAZY_IMPORTS = {
     "smartgw.transport.peer_tls": {"cryptography"},
     "smartgw.routing.rules.reader": {"cryptography"},
     "smartgw.routing.rules.regex": {"re2"},
-    "smartgw.proxy.limits.redis_discovery": {"redis"},
     "smartgw.cli.completion": {"shtab"},
     "smartgw.features.domains.public_suffixes": {"publicsuffixlist"},
     "smartgw.proxy.plugins.compress": {"backports", "brotli", "compression"},

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 CONTROL_PLANE = {"acme", "aiohttp", "dns", "smartgw.app"}
-OPTIONAL = {"jwt", "lexicon", "publicsuffixlist", "redis", "yaml"}
+OPTIONAL = {"jwt", "lexicon", "publicsuffixlist", "yaml"}
 
 
 @pytest.mark.parametrize(
@@ -14,7 +14,7 @@ OPTIONAL = {"jwt", "lexicon", "publicsuffixlist", "redis", "yaml"}
     [
         pytest.param(
             "import smartgw.cli.host.main, smartgw_hosts.tunnel.agent",
-            CONTROL_PLANE | {"cryptography", "pydantic"},
+            CONTROL_PLANE | {"cryptography", "pydantic", "redis"},
             id="host",
         ),
         pytest.param(
@@ -23,8 +23,10 @@ OPTIONAL = {"jwt", "lexicon", "publicsuffixlist", "redis", "yaml"}
             CONTROL_PLANE,
             id="supervisor",
         ),
-        pytest.param("import smartgw.proxy.worker.main", CONTROL_PLANE, id="worker"),
-        pytest.param("import smartgw.app; smartgw.app.load_kinds()", {"tomlkit"}, id="gateway"),
+        pytest.param("import smartgw.proxy.worker.main", CONTROL_PLANE | {"redis"}, id="worker"),
+        pytest.param(
+            "import smartgw.app; smartgw.app.load_kinds()", {"redis", "tomlkit"}, id="gateway"
+        ),
     ],
 )
 def test_unused_libraries_are_not_imported(code: str, unwanted: set[str]) -> None:

@@ -7,7 +7,7 @@ Other counters expire within minutes and are not copied. The format of a budget 
 import asyncio
 from typing import Final, cast
 
-from smartgw.proxy.limits.redis_connection import RedisConnection
+from smartgw.proxy.limits.redis_client import RedisClient
 
 _PAGE_SECONDS: Final = 5.0
 
@@ -39,9 +39,7 @@ end
 """
 
 
-async def copy_budgets(
-    source: RedisConnection, target: RedisConnection, *, keep_higher: bool
-) -> None:
+async def copy_budgets(source: RedisClient, target: RedisClient, *, keep_higher: bool) -> None:
     """Copy all budgets, in pages that are small enough not to delay requests.
 
     Args:
@@ -53,8 +51,8 @@ async def copy_budgets(
     cursor = b"0"
     while True:
         async with asyncio.timeout(_PAGE_SECONDS):
-            cursor, *budgets = cast("list[bytes]", await source.call("EVAL", _READ, 0, cursor))
+            cursor, *budgets = cast("list[bytes]", await source.eval(_READ, 0, cursor))
             if budgets:
-                await target.call("EVAL", _WRITE, 0, int(keep_higher), *budgets)
+                await target.eval(_WRITE, 0, int(keep_higher), *budgets)
         if cursor == b"0":
             return

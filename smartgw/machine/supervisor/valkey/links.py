@@ -9,6 +9,7 @@ import contextlib
 import hashlib
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 from cryptography import x509
@@ -17,7 +18,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from smartgw.features.gateways.addresses import bind_address
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.records import Machine
-from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
+from smartgw.proxy.limits.redis_client import RedisClient, ReplyStream
+from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw_hosts.servers import stop_listening
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -97,22 +99,13 @@ class Links:
         self._primary = machine_id
         await cancel_and_wait(*self._outgoing)
         if not is_local and previous in (None, self._machine_id):
-            with contextlib.suppress(OSError, StoreError):
-                async with asyncio.timeout(CONNECT_SECONDS):
-                    with contextlib.closing(await self.connect(self._machine_id)) as connection:
-                        await connection.call("CLIENT", "KILL", "TYPE", "normal")
+            with contextlib.suppress(TimeoutError, StoreError):
+                async with asyncio.timeout(CONNECT_SECONDS), self.client(self._machine_id) as own:
+                    await own.client_kill_filter(_type="normal")
 
-    async def connect(self, machine_id: str) -> RedisConnection:
-        """Connect to a machine's server. Raises OSError."""
-        loop = asyncio.get_running_loop()
-        if machine_id == self._machine_id:
-            path = str(self._directory.valkey_socket)
-            return (await loop.create_unix_connection(RedisConnection, path))[1]
-        transport, connection = await loop.create_connection(
-            RedisConnection, *self._address(machine_id), ssl=self._client_context
-        )
-        self._verify(transport, machine_id)
-        return connection
+    def client(self, machine_id: str) -> RedisClient:
+        """Return a client for a machine's server, which verifies the machine on each connection."""
+        return RedisClient(partial(self._dial, machine_id))
 
     async def close(self) -> None:
         self._closed = True
@@ -120,6 +113,20 @@ class Links:
             if listener is not None:
                 await stop_listening(listener)
         await cancel_and_wait(*self._incoming, *self._outgoing)
+
+    async def _dial(
+        self, machine_id: str, protocol: type[ReplyStream]
+    ) -> tuple[asyncio.Transport, ReplyStream]:
+        loop = asyncio.get_running_loop()
+        async with asyncio.timeout(CONNECT_SECONDS):
+            if machine_id == self._machine_id:
+                path = str(self._directory.valkey_socket)
+                return await loop.create_unix_connection(protocol, path)
+            transport, stream = await loop.create_connection(
+                protocol, *self._address(machine_id), ssl=self._client_context
+            )
+        self._verify(transport, machine_id)
+        return transport, stream
 
     def _accept_peer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         pin = _pin_of(writer.transport)

@@ -4,10 +4,9 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
 from smartgw.base.os.programs import find_valkey
 from smartgw.features.gateways.records import Machine
@@ -15,8 +14,9 @@ from smartgw.machine.supervisor.services import VALKEY
 from smartgw.machine.supervisor.steps import LocalMachine
 from smartgw.machine.supervisor.valkey.budgets import copy_budgets
 from smartgw.machine.supervisor.valkey.election import Election, Server
-from smartgw.machine.supervisor.valkey.links import CONNECT_SECONDS, Links
-from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
+from smartgw.machine.supervisor.valkey.links import Links
+from smartgw.proxy.limits.redis_client import RedisClient
+from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import next_tick
 
@@ -111,7 +111,7 @@ class PrimaryFollower:
         self._machines: Sequence[Machine] = ()
         self._election = Election()
         self._primary: Server | None = None
-        self._probe_connections: dict[str, RedisConnection] = {}
+        self._probe_clients: dict[str, RedisClient] = {}
         self._probing: asyncio.Task[None] | None = None
         self._copying: asyncio.Task[None] | None = None
 
@@ -131,15 +131,16 @@ class PrimaryFollower:
 
     async def close(self) -> None:
         await cancel_and_wait(self._probing, self._copying)
-        for connection in self._probe_connections.values():
-            connection.close()
+        for client in self._probe_clients.values():
+            await client.aclose()
         await self._links.close()
 
     async def _follow(self) -> None:
         while True:
             ids = [machine.id for machine in self._machines]
-            for machine_id in self._probe_connections.keys() - ids:
-                self._probe_connections.pop(machine_id).close()
+            for machine_id in self._probe_clients.keys() - ids:
+                await self._probe_clients[machine_id].aclose()
+                del self._probe_clients[machine_id]
             probes = dict(zip(ids, await asyncio.gather(*map(self._probe, ids)), strict=True))
             if probes.get(self._machine_id) is not None:
                 self.local_reply_at = time.monotonic()
@@ -154,21 +155,15 @@ class PrimaryFollower:
 
     async def _probe(self, machine_id: str) -> int | None:
         """Return when a machine's server started, or None if it does not respond."""
-        connection = self._probe_connections.pop(machine_id, None)
+        if machine_id not in self._probe_clients:
+            self._probe_clients[machine_id] = self._links.client(machine_id)
         try:
             async with asyncio.timeout(_PROBE_TIMEOUT):
-                if connection is None or connection.lost is not None:
-                    connection = await self._links.connect(machine_id)
-                reply = cast(bytes, await connection.call("INFO", "server"))
-            self._probe_connections[machine_id] = connection
-        except (OSError, StoreError):
+                fields = await self._probe_clients[machine_id].info("server")
+        except (TimeoutError, StoreError):
             return None
-        finally:
-            if connection is not None and machine_id not in self._probe_connections:
-                connection.close()
-        fields = dict(line.split(b":", 1) for line in reply.splitlines() if b":" in line)
         # Both fields come from one reading of the clock, so all machines get the same result.
-        return int(fields[b"server_time_usec"]) // 1_000_000 - int(fields[b"uptime_in_seconds"])
+        return int(fields["server_time_usec"]) // 1_000_000 - int(fields["uptime_in_seconds"])
 
     async def _switch_to(self, primary: Server) -> None:
         _log.info("rate limits and budgets are counted in the Valkey of %s", primary.machine_id)
@@ -186,22 +181,18 @@ class PrimaryFollower:
         while True:
             start = time.monotonic()
             try:
-                with (
-                    closing(await self._connect(self._machine_id)) as own,
-                    closing(await self._connect(primary_id)) as primary,
+                async with (
+                    self._links.client(self._machine_id) as own,
+                    self._links.client(primary_id) as primary,
                 ):
                     if not is_merged:
                         await copy_budgets(own, primary, keep_higher=True)
                         is_merged = True
                     # Overwrite the copy, because refunds lower a count.
                     await copy_budgets(primary, own, keep_higher=False)
-            except (OSError, StoreError) as error:
+            except (TimeoutError, StoreError) as error:
                 _log.debug("cannot copy the daily budgets from %s: %s", primary_id, error)
                 await asyncio.sleep(PROBE_SECONDS)
             else:
                 elapsed = time.monotonic() - start
                 await asyncio.sleep(max(COPY_SECONDS, _COPY_PAUSE_FACTOR * elapsed))
-
-    async def _connect(self, machine_id: str) -> RedisConnection:
-        async with asyncio.timeout(CONNECT_SECONDS):
-            return await self._links.connect(machine_id)

@@ -6,16 +6,20 @@ import asyncio
 import datetime
 import hashlib
 import ssl
+import sys
+from dataclasses import replace
 from pathlib import Path
+from typing import Literal
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
+from redis.crc import key_slot
 
 from smartgw.proxy.limits import redis_discovery
-from smartgw.proxy.limits.redis_connection import StoreError
+from smartgw.proxy.limits.redis_connection import StoreError, pack
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.telemetry.counters import StoreFault
 from smartgw_hosts.servers import stop_listening
@@ -25,7 +29,7 @@ from tests.support.shared_counters import counters_client
 from tests.support.state_stores import until
 from tests.support.tcp_servers import listening
 
-SLOT = redis_discovery.slot_of("c1")
+SLOT = key_slot(b"c1")
 
 
 class ClusterNode(Valkey):
@@ -202,6 +206,81 @@ async def test_tls_with_a_private_ca(tmp_path: Path) -> None:
             assert raised.value.fault is StoreFault.TLS
         await stop_listening(tls_server)
         await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize("kind", ["sentinel", "cluster"])
+async def test_discovery_verifies_tls(kind: Literal["sentinel", "cluster"], tmp_path: Path) -> None:
+    """Discovery sends its question only to a server with a trusted certificate for its name."""
+    public, private = certificate(tmp_path)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(public, private)
+    trusting = ssl.create_default_context(cafile=public)
+    with ClusterNode() as node, Sentinel(node) as sentinel:
+        backend = sentinel if kind == "sentinel" else node
+        tls_server = await asyncio.get_running_loop().create_server(
+            lambda: TlsTerminator(backend.port), "127.0.0.1", 0, ssl=context
+        )
+        port = tls_server.sockets[0].getsockname()[1]
+
+        async def failure(host: str, tls: ssl.SSLContext) -> StoreError:
+            target = RedisTarget(kind, (RedisAddress(host, port),), primary="other", tls=tls)
+            with pytest.raises(StoreError) as raised:
+                await redis_discovery.connect(target, "c1")
+            return raised.value
+
+        # The server answers, although it knows no such primary and no owner of the slot.
+        answer = "no Sentinel knows" if kind == "sentinel" else "no Redis Cluster node serves"
+        assert answer in str(await failure("localhost", trusting))
+        assert (await failure("127.0.0.1", trusting)).fault is StoreFault.TLS
+        assert (await failure("localhost", ssl.create_default_context())).fault is StoreFault.TLS
+        await stop_listening(tls_server)
+
+
+async def test_a_sentinel_that_requires_a_password() -> None:
+    with Valkey() as primary, Sentinel(primary) as sentinel:
+        for server in (primary, sentinel):
+            server.request("ACL", "SETUSER", "default", ">secret")
+        address = RedisAddress("127.0.0.1", sentinel.port)
+        target = RedisTarget("sentinel", (address,), primary="counters", password="secret")
+        (await redis_discovery.connect(target, "c1")).close()
+        for password in (None, "wrong"):
+            with pytest.raises(StoreError) as raised:
+                await redis_discovery.connect(replace(target, password=password), "c1")
+            assert raised.value.fault is StoreFault.AUTH
+
+
+@pytest.mark.parametrize(
+    ("answer", "message"),
+    [
+        (b"-ERR unknown command 'AUTH', with args 'secret'\r\n", "replied with ERR"),
+        (b"-WRONGPASS secret\r\n", "replied with WRONGPASS"),
+        (b"secret\r\n", "the reply is malformed"),
+        (b"", "the connection was closed"),
+        pytest.param(b"$9999999\r\n" + bytes(2 << 20), "the reply is too large", id="large"),
+    ],
+)
+async def test_discovery_neither_retries_nor_quotes_the_server(answer: bytes, message: str) -> None:
+    commands = []
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        commands.append(await reader.read(1000))
+        writer.write(answer)
+        writer.close()
+
+    async with listening(respond) as port:
+        target = RedisTarget("cluster", (RedisAddress("127.0.0.1", port),), password="secret")
+        with pytest.raises(StoreError) as raised:
+            await redis_discovery.connect(target, "c1")
+    assert str(raised.value) == message
+    assert commands == [pack(["AUTH", "secret"])]
+
+
+async def test_a_standalone_server_needs_no_redis_package(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Workers would otherwise pay for the package's memory."""
+    monkeypatch.setitem(sys.modules, "smartgw.proxy.limits.redis_client", None)
+    with Valkey() as server:
+        target = RedisTarget("standalone", (RedisAddress("127.0.0.1", server.port),))
+        (await redis_discovery.connect(target, "c1")).close()
 
 
 async def test_a_unix_socket_and_a_database(tmp_path: Path) -> None:
