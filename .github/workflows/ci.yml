@@ -27,7 +27,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
+        python: ["3.11", "3.15"]
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
@@ -45,7 +45,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
         # The slow tests are split so that each job stays within GitHub's limit of six hours.
         shard: ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '[1]' || '[1, 2, 3, 4]') }}
     # Debian, because Ubuntu ships Chromium only as a snap and the runner's AppArmor would keep

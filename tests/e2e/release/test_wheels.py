@@ -88,7 +88,7 @@ def join_with_plain_wheel(demo: walkthroughs.Demo, release: Path) -> None:
     (wheel,) = release.glob("smart_gateway-*-any.whl")
     token = demo.invite("--app mine")
     demo.python = str(environment(sys.executable, demo.folder / "plain", f"{wheel}[tunnel]"))
-    assert "./install --role gateway" in demo.type("smartgw serve")[1]
+    assert f"{wheel}[gateway]" in demo.type("smartgw serve")[1]
     demo.ports["3000"] = str(free_port())
     demo.type("python3 -m http.server 3000 --bind 127.0.0.1 --directory plain &")
     demo.type(f"smartgw host http://127.0.0.1:3000 --join {token} &")

@@ -55,7 +55,7 @@ def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
     """A command that needs an extra prints one line that says what to install."""
     result = smartgw(*argv, without=("pydantic", "aiohttp", "uvloop", "idna"))
     assert result.returncode == 1
-    assert "./install --role gateway" in result.stderr
+    assert re.search(r"; run: .*pip install .*\[gateway\]", result.stderr)
     assert result.stderr.count("\n") == 1
 
 

@@ -3,13 +3,13 @@
 import importlib.metadata
 import os
 import re
-import runpy
 import shutil
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
 
+import packaging
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
@@ -18,30 +18,48 @@ from tests.support.lock_files import pins
 from tests.support.paths import REPO
 
 LOCKS = ("requirements.lock", "requirements-dev.lock")
+OTHER_LOCKS = [str(path.relative_to(REPO)) for path in sorted(REPO.glob("infra/*/*.lock"))]
+SITE_PACKAGES = f".venv/lib/python3.{sys.version_info.minor}/site-packages"
 
 
-@pytest.mark.parametrize("lock", LOCKS)
+@pytest.mark.parametrize("lock", [*LOCKS, *OTHER_LOCKS])
 def test_a_lock_holds_hashes_and_no_addresses(lock: str) -> None:
     """Layout: a lock file pins every package by hash and contains no index URL."""
     text = (REPO / lock).read_text()
     assert "://" not in text
     assert not re.search(r"^\s*--(?!hash=sha256:[0-9a-f]{64}( \\)?$)", text, re.MULTILINE)
+    assert "infra/locks/update" in text, "that command must generate every lock file"
     assert pins(lock)
+
+
+def requirements_of(lock: str) -> list[Requirement]:
+    """Return a lock file's pins with their markers."""
+    lines = re.findall(r"(?m)^(\S+==.+) \\$", (REPO / lock).read_text())
+    return list(map(Requirement, lines))
+
+
+def test_uv_sync_installs_the_development_lock() -> None:
+    """Otherwise uv and `./run` undo each other's work. If this fails, run infra/locks/update."""
+    project = tomllib.loads((REPO / "pyproject.toml").read_text())
+    groups = project["dependency-groups"]
+    assert "locked" in project["tool"]["uv"]["default-groups"]
+    assert list(map(Requirement, groups["locked"])) == requirements_of("requirements-dev.lock")
 
 
 def test_the_locks_hold_what_the_project_needs() -> None:
     """The runtime lock covers the gateway and its servers. The dev lock covers everything."""
     project = tomllib.loads((REPO / "pyproject.toml").read_text())
+    lists = project["project"]["optional-dependencies"] | project["dependency-groups"]
 
     def names(*extras: str) -> set[str]:
         requirements = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
         for extra in extras:
-            requirements += project["project"]["optional-dependencies"][extra]
+            requirements += lists[extra]
         # Lock files use normalized names (PEP 503), such as backports-zstd for backports.zstd.
         normalized = (
             re.split(r"[<>=\[]", item)[0].lower().replace(".", "-") for item in requirements
         )
-        return set(normalized) - {"smart-gateway"}
+        return set(normalized)
 
     runtime, development = (pins(lock) for lock in LOCKS)
     in_image = names("gateway", "embedded", "kubernetes")
@@ -90,8 +108,29 @@ def fake_environment(folder: Path, lock: str) -> None:
     shutil.copy(REPO / "smartgw/cli/main.py", folder / "smartgw/cli")
     (folder / ".venv/bin").mkdir(parents=True)
     (folder / ".venv/bin/python").symlink_to(sys.executable)
-    namespace = runpy.run_path(str(folder / "run"))
-    Path(namespace["stamp"](lock)).write_text(namespace["fingerprint"](lock))
+    write_script(folder / ".venv/bin/smartgw", "echo served")
+    site = folder / SITE_PACKAGES
+    (site / "smart_gateway-0.1.0.dist-info").mkdir(parents=True)
+    (site / "_editable_impl_smart_gateway.pth").write_text(f"{folder}\n")
+    (site / "packaging").symlink_to(Path(packaging.__file__).parent)
+    for pin in requirements_of(lock):
+        if pin.marker is None or pin.marker.evaluate():
+            (version,) = pin.specifier
+            (site / f"{pin.name.replace('-', '_')}-{version.version}.dist-info").mkdir()
+
+
+def write_script(path: Path, line: str) -> None:
+    path.unlink(missing_ok=True)
+    path.write_text(f"#!/bin/sh\n{line}\n")
+    path.chmod(0o755)
+
+
+def record_installs(folder: Path) -> Path:
+    """Replace the environment's Python with a script, and return the log of its pip commands."""
+    log = folder / "pip.log"
+    log.touch()
+    write_script(folder / ".venv/bin/python", f'[ "$2" != pip ] || echo "$@" >> "{log}"')
+    return log
 
 
 @pytest.fixture
@@ -103,7 +142,7 @@ def checkout(tmp_path: Path) -> Path:
 
 def run(checkout: Path, *argv: str) -> subprocess.CompletedProcess[str]:
     """Call `./run` with this Python and with PYTHONDONTWRITEBYTECODE set."""
-    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": "1"}
+    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": "1", "RUN_WITHOUT_UV": "1"}
     environment.pop("PYTHONPYCACHEPREFIX", None)  # set by the `./run` that started this test
     return subprocess.run(
         [sys.executable, "run", *argv],
@@ -139,15 +178,39 @@ def test_only_development_installs_its_tools(
 ) -> None:
     """The demo and `smartgw` install only the runtime dependencies."""
     fake_environment(tmp_path, "requirements.lock")
-    # This environment cannot install anything, so any attempt is detected.
-    (tmp_path / ".venv/bin/python").unlink()
-    (tmp_path / ".venv/bin/python").write_text("#!/bin/sh\nexit 0\n")
-    (tmp_path / ".venv/bin/smartgw").write_text("#!/bin/sh\necho served\n")
-    for program in ("python", "smartgw"):
-        (tmp_path / ".venv/bin" / program).chmod(0o755)
+    record_installs(tmp_path)
     result = run(tmp_path, *argv)
     assert ("installing development tools" in result.stderr) is installs
     assert installs or result.stdout == "served\n"
+
+
+@pytest.mark.parametrize(
+    ("change", "repair"),
+    [
+        ("rm -r pytest-*", "requirements-dev.lock"),
+        ("mv pytest-* pytest-1.0.dist-info", "requirements-dev.lock"),
+        ("rm -r cffi-*", "requirements-dev.lock"),  # its pin has a marker
+        ("rm -r packaging*", "requirements-dev.lock"),
+        ("rm -r smart_gateway-*", " -e "),
+        ("rm *.pth", " -e "),  # as `pip install .` does
+        ("echo /another/clone > _editable_impl_smart_gateway.pth", " -e "),
+        ("rm ../../../bin/smartgw", " -e "),
+        ("touch -t 200001010000 smart_gateway-*", " -e "),  # older than pyproject.toml
+        ("mkdir ipython-9.0.dist-info", None),
+    ],
+)
+def test_a_changed_environment_is_repaired(checkout: Path, change: str, repair: str | None) -> None:
+    """Only the part that another tool changed is installed again, and additions are kept."""
+    log = record_installs(checkout)
+    assert run(checkout, "true").returncode == 0
+    assert log.read_text() == ""
+    subprocess.run(["sh", "-c", change], cwd=checkout / SITE_PACKAGES, check=True)
+    assert run(checkout, "true").returncode == 0
+    if repair:
+        (command,) = log.read_text().splitlines()
+        assert repair in command
+    else:
+        assert log.read_text() == ""
 
 
 def test_bytecode_is_kept_inside_the_environment(checkout: Path) -> None:
