@@ -21,9 +21,12 @@ from smartgw.control.api.server import Runner, _Connection, _Router, _Server
 from tests.support.paths import REPO
 
 
-@pytest.mark.parametrize(("extra", "package"), [("gateway", "aiohttp")])
+@pytest.mark.parametrize(
+    ("extra", "package"),
+    [("gateway", "aiohttp"), ("gateway", "redis[hiredis]"), ("dns-providers", "dns-lexicon")],
+)
 def test_only_the_tested_minor_version_is_allowed(extra: str, package: str) -> None:
-    major, minor = map(int, version(package).split(".")[:2])
+    major, minor = map(int, version(package.partition("[")[0]).split(".")[:2])
     project = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]
     requirement = f"{package}>={major}.{minor},<{major}.{minor + 1}"
     assert requirement in project["optional-dependencies"][extra]
