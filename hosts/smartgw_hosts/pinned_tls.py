@@ -2,7 +2,7 @@
 the certificate.
 
 Hosts do not install `cryptography`, so this module finds a certificate's key by itself. Code that
-runs on gateways uses `smartgw.base.certificate_keys` for that.
+runs on gateways uses `smartgw.base.certificate_keys` instead of `peer_public_key`.
 """
 
 import hashlib
@@ -58,7 +58,11 @@ def peer_public_key(tls: ssl.SSLObject | ssl.SSLSocket) -> PublicKey | None:
 
 
 def key_hash(tls: ssl.SSLObject) -> bytes | None:
-    """Return the SHA-256 hash of the peer's public key, or None if unreadable (RFC 7469 2.4)."""
+    """Return the SHA-256 hash of the peer's public key, or None if unreadable (RFC 7469 2.4).
+
+    Like curl, this hashes the bytes in the certificate. Gateways use it too, because `cryptography`
+    can only encode the key again, which changes RSA-PSS keys and some elliptic-curve keys.
+    """
     try:
         return hashlib.sha256(_key_info(tls.getpeercert(binary_form=True) or b"")).digest()
     except (IndexError, ValueError):

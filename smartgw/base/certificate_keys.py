@@ -1,10 +1,9 @@
-"""Reads the public key of a TLS peer, to compare it with a pin.
+"""Reads the Ed25519 key that identifies a TLS peer.
 
-`cryptography` is imported on first use, because it takes 7 MiB and many workers never check a pin.
+`cryptography` is imported on first use, because it takes 7 MiB and many workers have no peers.
 Hosts do not install it, so they use the reader in `smartgw_hosts.pinned_tls` instead.
 """
 
-import hashlib
 import ssl
 from typing import TYPE_CHECKING
 
@@ -25,17 +24,6 @@ def peer_public_key(tls: ssl.SSLObject | ssl.SSLSocket) -> PublicKey | None:
         return PublicKey(key.public_bytes_raw())
     except KeyRefused:
         return None
-
-
-def key_hash(tls: ssl.SSLObject) -> bytes | None:
-    """Return the SHA-256 hash of the peer's public key, or None if unreadable (RFC 7469 2.4)."""
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
-    key = _certificate_key(tls)
-    if key is None:
-        return None
-    key_info = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    return hashlib.sha256(key_info).digest()
 
 
 def _certificate_key(tls: ssl.SSLObject | ssl.SSLSocket) -> "CertificatePublicKeyTypes | None":

@@ -16,7 +16,6 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-from smartgw.base.certificate_keys import key_hash
 from smartgw.base.os import descriptors
 from smartgw.base.os.exhaustion import exhausted
 from smartgw.routing.rules.document import UpstreamUrl
@@ -36,6 +35,7 @@ from smartgw.transport.upstream.issue_clock import IssueClock
 from smartgw_hosts.http.heads import HeaderClassifier, HeadLimits
 from smartgw_hosts.http.tls_client import TlsClient
 from smartgw_hosts.ownership.clusters import Gateway
+from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import (
     AddressRefused,
     check_external_ip,

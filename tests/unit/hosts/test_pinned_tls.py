@@ -8,11 +8,13 @@ from typing import cast
 
 import pytest
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from smartgw.base import certificate_keys
+from smartgw.transport.upstream import dialer
 from smartgw_hosts import pinned_tls
 
 # Some mutations make the serial number negative.
@@ -71,9 +73,20 @@ def mutations(data: bytes) -> Iterator[bytes]:
 def test_both_readers_find_the_key(kind: str) -> None:
     tls = presenting(certificate_for(_KEYS[kind]))
     pin = hashlib.sha256(key_info(_KEYS[kind])).digest()
-    assert pinned_tls.key_hash(tls) == certificate_keys.key_hash(tls) == pin
+    assert pinned_tls.key_hash(tls) == pin
     assert pinned_tls.peer_public_key(tls) == certificate_keys.peer_public_key(tls)
     assert (pinned_tls.peer_public_key(tls) is not None) == (kind == "ed25519")
+
+
+def test_a_pin_covers_the_key_as_the_certificate_encodes_it() -> None:
+    """Hosts, gateways and curl must agree on an RSA-PSS key, which `cryptography` makes RSA."""
+    rsa_algorithm = bytes.fromhex("06092a864886f70d0101010500")
+    pss_algorithm = bytes.fromhex("06092a864886f70d01010a3000")
+    encoded_key = key_info(_KEYS["rsa"]).replace(rsa_algorithm, pss_algorithm)
+    certificate = certificate_for(_KEYS["rsa"]).replace(rsa_algorithm, pss_algorithm)
+    assert pss_algorithm in encoded_key
+    for reader in (pinned_tls, dialer):
+        assert reader.key_hash(presenting(certificate)) == hashlib.sha256(encoded_key).digest()
 
 
 @pytest.mark.parametrize("kind", _KEYS)
@@ -84,17 +97,20 @@ def test_the_readers_agree_on_mutated_certificates(kind: str) -> None:
     compared = 0
     for certificate in mutations(certificate_for(_KEYS[kind])):
         tls = presenting(certificate)
-        found, expected = pinned_tls.key_hash(tls), certificate_keys.key_hash(tls)
+        found = pinned_tls.key_hash(tls)
         identity = pinned_tls.peer_public_key(tls)
         if original not in certificate:
             assert found != pin, certificate.hex()
-        if expected is None:
+        try:
+            expected = key_info(x509.load_der_x509_certificate(certificate).public_key())
+        except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
+            assert certificate_keys.peer_public_key(tls) is None, certificate.hex()
             continue
         compared += 1
         assert identity == certificate_keys.peer_public_key(tls), certificate.hex()
         # `cryptography` encodes the key again, which changes the hash of an unusual encoding.
-        if key_info(x509.load_der_x509_certificate(certificate).public_key()) in certificate:
-            assert found == expected, certificate.hex()
+        if expected in certificate:
+            assert found == hashlib.sha256(expected).digest(), certificate.hex()
     assert compared > 1_000
 
 
