@@ -18,7 +18,7 @@ from redis.crc import key_slot
 from smartgw.proxy.limits.redis_connection import MAX_REPLY_BYTES, StoreError, error_from_reply
 from smartgw.telemetry.counters import StoreFault
 
-_PARSER_ERRORS: Final = (ValueError, TypeError, LookupError, AttributeError)
+_PARSER_ERRORS: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
 """What the package's parsers raise if a reply has the wrong shape."""
 
 
@@ -56,7 +56,10 @@ class _DialedConnection(Connection):
         self._writer = asyncio.StreamWriter(transport, self._replies, self._reader, loop)
 
     async def send_command(self, *args: Any, **options: Any) -> None:
-        if self.is_connected:
+        if self._writer is not None:
+            if self._writer.is_closing():
+                # The package does not notice a reset, and uvloop would raise RuntimeError.
+                raise exceptions.ConnectionError
             self._replies.reply_bytes = 0
         # When compiled, our TLS layer accepts only a tuple, and the package would pass a list.
         await self.send_packed_command(tuple(self.pack_command(*args)), check_health=False)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import datetime
 import hashlib
+import socket
 import ssl
+import struct
 import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
 import pytest
+import uvloop
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -19,6 +22,7 @@ from cryptography.x509.oid import NameOID
 from redis.crc import key_slot
 
 from smartgw.proxy.limits import redis_discovery
+from smartgw.proxy.limits.redis_client import RedisClient, ReplyStream
 from smartgw.proxy.limits.redis_connection import StoreError, pack
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.telemetry.counters import StoreFault
@@ -257,6 +261,7 @@ async def test_a_sentinel_that_requires_a_password() -> None:
         (b"secret\r\n", "the reply is malformed"),
         (b"", "the connection was closed"),
         pytest.param(b"$9999999\r\n" + bytes(2 << 20), "the reply is too large", id="large"),
+        pytest.param(b">1\r\n+a\r\n" * 5_000, "invalid reply to CLUSTER SLOTS", id="pushes"),
     ],
 )
 async def test_discovery_neither_retries_nor_quotes_the_server(answer: bytes, message: str) -> None:
@@ -273,6 +278,38 @@ async def test_discovery_neither_retries_nor_quotes_the_server(answer: bytes, me
             await redis_discovery.connect(target, "c1")
     assert str(raised.value) == message
     assert commands == [pack(["AUTH", "secret"])]
+
+
+def test_a_reset_between_two_commands_is_a_store_error() -> None:
+    """Any other error would end the task that reconnects. Workers run on uvloop."""
+    servers: list[asyncio.StreamWriter] = []
+    clients: list[asyncio.Transport] = []
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        servers.append(writer)
+        await reader.read(1000)
+        writer.write(b"+PONG\r\n")
+
+    async def scenario() -> None:
+        async def dial(protocol: type[ReplyStream]) -> tuple[asyncio.Transport, ReplyStream]:
+            loop = asyncio.get_running_loop()
+            transport, stream = await loop.create_connection(protocol, "127.0.0.1", port)
+            clients.append(transport)
+            return transport, stream
+
+        async with listening(respond) as port, RedisClient(dial) as client:
+            assert await client.execute_command("PING")
+            reset_on_close = (socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            servers[0].get_extra_info("socket").setsockopt(*reset_on_close)
+            servers[0].transport.abort()
+            await until(clients[0].is_closing)
+            with pytest.raises(StoreError) as raised:
+                await client.execute_command("PING")
+            assert raised.value.fault is StoreFault.CLOSED
+            assert await client.execute_command("PING")
+            servers[1].transport.abort()
+
+    uvloop.run(scenario())
 
 
 async def test_a_standalone_server_needs_no_redis_package(monkeypatch: pytest.MonkeyPatch) -> None:
