@@ -282,8 +282,10 @@ def _populate(environment: Path, bundle: _Bundle, role: str) -> None:
     _create_environment(environment, files / "build.lock", files / f"{role}.lock")
     _install_packages(environment, files / bundle.wheel, "--no-index")
     python = _program(environment, "python")
+    added = environment.parents[1] / _ADDED
+    added.mkdir(exist_ok=True)  # Python 3.15 warns at every start if it is missing
     for packages in environment.glob("lib/*/site-packages"):
-        _write(packages / "smartgw.pth", f"{environment.parents[1] / _ADDED}\n", mode=0o644)
+        _write(packages / "smartgw.pth", f"{added}\n", mode=0o644)
     # Services cannot write bytecode, and would take twice as long to start without it.
     tools = r"site-packages.(pip|setuptools|hatchling|mypyc?)\b"
     with suppress(InstallError):  # a package may contain files for other versions of Python
@@ -502,6 +504,9 @@ class _Installation:
                     _program(environment, "python").unlink(missing_ok=True)
                     (environment / _COMPLETE).unlink(missing_ok=True)
                     shutil.rmtree(environment)
+        if not any(self.versions.glob("*")):
+            with suppress(OSError):  # the operator has added packages
+                (self.root / _ADDED).rmdir()
 
 
 def _try_lock(path: Path) -> int | None:

@@ -191,6 +191,17 @@ def test_concurrent_runs_share_one_readable_environment(root: Path) -> None:
 
 
 @pytest.mark.slow
+def test_the_directory_for_added_packages_is_on_the_path(root: Path) -> None:
+    """Python skips a missing directory, and version 3.15 also warns about it at every start."""
+    run(release(root, "1"), "--role=host")
+    (python,) = root.glob("versions/*/bin/python")
+    path = subprocess.check_output([python, "-Ic", "import sys; print(sys.path)"], text=True)
+    assert str(root / "packages") in path
+    run(root / "install", "--uninstall")
+    assert not root.exists()
+
+
+@pytest.mark.slow
 def test_only_unused_versions_are_removed(root: Path) -> None:
     with start(release(root, "1"), "host", "--wait") as host:
         assert host.stdout is not None
