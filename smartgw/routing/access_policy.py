@@ -9,15 +9,6 @@ from typing import Final
 
 from smartgw.routing.model_catalog import ModelCatalog, ModelPrice
 
-ACCESS_PLUGINS: Final = (
-    "basic_auth",
-    "forward_auth",
-    "ip_filter",
-    "python",
-    "require_caller",
-    "sign_in",
-)
-"""The plugins that can restrict who may use an app."""
 CALLER_KINDS: Final = ("anyone", "keys", "sessions")
 MAX_TEXT: Final = 256
 """Maximum length of an issuer, role, subject or model name."""

@@ -3,7 +3,7 @@
 `store.py` implements it.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -22,6 +22,8 @@ MAX_CHANGE: Final = 1_000
 ChangePlan = Callable[[ConfigState], StateChange]
 ChangeCheck = Callable[[ConfigState, StateChange], None]
 """Validates a change against the current state. Raises ChangeRefused to reject it."""
+Preparation = Callable[[ConfigState, StateChange], Awaitable[None]]
+"""Computes in a thread what the checks and the review of a change will need, and caches it."""
 Prerequisite = Callable[[ConfigState, StateChange], StateChange]
 """Given the state and a change, returns extra records that must be stored no later than
 the change.

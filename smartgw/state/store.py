@@ -34,6 +34,7 @@ from smartgw.state.interface import (
     Conflict,
     NameTaken,
     PastWrite,
+    Preparation,
     Prerequisite,
     StateUnavailable,
     authorship,
@@ -92,6 +93,7 @@ class JetStreamStore:
     ) -> None:
         self.reserved = reserved
         self.checks: list[ChangeCheck] = []
+        self.preparations: list[Preparation] = []
         self.prerequisites: list[Prerequisite] = []
         self._name = bucket
         self._replicas = replicas
@@ -330,6 +332,7 @@ class JetStreamStore:
         key, value = key_of(record), encode(record)
         deleted = 0
         holds_claim_lock = synced = prepared = False
+        await self._prepare({key: record})
         try:
             while True:
                 try:
@@ -397,6 +400,7 @@ class JetStreamStore:
 
     async def _delete(self, key: str, expect: int | None, progress: WriteProgress) -> Stored | None:
         await self._writer.sync()
+        await self._prepare({key: None})
         while True:
             existing = self._existing_entry(key, expect)
             bucket = self._follower.bucket
@@ -430,6 +434,7 @@ class JetStreamStore:
 
     async def _commit(self, plan: ChangePlan, progress: WriteProgress, dry_run: bool) -> Committed:
         conflicts = own_pause = 0
+        is_prepared = False
         while True:
             await self._writer.sync()
             self._require_synced()
@@ -439,6 +444,11 @@ class JetStreamStore:
                 continue
             change = state.effective_change(plan(state))
             change = {**self._prerequisites(state, change), **change}
+            if not is_prepared and len(change) <= MAX_CHANGE:
+                is_prepared = True
+                await self._prepare(change)
+                if self._view.current() is not state:
+                    continue
             exclusive = self._check_batch(state, change)
             # Add implied records after the checks, because the author may not have permission to
             # write them.
@@ -479,6 +489,10 @@ class JetStreamStore:
             else:
                 self._record_generation("", revision)
                 return Committed(revision + state.generation_offset, state, change)
+
+    async def _prepare(self, change: StateChange) -> None:
+        for prepare in self.preparations:
+            await prepare(self._view.current() or self.state, change)
 
     def _review(self, change: StateChange) -> None:
         """Review a single write together with the records that it implies."""

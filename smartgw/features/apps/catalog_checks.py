@@ -1,12 +1,12 @@
 """Rejects writes that leave a catalog unable to use one of its deployments."""
 
-import json
 from collections.abc import Callable, Iterable, Iterator
 from ipaddress import ip_address, ip_network
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import secret_key
+from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import (
     SENDERS,
     TENANT_POLICIES,
@@ -15,7 +15,14 @@ from smartgw.features.apps.queries import (
     get_rules,
 )
 from smartgw.features.apps.records import App, app_of_key, app_of_rules_key
-from smartgw.routing.rules.document import HOSTS, UpstreamUrl
+from smartgw.routing.rules.document import (
+    HOSTS,
+    AppUpstream,
+    HostSubset,
+    Upstream,
+    UpstreamUrl,
+    UrlUpstream,
+)
 from smartgw.routing.rules.egress import Networks
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, authorship
@@ -25,7 +32,7 @@ AddressFilter = Callable[[UpstreamUrl, Iterable[str], Networks | None], object]
 """Raises AddressRefused if a URL may use none of these addresses. See `Dialer.allowed`."""
 
 _UNUSABLE: Final = "unusable_catalog"
-_ELSEWHERE: Final = frozenset(("urls", "app"))
+_ELSEWHERE: Final = frozenset((UrlUpstream, AppUpstream))
 """The kinds of upstream that send requests somewhere other than the app's own hosts."""
 
 
@@ -116,21 +123,13 @@ def _app_fault(state: ConfigState, catalog: App, app: App) -> str | None:
     if app.deployments and all(entry.app_id != app.app_id for _, entry in app.deployments):
         return "it is a catalog; deploy the apps or URLs behind it instead"
     kinds = _upstream_kinds(state, app.app_id)
-    if kinds & _ELSEWHERE and HOSTS not in kinds:
+    if kinds & _ELSEWHERE and HostSubset not in kinds:
         return "its routes bypass its hosts; deploy the URL or app that they lead to instead"
     return None
 
 
-def _upstream_kinds(state: ConfigState, app_id: str) -> set[str]:
-    """Return the field names, such as `hosts` or `urls`, of the upstreams of an app's routes."""
-    kinds: set[str] = set()
-    try:
-        rules = json.loads(get_rules(state, app_id) or b"{}")
-        upstreams = rules.get("upstreams") or {}
-        for route in rules.get("routes") or ():
-            to = route.get("to") or HOSTS
-            for name in [to] if isinstance(to, str) else to:
-                kinds.update(upstreams.get(name, [HOSTS]))
-    except (AttributeError, RecursionError, TypeError, ValueError):
-        pass  # unreadable rules must remain replaceable
-    return kinds
+def _upstream_kinds(state: ConfigState, app_id: str) -> set[type[Upstream]]:
+    """Return the kinds of upstream that an app's routes use."""
+    rules = readable_rules(get_rules(state, app_id))
+    upstreams = {HOSTS: HostSubset(), **dict(rules.upstreams)}
+    return {type(upstreams[name]) for route in rules.routes for name, _ in route.to}

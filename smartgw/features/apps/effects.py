@@ -7,13 +7,12 @@ from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.deleted import get_marker
+from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.queries import (
     app_names,
     bypasses_policy,
     deployments_of,
     get_app,
-    get_rules,
-    is_closed_app,
     is_internal_app,
     policy_keys_of,
     providers_of,
@@ -50,13 +49,13 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
     if old is None or (old.policy, old.tenant) != (new.policy, new.tenant):
         yield from _policy_effects(before, after, new)
     if old is None:
-        is_guarded = is_closed_app(after, new.app_id) or new.policy or get_rules(after, new.app_id)
         marker = get_marker(before, new.app_id)
-        if marker and marker.tenant == new.effective_tenant and not is_guarded:
+        was_deleted = marker is not None and marker.tenant == new.effective_tenant
+        if was_deleted and direct_access(after, new.app_id).level is AccessLevel.PUBLIC:
             message = f"app {new.app_id} was deleted earlier; its hosts now serve it to anyone"
             yield Effect(key, "exposed", message)
         return
-    for text in _exposures(old, new, is_internal_app(before, old.app_id), is_internal):
+    for text in _exposures(before, after, old, new):
         yield Effect(key, "exposed", f"app {new.app_id} {text}")
     for text in (*_lost_names(before, after, old, new), *_lost_settings(old, new)):
         yield Effect(key, "removed", f"app {new.app_id} {text}")
@@ -68,12 +67,14 @@ def _policy_effects(before: ConfigState, after: ConfigState, app: App) -> Iterat
         yield from guard_effects(before, after, app_key(app.app_id), app.app_id)
 
 
-def _exposures(old: App, new: App, was_internal: bool, is_internal: bool) -> Iterator[str]:
-    was_open, is_open = (old.access or OPEN_ACCESS).anyone, (new.access or OPEN_ACCESS).anyone
-    if was_internal and not is_internal:
-        callers = "anyone" if is_open else "callers with a credential"
+def _exposures(before: ConfigState, after: ConfigState, old: App, new: App) -> Iterator[str]:
+    drops_callers = (new.access or OPEN_ACCESS).anyone and not (old.access or OPEN_ACCESS).anyone
+    if is_internal_app(before, old.app_id) and not is_internal_app(after, new.app_id):
+        callers = (
+            "anyone" if direct_access(after, new.app_id).is_open else "callers with a credential"
+        )
         yield f"is no longer internal, so {callers} can reach it from outside"
-    elif is_open and not was_open:
+    elif drops_callers and direct_access(after, new.app_id).level is not AccessLevel.PRIVATE:
         yield "no longer requires a credential"
     if new.plain_http and not old.plain_http:
         yield "is also served over unencrypted HTTP"
@@ -146,7 +147,7 @@ def _catalog_effects(
             )
             yield Effect(app_key(app_id), "notice", message)
     added = _destinations(new) if old is None else _destinations(new) - _destinations(old)
-    if added and not is_closed_app(after, new.app_id):
+    if added and direct_access(after, new.app_id).is_open:
         message = f"anyone can call catalog {new.app_id}; to prevent that, set its callers to keys"
         yield Effect(app_key(new.app_id), "exposed", message)
 

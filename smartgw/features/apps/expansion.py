@@ -4,16 +4,13 @@ Workers receive only the result, so a policy costs a request no more than its pl
 """
 
 import json
-import re
-from collections.abc import Callable, Iterator
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Any
 
 from smartgw.features.apps.records import injects_secrets
+from smartgw.features.apps.references import MALFORMED, may_name_policies, plugin_owners
 from smartgw.routing.rules.plugin_entry import POLICY
 from smartgw.routing.rules.reader import MAX_BYTES, MAX_PLUGINS
-
-_REFERENCE: Final = re.compile(rb'[{,]"policy":"')
-_MALFORMED: Final = (AttributeError, KeyError, RecursionError, TypeError, ValueError)
 
 
 class UnusablePolicy(Exception):
@@ -30,31 +27,6 @@ class MissingPolicy(UnusablePolicy):
 
 class LeakingPolicy(UnusablePolicy):
     """A policy would disclose secrets or be skipped. The message includes the fix."""
-
-
-def may_name_policies(document: bytes | None) -> bool:
-    """Return False if a compact JSON document certainly names no policy, without parsing it."""
-    return document is not None and b'"policy"' in document and bool(_REFERENCE.search(document))
-
-
-def policy_names(document: bytes | None) -> set[str]:
-    """Return the policies that the plugin lists of a rules document name."""
-    if document is None or not may_name_policies(document):
-        return set()
-    try:
-        entries = (entry for owner in _owners(json.loads(document)) for entry in owner["plugins"])
-        return {entry[POLICY] for entry in entries if POLICY in entry}
-    except _MALFORMED:
-        return set()  # malformed rules reject all requests anyway
-
-
-def host_selectors(document: bytes | None) -> list[dict[str, str]]:
-    """Return the `hosts` fields of the upstreams in a rules document."""
-    try:
-        upstreams = json.loads(document or b"{}")["upstreams"].values()
-        return [dict(upstream["hosts"]) for upstream in upstreams if "hosts" in upstream]
-    except _MALFORMED:
-        return []
 
 
 def expand(
@@ -93,7 +65,7 @@ def expand(
                     f"policy {name} would pass secrets to a container that chose it; "
                     "put them in another policy"
                 )
-        for owner in _owners(rules):
+        for owner in plugin_owners(rules):
             plugins = shared if owner is rules else []
             for entry in owner["plugins"]:
                 if POLICY not in entry:
@@ -104,7 +76,7 @@ def expand(
                 raise UnusablePolicy(f"policies make a list longer than {MAX_PLUGINS} plugins")
             owner["plugins"] = plugins
         return json.dumps(rules, separators=(",", ":"), ensure_ascii=False).encode()
-    except _MALFORMED:
+    except MALFORMED:
         raise UnusablePolicy("the rules or one of their policies cannot be read") from None
 
 
@@ -125,8 +97,3 @@ def _policies_of_paths(rules: dict[str, Any], app_policy: str | None) -> set[str
                 )
             required.add(name)
     return required
-
-
-def _owners(rules: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the parts of a document that have a plugin list."""
-    return (owner for owner in (rules, *(rules.get("routes") or ())) if "plugins" in owner)

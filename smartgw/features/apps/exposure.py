@@ -1,20 +1,20 @@
 """Decides whether callers without a credential can reach an app.
 
-In doubt, an app counts as more public than it is. This runs on the event loop, so it reads the JSON
-of the rules instead of compiling them.
+Each plugin says whom it admits (`PluginEntry.admits`), and `direct_access` combines that with the
+app's route table. Every warning, problem and report about access asks this module. In doubt, an app
+counts as more public than it is.
 """
 
-import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from enum import Enum, StrEnum, auto
-from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from enum import StrEnum
+from typing import Final, NamedTuple
 
 from pydantic import Field
 
 from smartgw.control.api.models import Model
 from smartgw.control.context import Context
+from smartgw.features.apps.parsed import DocumentCache, parse_rules
 from smartgw.features.apps.queries import (
     SENDERS,
     bypasses_policy,
@@ -22,12 +22,15 @@ from smartgw.features.apps.queries import (
     effective_rules,
     get_app,
     get_rules,
-    is_closed_app,
     is_internal_app,
     policy_problem,
 )
 from smartgw.features.apps.records import PLATFORM, App, app_of_key, app_of_rules_key
-from smartgw.routing.access_policy import ACCESS_PLUGINS
+from smartgw.features.apps.route_analysis import shadowed_routes
+from smartgw.routing.rules.document import AppUpstream, Route, RouteMatch
+from smartgw.routing.rules.paths import PathPattern
+from smartgw.routing.rules.plugin_entry import NOBODY, PluginEntry
+from smartgw.routing.rules.table import RouteTable
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import name_some
 
@@ -65,53 +68,62 @@ class Access(NamedTuple):
         return self.level in (AccessLevel.PUBLIC, AccessLevel.PARTLY_PUBLIC)
 
 
-class _Action(Enum):
-    """What a plugin does with requests that have no credential."""
+class _Reach(NamedTuple):
+    """How far requests without a credential get through a list of plugins.
 
-    REFUSES_ALL = auto()
-    REFUSES_SOME = auto()
-    ANSWERS = auto()
-    ANYTHING = auto()
+    Attributes:
+        text: The credential that they need, or which of them get through.
+        is_final: Whether later plugins make no difference.
+    """
 
+    level: AccessLevel
+    text: str = ""
+    is_final: bool = False
 
-class _Step(NamedTuple):
-    action: _Action
-    text: str
+    def then(self, later: "_Reach") -> "_Reach":
+        """Return the result of running more plugins after these."""
+        if self.is_final:
+            return self
+        if later.level is AccessLevel.PUBLIC:
+            return self._replace(is_final=later.is_final)
+        return later
 
 
 @dataclass(frozen=True, slots=True)
 class _Route:
-    """A route, with the steps of the app's plugins and its own, and the apps that it sends to."""
+    """A route that gets requests, with the apps that it sends them to."""
 
     name: str
-    steps: tuple[_Step, ...]
+    reach: _Reach
     apps: frozenset[str] = frozenset()
 
 
-_UNREADABLE: Final = _Route("", (_Step(_Action.ANYTHING, "this gateway cannot read the rules"),))
-_FIXED_ERROR: Final = _Step(_Action.REFUSES_ALL, "a fixed error")
-_CREDENTIALS: Final = {
-    "basic_auth": "a password",
-    "require_caller": "an API key or a JWT",
-    "sign_in": "single sign-on",
-}
-"""What a request needs in order to pass each plugin."""
+DEFAULT_ROUTE: Final = Route("(default)", (RouteMatch(PathPattern()),))
+"""Rules without routes behave like this one route, which matches everything."""
+_UNGUARDED: Final = _Reach(AccessLevel.PUBLIC)
+_FIXED_ERROR: Final = _Reach(AccessLevel.PRIVATE, "a fixed error", is_final=True)
+_UNREADABLE: Final = _Reach(
+    AccessLevel.PARTLY_PUBLIC, "this gateway cannot read the rules", is_final=True
+)
+_ROUTES: Final = DocumentCache[tuple[_Route, ...]](32 << 20)
 
 
-def is_guard(name: str, settings: Mapping[str, Any]) -> bool:
-    """Return whether a plugin keeps callers out."""
-    return name in ACCESS_PLUGINS or (name == "respond" and (settings.get("status") or 0) >= 400)
+def other_states(context: Context, state: ConfigState) -> list[ConfigState]:
+    """Return the versions of the current `state` that are being served, apart from itself."""
+    if state is not context.state:
+        return []
+    served = (context.applier.active_state, *context.applier.staged_states)
+    return [other for other in served if other is not state]
 
 
-def access_view(context: Context, state: ConfigState, app: App) -> dict[str, str]:
-    """Return an `AccessView`, which also covers other versions of the app that are being served."""
+def access_view(state: ConfigState, app: App, others: Iterable[ConfigState]) -> dict[str, str]:
+    """Return an `AccessView`, which also covers the versions of the app in `other_states`."""
     access = app_access(state, app)
-    if state is context.state and not access.is_open:
-        for other in (context.applier.active_state, *context.applier.staged_states):
-            version = None if other is state else get_app(other, app.app_id)
-            if version is not None and app_access(other, version).is_open:
-                message = "Some requests are unguarded until a change or its rollout is complete."
-                access = Access(AccessLevel.PARTLY_PUBLIC, message)
+    for other in () if access.is_open else others:
+        version = get_app(other, app.app_id)
+        if version is not None and app_access(other, version).is_open:
+            message = "Some requests are unguarded until a change or its rollout is complete."
+            access = Access(AccessLevel.PARTLY_PUBLIC, message)
     return {"level": access.level.value, "message": access.message}
 
 
@@ -137,12 +149,13 @@ def app_access(state: ConfigState, app: App) -> Access:
 
 def _sends_anonymous_requests(state: ConfigState, sender: App, target: str) -> bool:
     """Return whether an app may pass requests without a credential to the hosts of `target`."""
-    if is_closed_app(state, sender.app_id) or bypasses_policy(sender, get_app(state, target)):
+    is_open = direct_access(state, sender.app_id).is_open
+    if not is_open or bypasses_policy(sender, get_app(state, target)):
         return False
     is_deployed = target in deployments_of(sender)
     return any(
-        level is not AccessLevel.PRIVATE and (is_deployed or target in route.apps)
-        for route, level, _ in _route_levels(state, sender.app_id)
+        reach.level is not AccessLevel.PRIVATE and (is_deployed or target in route.apps)
+        for route, reach in _reach_by_route(state, sender.app_id)
     )
 
 
@@ -155,23 +168,23 @@ def direct_access(state: ConfigState, app_id: str) -> Access:
         accepts_jwts = app.access.sessions or app.access.issuers
         accepted = {"an API key": app.access.keys, "a JWT": accepts_jwts}
         return _private(name for name, is_accepted in accepted.items() if is_accepted)
-    routes = list(_route_levels(state, app_id))
+    routes = list(_reach_by_route(state, app_id))
     if not routes:
         return Access(AccessLevel.PRIVATE, "It is not served, because a policy is unusable.")
     # A route that only sends an error is neither a way in nor a guard of the other routes.
-    routes = [(route, level, text) for route, level, text in routes if text != _FIXED_ERROR.text]
+    routes = [(route, reach) for route, reach in routes if reach != _FIXED_ERROR]
     if not routes:
         return Access(AccessLevel.PRIVATE, "Every request gets a fixed error.")
-    unguarded = {route.name for route, level, _ in routes if level is AccessLevel.PUBLIC}
+    unguarded = {route.name for route, reach in routes if reach.level is AccessLevel.PUBLIC}
     if len(unguarded) == len(routes):
         return Access(AccessLevel.PUBLIC, "Anyone can reach it.")
-    gaps = sorted({text for _, level, text in routes if level is AccessLevel.PARTLY_PUBLIC})
+    gaps = sorted({reach.text for _, reach in routes if reach.level is AccessLevel.PARTLY_PUBLIC})
     if unguarded:
         gaps.insert(0, f"anyone can reach route {name_some(unguarded)}")
     if gaps:
         message = "; ".join(gaps)
         return Access(AccessLevel.PARTLY_PUBLIC, f"{message[0].upper()}{message[1:]}.")
-    return _private(text for _, _, text in routes)
+    return _private(reach.text for _, reach in routes)
 
 
 def _private(credentials: Iterable[str]) -> Access:
@@ -179,83 +192,63 @@ def _private(credentials: Iterable[str]) -> Access:
     return Access(AccessLevel.PRIVATE, f"Every request needs {needed}.")
 
 
-def _route_levels(state: ConfigState, app_id: str) -> Iterator[tuple[_Route, AccessLevel, str]]:
-    """Yield each route that is served, with the result of `_level`."""
+def _reach_by_route(state: ConfigState, app_id: str) -> Iterator[tuple[_Route, _Reach]]:
+    """Yield each route that is served, with the result of all plugins, including global ones."""
     document = effective_rules(state, app_id)
     if document == b"" and policy_problem(state, app_id) is not None:
         return
-    platform = _read_routes(get_rules(state, PLATFORM))[0].steps
-    for route in _read_routes(document):
-        yield route, *_level((*platform, *route.steps))
+    platform = _routes(get_rules(state, PLATFORM))[0].reach
+    for route in _routes(document):
+        yield route, platform.then(route.reach)
 
 
-def _level(steps: Iterable[_Step]) -> tuple[AccessLevel, str]:
-    """Follow a request without a credential. Return the level, and the deciding step's text."""
-    result = AccessLevel.PUBLIC, ""
-    for action, text in steps:
-        if action is _Action.REFUSES_ALL:
-            return AccessLevel.PRIVATE, text
-        if action is not _Action.ANSWERS:
-            result = AccessLevel.PARTLY_PUBLIC, text
-        if action is not _Action.REFUSES_SOME:
-            break  # Later guards may never run.
+def _routes(document: bytes | None) -> tuple[_Route, ...]:
+    if document is None:
+        return (_Route(DEFAULT_ROUTE.name, _UNGUARDED),)
+    return _ROUTES.get([document], lambda: tuple(_read_routes(document)), len(document))
+
+
+def _read_routes(document: bytes) -> Iterator[_Route]:
+    if (rules := parse_rules(document)) is None:
+        yield _Route("", _UNREADABLE)
+        return
+    table = RouteTable("", rules)
+    shared = _reach(rules.plugins)
+    shadowed = shadowed_routes(table)
+    for route in rules.routes or (DEFAULT_ROUTE,):
+        if route.name in shadowed:
+            continue
+        reach = shared.then(_reach(route.plugins))
+        if error_statuses(table, route):
+            reach = reach.then(_FIXED_ERROR)
+        upstreams = (table.upstreams.get(name) for name, _ in route.to)
+        apps = frozenset(each.app_id for each in upstreams if isinstance(each, AppUpstream))
+        yield _Route(route.name, reach, apps)
+
+
+def error_statuses(table: RouteTable, route: Route) -> list[int]:
+    """Return the statuses of a route's upstreams if they are all fixed errors, or else nothing."""
+    statuses = table.statuses or {}
+    names = [name for name, _ in route.to]
+    return [statuses[name] for name in names] if statuses.keys() >= set(names) else []
+
+
+def _reach(plugins: Iterable[PluginEntry]) -> _Reach:
+    result = _UNGUARDED
+    for plugin in plugins:
+        result = result.then(_reach_through(plugin))
     return result
 
 
-@lru_cache(maxsize=2 * _MAX_SENDERS)
-def _read_routes(document: bytes | None) -> tuple[_Route, ...]:
-    """Return the routes. Rules without routes behave like one route that matches everything."""
-    try:
-        rules = {} if document is None else json.loads(document)
-        shared = _steps(rules)
-        upstreams = rules.get("upstreams") or {}
-        routes = []
-        for route in rules.get("routes") or [{}]:
-            to = route.get("to") or ()
-            names = [to] if isinstance(to, str) else to
-            apps = frozenset(filter(None, (upstreams.get(name, {}).get("app") for name in names)))
-            steps = shared + _steps(route)
-            if names and all("status" in upstreams.get(name, {}) for name in names):
-                steps += (_FIXED_ERROR,)
-            routes.append(_Route(str(route.get("name")), steps, apps))
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
-        return (_UNREADABLE,)
-    return tuple(routes)
-
-
-def _steps(owner: Mapping[str, Any]) -> tuple[_Step, ...]:
-    """Return the distinct steps of an app's or a route's plugins, in order."""
-    entries = owner.get("plugins") or ()
-    steps = (_step(name, settings) for entry in entries for name, settings in entry.items())
-    return tuple(dict.fromkeys(filter(None, steps)))
-
-
-def _step(name: str, settings: Mapping[str, Any]) -> _Step | None:
-    match name:
-        case "respond" if "status" not in settings:
-            return None  # A maintenance page is temporary.
-        case "redirect" | "respond" if not is_guard(name, settings):
-            return _Step(_Action.ANSWERS, name)
-        case "respond" if settings.get("except"):
-            return _network_step(name, settings["except"])
-        case "ip_filter":
-            return _network_step(name, settings.get("allow") or [])
-        case "sign_in" if settings.get("exempt"):
-            return _Step(_Action.REFUSES_SOME, "anyone can reach the paths that sign_in exempts")
-        case "sign_in" if settings.get("key_groups"):
-            return _Step(_Action.REFUSES_ALL, "single sign-on or an API key")
-        case "respond":
-            return _FIXED_ERROR
-        case "basic_auth" | "require_caller" | "sign_in":
-            return _Step(_Action.REFUSES_ALL, _CREDENTIALS[name])
-        case "forward_auth":
-            return _Step(_Action.REFUSES_SOME, "the forward_auth service decides who gets in")
-        case "python":
-            return _Step(_Action.ANYTHING, "a python plugin decides who gets in")
-    return None
-
-
-def _network_step(name: str, allowed: list[str]) -> _Step | None:
-    if not allowed or any(network.endswith("/0") for network in allowed):
-        return None
-    return _Step(_Action.REFUSES_SOME, f"the networks that {name} admits need no credential")
+def _reach_through(plugin: PluginEntry) -> _Reach:
+    admits = plugin.admits()
+    if admits is None:
+        # Anyone gets a redirect or a fixed page, whereas a maintenance page is temporary.
+        return _Reach(AccessLevel.PUBLIC, is_final=0 < plugin.fixed_status < 400)
+    if admits == NOBODY:
+        return _FIXED_ERROR
+    if admits.anyone:
+        return _UNGUARDED
+    if admits.anonymous_callers:
+        return _Reach(AccessLevel.PARTLY_PUBLIC, admits.anonymous_callers, admits.may_respond)
+    return _Reach(AccessLevel.PRIVATE, admits.credential or "a credential", is_final=True)

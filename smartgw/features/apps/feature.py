@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterable, Sequence
 from functools import partial
 
+from smartgw.base.encryption import Encryptor
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
@@ -13,9 +14,11 @@ from smartgw.features.apps.api.policies import PoliciesApi
 from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.catalog_checks import check_catalogs
 from smartgw.features.apps.kinds import KINDS
+from smartgw.features.apps.loading import check_loadable
 from smartgw.features.apps.monitor import BypassMonitor, RegisteredApps
 from smartgw.features.apps.placement import check_placement
 from smartgw.features.apps.policies import check_controller_apps, check_policies
+from smartgw.features.apps.preparation import needs_preparation, prepare
 from smartgw.features.apps.problems import (
     APP_NOT_SERVED,
     CATALOG_BYPASSED,
@@ -29,7 +32,10 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.proxy.worker import topics
 from smartgw.routing.rules.plugin_entry import POLICY_NAME
-from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.settings.keys import load_encryptor
+from smartgw.state.config_state import ConfigState, StateChange, StateDiff
+from smartgw.state.interface import authorship
+from smartgw.state.tenant_queue import TenantExecutor
 from smartgw.telemetry.problem import Finding, Severity
 
 
@@ -56,6 +62,7 @@ class AppsFeature(Feature):
         super().__init__(context)
         context.apps = RegisteredApps(context)
         self._monitor = BypassMonitor(context)
+        self._executor = TenantExecutor()
 
     async def load(self) -> None:
         context = self.context
@@ -67,11 +74,21 @@ class AppsFeature(Feature):
             context.store.checks.append(
                 lambda state, change: check_policies(state, change, time.time())
             )
+            context.store.checks.append(partial(check_loadable, self._load_encryptor))
+            context.store.preparations.append(self._prepare)
             context.store.checks.append(
                 lambda state, change: check_catalogs(
                     context.data_plane.local.pools.dialer.allowed, state, change
                 )
             )
+
+    def _load_encryptor(self) -> Encryptor | None:
+        return load_encryptor(self.context.settings)
+
+    async def _prepare(self, state: ConfigState, change: StateChange) -> None:
+        if needs_preparation(state, change):
+            tenants = None if (call := authorship()) is None else call.permissions.tenants
+            await self._executor.run(tenants, prepare, self._load_encryptor, state, change)
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context

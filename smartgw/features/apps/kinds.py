@@ -14,7 +14,6 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import find_secret_references
 from smartgw.features.apps.deleted import DELETED_APP_KIND, was_deleted
 from smartgw.features.apps.effects import app_effects
-from smartgw.features.apps.expansion import may_name_policies
 from smartgw.features.apps.facts import with_facts, with_later_facts, with_narrower_facts
 from smartgw.features.apps.holders import disagreement_of
 from smartgw.features.apps.orphaned import ORPHANED_HOSTNAME_KIND
@@ -35,7 +34,6 @@ from smartgw.features.apps.queries import (
     get_app,
     get_rules,
     is_catalog_only,
-    missing_file_in,
     missing_plugin,
     name_holder,
     policy_keys_of,
@@ -62,9 +60,9 @@ from smartgw.features.apps.records import (
     read_app,
     rules_key,
     rules_part_key,
-    upstream_apps,
     write_app,
 )
+from smartgw.features.apps.references import may_name_policies, missing_file_in, upstream_apps
 from smartgw.features.apps.rule_effects import policy_effects, rule_effects
 from smartgw.state.config_state import (
     ConfigState,

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 from smartgw.control.context import Context
+from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.problems import CATALOG_BYPASSED
 from smartgw.features.apps.queries import (
     DEPLOYED,
@@ -22,7 +23,8 @@ from smartgw.features.apps.queries import (
     name_holder,
     referenced_apps,
 )
-from smartgw.features.apps.records import APPS, App, RulesHead, app_key, upstream_apps
+from smartgw.features.apps.records import APPS, App, RulesHead, app_key
+from smartgw.features.apps.references import upstream_apps
 from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState
@@ -49,12 +51,12 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
             catalogs.setdefault(app_id, []).append(catalog)
     public: dict[str, App] = {}
     for app_id, app_catalogs in catalogs.items():
-        yield from _open_catalogs(app_id, app_catalogs)
+        yield from _open_catalogs(desired, app_id, app_catalogs)
         app = get_app(desired, app_id)
         if app is None or app.access is None or not app.access.public or app.access.catalog:
             continue
         public[app_id] = app
-        if weakness := _missing_protection(app, app_catalogs):
+        if weakness := _missing_protection(desired, app, app_catalogs):
             yield _bypass_finding(
                 app,
                 app_catalogs,
@@ -69,18 +71,18 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
         for app_id in upstream_apps(get_rules(desired, head.app_id)).values():
             if app_id not in public or public[app_id].tenant != source.tenant:
                 continue
-            if weakness := _missing_protection(source, catalogs[app_id]):
+            if weakness := _missing_protection(desired, source, catalogs[app_id]):
                 description = f'has a route to "{app_id}" and {weakness}'
                 yield _bypass_finding(
                     source, catalogs[app_id], description, _make_internal_command(app_id)
                 )
 
 
-def _open_catalogs(deployed: str, catalogs: Sequence[App]) -> Iterator[Finding]:
+def _open_catalogs(state: ConfigState, deployed: str, catalogs: Sequence[App]) -> Iterator[Finding]:
     """Yield a finding for each open catalog that shares a deployment with a protected one."""
-    closed = [candidate for candidate in catalogs if not (candidate.access or OPEN_ACCESS).anyone]
+    closed = [candidate for candidate in catalogs if _needs_credential(state, candidate)]
     for catalog in catalogs if closed else ():
-        if _missing_protection(catalog):
+        if _missing_protection(state, catalog):
             description = f'also deploys "{deployed}" and requires no key'
             yield _bypass_finding(
                 catalog,
@@ -90,7 +92,14 @@ def _open_catalogs(deployed: str, catalogs: Sequence[App]) -> Iterator[Finding]:
             )
 
 
-def _missing_protection(app: App, catalogs: Sequence[App] = ()) -> str | None:
+def _needs_credential(state: ConfigState, catalog: App) -> bool:
+    level = direct_access(state, catalog.app_id).level
+    if level is AccessLevel.INTERNAL:
+        return not (catalog.access or OPEN_ACCESS).anyone  # on the private listener
+    return level is AccessLevel.PRIVATE
+
+
+def _missing_protection(state: ConfigState, app: App, catalogs: Sequence[App] = ()) -> str | None:
     """Describe the protection that an app lacks, or return None if it is protected or inactive.
 
     A model app needs a budget only if one of `catalogs` has a budget.
@@ -98,7 +107,7 @@ def _missing_protection(app: App, catalogs: Sequence[App] = ()) -> str | None:
     terms = app.access or OPEN_ACCESS
     if terms.internal or app.state is not AppState.ACTIVE:
         return None
-    if terms.anyone:
+    if direct_access(state, app.app_id).is_open:
         return "requires no key"
     lacks_budget = not _has_budget(app) and any(map(_has_budget, catalogs))
     return "has no token budgets" if terms.llm is None or lacks_budget else None

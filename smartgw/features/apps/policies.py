@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from smartgw.features.apps.expansion import LeakingPolicy, MissingPolicy, policy_names
+from smartgw.features.apps.expansion import LeakingPolicy, MissingPolicy
 from smartgw.features.apps.holders import SERVED_LABEL, SITE_PREFIX, is_controller_app
 from smartgw.features.apps.queries import (
     apps_to_validate,
@@ -23,6 +23,7 @@ from smartgw.features.apps.records import (
     policy_key,
     rules_key,
 )
+from smartgw.features.apps.references import policy_names
 from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.credentials import credentials_in

@@ -1,6 +1,5 @@
 """Looks up apps, their names and their rules in the shared state."""
 
-import json
 from collections.abc import Callable, Iterable, Iterator, Set
 from dataclasses import replace
 from ipaddress import ip_network
@@ -9,7 +8,7 @@ from typing import Final, NamedTuple
 from smartgw.base.hostnames import hostname_key, is_wildcard, wildcard_of, wildcards_above
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, find_secret_references, secret_key
-from smartgw.features.apps.expansion import LeakingPolicy, UnusablePolicy, expand, policy_names
+from smartgw.features.apps.expansion import LeakingPolicy, UnusablePolicy, expand
 from smartgw.features.apps.holders import LABELED_POLICY, SITE_PREFIX, Disagreement
 from smartgw.features.apps.labeled_paths import read_paths
 from smartgw.features.apps.records import (
@@ -33,7 +32,7 @@ from smartgw.features.apps.records import (
     salvage_names,
     tenant_of_policy_key,
 )
-from smartgw.features.apps.restricted_urls import restricted_hosts
+from smartgw.features.apps.references import missing_file_in, policy_names, restricted_hosts
 from smartgw.routing.model_catalog import Provider
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.snapshot import ORPHAN_PREFIX
@@ -125,13 +124,6 @@ def is_internal_app(desired: ConfigState, app_id: str) -> bool:
     """Return whether an app is internal, by its own record or because of a catalog."""
     app = get_app(desired, app_id)
     declared = app is not None and app.access is not None and app.access.internal
-    return declared or is_catalog_only(desired, app_id)
-
-
-def is_closed_app(desired: ConfigState, app_id: str) -> bool:
-    """Return whether an app is internal or requires a credential."""
-    app = get_app(desired, app_id)
-    declared = app is not None and app.access is not None and app.access.closed
     return declared or is_catalog_only(desired, app_id)
 
 
@@ -428,26 +420,6 @@ def undecryptable_secrets(
 def missing_plugin(desired: ConfigState, app_id: str, has_file: HasFile) -> str | None:
     """Return a Python plugin file that an app's rules need but this gateway lacks, or None."""
     return missing_file_in(effective_rules(desired, app_id), has_file)
-
-
-def missing_file_in(document: bytes | None, has_file: HasFile) -> str | None:
-    """Like `missing_plugin`, for the JSON of rules or of a policy."""
-    if not document or b'"python"' not in document:
-        return None
-    try:
-        rules = json.loads(document)
-        plugin_lists = (
-            owner.get("plugins") or () for owner in (rules, *(rules.get("routes") or ()))
-        )
-        files = [
-            entry["python"]["file"]
-            for plugins in plugin_lists
-            for entry in plugins
-            if "python" in entry
-        ]
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
-        return None  # malformed rules reject all requests anyway
-    return next((str(file) for file in files if not has_file(str(file))), None)
 
 
 # ---- the routing table ----

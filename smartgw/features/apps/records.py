@@ -617,17 +617,6 @@ def _encode_app_id(app_id: str) -> str:
     return app_id.encode().hex() or PLATFORM_KEY
 
 
-def upstream_apps(document: bytes | None) -> dict[str, str]:
-    """Return the apps that a rules document uses as upstreams, keyed by upstream name."""
-    if not document or b'"app"' not in document:
-        return {}
-    try:
-        upstreams = json.loads(document)["upstreams"].items()
-        return {name: str(upstream["app"]) for name, upstream in upstreams if upstream.get("app")}
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
-        return {}
-
-
 POLICIES: Final = "policies"
 
 

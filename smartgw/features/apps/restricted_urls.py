@@ -4,37 +4,40 @@ Only the address that is dialed shows whether a URL is private, so a write canno
 Instead, the rules list such URLs in `restricted_urls`, which also survives rollbacks and exports.
 """
 
-import json
-import re
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from smartgw.features.apps.references import hosts_of
+from smartgw.proxy.plugins.forward_auth import ForwardAuthPlugin
+from smartgw.routing.rules.document import Rules, UpstreamUrl, UrlUpstream
 
 FIELD: Final = "restricted_urls"
-_HOST: Final = re.compile(r"://\[?((?<=\[)[^\]]*|[^/:]*)")
 
 
-def added_urls(old: bytes | None, new: Mapping[str, Any]) -> set[str]:
-    """Return the unrestricted URLs that valid rules add."""
-    return {url for _, url in _unrestricted(new) - _unrestricted(json.loads(old or b"{}"))}
+class UrlUse(NamedTuple):
+    """A URL in rules. An upstream exposes more of its server than a login service does."""
+
+    url: UpstreamUrl
+    host_header: str | None
+    is_upstream: bool
 
 
-def restricted_hosts(document: bytes | None) -> set[str]:
-    """Return the names and IP addresses in a document's `restricted_urls`."""
-    if not document or FIELD.encode() not in document:
-        return set()
-    try:
-        matches = map(_HOST.search, json.loads(document).get(FIELD) or ())
-        return {match[1].lower().rstrip(".") for match in matches if match}
-    except (AttributeError, RecursionError, TypeError, ValueError):
-        return set()  # malformed rules reject all requests anyway
+def url_uses(rules: Rules) -> Iterator[UrlUse]:
+    """Yield the URL of each upstream server and login service."""
+    for _, upstream in rules.upstreams:
+        if isinstance(upstream, UrlUpstream):
+            yield from (UrlUse(url, upstream.host_header, True) for url in upstream.urls)
+    for plugin in rules.all_plugins():
+        if isinstance(plugin, ForwardAuthPlugin):
+            yield UrlUse(plugin.url, plugin.host_header or None, False)
 
 
-def _unrestricted(rules: Mapping[str, Any]) -> set[tuple[str, str]]:
-    """Return each URL with its use, because an upstream exposes more than a login service."""
-    upstreams = (rules.get("upstreams") or {}).values()
-    uses = {("upstream", url) for upstream in upstreams for url in upstream.get("urls") or ()}
-    for owner in (rules, *(rules.get("routes") or ())):
-        logins = (entry.get("forward_auth") for entry in owner.get("plugins") or ())
-        uses.update(("login", login["url"]) for login in logins if login)
-    restricted = set(rules.get(FIELD) or ())
-    return {use for use in uses if use[1] not in restricted}
+def added_urls(old: Rules, new: Rules) -> set[str]:
+    """Return the unrestricted URLs that rules add."""
+    return {url for url, _ in _unrestricted(new) - _unrestricted(old)}
+
+
+def _unrestricted(rules: Rules) -> set[tuple[str, bool]]:
+    restricted = hosts_of(rules.restricted_urls)
+    uses = {(str(use.url), use.is_upstream) for use in url_uses(rules)}
+    return {(url, is_upstream) for url, is_upstream in uses if not hosts_of([url]) & restricted}

@@ -192,12 +192,12 @@ def _shadowing_routes(table: RouteTable, row: Row, budget: int) -> tuple[dict[st
                 if other.route.priority <= row.route.priority or not budget:
                     break
                 budget -= 1
-                if (path.exact or not other.match.path.exact) and _covers(other, row):
+                if (path.exact or not other.match.path.exact) and covers(other, row):
                     routes[other.route.name] = None
     return routes, budget
 
 
-def _covers(other: Row, row: Row) -> bool:
+def covers(other: Row, row: Row) -> bool:
     """Return whether `other` matches every request that `row` does, ignoring path and host."""
     broader, match = other.match, row.match
     if broader.methods and not (match.methods and match.methods <= broader.methods):

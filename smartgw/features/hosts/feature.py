@@ -12,7 +12,8 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.capacity import CounterWindow
 from smartgw.control.live_status import HOST_FAULTS, LiveState
-from smartgw.features.apps.queries import POLICY_CHANGED, REASSIGNED, changed_apps, is_closed_app
+from smartgw.features.apps.exposure import direct_access
+from smartgw.features.apps.queries import POLICY_CHANGED, REASSIGNED, changed_apps
 from smartgw.features.apps.records import POLICIES
 from smartgw.features.hosts.api.drain import DrainApi
 from smartgw.features.hosts.api.enrollments import ENROLLMENTS_API
@@ -313,7 +314,7 @@ class HostsFeature(Feature):
 
     def _is_app_closed(self, app_id: str) -> bool:
         store = self.context.store
-        return store is not None and is_closed_app(store.state, app_id)
+        return store is not None and not direct_access(store.state, app_id).is_open
 
     def _rejection_counts(self) -> dict[str, int]:
         return {str(reason): count for reason, count in self.state.pool.counters.items()}

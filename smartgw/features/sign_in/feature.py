@@ -1,7 +1,6 @@
 """Connects the sign-in feature to the gateway, and rejects changes that would break it."""
 
 import asyncio
-import json
 import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -14,6 +13,7 @@ from aiohttp.typedefs import Handler
 from smartgw.control.api.operations import AccessGuard
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import get_rules
 from smartgw.features.apps.records import Policy, RulesHead
 from smartgw.features.credentials.feature import CredentialsFeature
@@ -77,11 +77,9 @@ def _using_sign_in(state: ConfigState, keys: Iterable[str]) -> Iterator[str]:
         content = record.content if isinstance(record, Policy) else None
         if isinstance(record, RulesHead):
             content = get_rules(state, record.app_id)
-        if content and b'"sign_in"' in content:
-            rules = json.loads(content)
-            owners = (rules, *(rules.get("routes") or ()))
-            if any("sign_in" in entry for owner in owners for entry in owner.get("plugins") or ()):
-                yield key
+        may_sign_in = content is not None and b'"sign_in"' in content  # saves parsing
+        if may_sign_in and any(each.signs_in for each in readable_rules(content).all_plugins()):
+            yield key
 
 
 class SignInFeature(Feature):

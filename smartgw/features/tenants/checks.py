@@ -5,7 +5,6 @@ Because the store runs them, they apply equally to PUT requests, changes, rollba
 The store commits a write only if the state has not changed since the checks passed.
 """
 
-import json
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from urllib.parse import urlsplit
@@ -15,11 +14,11 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.tenants.records import Tenant, tenant_in
 from smartgw.control.tenants.refusals import TenantSuspended
 from smartgw.features.apps.holders import is_controller_app
+from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import (
     app_tenant,
     get_rules,
     is_tenant_suspended,
-    missing_file_in,
     name_holder,
     providers_of,
     referenced_apps,
@@ -33,10 +32,12 @@ from smartgw.features.apps.records import (
     app_of_key,
     rules_key,
 )
+from smartgw.features.apps.references import missing_file_in
+from smartgw.features.apps.restricted_urls import url_uses
 from smartgw.features.hosts.former_hosts import is_own_deleted_app
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames, rules_in
+from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames
 from smartgw.features.tenants.grants import (
     NotAllowed,
     UnknownApp,
@@ -44,6 +45,7 @@ from smartgw.features.tenants.grants import (
     deployed_apps,
     manages,
 )
+from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 from smartgw.state.kinds import HasFile, describe_key
@@ -122,11 +124,7 @@ class SelfService:
         self, tenant: Tenant, key: str, before: bytes | None, after: bytes | None
     ) -> None:
         """Reject new Python plugin entries unless the tenant is entitled to them."""
-        old_entries, new_entries = (
-            [entry for entry in rules_in(document)[1] if "python" in entry]
-            for document in (before, after)
-        )
-        if all(entry in old_entries for entry in new_entries):
+        if _python_entries(after) <= _python_entries(before):
             return
         if "python" not in (tenant.plugins or ()):
             raise NotEntitled(tenant, "may not use the python plugin unless the operator allows it")
@@ -180,14 +178,12 @@ def _check_https(key: str, urls: set[str]) -> None:
 
 def _targets(document: bytes | None) -> set[tuple[str, str | None]]:
     """Return the URL and the `host_header` of each upstream server and login service."""
-    upstreams = (json.loads(document or b"{}").get("upstreams") or {}).values()
-    _, entries = rules_in(document)
-    logins = [entry["forward_auth"] for entry in entries if "forward_auth" in entry]
-    return {(login["url"], login.get("host_header")) for login in logins} | {
-        (url, upstream.get("host_header"))
-        for upstream in upstreams
-        for url in upstream.get("urls") or ()
-    }
+    return {(str(use.url), use.host_header) for use in url_uses(readable_rules(document))}
+
+
+def _python_entries(document: bytes | None) -> set[str]:
+    plugins = readable_rules(document).all_plugins()
+    return {plugin.text for plugin in plugins if isinstance(plugin, PythonPlugin)}
 
 
 def _new_names(desired: ConfigState, app: App) -> set[str]:

@@ -22,6 +22,7 @@ from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import TENANTS, Tenant, tenant_key
 from smartgw.control.tenants.refusals import QuotaExceeded, enforced_quotas
 from smartgw.features.apps.expansion import UnusablePolicy
+from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import (
     app_secrets,
     app_tenant,
@@ -47,8 +48,8 @@ from smartgw.features.apps.records import (
 )
 from smartgw.features.domains.records import DomainClaim
 from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.routing.policy import AppState
-from smartgw.routing.rules.plugin_entry import POLICY
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Record, describe_key, encode, kind_for, kind_of
@@ -471,13 +472,6 @@ def check_hostnames(desired: ConfigState, app: App, tenant: Tenant, limit: int) 
         raise NotEntitled(tenant, f"is limited to {limit} hostnames per app; {hint}")
 
 
-def rules_in(document: bytes | None) -> tuple[list[Any], list[Any]]:
-    """Return the routes and all plugin entries of rules or a policy, as JSON values."""
-    rules: dict[str, Any] = json.loads(document or b"{}")
-    routes = rules.get("routes") or []
-    return routes, [entry for owner in (rules, *routes) for entry in owner.get("plugins") or ()]
-
-
 def _moves_rules(desired: ConfigState, record: object) -> bool:
     """Return whether writing this record would move an app and its rules to another tenant."""
     return (
@@ -507,14 +501,15 @@ def _check_rules(desired: ConfigState, name: str | None, key: str, document: byt
     subject = describe_key(key)
     tenant = None if name is None else desired.record(tenant_key(name))
     if isinstance(tenant, Tenant):
-        routes, entries = rules_in(document)
+        rules = readable_rules(document)
+        routes = rules.routes
         if tenant.routes is not None and len(routes) > tenant.routes:
             raise NotEntitled(
                 tenant,
                 f"is limited to {tenant.routes} routes per app, but the {subject} have "
                 f"{len(routes)}",
             )
-        used = {plugin for entry in entries for plugin in entry} - {POLICY}
+        used = {plugin.name for plugin in rules.all_plugins() if plugin.name in PLUGINS}
         if tenant.plugins is not None and (disallowed := used.difference(tenant.plugins)):
             allowed = ", ".join(tenant.plugins) or "none"
             raise NotEntitled(

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from smartgw.base.hostnames import hostname_key, is_wildcard
 from smartgw.base.permissions import DEFAULT_TENANT, UNRESTRICTED, Permissions
 from smartgw.features.apps.holders import LABEL_PREFIX, SITE_PREFIX, is_controller_app
+from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import (
     app_tenant,
     apps_with_policies,
@@ -22,15 +23,12 @@ from smartgw.features.apps.queries import (
 from smartgw.features.apps.records import APPS, App, app_key, app_of_key, app_of_rules_key
 from smartgw.features.domains.lifecycle import ENDED_STATES
 from smartgw.features.domains.records import DomainClaim, suspended_holder
-from smartgw.features.tenants.entitlements import rules_in
 from smartgw.routing.access_policy import LlmPolicy
 from smartgw.routing.model_catalog import ModelCatalog
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
-
-_REWRITING_PLUGINS = frozenset(("rewrite", "python"))
 
 Grant = tuple[str, str, str]
 """A (model name, deployment ID, serving app ID) triple."""
@@ -356,6 +354,6 @@ def _llm(catalog: App | None) -> LlmPolicy:
 
 def rewrites_paths(desired: ConfigState, app_id: str) -> bool:
     """Return whether an app's rules or policies can change the path of a request."""
-    routes, plugins = rules_in(effective_rules(desired, app_id))
-    strips = any(route.get("strip_path") for route in routes)
-    return strips or not all(map(_REWRITING_PLUGINS.isdisjoint, plugins))
+    rules = readable_rules(effective_rules(desired, app_id))
+    strips = any(route.strip_path for route in rules.routes)
+    return strips or any(plugin.rewrites for plugin in rules.all_plugins())

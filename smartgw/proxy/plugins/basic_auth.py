@@ -25,6 +25,7 @@ from smartgw.proxy.plugins.plugin import (
     ResultCallback,
 )
 from smartgw.proxy.plugins.scrypt import MAX_BCRYPT_COST, decoy_hash, is_hash, verify_password
+from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.fair_queue import FairQueue
@@ -84,6 +85,11 @@ class BasicAuthPlugin(Plugin):
         self._decoy = decoy_hash(self._hashes.values())
         if not 0 < len(self._hashes) <= _MAX_USERS:
             settings.refuse("users", f'must be 1 to {_MAX_USERS} users: {{"anna": "$scrypt$..."}}')
+
+    def admits(self) -> Admits:
+        passwords = frozenset((name.decode(), hashed) for name, hashed in self._hashes.items())
+        names = frozenset(name for name, _ in passwords)
+        return Admits(credential="a password", allowed=names, passwords=passwords)
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         name, password = _credentials(exchange.request.lines)

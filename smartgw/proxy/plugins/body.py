@@ -4,6 +4,7 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginRefusal, PluginSettings
+from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
 
@@ -19,6 +20,9 @@ class BodyLimitPlugin(Plugin):
     def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._max_bytes = settings.number("max_bytes", 0, _MAX_LIMIT_BYTES)
+
+    def admits(self) -> Admits | None:
+        return None  # the limit is the same for every caller
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         if routed.max_body_bytes is None or self._max_bytes < routed.max_body_bytes:

@@ -4,6 +4,7 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginRefusal, PluginSettings
+from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
 
@@ -30,6 +31,12 @@ class RequireCallerPlugin(Plugin):
             settings.refuse(
                 "", 'must specify the allowed callers: set {"any": true}, ids or groups'
             )
+
+    def admits(self) -> Admits:
+        allowed = {f"id {name}" for name in self._ids} | {f"group {name}" for name in self._groups}
+        if self._any:
+            allowed.add("any caller")
+        return Admits(credential="an API key or a JWT", allowed=frozenset(allowed))
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         consumer = exchange.consumer

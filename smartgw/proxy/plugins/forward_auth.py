@@ -30,6 +30,7 @@ from smartgw.proxy.plugins.rewrite import Template, placeholder_value
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.paths import may_have_dots
+from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.routed import PluginAnswer, Routed
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import PROXY_CREDENTIAL, VIA
@@ -108,12 +109,12 @@ class ForwardAuthPlugin(Plugin):
         else:
             scheme, host, port, path = match.groups()
         default = 443 if scheme == "https" else 80
-        self._url = UpstreamUrl(
+        self.url = UpstreamUrl(
             scheme == "https", host.strip("[]").lower(), int(port or default), path or "/"
         )
-        self._is_service = kubernetes_service(self._url.host) is not None
-        self._host_header = settings.text("host_header", _MAX_URL, "")
-        if self._host_header and hostname_of(self._host_header.encode()) is None:
+        self._is_service = kubernetes_service(self.url.host) is not None
+        self.host_header = settings.text("host_header", _MAX_URL, "")
+        if self.host_header and hostname_of(self.host_header.encode()) is None:
             settings.refuse("host_header", "must be a hostname with an optional port")
         entries = settings.texts("copy_headers", _MAX_HEADERS)
         self._copy_headers = read_names(settings, entries, is_managed_request_header)
@@ -127,6 +128,9 @@ class ForwardAuthPlugin(Plugin):
         self._sign_in = (
             Template(settings, url=True, field="sign_in") if "sign_in" in settings else None
         )
+
+    def admits(self) -> Admits:
+        return Admits(anonymous_callers="the forward_auth service decides who gets in")
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         request = exchange.request
@@ -153,16 +157,16 @@ class ForwardAuthPlugin(Plugin):
             lines = without_names(lines, (_ORIGINAL_URI,)) + _original_lines(exchange, routed)
         if not self._headers.is_empty:
             lines = self._headers.changes(exchange, routed, lines).apply(lines)
-        if self._host_header:
-            lines.append(b"Host: " + self._host_header.encode())
+        if self.host_header:
+            lines.append(b"Host: " + self.host_header.encode())
         assert exchange.vhost is not None
         policy = exchange.vhost.policy
-        networks = None if self.is_platform else policy.networks_for((self._url,))
+        networks = None if self.is_platform else policy.networks_for((self.url,))
         tenant = "" if self.is_platform else exchange.vhost.tenant
-        is_restricted = self._url.host.rstrip(".") in (policy.restricted or ())
+        is_restricted = self.url.host.rstrip(".") in (policy.restricted or ())
         if self._is_service and tenant in ("", DEFAULT_TENANT) and not is_restricted:
             networks = None  # the controller has checked that the Service is the tenant's own
-        return AuthRequest(self._url, tuple(lines), networks, tenant, self._method)
+        return AuthRequest(self.url, tuple(lines), networks, tenant, self._method)
 
     def resume_request(self, exchange: Exchange, routed: Routed, result: object) -> Outcome:
         if isinstance(result, ServiceFailure):

@@ -3,6 +3,7 @@
 from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginRefusal, PluginSettings
 from smartgw.routing.rules.networks import Networks
+from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
 
@@ -18,6 +19,15 @@ class IpFilterPlugin(Plugin):
         self._allow_by_default = not self._networks.read(settings, "allow", allowed=True)
         if not self._networks.read(settings, "deny", allowed=False) and self._allow_by_default:
             settings.refuse("", "has no addresses; set allow or deny")
+
+    def admits(self) -> Admits:
+        allowed = self._networks.listed(allowed=True)
+        return Admits(
+            anonymous_callers="the networks that ip_filter admits need no credential",
+            anyone=self._allow_by_default or self._networks.allows_everyone(),
+            allowed=allowed or frozenset(["any address"]),
+            denied=self._networks.listed(allowed=False),
+        )
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         allowed = self._networks.find(exchange.client)

@@ -20,6 +20,7 @@ from smartgw.proxy.plugins.plugin import (
     PluginSettings,
     ResultCallback,
 )
+from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
@@ -65,6 +66,9 @@ class RateLimitPlugin(Plugin):
         key = hashlib.sha256(settings.entry.encode()).hexdigest()[:16]
         self._seconds = seconds
         self._charge = Charge(key, requests, Span.of(seconds))
+
+    def admits(self) -> Admits | None:
+        return None  # the limit is the same for every caller
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         return self._charge

@@ -10,6 +10,7 @@ from smartgw.proxy.error_format import is_model_api, prefers_html
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation, PluginSettings
 from smartgw.proxy.plugins.rewrite import reject_placeholders
 from smartgw.routing.rules.networks import Networks
+from smartgw.routing.rules.plugin_entry import NOBODY, Admits
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
 from smartgw.transport.exchange import Exchange
 
@@ -38,9 +39,23 @@ class RespondPlugin(Plugin):
         lines = [media_type(body)] if body else []
         if wait := settings.number("retry_after", 0, _MAX_WAIT, 0):
             lines.append(b"Retry-After: %d" % wait)
+        self.fixed_status = status
+        # Without a status, this is a maintenance page, which is meant to be removed again.
+        self._is_refusal = "status" in settings and status >= 400
         self._answer = PluginAnswer(status, tuple(lines), body)
         self._exempt_networks = Networks()
         self._exempt_networks.read(settings, "except", allowed=True)
+
+    def admits(self) -> Admits | None:
+        if not self._is_refusal:
+            return None
+        if not (exempt := self._exempt_networks.listed(allowed=True)):
+            return NOBODY
+        return Admits(
+            anonymous_callers="the networks that respond admits need no credential",
+            anyone=self._exempt_networks.allows_everyone(),
+            allowed=exempt,
+        )
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         return None if self._exempt_networks.find(exchange.client) else self._answer

@@ -235,14 +235,16 @@ class RedirectPlugin(Plugin):
         self._to = Template(settings, url=True)
         if self._to.copies_path and not self._to.has_query:
             self.advice = "a redirect drops the query string; add {query} to `to` to keep it"
-        self._status = settings.number("status", 300, 399, 302)
-        if self._status not in _REDIRECTS:
+        self.fixed_status = settings.number("status", 300, 399, 302)
+        if self.fixed_status not in _REDIRECTS:
             settings.refuse("status", f"must be one of {', '.join(map(str, _REDIRECTS))}")
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         location = b"Location: " + self._to.location(exchange, routed)
-        phrase = HTTPStatus(self._status).phrase.encode()
-        return PluginAnswer(self._status, (b"Content-Type: text/plain", location), phrase + b"\n")
+        phrase = HTTPStatus(self.fixed_status).phrase.encode()
+        return PluginAnswer(
+            self.fixed_status, (b"Content-Type: text/plain", location), phrase + b"\n"
+        )
 
 
 class HttpsRedirectPlugin(Plugin):

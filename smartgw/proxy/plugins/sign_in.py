@@ -10,6 +10,7 @@ from typing import Final, Protocol, cast
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings
 from smartgw.routing.rules.form import format_value
 from smartgw.routing.rules.paths import decoded
+from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
 
@@ -71,6 +72,22 @@ class SignInPlugin(Plugin):
             return False
         text = unicodedata.normalize("NFKC", decoded(path).decode(errors="replace"))
         return _AMBIGUOUS.search(text) is None
+
+    def admits(self) -> Admits:
+        lists = {
+            "email": self.emails,
+            "domain": self.domains,
+            "group": self.groups,
+            "key group": self.key_groups,
+            "hostname": [name.decode() for name in self._hostnames],
+            "exempt path": [path.decode() for path in self._exempt],
+        }
+        exemption = "anyone can reach the paths that sign_in exempts"
+        return Admits(
+            credential="single sign-on or an API key" if self.key_groups else "single sign-on",
+            anonymous_callers=exemption if self._exempt else "",
+            allowed=frozenset(f"{kind} {item}" for kind, items in lists.items() for item in items),
+        )
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         if self._exempt and self.is_exempt(exchange.request.target):

@@ -200,12 +200,18 @@ class Rules:
         upstreams: the named upstreams, excluding `HOSTS`.
         plugins: app-wide plugins, which run before route plugins.
         literal_paths: the app's hosts interpret paths exactly as the gateway matches them.
+        restricted_urls: URLs whose servers must not be in private networks.
     """
 
     routes: tuple[Route, ...] = ()
     upstreams: tuple[tuple[str, Upstream], ...] = ()
     plugins: tuple[PluginEntry, ...] = ()
     literal_paths: bool = False
+    restricted_urls: tuple[str, ...] = ()
+
+    def all_plugins(self) -> list[PluginEntry]:
+        """Return the plugins of the app and of all its routes."""
+        return [*self.plugins, *[plugin for route in self.routes for plugin in route.plugins]]
 
 
 def parse_glob(text: str) -> Glob:

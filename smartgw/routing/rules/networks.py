@@ -1,7 +1,7 @@
 """Sets of IP networks in rules, and the lookup of a client address in them."""
 
 from functools import lru_cache
-from ipaddress import ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
 
 from smartgw.base.client_ip import parse_client_ip
@@ -45,6 +45,32 @@ class Networks:
         number = int(network.network_address) >> key[1]
         return self._by_length[key].setdefault(number, allowed) is allowed
 
+    def listed(self, *, allowed: bool) -> frozenset[str]:
+        """Return the allowed or the denied networks, in CIDR notation."""
+        texts: set[str] = set()
+        for (version, host_bits), numbers in self._by_length.items():
+            for number, is_allowed in numbers.items():
+                if is_allowed is allowed and version == 4:
+                    texts.add(str(IPv4Network((number << host_bits, 32 - host_bits))))
+                elif is_allowed is allowed:
+                    texts.add(str(IPv6Network((number << host_bits, 128 - host_bits))))
+        return frozenset(texts)
+
+    def allows_everyone(self) -> bool:
+        """Return whether the allowed networks add up to all IPv4 or all IPv6 addresses."""
+        for version, bits in ((4, 32), (6, 128)):
+            ranges = sorted(
+                [
+                    (number << host_bits, (number + 1) << host_bits)
+                    for (each, host_bits), numbers in self._by_length.items()
+                    for number, is_allowed in numbers.items()
+                    if each == version and is_allowed
+                ]
+            )
+            if _covers(ranges, bits):
+                return True
+        return False
+
     def lookups(self) -> int:
         """Return the maximum number of table lookups that `find` needs."""
         return len(self._by_length)
@@ -58,6 +84,16 @@ class Networks:
                 if allowed is not None:
                     return allowed
         return None
+
+
+def _covers(ranges: list[tuple[int, int]], bits: int) -> bool:
+    """Return whether sorted, half-open ranges contain every number of this size."""
+    covered = 0
+    for start, end in ranges:
+        if start > covered:
+            return False
+        covered = max(covered, end)
+    return covered == 1 << bits
 
 
 @lru_cache(_ADDRESS_CACHE_SIZE)

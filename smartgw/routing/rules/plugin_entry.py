@@ -1,6 +1,7 @@
 """The plugin base class, with only the attributes that routing needs."""
 
 import re
+from dataclasses import dataclass
 from typing import Final
 
 POLICY: Final = "policy"
@@ -17,13 +18,52 @@ def check_policy_name(name: object) -> str:
     return name
 
 
+@dataclass(frozen=True, kw_only=True)
+class Admits:
+    """Whom a guard lets through.
+
+    This is the only description of a guard. It decides the access level that an app reports, and
+    whether a change to its rules needs `force` or a warning.
+
+    Attributes:
+        credential: What gets a request through, such as "a password", or empty if nothing does.
+        anonymous_callers: A clause that says which requests pass without a credential, such as
+            "the networks that ip_filter admits need no credential". Empty if none do.
+        anyone: Requests pass from anywhere without a credential, apart from those in `denied`.
+        allowed: The users, groups, networks or paths that the settings list, as text. None means
+            that any change to the settings may admit more callers.
+        denied: The callers that the settings exclude.
+        passwords: Each user's name and password hash, or the reference to its secret.
+        may_respond: The guard may answer a request itself, so that later guards don't run.
+    """
+
+    credential: str = ""
+    anonymous_callers: str = ""
+    anyone: bool = False
+    allowed: frozenset[str] | None = None
+    denied: frozenset[str] = frozenset()
+    passwords: frozenset[tuple[str, str]] = frozenset()
+    may_respond: bool = False
+
+    def is_within(self, other: "Admits") -> bool:
+        """Return whether `other`, which describes the same plugin, admits all of these callers."""
+        if self.allowed is None or other.allowed is None:
+            return False
+        return self.allowed <= other.allowed and self.denied >= other.denied
+
+
+NOBODY: Final = Admits()
+"""Describes a guard that rejects every request."""
+
+
 class PluginEntry:
     """One entry in a plugin list, and the base class of every plugin.
 
     Attributes:
         name: the plugin name, such as `headers`.
         text: the entry as canonical JSON. Entries with equal text are the same guard.
-        guard: whether the plugin can reject a request.
+        guard: whether the plugin can reject a request. If so, see `admits`.
+        fixed_status: the status with which the plugin answers instead of the app, or 0.
         signs_in: whether the plugin needs the visitor's session.
         prompts: whether the plugin can make a browser prompt for a password.
         rewrites: whether the plugin can change the request path.
@@ -32,6 +72,7 @@ class PluginEntry:
     """
 
     guard: bool = False
+    fixed_status: int = 0
     signs_in: bool = False
     prompts: bool = False
     rewrites: bool = False
@@ -41,3 +82,13 @@ class PluginEntry:
     def __init__(self, name: str, text: str) -> None:
         self.name = name
         self.text = text
+
+    def admits(self) -> Admits | None:
+        """Return whom the plugin lets through, or None if it does not restrict who may call.
+
+        Unless a guard overrides this, it is protected from removal, and its app counts as partly
+        public. A guard that only enforces a limit returns None.
+        """
+        if not self.guard:
+            return None
+        return Admits(anonymous_callers=f"the {self.name} plugin decides who gets in")

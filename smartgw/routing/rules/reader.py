@@ -239,7 +239,8 @@ def read_rules(value: object, readers: Readers) -> Rules:
     routes = [reader.route(FieldReader(entry, pointer, faults)) for pointer, entry in entries]
     plugins = read_plugins(form, readers.plugin)
     literal = form.flag("literal_paths")
-    for pointer, text in form.texts("restricted_urls", MAX_ROWS):
+    restricted_urls = form.texts("restricted_urls", MAX_ROWS)
+    for pointer, text in restricted_urls:
         if not text.startswith(("http://", "https://")):
             form.add_error(pointer, "must be the URL of an upstream or of forward_auth")
     form.end()
@@ -248,19 +249,24 @@ def read_rules(value: object, readers: Readers) -> Rules:
         _reject_duplicates(form, routes)
     if faults:
         raise RulesRefused(*faults)
-    return Rules(tuple(routes), tuple(upstreams), plugins, literal)
+    return Rules(
+        routes=tuple(routes),
+        upstreams=tuple(upstreams),
+        plugins=plugins,
+        literal_paths=literal,
+        restricted_urls=tuple(text for _, text in restricted_urls),
+    )
 
 
 def read_plugins(
     form: FieldReader,
     read: ReadPlugin,
     variables: frozenset[str] = frozenset(),
-    minimum: int = 0,
     upstreams: Collection[str] = (),
 ) -> tuple[PluginEntry, ...]:
     """Parse the `plugins` field. A plugin may be limited to one of `upstreams`."""
     found: list[PluginEntry] = []
-    for pointer, entry in form.entries("plugins", MAX_PLUGINS, minimum):
+    for pointer, entry in form.entries("plugins", MAX_PLUGINS, 0):
         try:
             found.append(read(entry, pointer, variables))
         except RulesRefused as error:
@@ -306,7 +312,7 @@ class _RouteReader:
             strip_path=form.flag("strip_path"),
             preserve_host=preserve if "preserve_host" in form else None,
             plugins=read_plugins(
-                form, self._readers.plugin, frozenset.intersection(*variables), 1, upstreams
+                form, self._readers.plugin, frozenset.intersection(*variables), upstreams
             ),
             splits_requests=splits_requests,
         )

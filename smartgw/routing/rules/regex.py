@@ -3,6 +3,7 @@
 import re
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any, Final
 
 MAX_REGEXES: Final = 200
@@ -57,6 +58,19 @@ class Regex:
     def may_be_path(self) -> bool:
         """Return False if no matching value starts with a slash."""
         return self._range is None or self._range[0][:1] <= b"/" <= self._range[1]
+
+    def lowest_value(self) -> bytes:
+        """Return a lower bound of the matching values, which is often the shortest of them."""
+        return b"" if self._range is None else self._range[0]
+
+    def common_prefix(self) -> bytes:
+        """Return bytes with which every matching value starts."""
+        lowest, highest = self._range or (b"", b"")
+        if highest[-1:] > b"\0" and not self.matches(highest):
+            # The values of `/a/.*` end just below the bound `/a0`, so they all start with `/a/`.
+            highest = highest[:-1] + bytes([highest[-1] - 1])
+        pairs = zip(lowest, highest, strict=False)
+        return bytes(low for low, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
     def cost(self, value: bytes) -> int:
         """Return the work units (see index.py) if every instruction has to read every byte."""

@@ -173,7 +173,7 @@ class RouteTable:
         self.app_id = app_id
         self.readable = rules is not None
         self.rules = rules = rules or Rules()
-        plugins = [*rules.plugins, *[each for route in rules.routes for each in route.plugins]]
+        plugins = rules.all_plugins()
         self.sign_ins = tuple([plugin for plugin in plugins if plugin.signs_in])
         self.prompts = any([plugin.prompts for plugin in plugins])
         self.upstreams = dict(rules.upstreams)

@@ -30,9 +30,10 @@ from smartgw.features.apps.access_policy import (
     parse_access_policy,
     write_access_policy,
 )
+from smartgw.features.apps.api.access import AccessReader
 from smartgw.features.apps.deleted import with_former_owner
 from smartgw.features.apps.effects import likely_typos, warn_about_omissions
-from smartgw.features.apps.exposure import AccessView, access_view
+from smartgw.features.apps.exposure import AccessView, access_view, other_states
 from smartgw.features.apps.placement import keep_placement
 from smartgw.features.apps.queries import app_names, is_internal_app
 from smartgw.features.apps.records import (
@@ -137,7 +138,9 @@ class AppsApi(Endpoints, tag="apps"):
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._apps = Records(context, kind=APPS, name="app", shown=self._app_json)
+        self._apps = Records(context, kind=APPS, name="app", shown=self._with_access)
+        self._reader = Records(context, kind=APPS, name="app", shown=self._app_json)
+        self._access = AccessReader(context)
 
     @endpoint(
         "GET",
@@ -152,9 +155,13 @@ class AppsApi(Endpoints, tag="apps"):
         Apps are sorted by ID.
         """
         covers = call.service.permissions.covers_app
-        return await self._apps.page(
+        reply = await self._reader.page(
             call, "apps", lambda app: covers(app.app_id) and query.matches(app)
         )
+        rows = reply.body["apps"]
+        await self._access.add_to(rows, self._context.state, call.tenants)
+        rows[:] = (row for row in rows if row["access"])  # the others were just deleted
+        return reply
 
     @endpoint("GET", "/api/v3/apps/{app_id}", AppResource, versioned=True)
     async def read_app(self, call: ApiRequest) -> Reply:
@@ -163,7 +170,9 @@ class AppsApi(Endpoints, tag="apps"):
         Returns the app as applied on this gateway. The Age header shows how stale it may be.
         """
         app_id = call.path["app_id"]
-        return self._apps.read(call, app_key(app_id), app_id, cacheable=False)
+        reply = self._reader.read(call, app_key(app_id), app_id, cacheable=False)
+        await self._access.add_to([reply.body], self._context.state, call.tenants)
+        return reply
 
     @endpoint(
         "PUT",
@@ -234,6 +243,11 @@ class AppsApi(Endpoints, tag="apps"):
         cascade = partial(self._context.app_deletions.cascade, app_id)
         return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, cascade=cascade)
 
+    def _with_access(self, desired: ConfigState, app: App) -> dict[str, Any]:
+        """Describe an app that is being written. The store has already parsed its rules."""
+        access = access_view(desired, app, other_states(self._context, desired))
+        return {**self._app_json(desired, app), "access": access}
+
     def _app_json(self, desired: ConfigState, app: App) -> dict[str, Any]:
         label, hostnames = app_names(desired, app)
         bases = self._context.settings.base_domains
@@ -242,7 +256,6 @@ class AppsApi(Endpoints, tag="apps"):
             **APP_CODEC.dump(app, include_defaults=True, by_alias=False),
             **write_access_policy(app.access),
             "status": self._context.statuses.app(app.app_id).view(),
-            "access": access_view(self._context, desired, app),
             "internal": is_internal_app(desired, app.app_id),
             "served": [*subdomains, *hostnames],
         }

@@ -31,6 +31,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import Records, store_of
 from smartgw.control.api.responses import ApiError, BadBody, not_stored, unavailable
 from smartgw.control.context import Context
+from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import get_app, get_rules
 from smartgw.features.apps.records import (
     PLATFORM,
@@ -269,7 +270,9 @@ class RulesApi(Endpoints, tag="apps"):
         value, rules = await self._read_app_rules(call)
         if call.service.permissions.apps is not None:
             assert isinstance(value, dict)
-            if added := added_urls(get_rules(store_of(self._context).state, app_id), value):
+            stored = get_rules(store_of(self._context).state, app_id)
+            old = await self._executor.run(call.tenants, readable_rules, stored)
+            if added := added_urls(old, rules):
                 value[FIELD] = sorted(added.union(value.get(FIELD) or ()))
         return await self._put(call, app_id, value, rules)
 

@@ -42,8 +42,8 @@ from smartgw.features.apps.records import (
     policy_key,
     rules_key,
     rules_part_key,
-    upstream_apps,
 )
+from smartgw.features.apps.references import upstream_apps
 from smartgw.features.changes.history import Content
 from smartgw.features.changes.managers import is_live
 from smartgw.features.dns.records import head_key, origin_of_key

@@ -13,6 +13,7 @@ from typing import Final
 from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.deleted import CONTROLLER_PREFIXES, DELETED_APPS, marker_for
 from smartgw.features.apps.records import APPS, App
+from smartgw.features.apps.rule_effects import restored_passwords
 from smartgw.features.certificates.records import expiry_of
 from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records
 from smartgw.features.changes.backup.client import BucketClient, for_each
@@ -54,6 +55,7 @@ def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effe
     old, new = before.record(key), after.record(key)
     if (old or new) and (hook := links_at(key).effects) is not None:
         yield from hook(before, after, key)
+    yield from restored_passwords(before, after, key)
     match old, new:
         case App() as app, None:
             yield Effect(key, "removed", f"app {app.app_id} is deleted")

@@ -1,6 +1,5 @@
 """How the shared state stores API tokens, and the checks that they add to every write."""
 
-import json
 from collections.abc import Iterator
 from dataclasses import replace
 from operator import attrgetter
@@ -8,6 +7,7 @@ from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import find_secret_references
+from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import (
     app_tenant,
     apps_of_keys,
@@ -104,9 +104,8 @@ def _unrestricted_urls(before: ConfigState, after: ConfigState, app_id: str) -> 
         return set()
     urls = {provider.url for provider in providers_of(app)}
     urls -= {provider.url for provider in providers_of(get_app(before, app_id))}
-    return urls | added_urls(
-        get_rules(before, app_id), json.loads(get_rules(after, app_id) or b"{}")
-    )
+    old, new = (readable_rules(get_rules(state, app_id)) for state in (before, after))
+    return urls | added_urls(old, new)
 
 
 def _may_redirect_provider_key(before: ConfigState, after: ConfigState, app_id: str) -> bool:

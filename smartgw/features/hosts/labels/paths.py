@@ -12,9 +12,9 @@ from functools import cache, partial
 
 from smartgw.features.apps.deleted import CONTROLLER_PREFIXES
 from smartgw.features.apps.domain_keys import DOMAINS
-from smartgw.features.apps.expansion import host_selectors
 from smartgw.features.apps.labeled_hostnames import LabeledHostname
 from smartgw.features.apps.labeled_paths import MAX_PATHS, LabeledPath, read_paths, write_paths
+from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import app_of_claim, create_policy_command, get_app, get_rules
 from smartgw.features.apps.records import (
     LABELED_HOSTNAMES,
@@ -30,6 +30,7 @@ from smartgw.features.hosts.labels.plan import Agent, Plan, Request
 from smartgw.features.hosts.labels.policies import Choice, PolicyChooser, Scope
 from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.routing.grants import host_grant
+from smartgw.routing.rules.document import HostSubset, path_group
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.kinds import claims_of
 from smartgw_hosts.tunnel.inventory import ContainerProblem
@@ -233,10 +234,11 @@ def _custom_domains(state: ConfigState) -> Mapping[str, Set[str]]:
 
 def _unrouted(document: bytes | None, wanted: _Wanted) -> list[tuple[Request, str]]:
     """Return the containers with a path that the operator's own rules do not select."""
-    selected = {(hosts.get("path"), hosts.get("policy", "")) for hosts in host_selectors(document)}
+    upstreams = readable_rules(document).upstreams
+    selected = {upstream.group for _, upstream in upstreams if isinstance(upstream, HostSubset)}
     errors = []
     for route, requests in wanted.items():
-        if route.path and (route.path, route.policy) not in selected:
+        if route.path and path_group(route.path, route.policy) not in selected:
             policy = route.policy and f', policy = "{route.policy}"'
             error = (
                 "the app has its own rules, which labels never change; add a route to an upstream "

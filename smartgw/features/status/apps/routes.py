@@ -1,11 +1,10 @@
 """Reduces an app's rules or model catalog to where its requests go."""
 
 import hashlib
-import json
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from smartgw.base.hostnames import canonical_label
+from smartgw.features.apps.parsed import parse_rules
 from smartgw.features.apps.records import App
 from smartgw.routing.model_catalog import Deployment
 from smartgw.routing.rules.document import (
@@ -20,8 +19,6 @@ from smartgw.routing.rules.document import (
 )
 from smartgw.routing.rules.paths import PathPattern
 from smartgw.routing.rules.plugin_entry import PluginEntry
-from smartgw.routing.rules.reader import Readers, read_rules
-from smartgw_hosts.protocol.strict_json import parse_object
 
 _ANY_REQUEST: Final = RouteMatch(PathPattern())
 _IMPLICIT_ROUTE: Final = Route("", (_ANY_REQUEST,))
@@ -64,13 +61,8 @@ def url_key(tenant: str, url: str) -> str:
 
 def destinations(app: App, document: bytes | None) -> tuple[Destination, ...] | None:
     """Return the destinations of an app with these rules, or None if they are unreadable."""
-    rules = Rules()
-    if document is not None:
-        readers = Readers(_plugin_entry, lambda _: True, canonical_label, strict=False)
-        try:
-            rules = read_rules(parse_object(document), readers)
-        except ValueError:
-            return None
+    if (rules := parse_rules(document)) is None:
+        return None
     if answer := _fixed_answer(rules.plugins):
         return (Destination("", (answer,)),)
     if app.access is not None and app.access.catalog is not None:
@@ -118,17 +110,6 @@ def _targets(app: App, rules: Rules, route: Route) -> Iterator[Target]:
             yield upstream
 
 
-def _plugin_entry(value: object, pointer: str, variables: frozenset[str]) -> PluginEntry:
-    """Read a plugin without loading it, which would need its secrets and files."""
-    if not isinstance(value, dict) or len(value) != 1:
-        raise ValueError(f"{pointer} is not a plugin")
-    ((name, settings),) = value.items()
-    return PluginEntry(name, json.dumps(settings if isinstance(settings, dict) else {}))
-
-
 def _fixed_answer(plugins: tuple[PluginEntry, ...]) -> StatusUpstream | None:
-    defaults = {"redirect": 302, "respond": 503}
-    for plugin in plugins:
-        if plugin.name in defaults:
-            return StatusUpstream(json.loads(plugin.text).get("status") or defaults[plugin.name])
-    return None
+    statuses = (plugin.fixed_status for plugin in plugins if plugin.fixed_status)
+    return next(map(StatusUpstream, statuses), None)

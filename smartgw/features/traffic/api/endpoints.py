@@ -10,6 +10,7 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.responses import ApiError, require_app
 from smartgw.control.context import Context
+from smartgw.features.apps.api.access import AccessReader
 from smartgw.features.traffic import models
 from smartgw.features.traffic.api.views import View
 from smartgw.features.traffic.collector import Collector
@@ -23,6 +24,7 @@ class TrafficApi(Endpoints, tag="gateway"):
         self._context = context
         self._peers = peers
         self._collector = collector
+        self._access = AccessReader(context)
 
     @endpoint("GET", "/api/v3/traffic", models.TrafficSummary, scope=OperationScope.TENANTS)
     async def read_traffic(self, call: ApiRequest) -> Reply:
@@ -120,6 +122,7 @@ class TrafficApi(Endpoints, tag="gateway"):
         if gateway not in ("", self._context.heartbeat.name):
             self._context.api.relay.find(gateway)
         return View(
+            access=self._access,
             context=self._context,
             peers=self._peers,
             collector=self._collector,

@@ -12,7 +12,7 @@ from smartgw.base.permissions import DEFAULT_TENANT, Permissions
 from smartgw.control.api.responses import bad_parameter, unknown
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status
-from smartgw.features.apps.exposure import access_view
+from smartgw.features.apps.api.access import AccessReader
 from smartgw.features.apps.queries import get_app, serving_app
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.hosts.tunnels.joining import app_url
@@ -73,12 +73,14 @@ class View:
         context: Context,
         peers: Peers,
         collector: Collector,
+        access: AccessReader,
         permissions: Permissions,
         gateway: str,
     ) -> None:
         self._context = context
         self._peers = peers
         self._collector = collector
+        self._access = access
         self._gateway = gateway
         self._state = context.state
         self._hosts = HostIndex()
@@ -209,6 +211,7 @@ class View:
         busiest = messages.MinuteQuery(tables=(Table.TOTAL,), tenants=self._tenants)
         page = await self._page(found, query, busiest, _series_key)
         rows = [self._app_row(app.app_id, tally) async for app, tally in slices.sliced(page)]
+        await self._access.add_to(rows, self._state, self._permissions.tenants)
         return {"apps": rows, **self._page_fields(query, len(found), len(visible))}
 
     async def app(self, app_id: str) -> Json:
@@ -223,6 +226,7 @@ class View:
         for (_, reason), tally in by_cluster.items():
             errors[reason] += tally.requests
         row = self._app_row(app_id, traffic.get(key, _NO_TRAFFIC))
+        await self._access.add_to([row], self._state, self._permissions.tenants)
         return row | {"coverage": self._coverage(), "errors": dict(errors.most_common())}
 
     def _app_row(self, app_id: str, traffic: Tally) -> Json:
@@ -234,7 +238,6 @@ class View:
             "url": app_url(app_id, self._state, self._context.settings) or None,
             "owner": self._context.apps.owner(app_id),
             "status": self._context.statuses.app(app_id).view(),
-            "access": record and access_view(self._context, self._state, record),
             "hosts": asdict(self._hosts.by_app.get(app_id, _NO_HOSTS)),
             "stats": self._stats(traffic),
         }

@@ -20,6 +20,7 @@ from smartgw.proxy.plugins.plugin import (
     PluginRefusal,
     PluginSettings,
 )
+from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
 from smartgw.transport.exchange import Exchange
 from smartgw_hosts.http.syntax import LINE_BYTES, is_token, normalize_header_name
@@ -81,6 +82,9 @@ class PythonPlugin(Plugin):
         if on_failure not in ("refuse", "pass"):
             settings.refuse("on_failure", 'must be "refuse" or "pass"')
         self._fail_open = on_failure == "pass"
+
+    def admits(self) -> Admits:
+        return Admits(anonymous_callers="a python plugin decides who gets in", may_respond=True)
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         return self._call("before_request", exchange, routed, response=None)

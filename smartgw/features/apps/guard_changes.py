@@ -1,0 +1,411 @@
+"""Finds the requests that lose a guard when rules change.
+
+A request can lose a guard only if it matches a guarded row of the old route table and a row of the
+new one that lacks the guard. For each such pair there are three possibilities:
+
+- An earlier row of either table takes all the requests that the two share, so the pair is harmless.
+- The real tables route an example request to the two rows, which proves the loss.
+- Neither can be shown, as with regular expressions. This counts as a loss.
+"""
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from itertools import islice
+from typing import Final, NamedTuple
+
+from smartgw.base.errors import Reason
+from smartgw.features.apps.exposure import DEFAULT_ROUTE, error_statuses
+from smartgw.features.apps.overlap import Example, Overlap, is_single_path, overlap_of
+from smartgw.features.apps.parsed import DocumentCache, parse_rules
+from smartgw.features.apps.route_analysis import covers
+from smartgw.routing.rules.document import Route, Rules
+from smartgw.routing.rules.index import Row, hostname_keys
+from smartgw.routing.rules.paths import regex_input
+from smartgw.routing.rules.plugin_entry import NOBODY, Admits, PluginEntry
+from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
+from smartgw.state.effects import name_some
+
+MAX_WORK: Final = 400_000
+"""The work limit for one comparison. A unit takes one or two microseconds."""
+_OVERLAP_COST: Final = 10
+_LOOKUP_COST: Final = 100
+_MAX_EXAMPLES: Final = 48
+"""The number of example requests that are tried for one pair of rows and one method."""
+_MAX_LOSSES: Final = 10
+_STATUS_UPSTREAM: Final = "status upstream"
+
+
+class GuardChange(NamedTuple):
+    """A guard that covers less. If it only admits more callers, it does not need `force`."""
+
+    message: str
+    needs_force: bool
+
+
+_RESULTS: Final = DocumentCache[tuple[GuardChange, ...]](1 << 20)
+
+
+def guard_changes(subject: str, old: bytes | None, new: bytes | None) -> tuple[GuardChange, ...]:
+    """Compare two rules documents whose policies are expanded, or two policies.
+
+    Args:
+        subject: How messages name the owner of the rules, such as "app shop".
+    """
+    if old is None or old == new:
+        return ()
+
+    def compare() -> tuple[GuardChange, ...]:
+        old_rules, new_rules = parse_rules(old), parse_rules(new)
+        if old_rules is None:
+            message = f"{subject} had unreadable rules, which may have had guards"
+            return (GuardChange(message, needs_force=True),)
+        # Unreadable rules reject all requests.
+        return () if new_rules is None else tuple(compare_rules(subject, old_rules, new_rules))
+
+    return _RESULTS.get([subject.encode(), old, new or b"{}"], compare)
+
+
+def compare_rules(subject: str, old: Rules, new: Rules) -> list[GuardChange]:
+    """Return the guards that some request loses, followed by those that admit more callers."""
+    return _Comparison(subject, old, new).run()
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Guard:
+    """A plugin that keeps callers out. `route` is empty for a plugin of the whole app."""
+
+    name: str
+    text: str
+    admits: Admits
+    route: str
+
+    def is_as_strict_as(self, old: "_Guard") -> bool:
+        return self.text == old.text or self.admits.is_within(old.admits)
+
+
+class _Fate(Enum):
+    """What becomes of a guard for some requests."""
+
+    KEPT = auto()
+    WIDENED = auto()
+    """It admits more callers, all of whom need a credential or were added to its own settings."""
+    OPENED = auto()
+    """Its settings now admit anyone."""
+    REPLACED = auto()
+    """Another guard of its kind applies, which may admit other callers without a credential."""
+    LOST = auto()
+
+
+def _fate(guard: _Guard, old: Sequence[_Guard], new: Sequence[_Guard]) -> _Fate:
+    """Return what becomes of one of the `old` guards of a request that now meets the `new` ones."""
+    successors = [other for other in new if other.name == guard.name]
+    if any(other.admits == NOBODY for other in new):
+        return _Fate.KEPT
+    if not successors:
+        return _Fate.LOST
+    if any(other.is_as_strict_as(guard) for other in successors):
+        return _Fate.KEPT
+    if any(not other.admits.anonymous_callers for other in successors):
+        return _Fate.WIDENED
+    old_texts = {other.text for other in old}
+    edited = [
+        each for each in successors if each.route == guard.route and each.text not in old_texts
+    ]
+    if not edited:
+        return _Fate.REPLACED
+    opens = not guard.admits.anyone and all(other.admits.anyone for other in edited)
+    return _Fate.OPENED if opens else _Fate.WIDENED
+
+
+def _guards(plugins: Sequence[PluginEntry], route: str = "") -> list[_Guard]:
+    return [
+        _Guard(plugin.name, plugin.text, admits, route)
+        for plugin in plugins
+        if (admits := plugin.admits()) is not None
+    ]
+
+
+class _Version:
+    """The old or the new rules.
+
+    Attributes:
+        shared: The guards of the whole app.
+        own: The guards of each route, by its name.
+        rows: The reachable rows in order of precedence, by a key that both versions share.
+    """
+
+    def __init__(self, rules: Rules, match_ids: dict[object, int]) -> None:
+        self.table = RouteTable("", replace(rules, routes=rules.routes or (DEFAULT_ROUTE,)))
+        self.shared = _guards(rules.plugins)
+        self.own = {route.name: self._guards_of(route) for route in self.table.rules.routes}
+        self.rows: dict[tuple[int, bytes, bytes], Row] = {}
+        ids: dict[int, int] = {}
+        for row in self.table.rows:
+            match = row.match
+            if id(match) not in ids:
+                condition = replace(match, path=replace(match.path, names=()), hosts=(), sni=())
+                ids[id(match)] = match_ids.setdefault(condition, len(match_ids))
+            self.rows.setdefault((ids[id(match)], row.host, row.sni), row)
+
+    def _guards_of(self, route: Route) -> list[_Guard]:
+        guards = _guards(route.plugins, route.name)
+        statuses = error_statuses(self.table, route)
+        # A 5xx status stands for maintenance or a missing backend, which are meant to end.
+        if statuses and max(statuses) < 500:
+            guards.append(_Guard(_STATUS_UPSTREAM, _STATUS_UPSTREAM, NOBODY, route.name))
+        return guards
+
+    def guards(self, route: Route) -> list[_Guard]:
+        return self.shared + self.own[route.name]
+
+
+class _Finished(Exception):
+    """The comparison has reached its work limit, or has found enough to report."""
+
+
+class _Comparison:
+    """Compares two versions of an app's rules."""
+
+    def __init__(self, subject: str, old: Rules, new: Rules) -> None:
+        self._subject = subject
+        match_ids: dict[object, int] = {}
+        self._old = _Version(old, match_ids)
+        self._new = _Version(new, match_ids)
+        self._work = 0
+        self._fates: dict[tuple[str, str], dict[_Guard, _Fate]] = {}
+        self._proven: dict[tuple[str, str], str] = {}
+        self._uncertain: dict[tuple[str, str], str] = {}
+        self._widened: dict[str, set[str]] = {}
+        self._unsettled = self._unsettled_shared_guards()
+
+    def run(self) -> list[GuardChange]:
+        try:
+            for old_row, new_row in self._pairs():
+                self._compare_rows(old_row, new_row)
+            self._check_other_spellings()
+        except _Finished:
+            pass
+        losses = list((self._uncertain | self._proven).values())
+        if self._work > MAX_WORK and not self._proven:
+            losses = [
+                f"{self._subject} may lose a guard; too many of its routes change to check them "
+                "all, so change fewer at once if you are unsure"
+            ]
+        changes = [GuardChange(message, needs_force=True) for message in losses[:_MAX_LOSSES]]
+        for name, routes in sorted(self._widened.items()):
+            where = "" if "" in routes else f" to route {name_some(routes)}"
+            message = f"the changed guard {name} of {self._subject} may admit more callers{where}"
+            changes.append(GuardChange(message, needs_force=False))
+        return changes
+
+    def _spend(self, work: int) -> None:
+        self._work += work
+        if self._work > MAX_WORK:
+            raise _Finished
+
+    # ---- which guards and rows to compare ----
+
+    def _unsettled_shared_guards(self) -> list[_Guard]:
+        """Return the old guards of the whole app that no longer apply to the whole app."""
+        unsettled = []
+        for guard in self._old.shared:
+            fate = _fate(guard, self._old.shared, self._new.shared)
+            if fate is _Fate.WIDENED:
+                self._widened.setdefault(guard.name, set()).add("")
+            elif fate is not _Fate.KEPT:
+                unsettled.append(guard)
+        return unsettled
+
+    def _at_risk(self, route: Route) -> list[_Guard]:
+        return self._unsettled + self._old.own[route.name]
+
+    def _pairs(self) -> Iterator[tuple[Row, Row]]:
+        """Yield each guarded old row with the new rows that may get some of its requests."""
+        old, new = self._old.rows, self._new.rows
+        # Rows that both tables have in the same order cannot take requests from each other.
+        unmoved = _longest_increasing([new[key].position for key in old if key in new])
+        moved = [(key, row) for key, row in new.items() if row.position not in unmoved]
+        for key, old_row in old.items():
+            if not self._at_risk(old_row.route):
+                continue
+            twin = new.get(key)
+            is_unmoved = twin is not None and twin.position in unmoved
+            if twin is not None:
+                yield old_row, twin
+            for new_key, new_row in moved if is_unmoved else new.items():
+                self._spend(1)
+                if twin is not None and new_row.position >= twin.position:
+                    break  # the twin takes the remaining requests
+                was_earlier = new_key in old and old[new_key].position < old_row.position
+                if not was_earlier:
+                    yield old_row, new_row
+
+    def _changed_guards(self, old: Route, new: Route) -> dict[_Guard, _Fate]:
+        """Return the guards that a request does not keep if it moves between two routes."""
+        key = old.name, new.name
+        if key not in self._fates:
+            before, after = self._old.guards(old), self._new.guards(new)
+            self._spend(len(self._at_risk(old)) * (1 + len(after)))
+            fates = {guard: _fate(guard, before, after) for guard in self._at_risk(old)}
+            self._fates[key] = {
+                guard: fate for guard, fate in fates.items() if fate is not _Fate.KEPT
+            }
+        return self._fates[key]
+
+    def _unreported_losses(self, old: Route, new: Route) -> dict[_Guard, _Fate]:
+        return {
+            guard: fate
+            for guard, fate in self._changed_guards(old, new).items()
+            if fate is not _Fate.WIDENED and (guard.route, guard.name) not in self._proven
+        }
+
+    # ---- comparing two rows ----
+
+    def _compare_rows(self, old: Row, new: Row) -> None:
+        changed = self._changed_guards(old.route, new.route)
+        losses = self._unreported_losses(old.route, new.route)
+        widened = [guard for guard, fate in changed.items() if fate is _Fate.WIDENED]
+        if not (losses or widened) or (overlap := self._overlap(old, new)) is None:
+            return
+        for part in overlap.by_method():
+            if self._is_taken(self._old, part, old) or self._is_taken(self._new, part, new):
+                continue
+            for guard in widened:
+                self._widened.setdefault(guard.name, set()).add(guard.route)
+            if not losses:
+                return
+            if example := self._example(part, old.route, new.route):
+                self._report_loss(losses, new.route, example)
+                return
+            self._report_doubt(losses, old.route, new.route, part)
+
+    def _overlap(self, old: Row, new: Row) -> Overlap | None:
+        self._spend(_OVERLAP_COST + _size(old) + _size(new))
+        self._spend(len(old.match.clients) * len(new.match.clients))
+        return overlap_of(old, new)
+
+    def _is_taken(self, version: _Version, overlap: Overlap, row: Row) -> bool:
+        """Return whether one row that precedes `row` matches every request of an overlap."""
+        index, path = version.table.index, overlap.row.match.path
+        candidates, steps = index.find_rows(path.segments, MAX_WORK)
+        self._spend(_OVERLAP_COST + steps + len(candidates) + 2 * len(index.by_regex))
+        text = regex_input(path.segments) if is_single_path(path) else None
+        for regex, rows_by_host in index.by_regex.items():
+            if regex in overlap.regexes or (text is not None and regex.matches(text)):
+                candidates.append(rows_by_host)
+        hosts = hostname_keys(overlap.row.host)
+        size = _size(overlap.row)
+        for rows in (by_host.get(host, ()) for by_host in candidates for host in hosts):
+            for other in rows:
+                if other.position >= row.position:
+                    break
+                self._spend((1 + size) * (1 + _size(other)))
+                if (path.exact or not other.match.path.exact) and covers(other, overlap.row):
+                    return True
+        return False
+
+    def _example(self, overlap: Overlap, old: Route, new: Route) -> Example | None:
+        """Return a request that the real tables give to these two routes, if one can be found."""
+        for example in islice(overlap.examples(), _MAX_EXAMPLES):
+            self._spend(_LOOKUP_COST)
+            before, after = example.route_in(self._old.table), example.route_in(self._new.table)
+            if (_route_of(before), _route_of(after)) == (old.name, new.name):
+                return example
+        return None
+
+    def _check_other_spellings(self) -> None:
+        """Find paths such as `/admin;` that were rejected because apps read them as a guarded one.
+
+        The new table rejects them only if it still has guard plugins for the path itself.
+        """
+        old, new = self._old.table, self._new.table
+        becomes_literal = new.rules.literal_paths and not old.rules.literal_paths
+        routes_differ = len({row.guards for row in new.rows}) > 1
+        for key, row in self._old.rows.items():
+            twin = self._new.rows.get(key)
+            is_protected = twin is not None and bool(twin.guards) and not becomes_literal
+            if is_protected or not row.guards or not self._old.own[row.route.name]:
+                continue
+            overlap = self._overlap(row, row)
+            for plain in islice(overlap.examples(), 1) if overlap else ():
+                self._spend(_LOOKUP_COST)
+                example = replace(plain, path=plain.path + b";")
+                was_rejected = example.route_in(old) == RouteMiss(Reason.AMBIGUOUS_PATH)
+                if was_rejected and isinstance(found := example.route_in(new), FoundRoute):
+                    losses = self._unreported_losses(row.route, found.route)
+                    self._report_loss(losses, found.route, example)
+            if becomes_literal and routes_differ:
+                for guard in self._old.own[row.route.name]:
+                    self._uncertain.setdefault(
+                        (guard.route, guard.name),
+                        f"with literal_paths, other spellings of the paths of route {guard.route} "
+                        f"of {self._subject} may avoid the guard {guard.name}",
+                    )
+
+    # ---- messages ----
+
+    def _report_loss(self, losses: dict[_Guard, _Fate], new: Route, example: Example) -> None:
+        is_public = all(guard.admits.anyone for guard in self._new.guards(new))
+        result = f"{example} would become public" if is_public else str(example)
+        if new is not DEFAULT_ROUTE:
+            result += (
+                f" through route {new.name}" if is_public else f" would go to route {new.name}"
+            )
+        for guard, fate in losses.items():
+            message = f"{self._describe(guard, fate)}; for example, {result}"
+            self._proven[guard.route, guard.name] = message
+        if len(self._proven) >= _MAX_LOSSES:
+            raise _Finished
+
+    def _describe(self, guard: _Guard, fate: _Fate) -> str:
+        subject = self._subject
+        requests = f"requests for route {guard.route} of {subject}"
+        if fate is _Fate.OPENED:
+            where = f" to route {guard.route}" if guard.route else ""
+            return f"the changed guard {guard.name} of {subject} admits anyone{where}"
+        loses = f"{requests} lose" if guard.route else f"{subject} loses"
+        if fate is _Fate.REPLACED:
+            return f"{loses} the guard {guard.name} for another one that may admit other callers"
+        return f"{loses} the guard {guard.name}"
+
+    def _report_doubt(
+        self, losses: dict[_Guard, _Fate], old: Route, new: Route, overlap: Overlap
+    ) -> None:
+        reason = "because several routes share these requests"
+        if overlap.has_regex or self._old.table.index.by_regex or self._new.table.index.by_regex:
+            reason = "because of a regular expression"
+        for guard in losses:
+            self._uncertain.setdefault(
+                (guard.route, guard.name),
+                f"requests for route {old.name} of {self._subject} may go to route {new.name} and "
+                f"lose the guard {guard.name}, which cannot be ruled out {reason}",
+            )
+
+
+def _route_of(found: FoundRoute | RouteMiss) -> str | None:
+    return found.route.name if isinstance(found, FoundRoute) else None
+
+
+def _size(row: Row) -> int:
+    """Return the number of conditions that comparing a row has to read."""
+    match = row.match
+    criteria = len(match.headers) + len(match.cookies) + len(match.query)
+    return criteria + (len(match.clients) + len(match.path.segments)) // 8
+
+
+def _longest_increasing(numbers: Sequence[int]) -> set[int]:
+    """Return a longest increasing subsequence of distinct numbers, by patience sorting."""
+    tails: list[int] = []
+    previous: dict[int, int | None] = {}
+    for number in numbers:
+        length = bisect_left(tails, number)
+        previous[number] = tails[length - 1] if length else None
+        tails[length : length + 1] = [number]
+    found = set()
+    last = tails[-1] if tails else None
+    while last is not None:
+        found.add(last)
+        last = previous[last]
+    return found

@@ -1,0 +1,79 @@
+"""The typed form of stored rules and policies, which every check and report reads.
+
+It comes from the parser that workers use, so that rules mean the same to both. Parsing the largest
+documents takes a few hundred milliseconds. Results are therefore cached, and the API fills the
+caches in a thread before it checks a change on the event loop (see `preparation.py`).
+"""
+
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from hashlib import blake2b
+from typing import Final, Generic, TypeVar
+
+from smartgw.proxy import app_rules
+from smartgw.routing.rules.document import Rules
+from smartgw_hosts.protocol.strict_json import parse_object
+
+T = TypeVar("T")
+
+_ENTRY_SIZE: Final = 256
+_REGEX_SIZE: Final = 2_000
+"""What a cache entry and a compiled expression count as, in bytes of a document."""
+
+
+class DocumentCache(Generic[T]):
+    """A thread-safe LRU cache of values that depend only on the content of some documents."""
+
+    def __init__(self, max_size: int) -> None:
+        self._max_size = max_size
+        self._size = 0
+        self._entries: OrderedDict[bytes, tuple[T, int]] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def get(self, documents: Iterable[bytes], compute: Callable[[], T], size: int = 0) -> T:
+        """Return the cached value, or compute it. It counts as `size` bytes."""
+        key = blake2b(b"".join(blake2b(each).digest() for each in documents)).digest()
+        with self._lock:
+            if key in self._entries:
+                self._entries.move_to_end(key)
+                return self._entries[key][0]
+        value = compute()
+        with self._lock:
+            if key not in self._entries:
+                self._entries[key] = value, _ENTRY_SIZE + size
+                self._size += _ENTRY_SIZE + size
+            while self._size > self._max_size:
+                _, (_, evicted_size) = self._entries.popitem(last=False)
+                self._size -= evicted_size
+        return value
+
+
+# Parsed rules take about ten times the memory of their document.
+_RULES: Final = DocumentCache[Rules | None](2 << 20)
+_NO_RULES: Final = Rules()
+
+
+def parse_rules(document: bytes | None) -> Rules | None:
+    """Return the rules in a document, or None if this gateway cannot read them.
+
+    Args:
+        document: The result of `get_rules` or `effective_rules`, or the content of a policy.
+            Secrets are not resolved, so the result cannot serve requests.
+    """
+    if document is None:
+        return _NO_RULES
+    size = len(document) + _REGEX_SIZE * document.count(b'"regex"')
+    return _RULES.get([document], lambda: _parse(document), size)
+
+
+def readable_rules(document: bytes | None) -> Rules:
+    """Like `parse_rules`, but unreadable rules count as empty, because they serve no request."""
+    return parse_rules(document) or _NO_RULES
+
+
+def _parse(document: bytes) -> Rules | None:
+    try:
+        return app_rules.read(parse_object(document), strict=False)
+    except ValueError:
+        return None

@@ -1,0 +1,274 @@
+"""Which changes to rules are reported as the loss of a guard."""
+
+from itertools import product
+from typing import Any
+
+import pytest
+from hypothesis import assume, given, settings
+from hypothesis import strategies as st
+
+from smartgw.features.apps.exposure import AccessLevel, direct_access
+from smartgw.features.apps.guard_changes import GuardChange, compare_rules
+from smartgw.features.apps.records import App, RulesHead, app_key, rules_key
+from smartgw.proxy.app_rules import read
+from smartgw.proxy.plugins.plugin import Plugin
+from smartgw.proxy.plugins.registry import PLUGINS
+from smartgw.routing.rules.document import RulesRefused
+from smartgw.routing.rules.plugin_entry import Admits
+from smartgw.routing.rules.table import FoundRoute, RouteTable
+from smartgw.state.config_state import ConfigState
+
+Json = dict[str, Any]
+GUARD = [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]
+REST = {"name": "rest"}
+
+
+def route(name: str, *, plugins: Any = (), priority: int = 0, **match: Any) -> Json:
+    return {"name": name, "match": [match], "plugins": list(plugins), "priority": priority}
+
+
+ADMIN = route("admin", prefix="/admin", plugins=GUARD)
+ORGS = route("admin", prefix="/orgs/{org}/admin", plugins=GUARD)
+DENIED = {"denied": {"status": 403}}
+
+
+def changes(old: Json | list[Json], new: Json | list[Json]) -> list[GuardChange]:
+    before, after = (
+        read({"routes": each} if isinstance(each, list) else each) for each in (old, new)
+    )
+    return compare_rules("shop", before, after)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "example"),
+    [
+        ([ADMIN, REST], [{**ADMIN, "plugins": []}, REST], "GET /admin would become public"),
+        ([ADMIN, REST], [REST], "GET /admin would become public through route rest"),
+        ([ADMIN, REST], [], "GET /admin would become public"),
+        ([ADMIN, REST], [route("admin", path="/admin", plugins=GUARD), REST], "/admin/example"),
+        ([ADMIN, REST], [ADMIN, REST, route("new", prefix="/admin/x")], "GET /admin/x would"),
+        ([ADMIN, REST], [ADMIN, {**REST, "priority": 1}], "GET /admin would"),
+        ([ORGS, REST], [ORGS, REST, route("acme", prefix="/orgs/acme")], "GET /orgs/acme/admin "),
+        ([ORGS], [ORGS, route("new", path="/orgs/{id}/admin/x")], "GET /orgs/example/admin/x"),
+        ([ADMIN], [ADMIN, route("new", prefix="/admin", methods=["PUT"])], "PUT /admin"),
+        ([ADMIN], [ADMIN, route("new", prefix="/admin", query={"a": "1"})], "GET /admin?a=1"),
+        ([ADMIN], [ADMIN, route("new", prefix="/admin", cookies={"a": "1"})], "(Cookie: a=1)"),
+        ([ADMIN], [ADMIN, route("new", prefix="/admin", hostnames=["*.a.test"])], "example.a.test"),
+        ([ADMIN], [ADMIN, route("new", prefix="/admin", clients=["192.0.2.7"])], "from 192.0.2.7"),
+        ([ADMIN], [ADMIN, route("new", regex="/admin/[0-9]+")], "GET /admin/0"),
+        ([ADMIN, REST], {"routes": [ADMIN, REST], "literal_paths": True}, "GET /admin;"),
+        ({"routes": [{**ADMIN, "plugins": [], "to": "denied"}], "upstreams": DENIED}, [], "/admin"),
+    ],
+)
+def test_a_lost_guard_is_shown_with_an_example(old: Any, new: Any, example: str) -> None:
+    ((message, needs_force),) = changes(old, new)
+    assert message.startswith("requests for route admin of shop lose the guard ")
+    assert example in message
+    assert needs_force
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        [REST, {**ADMIN, "name": "renamed"}],
+        [ADMIN, REST, route("new", prefix="/blog")],
+        [ADMIN, REST, route("new", regex=r"/images/.*\.png")],
+        [ADMIN, REST, route("new", prefix="/{page}")],
+        [route("admin", prefix="/{page}", plugins=GUARD), REST],
+        [route("blog", prefix="/blog")],
+        [{**ADMIN, "plugins": [{"respond": {"status": 403}}]}, REST],
+        {"plugins": GUARD},
+    ],
+)
+def test_a_harmless_change_is_not_reported(rules: Any) -> None:
+    assert not changes([ADMIN, REST], rules)
+
+
+def test_an_unchanged_expression_needs_no_force() -> None:
+    admin = route("admin", regex=".*/admin", plugins=GUARD)
+    assert not changes([admin, REST], [admin, route("blog", prefix="/blog"), REST])
+
+
+def test_doubt_about_an_expression_needs_force() -> None:
+    ((message, needs_force),) = changes([ADMIN], [ADMIN, route("images", regex=r".*\.png")])
+    assert "may go to route images and lose the guard ip_filter" in message
+    assert message.endswith("because of a regular expression")
+    assert needs_force
+
+
+def test_a_guard_of_the_whole_app_is_reported_once() -> None:
+    ((message, _),) = changes({"plugins": GUARD}, [ADMIN, REST, route("blog", prefix="/blog")])
+    assert message.startswith("shop loses the guard ip_filter; for example, GET /")
+
+
+def test_another_routes_address_list_is_no_substitute() -> None:
+    wider = route("new", prefix="/admin/x", plugins=[{"ip_filter": {"deny": ["::1"]}}])
+    assert [needs_force for _, needs_force in changes([ADMIN], [ADMIN, wider])] == [True]
+
+
+def test_large_rules_can_be_edited_and_stop_at_the_work_limit() -> None:
+    guarded = [route(f"a{n}", prefix=f"/a/{n}", plugins=GUARD) for n in range(900)]
+    assert not changes([*guarded, REST], [*guarded[::-1], route("new", prefix="/b"), REST][::-1])
+    unrelated = [route(f"b{n}", prefix=f"/b/{n}") for n in range(900)]
+    ((message, needs_force),) = changes(guarded, unrelated)
+    assert "too many of its routes change" in message
+    assert needs_force
+
+
+@pytest.mark.parametrize(
+    ("name", "strict", "loose"),
+    [
+        ("ip_filter", {"allow": ["::1"]}, {"allow": ["::1", "::2"]}),
+        ("ip_filter", {"deny": ["::1", "::2"]}, {"deny": ["::1"]}),
+        ("basic_auth", {"users": {"a": "secret:a"}}, {"users": {"a": "secret:a", "b": "secret:b"}}),
+        ("require_caller", {"ids": ["a"]}, {"ids": ["a"], "any": True}),
+        ("sign_in", {"groups": ["a"]}, {"groups": ["a"], "exempt": ["/hooks"]}),
+    ],
+)
+def test_only_widening_a_guard_is_reported(name: str, strict: Any, loose: Any) -> None:
+    old, new = ([{**ADMIN, "plugins": [{name: each}]}] for each in (strict, loose))
+    assert changes(old, new) == [
+        (f"the changed guard {name} of shop may admit more callers to route admin", False)
+    ]
+    assert not changes(new, old)
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        ("python", {"file": "a.py"}, {"file": "a.py", "on_failure": "pass"}),
+        ("forward_auth", {"url": "http://a"}, {"url": "http://b"}),
+    ],
+)
+def test_any_change_to_an_opaque_guard_is_reported(name: str, old: Any, new: Any) -> None:
+    assert changes({"plugins": [{name: old}]}, {"plugins": [{name: new}]}) == [
+        (f"the changed guard {name} of shop may admit more callers", False)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        ("ip_filter", {"allow": ["::1"]}, {"allow": ["::1", "::/0"]}),
+        ("ip_filter", {"allow": ["::1"]}, {"allow": ["0.0.0.0/1", "128.0.0.0/1"]}),
+        ("ip_filter", {"allow": ["::1"]}, {"deny": ["::2"]}),
+        ("respond", {"status": 403}, {"status": 403, "except": ["0.0.0.0/0"]}),
+    ],
+)
+def test_opening_a_guard_to_everyone_counts_as_losing_it(name: str, old: Any, new: Any) -> None:
+    message = (
+        f"the changed guard {name} of shop admits anyone; for example, GET / would become public"
+    )
+    assert changes({"plugins": [{name: old}]}, {"plugins": [{name: new}]}) == [(message, True)]
+
+
+class _TokenPlugin(Plugin):
+    guard = True
+
+
+class _DescribedPlugin(_TokenPlugin):
+    def admits(self) -> Admits:
+        return Admits(credential="a signed URL")
+
+
+@pytest.mark.parametrize(
+    ("plugin", "level", "message"),
+    [
+        (_TokenPlugin, AccessLevel.PARTLY_PUBLIC, "The token plugin decides who gets in."),
+        (_DescribedPlugin, AccessLevel.PRIVATE, "Every request needs a signed URL."),
+    ],
+)
+def test_a_new_guard_plugin_is_protected_and_reported(
+    monkeypatch: pytest.MonkeyPatch, plugin: type[Plugin], level: AccessLevel, message: str
+) -> None:
+    name = f"token{'' if plugin is _TokenPlugin else '2'}"  # results are cached by document
+    monkeypatch.setitem(PLUGINS, name, plugin)
+    ((_, needs_force),) = changes({"plugins": [{name: {}}]}, {})
+    assert needs_force
+    rules = RulesHead("shop", b'{"plugins":[{"%b":{}}]}' % name.encode())
+    state, _ = ConfigState().with_change({app_key("shop"): App("shop"), rules_key("shop"): rules})
+    assert direct_access(state, "shop") == (level, message)
+
+
+# ---- a comparison with every request of a small universe ----
+
+_SEGMENTS = st.lists(st.sampled_from(["a", "b", "{}", "a{}", "{}b"]), max_size=2)
+_PATHS = st.one_of(
+    st.builds(
+        lambda kind, parts: {
+            kind: "/" + "/".join(part.replace("{}", f"{{v{n}}}") for n, part in enumerate(parts))
+        },
+        st.sampled_from(["prefix", "prefix", "path"]),
+        _SEGMENTS,
+    ),
+    st.sampled_from([{"regex": "/a/.*"}, {"regex": ".*b"}, {"regex": "/[ab]"}]),
+)
+_VALUES = ["1", "2", "1*", None, {"regex": "[12]"}]
+_CONDITIONS: dict[str, list[Any]] = {
+    "methods": [["GET"], ["POST"], ["GET", "POST"]],
+    "hostnames": [["a.x.test"], ["*.x.test"], ["*.test"]],
+    "sni": [["a.x.test"], ["*.x.test"]],
+    "clients": [["10.0.0.0/8"], ["10.1.0.0/16"], ["192.0.2.1"]],
+    **{field: [{"k": value} for value in _VALUES] for field in ("headers", "cookies", "query")},
+}
+_NAMES = [b"a.x.test", b"b.x.test", b"y.test", b"other"]
+_INPUTS: dict[str, list[Any]] = {
+    "methods": [b"PUT", b"GET", b"POST"],
+    "hostnames": _NAMES,
+    "sni": _NAMES,
+    "clients": ["203.0.113.9", "10.1.0.1", "10.2.0.1", "192.0.2.1"],
+    "headers": [[], [b"K: 1"], [b"K: 2"], [b"K: 13"]],
+    "cookies": [[], [b"Cookie: k=1"], [b"Cookie: k=2"], [b"Cookie: k=13"]],
+    "query": [b"", b"?k=1", b"?k=2", b"?k=13"],
+}
+_WORDS = [b"a", b"b", b"ab", b"az", b"z"]
+_TARGETS = [b"/" + b"/".join(path) for size in range(3) for path in product(_WORDS, repeat=size)]
+_TARGETS += [path + end for path in _TARGETS[1:] for end in (b"/", b"/z")]
+
+
+@st.composite
+def _edits(draw: st.DrawFn) -> tuple[list[Json], list[Json], list[str]]:
+    fields = draw(st.lists(st.sampled_from(list(_CONDITIONS)), max_size=2, unique=True))
+    conditions = st.fixed_dictionaries(
+        {}, optional={field: st.sampled_from(_CONDITIONS[field]) for field in fields}
+    )
+
+    def new_route(name: str, plugins: Any) -> Json:
+        match = draw(_PATHS) | draw(conditions)
+        return route(name, plugins=plugins, priority=draw(st.sampled_from([0, 0, 1])), **match)
+
+    old = [new_route("guarded", GUARD), new_route("open", ()), {**REST, "priority": -1}]
+    added = [new_route("added", ()), new_route("second", GUARD)]
+    changed = [{**each, "priority": 1 - each["priority"]} for each in old]
+    candidates = st.sampled_from(old + added + changed)
+    return old, draw(st.lists(candidates, min_size=1, unique_by=lambda each: each["name"])), fields
+
+
+@settings(max_examples=150)
+@given(_edits())
+def test_the_result_agrees_with_the_route_tables(
+    edit: tuple[list[Json], list[Json], list[str]],
+) -> None:
+    old, new, fields = edit
+    try:
+        tables = [RouteTable("shop", read({"routes": routes})) for routes in (old, new)]
+    except RulesRefused:
+        assume(False)
+    inputs = [values if field in fields else values[:1] for field, values in _INPUTS.items()]
+
+    def loses_guard() -> bool:
+        for method, hostname, sni, client, header, cookie, query, path in product(
+            *inputs, _TARGETS
+        ):
+            request = (method, hostname, sni, path + query, header + cookie, client)
+            before = tables[0].find(*request)
+            if isinstance(before, FoundRoute) and before.route.plugins:
+                after = tables[1].find(*request)
+                if isinstance(after, FoundRoute) and not after.route.plugins:
+                    return True
+        return False
+
+    needs_force = any(change.needs_force for change in changes(old, new))
+    assert needs_force or not loses_guard()
+    is_guard_outranking = new[:1] == old[:1] and all(each["priority"] < 0 for each in new[1:])
+    assert not (needs_force and is_guard_outranking)
