@@ -133,7 +133,7 @@ _FOREIGN: Final = re.compile(
     r"|haproxy-ingress\.github\.io)/"
 )
 _FOREIGN_GUARD: Final = re.compile(
-    rf"auth|jwt|cidrs|security-groups|waf|modsecurity|middlewares|plugins|snippet|{_ADDRESS_LIST}"
+    r"auth|jwt|cidrs|security-groups|waf|modsecurity|middlewares|plugins|snippet"
 )
 
 
@@ -161,10 +161,11 @@ def check_unserved(name: str, value: str) -> str | None:
 
 def check_foreign(key: str) -> str | None:
     """Like `check_unserved`, for an annotation without the prefix of ingress-nginx."""
-    if not _FOREIGN.match(key):
-        return None
-    if _FOREIGN_GUARD.search(key):
+    is_controller = _FOREIGN.match(key) is not None
+    # No list of controllers is complete, so an address list counts under any prefix.
+    is_address_list = re.search(_ADDRESS_LIST, key.lower()) is not None
+    if is_address_list or (is_controller and _FOREIGN_GUARD.search(key)):
         raise ValueError(
             "restricts access in another controller; use an ingress-nginx annotation or a policy"
         )
-    return "ignored, because it configures another controller"
+    return "ignored, because it configures another controller" if is_controller else None

@@ -476,6 +476,8 @@ class Filters:
         if rules is None or not rules.rows or _reads_budgets(exchange, vhost):
             exchange.routed = Routed(None, plugins)
             return None
+        if rules.restricts_methods:
+            exchange.request = headers.without_method_overrides(exchange.request)
         request, sni = exchange.request, exchange.downstream.client_address.server_name
         lines = self.callers.lines_for_routes(request, vhost)
         found = rules.find(

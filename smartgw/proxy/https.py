@@ -15,11 +15,17 @@ if TYPE_CHECKING:
 class HttpsRules:
     """Applies the HTTPS rules on a gateway with `listen.https`.
 
-    `has_certificate` returns whether a hostname currently has a valid certificate.
+    `has_certificate` returns whether a hostname currently has a valid certificate, and
+    `is_planned` whether the gateways order one for it.
     """
 
-    def __init__(self, has_certificate: Callable[[str], bool]) -> None:
+    def __init__(
+        self,
+        has_certificate: Callable[[str], bool],
+        is_planned: Callable[[bytes], bool] = lambda _: False,
+    ) -> None:
         self._has_certificate = has_certificate
+        self._is_planned = is_planned
         self._answers: dict[bytes, str] = {}
         self._pending_names: frozenset[bytes] = frozenset()
         self._port = b""
@@ -108,13 +114,16 @@ class HttpsRules:
         ):
             return None
         rules = None if vhost is None else vhost.policy.rules
-        # Without a certificate, the redirect leads to an error. That is better than a prompt that
-        # makes the browser send a password unencrypted.
+        # Without a certificate, the redirect leads to an error. That is better than a login page
+        # that sends a password unencrypted. A name that will never get a certificate keeps plain
+        # HTTP, unless the gateway itself would ask for the password.
         prompts = (rules is not None and rules.prompts) or any(
             [plugin.prompts for plugin in platform or ()]
         )
-        if not (https_only or prompts or self._has_certificate(exchange.hostname.decode())):
+        hostname = exchange.hostname
+        needs_https = https_only or prompts or self._is_planned(hostname)
+        if not (needs_https or self._has_certificate(hostname.decode())):
             return None
-        location = b"https://%b%b%b" % (exchange.hostname, port, request.target)
+        location = b"https://%b%b%b" % (hostname, port, request.target)
         exchange.detail = location.decode("latin-1")
         return Reason.HTTPS_REQUIRED

@@ -16,18 +16,37 @@ from smartgw.proxy.plugins.rate_limit import Charge
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.upstreams import INACTIVE_REASONS, skips_policy
 from smartgw.routing.consumer import WRONG_KIND, CallerRefusal, accepts_consumer, rule_for
+from smartgw.routing.rules.document import (
+    HOSTS,
+    AppUpstream,
+    StatusUpstream,
+    UpstreamUrl,
+    UrlUpstream,
+)
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.exchange import Exchange
+from smartgw_hosts.http.heads import CHUNKED
 
 _UNAUTHORIZED: Final = CallerRefusal(Reason.UNAUTHORIZED)
 _NEW_GUARD: Final = CallerRefusal(Reason.NOT_ALLOWED, "the app's rules have changed")
+
+_Destinations = set[str | UpstreamUrl]
+"""The IDs of apps, and external URLs."""
 
 
 class Admission:
     """An open request, and the configuration that last admitted it."""
 
-    __slots__ = ("_consumer", "_exchange", "_filters", "_platform", "_policy", "_targets")
+    __slots__ = (
+        "_consumer",
+        "_destinations",
+        "_exchange",
+        "_filters",
+        "_platform",
+        "_policy",
+        "_targets",
+    )
 
     def __init__(self, exchange: Exchange, filters: Filters, targets: Targets) -> None:
         assert exchange.vhost is not None
@@ -36,6 +55,7 @@ class Admission:
         self._targets = targets
         self._consumer = exchange.consumer
         self._policy = exchange.vhost.policy
+        self._destinations: _Destinations | None = None  # None until the configuration changes
         self._platform: object = tuple(each for each in _plugins(exchange) if each.is_platform)
 
     def check(self) -> CallerRefusal | None:
@@ -72,13 +92,51 @@ class Admission:
         platform = filters.platform if probe.variant is None else probe.variant.platform
         is_unchanged = app.policy is self._policy and platform == self._platform
         if refusal is not None or (is_unchanged and exchange.consumer is self._consumer):
-            return refusal
+            return refusal or self._destination_refusal()
         self._consumer = exchange.consumer
         self._policy = app.policy
         self._platform = platform
         if (reason := filters.match_route(probe)) is not None:
             return CallerRefusal(reason)
-        return _caller_refusal(probe, app) or _plugin_refusal(probe, exchange)
+        self._destinations = _route_destinations(probe, app)
+        return (
+            _caller_refusal(probe, app)
+            or _plugin_refusal(probe, exchange)
+            or self._destination_refusal()
+        )
+
+    def _destination_refusal(self) -> CallerRefusal | None:
+        """Refuse a stream if its route no longer leads to the app or URL that serves it."""
+        exchange = self._exchange
+        assert exchange.vhost is not None
+        # An ordinary request may finish, so that moving a route to another app causes no errors.
+        is_stream = exchange.status or exchange.request.length == CHUNKED
+        if self._destinations is None or not is_stream:
+            return None
+        routed = exchange.routed
+        upstream = HOSTS if routed is None or routed.found is None else routed.upstream
+        current = _upstream_destinations(exchange.vhost, upstream)
+        return _NEW_GUARD if current and current.isdisjoint(self._destinations) else None
+
+
+def _route_destinations(probe: Exchange, app: VirtualHost) -> _Destinations:
+    """Return everything to which the route of a request sends some of its traffic."""
+    found = None if probe.routed is None else probe.routed.found
+    names = [HOSTS] if found is None else [name for name, weight in found.route.to if weight]
+    return {each for name in names for each in _upstream_destinations(app, name)}
+
+
+def _upstream_destinations(app: VirtualHost, name: str) -> _Destinations:
+    """Return where one of an app's upstreams leads. All subsets of its hosts are the same app."""
+    if name == HOSTS:
+        return {app.app_id}
+    rules = app.policy.rules
+    upstream = None if rules is None else rules.upstreams.get(name)
+    if upstream is None or isinstance(upstream, StatusUpstream):
+        return set()
+    if isinstance(upstream, UrlUpstream):
+        return {*upstream.urls}
+    return {upstream.app_id if isinstance(upstream, AppUpstream) else app.app_id}
 
 
 def _probe(exchange: Exchange) -> Exchange:

@@ -108,6 +108,7 @@ class AppPolicy:
         owner_epoch: the ownership epoch, which every step of a move raises.
         moving_to: the target of the move in progress, or None.
         https_only: plain HTTP is redirected even while there is no valid certificate.
+        acme: the gateways order certificates for the app's hostnames.
         named_policy: the name of the app's policy, whose plugins are part of `rules`.
         wide_cookies: the app's cookies may cover a base domain that no other tenant uses.
         provider_secrets: the API keys of a catalog's providers by secret name, still encrypted.
@@ -129,6 +130,7 @@ class AppPolicy:
     owner_epoch: int = 0
     moving_to: str | None = None
     https_only: bool = False
+    acme: bool = True
     named_policy: str | None = None
     wide_cookies: bool = False
     provider_secrets: dict[str, Secret] | None = None

@@ -128,6 +128,10 @@ _NEVER_TRAILERS = frozenset(
     )
 )
 
+_METHOD_OVERRIDES: Final = frozenset(
+    (b"x-http-method-override", b"x-http-method", b"x-method-override")
+)
+
 _COLON: Final = 0x3A
 _HSTS: Final = b"strict-transport-security"
 _WEBSOCKET_GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
@@ -306,6 +310,17 @@ def with_lines(request: RequestHead, lines: list[bytes]) -> RequestHead:
         elif line in lines:
             head.marked.append(lines.index(line))
     return head
+
+
+def without_method_overrides(request: RequestHead) -> RequestHead:
+    """Remove the headers that make many frameworks treat a request as one with another method."""
+    lines = [
+        line
+        for line in request.lines
+        if line[0] not in b"Xx"
+        or normalize_header_name(line[: line.index(b":")]) not in _METHOD_OVERRIDES
+    ]
+    return request if len(lines) == len(request.lines) else with_lines(request, lines)
 
 
 def upstream_head(

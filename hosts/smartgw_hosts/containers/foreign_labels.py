@@ -53,7 +53,10 @@ _GUARDS: Final = {
     r"middlewares\.ratelimit": "use a policy with the rate_limit plugin",
     r"middlewares\.headers": "use a policy with the headers plugin",
     r"middlewares\.redirectregex": "use the redirect plugin",
-    r"middlewares\.stripprefix\.": "set smartgw.path and smartgw.strip-path=true",
+    r"middlewares\.stripprefix\.": (
+        "set smartgw.path to exactly these prefixes and smartgw.strip-path=true, and put the other "
+        "paths in a group, such as smartgw.other.path"
+    ),
     r"routers\.service": "its requests go to another service, so label that one instead",
     r"routers\.rule": "set smartgw.path, or use rules, because paths apply to all hostnames",
     r"services\.server\.port|traefik\.port|caddy\.reverse_proxy$": "set smartgw.port",
@@ -62,10 +65,7 @@ _GUARDS: Final = {
 }
 _PLAIN_ENTRY_POINTS: Final = frozenset({"http", "web"})
 _PUBLIC_ENTRY_POINT: Final = re.compile(r"https?|web(?:[-_]?secured?)?")
-_WEB_ENTRY_POINT: Final = re.compile(
-    r"(?!.*(?:int|lan|local|priv|vpn|tail|wg|admin|office|home|mtls))(?:.*[-_])?"
-    r"(?:https?|web|websecure|secure|public|external|tls|ssl)$"
-)
+"""The names that Traefik's documentation uses. Any other entry point may be private."""
 _GUARDED_ENTRY_POINT: Final = re.compile(
     r"(?:--|\btraefik_)entrypoints[._]([\w-]{1,64})(?:[._]http[._](?:middlewares|tls[._]options)"
     r"|(?<!traefik)(?<!metrics)(?<!ping)[._]address[= ](?!0\.0\.0\.0|\[::\])\S+:\d)"
@@ -167,8 +167,7 @@ def _compare_router(
     listed = _names(router.get("entrypoints", "").lower())
     if listed and not any(map(_PUBLIC_ENTRY_POINT.fullmatch, listed)):
         fix = "if the entry point is private, use a policy with the ip_filter plugin"
-        is_web = any(map(_WEB_ENTRY_POINT.match, listed))
-        yield Difference(f"{name}.entrypoints", fix, is_harmless=is_web)
+        yield Difference(f"{name}.entrypoints", fix)
     for setting in traefik:
         kind, _, entry_point = setting.partition(".")
         # A router uses all entry points unless it lists some.
@@ -233,8 +232,8 @@ def _is_translated(setting: _Setting, ours: Sequence[Labels], own: Sequence[_Set
         case "middlewares.chain.middlewares":
             is_translated = bool(value)
         case "middlewares.stripprefix.prefixes":
-            stripped = {each.path for each in ours if each.strip_path}
-            is_translated = all(path.strip().rstrip("/") in stripped for path in value.split(","))
+            stripped = {each.path.rstrip("/") for each in ours if each.strip_path} - {""}
+            is_translated = bool(value) and stripped == _stripped_prefixes(own)
         case "services.server.port" | "traefik.port":
             is_translated = any(str(each.port) == value for each in ours)
         case "caddy.reverse_proxy" if upstreams := _CADDY_UPSTREAMS.fullmatch(value):
@@ -249,6 +248,12 @@ def _is_translated(setting: _Setting, ours: Sequence[Labels], own: Sequence[_Set
         case _:
             is_translated = bool(_NOTHING_LOST.fullmatch(setting.option))
     return is_translated
+
+
+def _stripped_prefixes(own: Sequence[_Setting]) -> set[str]:
+    """Return the prefixes that any of the container's middlewares strips, except for the root."""
+    lists = (each.value for each in own if each.option == "middlewares.stripprefix.prefixes")
+    return {prefix.rstrip("/") for text in lists for prefix in _names(text)} - {""}
 
 
 def _serves(rule: _Setting, paths: Iterable[str], ours: Sequence[Labels]) -> bool:

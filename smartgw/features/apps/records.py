@@ -430,6 +430,7 @@ class App:
             moving_to=self.moving_to,
             # The Kubernetes controller turns off `plain_http` only if an object asks for TLS.
             https_only=is_site and not self.plain_http,
+            acme=self.acme,
             named_policy=self.policy,
             # Backends need it too, because a forwarded request names only its backend.
             wide_cookies=in_kubernetes and self.effective_tenant == DEFAULT_TENANT,

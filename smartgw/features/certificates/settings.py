@@ -111,7 +111,7 @@ class CertsConfig(FeatureSection):
     redirect: bool = Field(
         default=True,
         description="Whether plain HTTP is redirected to HTTPS for hostnames with a valid "
-        "certificate, and for apps behind a password. To exempt an app, run "
+        "or planned certificate, and for apps behind a password. To exempt an app, run "
         "`smartgw apps set APP --plain-http yes`.",
     )
     redirect_port: Annotated[Count, Field(le=65_535)] | None = Field(

@@ -22,6 +22,7 @@ from smartgw.proxy.auth.api_keys import (
     check_key_access,
     key_expiry,
     parse_key_id,
+    parse_scope,
     scopes_allow,
     verify_key,
 )
@@ -113,8 +114,10 @@ class AccessWatch:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, exchange: Exchange) -> None:
-        """Track a request, unless it is already tracked."""
-        if exchange not in self._open:
+        """Track a request, or check it again because it has become a stream."""
+        if exchange in self._open:
+            self._open[exchange].version = -1
+        else:
             self._open[exchange] = _Watched()
         if self._timer is None:
             self._schedule(CHECK_INTERVAL_SECONDS)
@@ -295,12 +298,13 @@ _OUT_OF_SCOPE: Final = CallerRefusal(
 class _VerifiedKey:
     """The cached result of verifying an API key for an app."""
 
-    __slots__ = ("consumer", "credential", "scopes")
+    __slots__ = ("consumer", "credential", "restricts_methods", "scopes")
 
     def __init__(self, key: ApiKey, consumer: Consumer, text: str) -> None:
         self.consumer = consumer
         self.credential = ValidCredential(key_expiry(key, text), digest=api_key_digest(text))
         self.scopes = None if UNRESTRICTED_SCOPE in key.scopes else key.scopes
+        self.restricts_methods = any(parse_scope(text).methods for text in self.scopes or ())
 
 
 class Authenticator:
@@ -540,6 +544,8 @@ class Authenticator:
             valid.scopes, request.method, request.target
         ):
             return _OUT_OF_SCOPE
+        if valid.restricts_methods:
+            exchange.request = headers.without_method_overrides(request)
         return None if optional or access.keys else WRONG_KIND
 
     def _verify_key(

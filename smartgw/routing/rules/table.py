@@ -164,6 +164,7 @@ class RouteTable:
         others: per route, the hosts that `HOSTS` selects after excluding the route's host subsets.
             This keeps a new version from getting more than its share of callers.
         index: the rows indexed by path.
+        restricts_methods: whether a request's method can decide if it is guarded or refused.
         sign_ins: the `sign_in` plugins of the app and all of its routes.
         prompts: whether any of the plugins can make a browser prompt for a password.
     """
@@ -212,6 +213,12 @@ class RouteTable:
             cased = True
             self._slashed = True
         self._guards_differ = len({row.guards for row in self.rows}) > 1
+        matches = [match for route in rules.routes for match in route.matches]
+        self.restricts_methods = any(match.methods for match in matches) and (
+            self._guards_differ
+            or self.statuses is not None
+            or not any(map(_matches_everything, matches))  # other methods get 405
+        )
         # Whether a host could interpret a path as belonging to a route with different guards.
         self._guarded = self._guards_differ and not rules.literal_paths
         self._folded = RouteIndex(self.rows, fold=True) if cased and self._guarded else self.index
@@ -402,3 +409,9 @@ def _values(pattern: Segments, names: Sequence[str], path: Segments) -> dict[str
         if variable:
             found[names[len(found)]] = segment[len(before) : len(segment) - len(after)]
     return found
+
+
+def _matches_everything(match: RouteMatch) -> bool:
+    path = match.path
+    is_any_path = not path.segments and not path.exact and path.regex is None
+    return is_any_path and match == RouteMatch(path)

@@ -71,6 +71,8 @@ class Client:
 
     def resume_reading(self) -> None: ...
 
+    def reset(self) -> None: ...
+
     def send_head(
         self, exchange: Exchange, status: int, _: bytes, lines: object, length: int, *args: object
     ) -> None:

@@ -42,6 +42,12 @@ def warnings(text: str) -> list[str]:
         "routers.a.rule=Host(`a.test`)&&(PathPrefix(`/a/`)||PathPrefix(`/b`)) smartgw.path=/a,/b",
         "middlewares.s.stripPrefix.prefixes=/api smartgw.path=/api smartgw.strip-path=true "
         "routers.a.rule=PathPrefix(`/api`)&&Host(`a.test`) routers.a.middlewares=s",
+        "middlewares.s.stripprefix.prefixes=/api smartgw.path=/api smartgw.strip-path=true "
+        "smartgw.admin.path=/admin routers.a.middlewares=s "
+        "routers.a.rule=Host(`a.test`)&&(PathPrefix(`/api`)||PathPrefix(`/admin`))",
+        "middlewares.s.stripprefix.prefixes=/a middlewares.t.stripprefix.prefixes=/b/ "
+        "smartgw.path=/a,/b smartgw.strip-path=true routers.a.middlewares=s,t "
+        "routers.a.rule=Host(`a.test`)&&(PathPrefix(`/a`)||PathPrefix(`/b`))",
         "services.a.loadbalancer.server.scheme=https smartgw.https=true",
         "services.a.loadbalancer.server.port=81 smartgw.ui.app=ui smartgw.ui.port=81",
         "services.Web.loadbalancer.server.port=80 routers.a.service=Web@docker",
@@ -63,7 +69,6 @@ def test_nothing_is_lost(text: str) -> None:
             "h.headers.customrequestheaders.x-forwarded-proto",
         ),
         ("routers.a.middlewares=gzip", "gzip.compress"),
-        ("routers.a.entrypoints=map_websecure", "a.entrypoints"),
         ("routers.a.entrypoints=web routers.a.tls=false", "plain-http"),
         (
             "routers.b.rule=Host(`a.test`) routers.b.entrypoints=web "
@@ -115,6 +120,14 @@ def test_a_harmless_setting_causes_a_warning(text: str, name: str) -> None:
         ),
         ("routers.a.tls.options=mutual@file", "a.tls"),
         ("routers.a.entrypoints=lan", "a.entrypoints"),
+        ("routers.a.entrypoints=wireguard-https", "a.entrypoints"),
+        ("routers.a.entrypoints=corp-web", "a.entrypoints"),
+        (
+            "middlewares.m.stripprefix.prefixes=/api smartgw.path=/api,/admin "
+            "smartgw.strip-path=true routers.a.middlewares=m "
+            "routers.a.rule=Host(`a.test`)&&(PathPrefix(`/api`)||PathPrefix(`/admin`))",
+            "m.stripprefix",
+        ),
         ("routers.a.entrypoints=websecure-internal", "a.entrypoints"),
         ("routers.a.rule=Host(`a.test`)&&ClientIP(`10.0.0.0/8`)", "a.rule"),
         ("routers.a.rule=Host(`a.test`)&&!PathPrefix(`/`)", "a.rule"),

@@ -300,6 +300,8 @@ def test_hostname_of_another_tenant_or_namespace() -> None:
         ({"satisfy": "any", **GUARD, **BASIC}, "satisfy: not supported"),
         ({"ingress.kubernetes.io/auth-type": "basic"}, "another controller"),
         ({"traefik.ingress.kubernetes.io/router.middlewares": "sso"}, "another controller"),
+        ({"k8s.apisix.apache.org/allowlist-source-range": "10.0.0.0/8"}, "another controller"),
+        ({"haproxy.router.openshift.io/ip_whitelist": "10.0.0.0/8"}, "another controller"),
         ({"alb.ingress.kubernetes.io/wafv2-acl-arn": "arn"}, "another controller"),
         ({"allowlist-source-range": ""}, "is empty"),
         ({"allowlist-source-range": "10.0.0.0/8,office"}, "office"),

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from smartgw.features.certificates.data.files import POLL_SECONDS, WatchedCertificates
 from smartgw.features.certificates.data.supplied import ServedCertificate
-from smartgw.features.certificates.settings import CertificateFiles, CertsConfig
+from smartgw.features.certificates.settings import AcmeConfig, CertificateFiles, CertsConfig
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
 from smartgw.proxy.worker.topics import merge_into
@@ -65,7 +65,8 @@ class Https(Extension):
             plane.listeners.host_protocol = self._server.host_protocol
         # A new machine downloads the installer by IP address, and verifies its checksum.
         self._certificates.set_placeholder(placeholder_pem(), without_sni=identity is not None)
-        self._rules = HttpsRules(self._certificates.has_valid)
+        self._targets = proxy.targets
+        self._rules = HttpsRules(self._certificates.has_valid, self._is_planned)
         self.configure(settings)
         proxy.filters.serve_https(self._rules)
         plane.listeners.serve_https(self._server.protocol, self._certificates)
@@ -89,6 +90,21 @@ class Https(Extension):
         self._listener.hsts = certs.hsts_max_age
         self._certificates.base_domain = settings.base_domain
         self._files = certs.files
+        self._acme = settings.section(AcmeConfig)
+
+    def _is_planned(self, hostname: bytes) -> bool:
+        """Return whether the gateways order a certificate for a hostname.
+
+        This uses the routing table, because the scheduler learns of a name after it is served.
+        """
+        if not self._acme.directories:
+            return False
+        snapshot = self._targets.snapshot
+        is_under_base = hostname in snapshot.bases or hostname.partition(b".")[2] in snapshot.bases
+        if is_under_base or hostname in snapshot.own:
+            return True
+        app = snapshot.lookup_exact(hostname) if self._acme.custom_domains else None
+        return app is not None and app.policy.acme
 
     def serve_records(self, records: Path) -> None:
         """Serve the managed certificates stored in the given record file."""

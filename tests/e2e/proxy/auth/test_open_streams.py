@@ -86,6 +86,29 @@ def test_a_route_ends_with_the_app_behind_it(platform: Platform) -> None:
         assert all(stream.closed() for stream in streams)
 
 
+def test_streams_end_when_their_route_leads_elsewhere(platform: Platform) -> None:
+    front, hostname = new_app(platform)
+    back, _ = new_app(platform, front)
+    upstreams = {"back": {"app": back}, "renamed": {"app": back}, "closed": {"status": 403}}
+
+    def route_to(to: object) -> None:
+        rules = {"routes": [{"name": "all", "to": to}], "upstreams": upstreams}
+        platform.call_ok("PUT", f"apps/{front}/rules?wait=30&force=true", rules)
+
+    with ExitStack() as stack:
+        streams = open_streams(platform, hostname, stack)
+        route_to({"hosts": 1, "back": 99})
+        assert not any(stream.closed(0.05) for stream in streams)
+        route_to({"hosts": 0, "back": 100})
+        assert all(stream.closed() for stream in streams)
+
+        streams = open_streams(platform, hostname, stack)
+        route_to("renamed")
+        assert not any(stream.closed(0.05) for stream in streams)
+        route_to("closed")
+        assert all(stream.closed() for stream in streams)
+
+
 def test_a_platform_guard_ends_streams(platform: Platform) -> None:
     with ExitStack() as stack:
         streams = open_streams(platform, new_app(platform)[1], stack)

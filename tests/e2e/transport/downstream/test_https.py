@@ -143,6 +143,25 @@ def test_no_password_prompt_over_plain_http_without_a_certificate(tmp_path: Path
         assert status_after("apps/shop", {"plain_http": True}) == 401
 
 
+def test_plain_http_is_redirected_while_a_certificate_is_planned() -> None:
+    listen = {"https": [f"127.0.0.1:{free_port()}"]}
+    acme = {"directories": [f"https://127.0.0.1:{free_port()}/unreachable"]}
+    with run_platform(listen=listen, acme=acme) as platform:
+        for app, body in {
+            "shop": {"hostnames": ["shop.example.com", "*.shop.example.com"]},
+            "manual": {"hostnames": ["manual.example.com"], "acme": False},
+            "plain": {"plain_http": True},
+        }.items():
+            platform.call_ok("PUT", f"apps/{app}?wait=30", body)
+        request = platform.gateway.request
+        for planned in (f"shop.{BASE_DOMAIN}", "shop.example.com", f"manual.{BASE_DOMAIN}"):
+            assert request(planned, "/login").status == 308
+        # The apps have no hosts, so they respond with 503.
+        for served in ("a.shop.example.com", "manual.example.com", f"plain.{BASE_DOMAIN}"):
+            assert request(served, "/login").status == 503
+        assert request("shop.example.com", "/.well-known/acme-challenge/x").status != 308
+
+
 def test_app_can_allow_plain_http(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
     """An app can opt in to plain HTTP. Preflights are never redirected, because browsers treat
     a redirect as a rejection.

@@ -245,3 +245,16 @@ async def test_requests_start_no_tasks_and_are_forgotten(proxy: InProcessProxy) 
     for exchange in exchanges:
         proxy.proxy.downstream_lost(exchange)
     assert not proxy.authenticator.watch._open
+
+
+async def test_a_moved_route_ends_a_request_only_once_it_streams(proxy: InProcessProxy) -> None:
+    waiting = await open_request(proxy, proxy.put_key("ann", "shop"))
+    streaming = await open_request(proxy, proxy.put_key("bob", "shop"))
+    streaming.begin_response(200)
+    rules = {"routes": [{"name": "all", "to": "gpu"}], "upstreams": {"gpu": {"app": "gpu"}}}
+    proxy.put_app("shop", rules=rules, callers=["keys"])
+    assert await end_reason(streaming) is Reason.NOT_ALLOWED
+    assert not waiting.ended
+    waiting.begin_response(200)
+    proxy.authenticator.watch.add(waiting)
+    assert await end_reason(waiting) is Reason.NOT_ALLOWED
