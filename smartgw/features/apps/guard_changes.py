@@ -26,6 +26,7 @@ from smartgw.routing.rules.paths import regex_input
 from smartgw.routing.rules.plugin_entry import NOBODY, Admits, PluginEntry
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
 from smartgw.state.effects import name_some
+from smartgw.state.review import MAX_WARNINGS
 
 MAX_WORK: Final = 400_000
 """The work limit for one comparison. A unit takes one or two microseconds."""
@@ -33,7 +34,8 @@ _OVERLAP_COST: Final = 10
 _LOOKUP_COST: Final = 100
 _MAX_EXAMPLES: Final = 48
 """The number of example requests that are tried for one pair of rows and one method."""
-_MAX_LOSSES: Final = 10
+_MAX_LOSSES: Final = MAX_WARNINGS + 1
+"""One more than the API shows, so that it says that there are more."""
 _STATUS_UPSTREAM: Final = "status upstream"
 
 
@@ -44,7 +46,7 @@ class GuardChange(NamedTuple):
     needs_force: bool
 
 
-_RESULTS: Final = DocumentCache[tuple[GuardChange, ...]](1 << 20)
+_RESULTS: Final = DocumentCache[tuple[GuardChange, ...]](1 << 19)
 
 
 def guard_changes(subject: str, old: bytes | None, new: bytes | None) -> tuple[GuardChange, ...]:

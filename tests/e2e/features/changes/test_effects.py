@@ -243,7 +243,7 @@ def test_losing_a_guard_is_reported_without_a_body(api: ApiClient, cli: Cli) -> 
     api.put(f"{V3}/apps/panel/rules", {"routes": routes})
     assert "add --force" in cli("apps rules delete panel", 1)
     output = cli("apps rules delete panel --force")
-    assert "warning: requests for route r0 of app panel may lose the guard ip_filter" in output
+    assert "warning: requests for route r0 of app panel lose the guard ip_filter" in output
     assert "more not shown" in output
     assert "is no longer internal, so anyone" in cli("apps set panel --exposure auto")
 

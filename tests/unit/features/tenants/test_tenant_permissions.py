@@ -33,6 +33,8 @@ from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameT
 Change = dict[str, Any]
 OK = "ok"
 ACME = Permissions(frozenset({"acme"}))
+ALL: dict[str, Any] = {"name": "all"}
+API = {"name": "api", "match": [{"prefix": "/api"}]}
 PYTHON = {"python": {"file": "audit.py"}}
 PLAIN_LOGIN = {"forward_auth": {"url": "http://10.0.0.1/"}}
 
@@ -156,7 +158,7 @@ SELF_SERVICE: dict[str, tuple[Change, Change, str]] = {
     "foreign rules": (RIVAL_APP, rules("theirs"), "unknown_app"),
     "platform rules": ({}, rules(PLATFORM), "unknown_app"),
     "python": (app(), rules(plugins=[PYTHON]), "not_entitled"),
-    "python in a route": (app(), rules(routes=[{"plugins": [PYTHON]}]), "not_entitled"),
+    "python in a route": (app(), rules(routes=[ALL | {"plugins": [PYTHON]}]), "not_entitled"),
     "granted python": (app() | tenant(plugins=("python",)), rules(plugins=[PYTHON]), OK),
     "existing python": (app() | rules(plugins=[PYTHON]), rules(plugins=[PYTHON], routes=[]), OK),
     "python beside existing python": (
@@ -267,18 +269,18 @@ ENTITLEMENTS: dict[str, tuple[Change, Change, str]] = {
     "update tenant with apps": (tenant() | app(), tenant(apps=5), OK),
     "last hostname": (tenant(hostnames=1), app(hostnames=["a.example"]), OK),
     "too many hostnames": (tenant(hostnames=0), app(hostnames=["a.example"]), "not_entitled"),
-    "last route": (tenant(routes=1) | app(), rules(routes=[{}]), OK),
-    "too many routes": (tenant(routes=1) | app(), rules(routes=[{}, {}]), "not_entitled"),
-    "no limits": (tenant() | app(), app("new", hostnames=["a.example"]) | rules(routes=[{}]), OK),
+    "last route": (tenant(routes=1) | app(), rules(routes=[ALL]), OK),
+    "too many routes": (tenant(routes=1) | app(), rules(routes=[API, ALL]), "not_entitled"),
+    "no limits": (tenant() | app(), app("new", hostnames=["a.example"]) | rules(routes=[ALL]), OK),
     "granted plugin": (tenant(plugins=("python",)) | app(), rules(plugins=[PYTHON]), OK),
     "other plugin": (tenant(plugins=()) | app(), rules(plugins=[PYTHON]), "not_entitled"),
     "move an app with rules": (
-        tenant(routes=0) | RIVAL_APP | rules("theirs", routes=[{}]),
+        tenant(routes=0) | RIVAL_APP | rules("theirs", routes=[ALL]),
         app("theirs"),
         "not_entitled",
     ),
     "keep rules above a lowered limit": (
-        tenant(routes=0) | app() | rules(routes=[{}]),
+        tenant(routes=0) | app() | rules(routes=[ALL]),
         app(limit=5),
         OK,
     ),
