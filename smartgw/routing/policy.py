@@ -110,6 +110,7 @@ class AppPolicy:
         https_only: plain HTTP is redirected even while there is no valid certificate.
         acme: the gateways order certificates for the app's hostnames.
         named_policy: the name of the app's policy, whose plugins are part of `rules`.
+        overridden_policies: the app's earlier policies, which its hosts can no longer require.
         wide_cookies: the app's cookies may cover a base domain that no other tenant uses.
         provider_secrets: the API keys of a catalog's providers by secret name, still encrypted.
     """
@@ -135,6 +136,7 @@ class AppPolicy:
     wide_cookies: bool = False
     provider_secrets: dict[str, Secret] | None = None
     restricted: dict[str, Networks] | None = None
+    overridden_policies: tuple[str, ...] = ()
 
     def networks_for(self, urls: Iterable[UpstreamUrl]) -> Networks | None:
         """Return the `networks` that apply to the URLs of an upstream or a login service."""

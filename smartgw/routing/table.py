@@ -172,7 +172,7 @@ class RoutingTable:
         # Sorted host ids by app. Apps with the same hosts usually share the id tuple and the host
         # entries.
         self._hosts_of: ShardedDict[tuple[str, ...]] = ShardedDict()
-        self._serving: dict[tuple[tuple[str, ...], str | None], HostGroups] = {}
+        self._serving: dict[tuple[tuple[str, ...], tuple[str | None, ...]], HostGroups] = {}
         self._complete = False
         self._grants: dict[str, HostGrant] = {}
         self._tenant_hosts: set[str] = set()  # hosts with a wildcard for one tenant
@@ -545,11 +545,12 @@ class RoutingTable:
         policy, tenant = registered.policy, registered.tenant
         # Decided here, so that an app's owner, policy and hosts change in the same snapshot.
         hosts = self.hosts_of(app_id, tenant)
-        serving = self._serving.get((hosts, policy.named_policy))
+        accepted = ("", policy.named_policy, *policy.overridden_policies)
+        serving = self._serving.get((hosts, accepted))
         if serving is None:
             found = [self._placed[host_id].entry for host_id in hosts]
-            usable = [host for host in found if host and host.policy in ("", policy.named_policy)]
-            serving = self._serving[hosts, policy.named_policy] = group_hosts(usable)
+            usable = [host for host in found if host and host.policy in accepted]
+            serving = self._serving[hosts, accepted] = group_hosts(usable)
         entries, shares, drained, dedicated = serving
         name = registered.label or _first_exact(registered.hostnames)
         if app_id in self._forced_suspended:

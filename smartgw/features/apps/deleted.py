@@ -5,7 +5,7 @@ creating the app again need not remove it, so neither step leaves a gap for a ho
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -16,6 +16,7 @@ from smartgw.base.codec import OPTIONAL
 from smartgw.control.api.models import AppId, Id
 from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.orphaned import ORPHANED_HOSTNAMES, OrphanedHostname, orphan_markers
+from smartgw.features.apps.policy_history import PolicyHistory, get_history, updated_histories
 from smartgw.features.apps.queries import app_tenant, get_app
 from smartgw.features.apps.records import App, app_key, app_of_key
 from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
@@ -38,12 +39,16 @@ class DeletedApp:
         tenant: The app's last tenant.
         announced: Whether a host has announced the app since. Such markers are kept the longest.
         owner: The cluster that the app was pinned to, which may still have its data.
+        policy: The app's last policy.
+        overridden: See `PolicyHistory`.
     """
 
     app_id: AppId
     tenant: Id
     announced: bool = False
     owner: Annotated[Id | None, OPTIONAL] = None
+    policy: Annotated[str | None, OPTIONAL] = None
+    overridden: Annotated[tuple[str, ...], OPTIONAL] = ()
 
     @property
     def key(self) -> str:
@@ -68,7 +73,7 @@ def marker_for(app: App) -> DeletedApp:
     """Return the marker that deleting an app leaves."""
     # The next app with this ID may have a database, so it must not inherit `any`.
     owner = None if app.owner == ANY_CLUSTER else app.owner
-    return DeletedApp(app.app_id, app.effective_tenant, owner=owner)
+    return DeletedApp(app.app_id, app.effective_tenant, owner=owner, policy=app.policy)
 
 
 def with_former_owner(state: ConfigState, app: App) -> App:
@@ -99,13 +104,35 @@ def deletion_markers(state: ConfigState, change: StateChange) -> StateChange:
         for app_id in filter(None, map(app_of_key, deleted))
         if not app_id.startswith(CONTROLLER_PREFIXES)
     )
-    return state.effective_change({marker.key: marker for marker in markers})
+    return state.effective_change(
+        {
+            marker.key: replace(marker, overridden=get_history(state, marker.app_id).overridden)
+            for marker in markers
+        }
+    )
+
+
+def _revived_histories(state: ConfigState, change: StateChange) -> StateChange:
+    """Return the policy histories of the deleted apps that a change brings back as they were."""
+    histories = (
+        PolicyHistory(app.app_id, marker.overridden)
+        for key, app in change.items()
+        if isinstance(app, App) and key not in state.records
+        if (marker := get_marker(state, app.app_id)) and marker.overridden
+        if (marker.tenant, marker.policy) == (app.effective_tenant, app.policy)
+    )
+    return state.effective_change({history.key: history for history in histories})
+
+
+def _implied(state: ConfigState, change: StateChange) -> StateChange:
+    return {**deletion_markers(state, change), **_revived_histories(state, change)}
 
 
 def rollout_markers(state: ConfigState, change: StateChange) -> StateChange:
     """Return markers for the apps that a rollout creates, because aborting it deletes them.
 
-    The hostnames of the apps that it deletes need theirs too, from the first wave on.
+    The hostnames of the apps that it deletes need theirs too, from the first wave on, and so do
+    the policies that it overrides.
     """
     markers = (
         DeletedApp(app.app_id, app.effective_tenant)
@@ -113,13 +140,21 @@ def rollout_markers(state: ConfigState, change: StateChange) -> StateChange:
         if isinstance(app, App) and key not in state.records and not was_deleted(state, app.app_id)
     )
     orphans = filter(None, orphan_markers(state, change).values())
-    return {key_of(marker): marker for marker in (*markers, *orphans)}
+    histories = filter(None, updated_histories(state, change).values())
+    return {key_of(marker): marker for marker in (*markers, *orphans, *histories)}
 
 
-def evict_markers(state: ConfigState, *, count: int, limit: int = MAX_DELETED_APPS) -> StateChange:
+def evict_markers(
+    state: ConfigState,
+    *,
+    count: int,
+    limit: int = MAX_DELETED_APPS,
+    invited: Set[str] = frozenset(),
+) -> StateChange:
     """Return the deletions of up to `count` markers if a kind has more than `limit`.
 
-    They are the oldest of the tenant with the most markers, so no tenant can flush another's.
+    They are the oldest of the tenant with the most markers, so no tenant can flush another's. The
+    `invited` apps keep theirs, because their hosts would register them again without a policy.
     """
     keys = max(state.listed(DELETED_APPS), state.listed(ORPHANED_HOSTNAMES), key=len)
     if len(keys) <= limit:
@@ -128,9 +163,11 @@ def evict_markers(state: ConfigState, *, count: int, limit: int = MAX_DELETED_AP
     for key in keys:
         stored = state.stored(key)
         if stored and isinstance(marker := stored.record, DeletedApp | OrphanedHostname):
+            if isinstance(marker, DeletedApp) and marker.policy and marker.app_id in invited:
+                continue
             is_announced = isinstance(marker, DeletedApp) and marker.announced
             by_tenant[marker.tenant].append((is_announced, stored.revision, key))
-    largest = max(by_tenant.values(), key=len)
+    largest = max(by_tenant.values(), key=len, default=[])
     return {key: None for _, _, key in sorted(largest)[:count]}
 
 
@@ -140,6 +177,6 @@ DELETED_APP_KIND: Final = LinkedKind(
     key=attrgetter("key"),
     describe=lambda name: f"deleted app {bytes.fromhex(name).decode()}",
     listed=lambda _: True,
-    implied=deletion_markers,
+    implied=_implied,
     is_part=True,
 )

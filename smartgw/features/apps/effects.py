@@ -50,8 +50,13 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
         yield from _policy_effects(before, after, new)
     if old is None:
         marker = get_marker(before, new.app_id)
-        was_deleted = marker is not None and marker.tenant == new.effective_tenant
-        if was_deleted and direct_access(after, new.app_id).level is AccessLevel.PUBLIC:
+        if marker is None or marker.tenant != new.effective_tenant:
+            return
+        access = direct_access(after, new.app_id)
+        if marker.policy and not new.policy and access.is_open:
+            message = f"app {new.app_id} had policy {marker.policy} when it was deleted"
+            yield Effect(key, "exposed", f"{message}, and now has none", needs_force=True)
+        elif access.level is AccessLevel.PUBLIC:
             message = f"app {new.app_id} was deleted earlier; its hosts now serve it to anyone"
             yield Effect(key, "exposed", message)
         return

@@ -17,6 +17,12 @@ from smartgw.features.apps.effects import app_effects
 from smartgw.features.apps.facts import with_facts, with_later_facts, with_narrower_facts
 from smartgw.features.apps.holders import disagreement_of
 from smartgw.features.apps.orphaned import ORPHANED_HOSTNAME_KIND
+from smartgw.features.apps.policy_history import (
+    POLICY_HISTORIES,
+    PolicyHistory,
+    app_key_of_history,
+    updated_histories,
+)
 from smartgw.features.apps.queries import (
     APP_POLICIES,
     DEPLOYED,
@@ -149,6 +155,12 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
             counts.drop(deployed)
         if not old_count or not new_count:
             draft.mark(ROUTING, deployed)
+
+
+def _index_history(draft: Draft, key: str, _old: Entry | None, _new: Entry | None) -> None:
+    if app_id := app_of_key(app_key_of_history(key)):
+        draft.mark(ROUTING, app_id)
+        draft.mark(POLICY_CHANGED, app_id)
 
 
 def _index_sender(draft: Draft, key: str, targets: frozenset[str]) -> None:
@@ -352,6 +364,16 @@ KINDS: Final = (
         quota="policies",
         ends_with_tenant=True,
         path=_policy_path,
+    ),
+    LinkedKind(
+        prefix=POLICY_HISTORIES,
+        model=PolicyHistory,
+        key=attrgetter("key"),
+        describe=lambda name: f"policy history of app {bytes.fromhex(name).decode()}",
+        parent=app_key_of_history,
+        index=_index_history,
+        implied=updated_histories,
+        is_part=True,
     ),
     DELETED_APP_KIND,
     ORPHANED_HOSTNAME_KIND,

@@ -11,6 +11,7 @@ from smartgw.base.secrets import SECRETS, Secret, find_secret_references, secret
 from smartgw.features.apps.expansion import LeakingPolicy, UnusablePolicy, expand
 from smartgw.features.apps.holders import LABELED_POLICY, SITE_PREFIX, Disagreement
 from smartgw.features.apps.labeled_paths import read_paths
+from smartgw.features.apps.policy_history import get_history
 from smartgw.features.apps.records import (
     APPS,
     LABELED_HOSTNAMES,
@@ -470,6 +471,8 @@ def routing_update(
     tenant_policy = desired.index(TENANT_POLICIES).get(app.effective_tenant) or _DEFAULT_POLICY
     if tenant_policy.suspended:
         policy = replace(policy, state=AppState.SUSPENDED)
+    if overridden := get_history(desired, app_id).overridden:
+        policy = replace(policy, overridden_policies=overridden)
     has_providers = bool(providers_of(app))
     secrets = app_secrets(desired, app_id) if rules or has_providers else ()
     if has_providers:

@@ -46,7 +46,6 @@ from smartgw.control.tenants.refusals import QuotaExceeded, TenantSuspended, enf
 from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
 from smartgw.features.apps.records import PolicyName
 from smartgw.features.distribution.api import DistributionApi, InstallerCommand
-from smartgw.features.hosts.policies import attach_invited
 from smartgw.features.hosts.records import (
     TOKENS,
     HostnamePatterns,
@@ -55,6 +54,7 @@ from smartgw.features.hosts.records import (
     token_tenant,
     unfilled_tokens,
 )
+from smartgw.features.hosts.registration import guard_invited
 from smartgw.features.hosts.tokens import (
     DEFAULT_TTL,
     FLEET_TTL,
@@ -84,7 +84,10 @@ MAX_TTL: Final = 365 * DEFAULT_TTL
 _MAX_PRUNED: Final = 100
 _TOKEN_PATH: Final = f"{JOIN_TOKENS_PATH}/{{token_id}}"
 _GATEWAY_TTL: Final = 3_600
-_POLICY: Final = "The policy to attach to the hosts' apps. The hosts serve no app without it."
+_POLICY: Final = (
+    "The policy to attach to the hosts' apps. Named apps get it now, and apps that match a "
+    "wildcard before a host first serves them."
+)
 
 
 class AppJoinTokenWrite(Model):
@@ -171,7 +174,13 @@ class JoinTokenResource(CredentialFields):
     used: int = Field(examples=[1], description="The uses that are taken, also by revoked hosts.")
     prefix: str = Field(examples=["4f1c9a0b-"])
     ephemeral: bool
-    policy: str | None = Field(examples=["staff"], description=_POLICY)
+    policy: str | None = Field(
+        examples=["staff"],
+        description=(
+            "The policy for apps that match a wildcard. A new token also reports the policy that "
+            "it has given to named apps."
+        ),
+    )
     hostnames: list[str] = Field(examples=[["*.example.com"]])
     hosts: list[str] = Field(examples=[["4f1c9a0b-laptop-7b384c6d"]])
     machines: list[str] = Field(examples=[[]])
@@ -266,6 +275,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         token_id = ID_PREFIXES[body.role] + secrets.token_hex(6)
         secret = body.secret or token_text(token_id, secrets.token_bytes(SECRET_BYTES))
         ttl = body.ttl_seconds or _default_ttl(body)
+        has_wildcards = any("*" in app for app in body.apps)
         token = EnrollmentToken(
             token_id=secret.partition(".")[0],
             digest=digest_of(secret.partition(".")[2]),
@@ -278,16 +288,22 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             ephemeral=body.ephemeral,
             hostnames=tuple(body.hostnames),
             local_to=body.local_to,
-            policy=body.policy or "",
+            policy=body.policy if body.policy and has_wildcards else "",
             creator=call.service.creator,
         )
         invitation = await self._invitation(call, token, secret, parse_urls(body.urls))
         containers = self._tunnels.hosts.table.active
-        await store_of(self._context).commit(
-            lambda state: _plan_creation(call, state, token, containers, now)
-        )
-        await self._audit(call, "join_token.create", token, before=None, after=_token_json(token))
-        return Reply(_token_json(token) | invitation, 201)
+
+        def plan(state: ConfigState) -> StateChange:
+            change = _plan_creation(call, state, token, containers, now)
+            if body.policy is None:
+                return change
+            return {**guard_invited(state, token, body.policy, self._context.settings), **change}
+
+        await store_of(self._context).commit(plan)
+        created = _token_json(token) | {"policy": body.policy}
+        await self._audit(call, "join_token.create", token, before=None, after=created)
+        return Reply(created | invitation, 201)
 
     @endpoint("POST", "/api/v3/apps/{app_id}/join-tokens", *_CREATED)
     async def create_app_join_token(self, call: ApiRequest, body: AppJoinTokenWrite) -> Reply:
@@ -460,11 +476,7 @@ def _plan_creation(
         for other in unfilled_tokens(state)
         if other.expires <= cutoff and not other.hosts and token_tenant(state, other) == tenant
     ]
-    return {
-        **dict.fromkeys(unused[:_MAX_PRUNED]),
-        **attach_invited(state, token),
-        token_key(token.token_id): token,
-    }
+    return {**dict.fromkeys(unused[:_MAX_PRUNED]), token_key(token.token_id): token}
 
 
 def _check_limits(

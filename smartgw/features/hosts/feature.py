@@ -140,7 +140,6 @@ class HostsFeature(Feature):
         self.registrar.configure()
         if context.store is not None:
             context.store.prerequisites.append(self.registrar.invited_apps)
-            context.store.checks.append(self.registrar.warn_of_lost_policies)
         context.data_plane.handlers.subscribe(topics.HOST_UNREACHABLE, self.known.suspect)
         context.data_plane.handlers.subscribe(topics.WRITE_REFUSED, self._on_write_refused)
         self.known.discovery = Discovery(

@@ -2,7 +2,7 @@
 
 A host adds its policy to an app that has none, and `labels.policies` handles changed labels. Safety
 does not depend on when that is stored, because the routing table keeps the host out of any app that
-lacks the policy.
+lacks the policy. Both end once an operator has removed or replaced that policy.
 """
 
 from collections.abc import Iterator
@@ -12,21 +12,17 @@ from typing import NamedTuple
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.deleted import CONTROLLER_PREFIXES
 from smartgw.features.apps.holders import LABELED_POLICY
-from smartgw.features.apps.policies import require_policy
-from smartgw.features.apps.queries import app_tenant, create_policy_command, get_app
+from smartgw.features.apps.policy_history import get_history
+from smartgw.features.apps.queries import app_tenant, create_policy_command
 from smartgw.features.apps.records import (
     MAX_LABELS,
     App,
     Policy,
-    app_key,
     injects_secrets,
     policy_key,
 )
-from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.routing.grants import host_grant
-from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused
+from smartgw.state.config_state import ConfigState
 from smartgw_hosts.protocol.enrollment import split_pattern
 
 
@@ -35,6 +31,19 @@ class RequiredPolicy(NamedTuple):
 
     name: str
     by_label: bool = False
+
+    def is_overridden(self, state: ConfigState, app: App) -> bool:
+        """Return whether an operator has taken this policy from the app, which hosts accept."""
+        return self.name in get_history(state, app.app_id).overridden
+
+    def host_error(self, state: ConfigState, app: App) -> str:
+        """Like `error`, for a host, which never undoes an operator's change."""
+        if app.policy != self.name and get_history(state, app.app_id).overrides_hosts(app):
+            return (
+                f"an operator has changed the policy of {{app}}, and it is not {self.name}; "
+                f"run: smartgw apps set {{app}} --policy {self.name}"
+            )
+        return self.error(state, app)
 
     def error(self, state: ConfigState, app: App) -> str:
         """Return why the policy cannot guard an app, or "". `{app}` stands for the app's ID."""
@@ -57,7 +66,7 @@ class RequiredPolicy(NamedTuple):
         if app.policy is not None:
             return (
                 f"{{app}} has policy {app.policy} instead of {name}, and follows the label of its "
-                "newest healthy container; remove or recreate this one"
+                "newest container; remove or recreate this one"
             )
         return ""
 
@@ -70,39 +79,13 @@ class RequiredPolicy(NamedTuple):
         return replace(app, policy=self.name, labels=tuple(sorted(labels.items())))
 
 
-def attach_invited(state: ConfigState, token: EnrollmentToken) -> StateChange:
-    """Return the existing apps that a new token names, with its policy. Raises ChangeRefused."""
-    if not token.policy:
-        return {}
-    for tenant in _tenants(state, token):
-        require_policy(state, tenant, token.policy)
-    required = RequiredPolicy(token.policy)
-    change = {}
-    for app_id in token.apps:
-        if (app := get_app(state, app_id)) is not None:
-            if error := required.error(state, app):
-                raise ChangeRefused("conflict", error.replace("{app}", app_id))
-            change[app_key(app_id)] = required.attach(app)
-    return change
-
-
-def is_invited_with_policy(state: ConfigState, app: App, now: float) -> bool:
-    """Return whether a join token requires an app's policy of its present or future hosts."""
-    return any(
-        token.policy == app.policy
-        and (token.hosts or not token.is_exhausted(now))
-        and host_grant(token.apps).covers(app.app_id, app.effective_tenant)
-        for token in state.listed_records(TOKENS, EnrollmentToken)
-    )
-
-
 def token_policy_keys(state: ConfigState, token: EnrollmentToken) -> Iterator[str]:
     """Yield the keys of the policies that a token uses."""
     if token.policy:
-        yield from (policy_key(tenant, token.policy) for tenant in _tenants(state, token))
+        yield from (policy_key(tenant, token.policy) for tenant in token_tenants(state, token))
 
 
-def _tenants(state: ConfigState, token: EnrollmentToken) -> list[str]:
+def token_tenants(state: ConfigState, token: EnrollmentToken) -> list[str]:
     """Return the tenants of a token's apps. New apps under `*@*` go to the default tenant."""
     named = (split_pattern(app)[1].strip("*") or app_tenant(state, app) for app in token.apps)
     return sorted({tenant or DEFAULT_TENANT for tenant in named})

@@ -33,6 +33,7 @@ from smartgw.features.apps.deleted import (
 )
 from smartgw.features.apps.labeled_paths import MAX_PATHS, LabeledPath, write_paths
 from smartgw.features.apps.orphaned import ORPHANED_HOSTNAMES
+from smartgw.features.apps.policies import require_policy
 from smartgw.features.apps.problems import APP_NOT_SERVED
 from smartgw.features.apps.queries import (
     DEPLOYED,
@@ -46,7 +47,8 @@ from smartgw.features.apps.records import REGISTERED_BY, App, RulesHead, app_key
 from smartgw.features.hosts.api.pin import PinApi
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.notices import hosts_of
-from smartgw.features.hosts.policies import RequiredPolicy, is_invited_with_policy
+from smartgw.features.hosts.policies import RequiredPolicy, token_tenants
+from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
@@ -141,6 +143,44 @@ def registration_refusal(
     return None
 
 
+def guard_invited(
+    state: ConfigState, token: EnrollmentToken, policy: str, settings: Settings
+) -> StateChange:
+    """Return the apps that a new token names, with the invitation's policy.
+
+    Raises:
+        ChangeRefused: An app cannot get the policy now. The token could not supply it later.
+    """
+    for tenant in token_tenants(state, token):
+        require_policy(state, tenant, policy)
+    required = RequiredPolicy(policy)
+    reserved, enabled = reserved_names(settings), may_register_apps(settings)
+    change = {}
+    for app_id in (app_id for app_id in token.apps if "*" not in app_id):
+        app = get_app(state, app_id)
+        if app is not None:
+            error = required.error(state, app)
+        elif app_key(app_id) in state.records or registration_refusal(
+            state, app_id, reserved, enabled=enabled
+        ):
+            error = (
+                "an invitation cannot create {app}, so it cannot set its policy; first run: "
+                f"smartgw apps create {{app}} --policy {policy}"
+            )
+        else:
+            app, error = App(app_id), ""
+        if app is None or error:
+            raise ChangeRefused("conflict", error.replace("{app}", shlex.quote(app_id)))
+        change[app_key(app_id)] = required.attach(app)
+    return change
+
+
+def _evict_markers(state: ConfigState) -> StateChange:
+    tokens = state.listed_records(TOKENS, EnrollmentToken)
+    invited = {app_id for token in tokens for app_id in token.apps}
+    return evict_markers(state, count=_BATCH_SIZE, invited=invited)
+
+
 def check_limits(state: ConfigState, apps: Sequence[App]) -> None:
     """Raise ChangeRefused if hosts would have registered too many apps with these new ones."""
     added = Counter[str]()
@@ -203,31 +243,10 @@ class Registrar(BackgroundService):
                     continue
                 refusal = registration_refusal(state, app_id, self._reserved, enabled=self._enabled)
                 if refusal is None:
-                    invited[app_key(app_id)] = App(app_id, policy=token.policy or None)
+                    invited[app_key(app_id)] = App(app_id)
                 else:
                     warn(state, Effect(app_key(app_id), "ineffective", refusal.message(app_id)))
         return invited
-
-    def warn_of_lost_policies(self, state: ConfigState, change: StateChange) -> None:
-        """Warn if a change takes away a policy that hosts require. An outage needs `force`."""
-        for key, app in change.items():
-            old = state.get(key, App)
-            if not isinstance(app, App) or old is None or old.policy in (None, app.policy):
-                continue
-            hosts = hosts_of({app.app_id}, self._announcing.values())
-            if is_invited_with_policy(state, old, time.time()):
-                fix = "run `smartgw hosts revoke HOST` and invite them again"
-            elif any(host.policy == old.policy for host in hosts):
-                fix = "change their label, or revoke and invite them again"
-            else:
-                continue
-            is_outage = bool(app.policy) or not self._enabled
-            result = "are no longer served" if is_outage else "attach it again"
-            message = (
-                f"hosts of app {app.app_id} require policy {old.policy}, so they {result}; "
-                f"edit that policy instead, or after this change, {fix}"
-            )
-            warn(state, Effect(key, "ineffective", message, needs_force=is_outage))
 
     # ---- what hosts announce ----
 
@@ -277,7 +296,9 @@ class Registrar(BackgroundService):
             return None
         state = self._context.state
         app = get_app(state, app_id) or App(app_id, tenant=grant.tenant_of_new_app(app_id))
-        error = required.error(state, app)
+        if required.is_overridden(state, app):
+            return None
+        error = required.host_error(state, app)
         if not error and app.policy is None and not (self._enabled and self._context.store):
             error = f"{{app}} has no policy; run: smartgw apps set {{app}} --policy {required.name}"
         return Refusal(POLICY_REFUSED, f"not served, because {error}") if error else None
@@ -348,7 +369,7 @@ class Registrar(BackgroundService):
     def _needs_write(self, host: HostRecord, app_id: str) -> bool:
         state = self._context.state
         if host.policy and (app := get_app(state, app_id)) is not None:
-            return app.policy is None
+            return app.policy is None and not RequiredPolicy(host.policy).is_overridden(state, app)
         return app_key(app_id) not in state.records
 
     def _required_policy(self, host: HostRecord) -> RequiredPolicy:
@@ -416,14 +437,14 @@ class Registrar(BackgroundService):
                 await store.commit(self._announced_markers)
                 self._is_due = True
             elif self._has_excess_markers():
-                await store.commit(partial(evict_markers, count=_BATCH_SIZE))
+                await store.commit(_evict_markers)
 
     async def _attach_policy(self, store: StateStore, app_id: str, host: HostRecord) -> None:
         required = self._required_policy(host)
 
         def plan(state: ConfigState) -> StateChange:
             app = get_app(state, app_id)
-            if app is None or app.policy is not None or required.error(state, app):
+            if app is None or app.policy is not None or required.host_error(state, app):
                 return {}
             if is_tenant_suspended(state, app.effective_tenant):
                 raise ChangeRefused("not_allowed", f"tenant {app.tenant} is suspended")

@@ -54,7 +54,8 @@ class EnrollmentToken:
         machines: the ID and the key fingerprint of each machine that has joined.
         local_to: the machine that runs the token's host. Removing it revokes the token.
         last_used: when a host or a machine last joined, in Unix seconds.
-        policy: the named policy that must guard every app of its hosts, or empty.
+        policy: the named policy for the apps that match a wildcard, or empty. An app that the
+            token names got its policy when the token was created.
     """
 
     token_id: str

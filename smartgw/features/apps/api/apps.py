@@ -1,7 +1,6 @@
 """API endpoints and models for apps."""
 
 from dataclasses import replace
-from functools import partial
 from typing import Any, Literal
 
 from pydantic import Field
@@ -35,6 +34,7 @@ from smartgw.features.apps.deleted import with_former_owner
 from smartgw.features.apps.effects import likely_typos, warn_about_omissions
 from smartgw.features.apps.exposure import AccessView, access_view, other_states
 from smartgw.features.apps.placement import keep_placement
+from smartgw.features.apps.policy_history import history_key
 from smartgw.features.apps.queries import app_names, is_internal_app
 from smartgw.features.apps.records import (
     APP_CODEC,
@@ -50,7 +50,7 @@ from smartgw.features.apps.records import (
     app_key,
     register,
 )
-from smartgw.state.config_state import ConfigState
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import warn
 from smartgw.state.kinds import Record
 
@@ -240,7 +240,13 @@ class AppsApi(Endpoints, tag="apps"):
         """
         app_id = call.path["app_id"]
         await self._context.app_deletions.prepare(self._context.state)
-        cascade = partial(self._context.app_deletions.cascade, app_id)
+
+        def cascade(state: ConfigState) -> StateChange:
+            # A single write would drop the history first, and a host could then change the policy.
+            needs_batch = history_key(app_id) in state.records
+            itself = {app_key(app_id): None} if needs_batch else {}
+            return {**self._context.app_deletions.cascade(app_id, state), **itself}
+
         return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, cascade=cascade)
 
     def _with_access(self, desired: ConfigState, app: App) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from an upstream that names both its path and its policy.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 
 from smartgw.features.apps.deleted import CONTROLLER_PREFIXES
@@ -15,6 +15,7 @@ from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.labeled_hostnames import LabeledHostname
 from smartgw.features.apps.labeled_paths import MAX_PATHS, LabeledPath, read_paths, write_paths
 from smartgw.features.apps.parsed import readable_rules
+from smartgw.features.apps.policy_history import PolicyHistory, get_history
 from smartgw.features.apps.queries import app_of_claim, create_policy_command, get_app, get_rules
 from smartgw.features.apps.records import (
     LABELED_HOSTNAMES,
@@ -27,13 +28,19 @@ from smartgw.features.apps.records import (
     rules_key,
 )
 from smartgw.features.hosts.labels.plan import Agent, Plan, Request
-from smartgw.features.hosts.labels.policies import Choice, PolicyChooser, Scope
+from smartgw.features.hosts.labels.policies import (
+    Choice,
+    PolicyChooser,
+    Scope,
+    labeled_containers,
+    remember_labels,
+)
 from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.routing.grants import host_grant
 from smartgw.routing.rules.document import HostSubset, path_group
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.kinds import claims_of
-from smartgw_hosts.tunnel.inventory import ContainerProblem
+from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem
 
 _Wanted = Mapping[LabeledPath, Set[Request]]
 """The containers of an app by their path, which is empty for those without the label."""
@@ -45,6 +52,7 @@ class AppUpdate:
 
     app: App
     old_rules: bytes | None
+    old_history: PolicyHistory
     records: StateChange
     label: str
     request: Request
@@ -52,10 +60,32 @@ class AppUpdate:
     def change(self, state: ConfigState) -> StateChange:
         """Return the change, which is empty if the app or its rules have changed meanwhile."""
         app_id = self.app.app_id
-        is_current = (
-            get_app(state, app_id) == self.app and get_rules(state, app_id) == self.old_rules
-        )
+        current = get_app(state, app_id), get_rules(state, app_id), get_history(state, app_id)
+        is_current = current == (self.app, self.old_rules, self.old_history)
         return self.records if is_current else {}
+
+
+def _update(
+    state: ConfigState, app: App, records: StateChange, label: str, request: Request
+) -> AppUpdate:
+    rules, history = get_rules(state, app.app_id), get_history(state, app.app_id)
+    return AppUpdate(app, rules, history, records, label, request)
+
+
+def _with_history(update: AppUpdate, entries: Iterable[ContainerEntry]) -> AppUpdate:
+    """Store the labels in the same change as their policies."""
+    app_id, history = update.app.app_id, update.old_history
+    app, head = update.records.get(app_key(app_id)), update.records.get(rules_key(app_id))
+    rules = head.content if isinstance(head, RulesHead) else update.old_rules
+    policies = {route.path: route.policy or None for route in read_paths(rules) or ()}
+    if isinstance(app, App):
+        # Labels are in charge again, so nothing that an operator has undone may linger.
+        history = replace(history, overridden=())
+    policies[""] = (app if isinstance(app, App) else update.app).labeled_policy
+    history = remember_labels(history, policies, entries)
+    if history == update.old_history:
+        return update
+    return replace(update, records={**update.records, history.key: history})
 
 
 @dataclass(slots=True)
@@ -68,15 +98,29 @@ class PathPlanner:
     def plan(self, agents: Iterable[Agent], state: ConfigState, plan: Plan) -> dict[str, AppUpdate]:
         """Return the changes by app ID, and add the rejected labels to `plan.problems`."""
         by_id = {agent.agent_id: agent for agent in agents}
+        updates = self._updates(by_id, state, plan)
+        unchanged: dict[str, AppUpdate] = {}
+        entries = defaultdict[str, list[ContainerEntry]](list)
+        for app, entry, request in labeled_containers(by_id.values(), state):
+            entries[app.app_id].append(entry)
+            if app.app_id not in unchanged:
+                unchanged[app.app_id] = _update(state, app, {}, "policy", request)
+        for app_id, labeled in entries.items():
+            update = _with_history(updates.get(app_id, unchanged[app_id]), labeled)
+            if update.records:
+                updates[app_id] = update
+        return updates
+
+    def _updates(
+        self, by_id: Mapping[str, Agent], state: ConfigState, plan: Plan
+    ) -> dict[str, AppUpdate]:
         switches = self._policies.switches(by_id.values(), state)
         updates = {}
         for (app_id, path), choice in switches.items():
             if not path and (app := get_app(state, app_id)) is not None:
                 switched = RequiredPolicy(choice.policy, by_label=True).attach(app)
-                old = get_rules(state, app_id)
-                updates[app_id] = AppUpdate(
-                    app, old, {app_key(app_id): switched}, "policy", choice.request
-                )
+                switch = {app_key(app_id): switched}
+                updates[app_id] = _update(state, app, switch, "policy", choice.request)
         apps = {entry.app for agent in by_id.values() for entry in agent.containers if entry.path}
         apps.update(self._requesters)
         if not apps:
@@ -101,7 +145,7 @@ class PathPlanner:
                 if (new := write_paths(paths.values())) != old:
                     request = min(wanted[app_id][max(wanted[app_id])])
                     records = {rules_key(app_id): None if new is None else RulesHead(app_id, new)}
-                    updates.setdefault(app_id, AppUpdate(app, old, records, "path", request))
+                    updates.setdefault(app_id, _update(state, app, records, "path", request))
             for request, error in errors:
                 problem = ContainerProblem(request.source, f"smartgw.path: {error}")
                 plan.problems.setdefault(request.agent_id, []).append(problem)

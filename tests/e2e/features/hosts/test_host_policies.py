@@ -92,8 +92,69 @@ def test_an_invitation_guards_named_and_later_apps(
         for entry in clusters.gateways.values():
             wait_served(entry, "pr-1", server)
         wait_rejected(agent, "container b: not served, because the agent's join token requires")
-        assert "attach it again" in put(gateway, "apps/pr-1", {"owner": "c1", "policy": None})
-        wait_served(gateway, "pr-1", server)
+    assert stamps(server) == {"staff"}
+
+
+def cli(gateway: Gateway, *words: str) -> int:
+    return main([*words, f"--endpoint=127.0.0.1:{gateway.internal_port}"])
+
+
+@pytest.mark.parametrize("source", ["named", "pattern", "label"])
+def test_an_operators_change_wins_and_stays(
+    clusters: Federation,
+    gateway: Gateway,
+    server: Upstream,
+    source: str,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    app = clusters.app("c1")
+    apps = [app if source == "named" else f"{app}*"]
+    token = join_token(gateway, apps=apps, policy=None if source == "label" else "staff")
+    replica = container("a", app, server, policy="staff" if source == "label" else "")
+
+    def expect(policy: str | None) -> None:
+        for entry in clusters.gateways.values():
+            wait_served(entry, app, server)
+            assert server.requests[-1].header("x-policy") == (policy or "")
+        assert policy_of(gateway, app) == policy
+
+    with scripted_agent(source, gateway, token=token) as agent:
+        agent.publish(replica)
+        expect("staff")
+        assert stamps(server) == {"staff"}
+        for policy in ("weak", None):
+            change = f"--policy={policy or ''}"
+            assert cli(gateway, "apps", "set", app, change, "--force", "--wait") == 0
+            expect(policy)
+    with scripted_agent(source, gateway, token=token) as agent:
+        agent.publish(replica)
+        expect(None)
+        assert cli(gateway, "apps", "delete", app, "--force", "--wait") == 0
+        capsys.readouterr()
+        assert cli(gateway, "history", "--json") == 0
+        deletion = max(
+            each["generation"] for each in json.loads(capsys.readouterr().out)["changes"]
+        )
+        assert cli(gateway, "rollback", str(deletion), "--wait") == 0
+        expect(None)
+
+
+def test_a_deleted_app_does_not_return_without_its_policy(
+    gateway: Gateway, server: Upstream, capsys: pytest.CaptureFixture[str]
+) -> None:
+    token = join_token(gateway, apps=["gone"], policy="staff")
+    tokens = json.loads(gateway.internal("/api/v3/join-tokens")[1])["tokens"]
+    assert [each["policy"] for each in tokens if each["apps"] == ["gone"]] == [None]
+    assert cli(gateway, "apps", "delete", "gone", "--force", "--wait") == 0
+    with scripted_agent("late", gateway, token=token) as agent:
+        agent.publish(container("a", "gone", server))
+        wait_rejected(agent, "gone was deleted")
+        assert cli(gateway, "invite", "host", "--cluster=c1", "--app=gone", "--policy=staff") != 0
+        assert "smartgw apps create gone --policy staff" in capsys.readouterr().err
+        assert cli(gateway, "apps", "create", "gone") != 0
+        assert "had policy staff" in capsys.readouterr().err
+        assert cli(gateway, "apps", "create", "gone", "--policy=staff", "--wait") == 0
+        wait_served(gateway, "gone", server)
     assert stamps(server) == {"staff"}
 
 
@@ -156,7 +217,7 @@ def test_a_changed_label_switches_the_policy_between_replicas(
         agent.publish(old, container("b", app, replacement, policy="weak", created=2))
         wait_until(has_switched)
         wait_rejected(agent, "container a: smartgw.policy: not served")
-        agent.publish(old)
+        agent.publish(container("recreated", app, server, policy="office", created=3))
         wait_served(gateway, app, server)
         assert stamps(replacement) == {"weak"}
     assert stamps(server) == {"office"}

@@ -36,6 +36,11 @@ def test_eviction_spares_other_tenants_and_announced_apps() -> None:
     assert evict_markers(state, count=1, limit=2) == {unused.key: None}
 
 
+def test_eviction_spares_an_invited_app_that_had_a_policy() -> None:
+    state = state_of(DeletedApp("a", "busy", policy="staff"), other := DeletedApp("b", "busy"))
+    assert evict_markers(state, count=2, limit=1, invited={"a"}) == {other.key: None}
+
+
 def test_a_restored_domain_needs_a_new_check_if_it_is_stale_or_taken() -> None:
     claim = DomainClaim("a.example", "shop", "a" * 32, ClaimState.ACTIVE, True, 0, 0)
     taken = state_of(replace(claim, app_id="other"))

@@ -85,8 +85,8 @@ def test_the_newest_container_switches_the_policy_of_its_path() -> None:
     assert "does not exist" in site.run(old, entry("new", "/api", policy="typo", created=2))
     assert "has policy lan" in site.run(old, entry("new", "/api", policy="lan", created=2))
     assert site.paths == [LabeledPath("/api", "lan")]
-    assert not site.run(old)
-    assert site.paths == [LabeledPath("/api", "staff")]
+    assert "has policy lan" in site.run(old)
+    assert site.paths == [LabeledPath("/api", "lan")]
 
 
 def test_a_label_cannot_obtain_secrets() -> None:

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from smartgw.features.apps.policy_history import updated_histories
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, Policy, app_key, register
 from smartgw.features.hosts.labels.paths import PathPlanner
@@ -49,7 +50,16 @@ def test_the_newest_container_decides_once_it_is_ready() -> None:
     assert site.run(OLD, unready) == "old"
     assert site.run(OLD, NEW) == "new"
     assert site.run(OLD, unready) == "new"
-    assert site.run(OLD) == "old"
+    assert site.run(OLD) == site.run(OLD, gateway=1) == "new"
+    assert site.run(replace(OLD, created=3)) == "old"
+
+
+def test_an_operators_rollback_of_a_label_stays() -> None:
+    site = Site()
+    assert site.run(NEW) == "new"
+    change = {app_key("shop"): LABELED}
+    site.state, _ = site.state.with_change({**change, **updated_histories(site.state, change)})
+    assert site.run(NEW, gateway=1) == site.run(replace(NEW, created=3)) == "old"
 
 
 def test_without_creation_times_the_policy_stays_until_its_containers_are_gone() -> None:

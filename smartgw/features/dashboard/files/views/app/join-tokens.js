@@ -82,7 +82,6 @@ function usedBy({ hosts, uses }) {
 const COLUMNS = [
   { title: "Token", cell: (token) => html`<code>${token.token_id}</code>` },
   { title: "Hosts", cell: usedBy },
-  { title: "Policy", cell: (token) => token.policy ?? "None" },
   { title: "Created by", cell: (token) => token.created_by },
   {
     title: "Expires",
