@@ -129,6 +129,8 @@ def connect_app(
     prepare = partial(prepare_policy, api, read_hash=read_hash)
     if host is not None and host.token_id in join_token_ids(api):
         host = replace(host, url=str(app.address))
+        # A container's restart must not undo a later change of the policy.
+        is_guarded = exists and host.policy_option == policy and _is_in_foreground(directory)
     elif host is not None and not exists:
         _warn(
             f"{app.name} was deleted and is not served; undo that with `smartgw rollback`, or "
@@ -167,7 +169,7 @@ def connect_app(
             _warn(f"--policy was not applied to {app.name}: {error}")
             return []
     host = host or _create_host(api, directory, machine, app)
-    host.save(directory)
+    replace(host, policy_option=policy or host.policy_option).save(directory)
 
     record = api.get(path)
     served = record["served"]

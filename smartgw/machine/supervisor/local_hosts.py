@@ -10,7 +10,7 @@ import json
 import sys
 import time
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Final, Self
 
 from smartgw.client.client import ApiClient
@@ -26,12 +26,17 @@ _CHECK_SECONDS: Final = 3.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LocalHost:
-    """A host that connects the app at `url` to the gateways."""
+    """A host that connects the app at `url` to the gateways.
+
+    Attributes:
+        policy_option: The value of `--policy` that `smartgw init` has last applied, or None.
+    """
 
     id: str
     app: str
     url: str
     token_id: str
+    policy_option: str | None = field(default=None, compare=False)
 
     def save(self, directory: MachineDirectory) -> None:
         """Have the supervisor run the host. Raises OSError."""

@@ -244,6 +244,14 @@ def test_a_policy_guards_an_app_from_the_start(machine: Machine, tmp_path: Path)
         _succeed(folder, "apps", "create", "wiki", "--wait")
         finish("wiki", "shop")
         assert (status("wiki"), status("wiki", b"anna:sesame")) == (401, 200)
+        _succeed(folder, "apps", "set", "shop", "--policy=", "--force", "--wait")
+        _interrupt(process)
+
+        process = start("shop", "user:anna", "")
+        stack.callback(process.communicate)
+        stack.callback(process.kill)
+        _next_url(process)
+        assert status("shop") == 200
         _interrupt(process)
 
 
