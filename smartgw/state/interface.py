@@ -22,8 +22,10 @@ MAX_CHANGE: Final = 1_000
 ChangePlan = Callable[[ConfigState], StateChange]
 ChangeCheck = Callable[[ConfigState, StateChange], None]
 """Validates a change against the current state. Raises ChangeRefused to reject it."""
-Preparation = Callable[[ConfigState, StateChange], Awaitable[None]]
+PreparationStep = Callable[[], Awaitable[None]]
 """Computes in a thread what the checks and the review of a change will need, and caches it."""
+Preparation = Callable[[ConfigState, StateChange], PreparationStep | None]
+"""Returns the step that a change needs, if any. It runs outside the store's locks and timeout."""
 Prerequisite = Callable[[ConfigState, StateChange], StateChange]
 """Given the state and a change, returns extra records that must be stored no later than
 the change.

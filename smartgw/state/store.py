@@ -35,6 +35,7 @@ from smartgw.state.interface import (
     NameTaken,
     PastWrite,
     Preparation,
+    PreparationStep,
     Prerequisite,
     StateUnavailable,
     authorship,
@@ -66,6 +67,14 @@ _CONFLICTS_BEFORE_PAUSE: Final = 2
 """The number of conflicts after which a batch asks other writers to pause."""
 
 T = TypeVar("T")
+
+
+class _Unprepared(Exception):
+    """A commit has to release its locks and run these steps first."""
+
+    def __init__(self, steps: list[PreparationStep]) -> None:
+        super().__init__()
+        self.steps = steps
 
 
 class JetStreamStore:
@@ -274,14 +283,26 @@ class JetStreamStore:
         await self.sync()
 
     async def write(self, record: Record, expect: int | None = None) -> Stored:
+        for step in self._preparation_steps({key_of(record): record}):
+            await step()
         return await self._run_change(
             key_of(record), lambda progress: self._write(record, expect, progress)
         )
 
     async def delete(self, key: str, expect: int | None = None) -> Stored | None:
+        for step in self._preparation_steps({key: None}):
+            await step()
         return await self._run_change(key, lambda progress: self._delete(key, expect, progress))
 
     async def commit(self, plan: ChangePlan, *, dry_run: bool = False) -> Committed:
+        try:
+            return await self._run_change(
+                "", lambda progress: self._commit(plan, progress, dry_run, is_prepared=False)
+            )
+        except _Unprepared as unprepared:
+            steps = unprepared.steps
+        for step in steps:
+            await step()
         return await self._run_change("", lambda progress: self._commit(plan, progress, dry_run))
 
     async def past_write(self, revision: int, key: str | None = None) -> PastWrite | None:
@@ -332,7 +353,6 @@ class JetStreamStore:
         key, value = key_of(record), encode(record)
         deleted = 0
         holds_claim_lock = synced = prepared = False
-        await self._prepare({key: record})
         try:
             while True:
                 try:
@@ -400,7 +420,6 @@ class JetStreamStore:
 
     async def _delete(self, key: str, expect: int | None, progress: WriteProgress) -> Stored | None:
         await self._writer.sync()
-        await self._prepare({key: None})
         while True:
             existing = self._existing_entry(key, expect)
             bucket = self._follower.bucket
@@ -432,9 +451,10 @@ class JetStreamStore:
             else:
                 return existing if isinstance(existing, Stored) else None
 
-    async def _commit(self, plan: ChangePlan, progress: WriteProgress, dry_run: bool) -> Committed:
+    async def _commit(
+        self, plan: ChangePlan, progress: WriteProgress, dry_run: bool, *, is_prepared: bool = True
+    ) -> Committed:
         conflicts = own_pause = 0
-        is_prepared = False
         while True:
             await self._writer.sync()
             self._require_synced()
@@ -446,9 +466,8 @@ class JetStreamStore:
             change = {**self._prerequisites(state, change), **change}
             if not is_prepared and len(change) <= MAX_CHANGE:
                 is_prepared = True
-                await self._prepare(change)
-                if self._view.current() is not state:
-                    continue
+                if steps := self._preparation_steps(change):
+                    raise _Unprepared(steps)
             exclusive = self._check_batch(state, change)
             # Add implied records after the checks, because the author may not have permission to
             # write them.
@@ -490,9 +509,9 @@ class JetStreamStore:
                 self._record_generation("", revision)
                 return Committed(revision + state.generation_offset, state, change)
 
-    async def _prepare(self, change: StateChange) -> None:
-        for prepare in self.preparations:
-            await prepare(self._view.current() or self.state, change)
+    def _preparation_steps(self, change: StateChange) -> list[PreparationStep]:
+        state = self._view.current() or self.state
+        return [step for each in self.preparations if (step := each(state, change)) is not None]
 
     def _review(self, change: StateChange) -> None:
         """Review a single write together with the records that it implies."""

@@ -34,7 +34,7 @@ from smartgw.proxy.worker import topics
 from smartgw.routing.rules.plugin_entry import POLICY_NAME
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
-from smartgw.state.interface import authorship
+from smartgw.state.interface import PreparationStep, authorship
 from smartgw.state.tenant_queue import TenantExecutor
 from smartgw.telemetry.problem import Finding, Severity
 
@@ -75,7 +75,7 @@ class AppsFeature(Feature):
                 lambda state, change: check_policies(state, change, time.time())
             )
             context.store.checks.append(partial(check_loadable, self._load_encryptor))
-            context.store.preparations.append(self._prepare)
+            context.store.preparations.append(self._preparation)
             context.store.checks.append(
                 lambda state, change: check_catalogs(
                     context.data_plane.local.pools.dialer.allowed, state, change
@@ -85,10 +85,11 @@ class AppsFeature(Feature):
     def _load_encryptor(self) -> Encryptor | None:
         return load_encryptor(self.context.settings)
 
-    async def _prepare(self, state: ConfigState, change: StateChange) -> None:
-        if needs_preparation(state, change):
-            tenants = None if (call := authorship()) is None else call.permissions.tenants
-            await self._executor.run(tenants, prepare, self._load_encryptor, state, change)
+    def _preparation(self, state: ConfigState, change: StateChange) -> PreparationStep | None:
+        if not needs_preparation(state, change):
+            return None
+        tenants = None if (call := authorship()) is None else call.permissions.tenants
+        return lambda: self._executor.run(tenants, prepare, self._load_encryptor, state, change)
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context

@@ -22,7 +22,7 @@ from smartgw.features.apps.parsed import DocumentCache, parse_rules
 from smartgw.features.apps.route_analysis import covers
 from smartgw.routing.rules.document import Route, Rules
 from smartgw.routing.rules.index import Row, hostname_keys
-from smartgw.routing.rules.paths import regex_input
+from smartgw.routing.rules.paths import folded, regex_input
 from smartgw.routing.rules.plugin_entry import NOBODY, Admits, PluginEntry
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
 from smartgw.state.effects import name_some
@@ -176,6 +176,8 @@ class _Comparison:
         self._old = _Version(old, match_ids)
         self._new = _Version(new, match_ids)
         self._work = 0
+        regexes = len(self._old.table.index.by_regex) + len(self._new.table.index.by_regex)
+        self._lookup_cost = _LOOKUP_COST + 2 * regexes
         self._fates: dict[tuple[str, str], dict[_Guard, _Fate]] = {}
         self._proven: dict[tuple[str, str], str] = {}
         self._uncertain: dict[tuple[str, str], str] = {}
@@ -186,7 +188,9 @@ class _Comparison:
         try:
             for old_row, new_row in self._pairs():
                 self._compare_rows(old_row, new_row)
+                self._check_fixed_error(old_row, new_row)
             self._check_other_spellings()
+            self._check_other_cases()
         except _Finished:
             pass
         losses = list((self._uncertain | self._proven).values())
@@ -311,7 +315,7 @@ class _Comparison:
     def _example(self, overlap: Overlap, old: Route, new: Route) -> Example | None:
         """Return a request that the real tables give to these two routes, if one can be found."""
         for example in islice(overlap.examples(), _MAX_EXAMPLES):
-            self._spend(_LOOKUP_COST)
+            self._spend(self._lookup_cost)
             before, after = example.route_in(self._old.table), example.route_in(self._new.table)
             if (_route_of(before), _route_of(after)) == (old.name, new.name):
                 return example
@@ -330,14 +334,8 @@ class _Comparison:
             is_protected = twin is not None and bool(twin.guards) and not becomes_literal
             if is_protected or not row.guards or not self._old.own[row.route.name]:
                 continue
-            overlap = self._overlap(row, row)
-            for plain in islice(overlap.examples(), 1) if overlap else ():
-                self._spend(_LOOKUP_COST)
-                example = replace(plain, path=plain.path + b";")
-                was_rejected = example.route_in(old) == RouteMiss(Reason.AMBIGUOUS_PATH)
-                if was_rejected and isinstance(found := example.route_in(new), FoundRoute):
-                    losses = self._unreported_losses(row.route, found.route)
-                    self._report_loss(losses, found.route, example)
+            if plain := self._plainest_example(row):
+                self._try_spellings(row.route, plain)
             if becomes_literal and routes_differ:
                 for guard in self._old.own[row.route.name]:
                     self._uncertain.setdefault(
@@ -345,6 +343,47 @@ class _Comparison:
                         f"with literal_paths, other spellings of the paths of route {guard.route} "
                         f"of {self._subject} may avoid the guard {guard.name}",
                     )
+
+    def _check_fixed_error(self, old: Row, new: Row) -> None:
+        """Check a guarded path that now gets a fixed error, which covers only its own spelling."""
+        is_blocked = any(guard.name == _STATUS_UPSTREAM for guard in self._new.own[new.route.name])
+        if not is_blocked or old.guards <= new.guards:
+            return
+        overlap = self._overlap(old, new)
+        if overlap and (plain := self._example(overlap, old.route, new.route)):
+            self._try_spellings(old.route, plain)
+
+    def _check_other_cases(self) -> None:
+        """Find new routes such as `/Admin`, whose paths apps may read as a guarded `/admin`."""
+        if not any(row.guards for row in self._old.rows.values()):
+            return
+        for key, row in self._new.rows.items():
+            segments = row.match.path.segments
+            if key in self._old.rows or folded(segments) == segments:
+                continue
+            if example := self._plainest_example(row):
+                self._spend(self._lookup_cost)
+                lowercase = replace(example, path=example.path.lower())
+                if isinstance(guarded := lowercase.route_in(self._old.table), FoundRoute):
+                    self._try_spelling(guarded.route, example)
+
+    def _plainest_example(self, row: Row) -> Example | None:
+        overlap = self._overlap(row, row)
+        return None if overlap is None else next(overlap.examples(), None)
+
+    def _try_spellings(self, guarded: Route, plain: Example) -> None:
+        """Try a route's request with a `;` after the last or the first segment of its path."""
+        after_first = b"/" + plain.path[1:].replace(b"/", b";/", 1)
+        for path in (plain.path + b";", after_first):
+            if path != plain.path:
+                self._try_spelling(guarded, replace(plain, path=path))
+
+    def _try_spelling(self, guarded: Route, example: Example) -> None:
+        """Report a request that was rejected as ambiguous and now avoids a route's guards."""
+        self._spend(self._lookup_cost)
+        was_rejected = example.route_in(self._old.table) == RouteMiss(Reason.AMBIGUOUS_PATH)
+        if was_rejected and isinstance(found := example.route_in(self._new.table), FoundRoute):
+            self._report_loss(self._unreported_losses(guarded, found.route), found.route, example)
 
     # ---- messages ----
 

@@ -5,17 +5,20 @@ Losing a guard needs `force`. Admitting more callers, such as a new colleague, i
 
 from collections.abc import Iterable, Iterator
 
+from smartgw.base.secrets import Secret, split_secret_reference
 from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.guard_changes import guard_changes
 from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import (
+    apps_using,
     apps_with_policies,
     bypasses_policy,
     effective_rules,
     get_app,
     get_rules,
     keyed_providers,
+    policies_using,
     policy_keys_of,
     policy_problem,
 )
@@ -26,6 +29,7 @@ from smartgw.features.apps.records import (
     Policy,
     app_key,
     app_of_rules_key,
+    rules_key,
 )
 from smartgw.features.apps.references import upstream_apps
 from smartgw.state.config_state import ConfigState
@@ -124,6 +128,28 @@ def restored_passwords(before: ConfigState, after: ConfigState, key: str) -> Ite
     if users := {name for name, _ in new - old} & {name for name, _ in old}:
         message = f"the earlier password of {name_some(users)} works again in {describe_key(key)}"
         yield Effect(key, "exposed", message, needs_force=True)
+    if before.get(key, Secret) is not None and (secret := after.get(key, Secret)) is not None:
+        yield from _passwords_in_secret(after, secret)
+
+
+def _passwords_in_secret(state: ConfigState, secret: Secret) -> Iterator[Effect]:
+    """Yield a warning for each policy or rules document that uses a secret as a password.
+
+    A key rotation also changes the stored secret, so the password itself may be the same.
+    """
+    keys = {secret.key}
+    for owner in sorted({*policies_using(state, keys), *map(rules_key, apps_using(state, keys))}):
+        users = {
+            name
+            for name, hashed in _passwords(state, owner)
+            if split_secret_reference(hashed)[1] == secret.name
+        }
+        if users:
+            message = (
+                f"an earlier password of {name_some(users)} may work again in "
+                f"{describe_key(owner)}, because secret {secret.name} is restored"
+            )
+            yield Effect(secret.key, "exposed", message, needs_force=True)
 
 
 def _passwords(state: ConfigState, key: str) -> set[tuple[str, str]]:

@@ -14,6 +14,7 @@ from smartgw.features.gateways.local.backup_key import BackupKey, Recipient
 from smartgw.features.gateways.records import INSTALLATIONS
 from smartgw.features.gateways.rotation.backup_signer import signer_seed_of
 from smartgw.machine.init import recovery
+from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import wait_until
@@ -139,6 +140,26 @@ def test_a_restore_says_what_it_exposes_and_removes(
         "apps/newer": "removed",
         "apps/sold": "revoked",
     }
+
+
+def test_a_restore_names_the_passwords_that_it_brings_back(
+    machine: InstalledMachine, tmp_path: Path
+) -> None:
+    file = str(tmp_path / "backup")
+    kept, leaked, changed = (hash_password(word, bytes(16)) for word in (b"a", b"b", b"c"))
+
+    def set_passwords(hashed: str) -> None:
+        machine.api.put("/api/v3/secrets/bo", {"value": hashed})
+        users = {"anna": hashed, "bo": "secret:bo", "cy": kept}
+        machine.api.put("/api/v3/policies/staff", {"plugins": [{"basic_auth": {"users": users}}]})
+
+    set_passwords(leaked)
+    _succeeds(machine.run("backup", "create", file))
+    set_passwords(changed)
+    code, _, errors = machine.run("backup", "restore", file)
+    assert code == 1
+    assert "warning: the earlier password of anna works again in policy staff\n" in errors
+    assert "warning: an earlier password of bo may work again in policy staff, because" in errors
 
 
 @pytest.mark.slow

@@ -403,3 +403,29 @@ async def test_the_state_of_an_app_reaches_its_policy(gateways: StoreGroup) -> N
     assert app is not None
     assert app.routing_policy.state is AppState.RETIRED
     assert jetstream.stream(BUCKET) == "KV_smartgw"
+
+
+@pytest.mark.parametrize("way", ["write", "delete", "commit"])
+async def test_a_change_that_is_being_prepared_holds_up_no_other(
+    gateways: StoreGroup, way: str
+) -> None:
+    """Checking large rules can take longer than the timeout of a change."""
+    store = (await gateways.add()).store
+    key = app_key(SHOP.app_id)
+    finished = []
+
+    async def make_other_changes() -> None:
+        store.preparations.clear()
+        await store.write(SHOP)
+        await store.commit(lambda _: {key: None})
+        finished.append(way)
+
+    store.preparations.append(lambda *_: make_other_changes)
+    if way == "write":
+        await store.write(SHOP)
+    elif way == "delete":
+        await store.delete(key)
+    else:
+        await store.commit(lambda _: {key: SHOP})
+    assert finished == [way]
+    assert (store.state.record(key) is None) == (way == "delete")

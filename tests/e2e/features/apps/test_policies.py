@@ -9,6 +9,7 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.features.apps.holders import SITE_PREFIX
+from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api import issuer as issuing
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.raw_http import Downstream
@@ -26,7 +27,9 @@ WITH_SECRET = {"plugins": [{"headers": {"request": {"set": {"X-Key": "secret:key
 def platform() -> Iterator[Platform]:
     oidc = {"issuer": "https://id.example", "client_id": "gateway"}
     with run_platform(listen={"private": [f"127.0.0.1:{PRIVATE_PORT}"]}, oidc=oidc) as instance:
-        instance.cluster.host(app=["wiki", "blog", "back", "shop", "moved", "keyed", "held"])
+        instance.cluster.host(
+            app=["wiki", "blog", "back", "shop", "moved", "keyed", "held", "twice"]
+        )
         yield instance
 
 
@@ -123,6 +126,56 @@ def test_a_route_uses_a_policy_from_a_file(
     assert "policy admins is needed by app blog" in output.err
     put(platform, "policies/admins", LOCAL)
     expect(platform.gateway, "blog", 200, "/admin")
+
+
+def test_an_app_and_its_route_can_name_the_same_policy(platform: Platform) -> None:
+    put(platform, "policies/twice", LOCAL)
+    put(platform, "apps/twice", {"policy": "twice"})
+    admin = {"name": "admin", "match": [{"prefix": "/admin"}], "plugins": [{"policy": "twice"}]}
+    put(platform, "apps/twice/rules?wait=30", {"routes": [admin, {"name": "rest"}]})
+    for policy, status in ((LOCAL, 200), (OFFICE, 403)):
+        put(platform, "policies/twice", policy)
+        for path in ("/", "/admin"):
+            expect(platform.gateway, "twice", status, path)
+
+
+def test_a_change_that_gateways_could_not_load_is_not_stored(platform: Platform) -> None:
+    """Each record is valid, but a password's secret must be a hash."""
+
+    def login(secret: str) -> dict[str, object]:
+        return {"plugins": [{"basic_auth": {"users": {"anna": f"secret:{secret}"}}}]}
+
+    put(platform, "secrets/plain", {"value": "not-a-hash"})
+    put(platform, "secrets/hashed", {"value": hash_password(b"correct horse", bytes(16))})
+    put(platform, "policies/login", login("hashed"))
+    put(platform, "apps/login", {"policy": "login"})
+    records = ("secrets/hashed", "policies/login", "apps/login/rules")
+    stored = [platform.call("GET", path).body for path in records]
+    for method, path, body in (
+        ("PUT", "secrets/hashed", {"value": "not-a-hash"}),
+        ("PUT", "policies/login", login("plain")),
+        ("PUT", "apps/login/rules", login("plain")),
+        ("POST", "changes", {"policies": {"login": login("plain")}}),
+        ("POST", "changes", {"rules": {"login": login("plain")}, "rollout": "canary"}),
+    ):
+        response = platform.call(method, path, body)
+        assert response.outcome == (409, "unusable_rules"), path
+        assert "/basic_auth/users/anna" in str(response.body)
+        assert "not-a-hash" not in str(response.body)
+    assert [platform.call("GET", path).body for path in records] == stored
+    expect(platform.gateway, "login", 401)
+
+
+@pytest.mark.parametrize(("app", "policy"), [("open-models", None), ("staff-models", "callers")])
+def test_the_warning_about_a_catalog_agrees_with_its_policy(
+    platform: Platform, app: str, policy: str | None
+) -> None:
+    put(platform, "policies/callers", {"plugins": [{"require_caller": {"any": True}}]})
+    catalog = {"models": {"small": [{"id": "gpu", "app": f"{app}-gpu"}]}}
+    body = platform.call_ok("PUT", f"apps/{app}?wait=30", {"policy": policy, "catalog": catalog})
+    assert ("anyone can call" in str(body.get("warnings"))) == (policy is None)
+    assert body["access"]["level"] == ("private" if policy else "public")
+    expect(platform.gateway, app, 401 if policy else 200, "/v1/models")
 
 
 def test_options_change_only_what_they_name(

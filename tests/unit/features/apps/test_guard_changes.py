@@ -32,6 +32,11 @@ ORGS = route("admin", prefix="/orgs/{org}/admin", plugins=GUARD)
 DENIED = {"denied": {"status": 403}}
 
 
+def with_blocked(prefix: str) -> Json:
+    blocked = {**route("blocked", prefix=prefix, priority=1), "to": "denied"}
+    return {"routes": [ADMIN, REST, blocked], "upstreams": DENIED}
+
+
 def changes(old: Json | list[Json], new: Json | list[Json]) -> list[GuardChange]:
     before, after = (
         read({"routes": each} if isinstance(each, list) else each) for each in (old, new)
@@ -57,6 +62,9 @@ def changes(old: Json | list[Json], new: Json | list[Json]) -> list[GuardChange]
         ([ADMIN], [ADMIN, route("new", prefix="/admin", clients=["192.0.2.7"])], "from 192.0.2.7"),
         ([ADMIN], [ADMIN, route("new", regex="/admin/[0-9]+")], "GET /admin/0"),
         ([ADMIN, REST], {"routes": [ADMIN, REST], "literal_paths": True}, "GET /admin;"),
+        ([ADMIN, REST], with_blocked("/admin"), "GET /admin; would become public"),
+        ([ADMIN, REST], with_blocked("/admin/x"), "GET /admin;/x would become public"),
+        ([ADMIN, REST], [ADMIN, REST, route("new", prefix="/Admin", priority=1)], "GET /Admin "),
         ({"routes": [{**ADMIN, "plugins": [], "to": "denied"}], "upstreams": DENIED}, [], "/admin"),
     ],
 )
@@ -72,6 +80,8 @@ def test_a_lost_guard_is_shown_with_an_example(old: Any, new: Any, example: str)
     [
         [REST, {**ADMIN, "name": "renamed"}],
         [ADMIN, REST, route("new", prefix="/blog")],
+        [ADMIN, REST, route("new", prefix="/Blog")],
+        with_blocked("/blog"),
         [ADMIN, REST, route("new", regex=r"/images/.*\.png")],
         [ADMIN, REST, route("new", prefix="/{page}")],
         [route("admin", prefix="/{page}", plugins=GUARD), REST],
@@ -82,6 +92,13 @@ def test_a_lost_guard_is_shown_with_an_example(old: Any, new: Any, example: str)
 )
 def test_a_harmless_change_is_not_reported(rules: Any) -> None:
     assert not changes([ADMIN, REST], rules)
+
+
+def test_a_fixed_error_for_an_expression_does_not_cover_other_spellings() -> None:
+    page = route("admin", path="/a/b", plugins=GUARD)
+    blocked = {**route("blocked", regex="/a/.*", priority=1), "to": "denied"}
+    ((message, _),) = changes([page, REST], {"routes": [page, REST, blocked], "upstreams": DENIED})
+    assert "GET /a;/b would become public" in message
 
 
 def test_an_unchanged_expression_needs_no_force() -> None:
