@@ -1,0 +1,62 @@
+"""Random sequences of operations on a real gateway, with real requests as the oracle."""
+
+import contextlib
+import itertools
+import logging
+import os
+import random
+from collections import Counter
+
+import pytest
+from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis.stateful import run_state_machine_as_test
+
+from tests.support.gateway import Gateway
+from tests.support.sequences.machine import GatewayMachine
+from tests.support.sequences.site import Site
+
+STEPS_PER_EXAMPLE = 50
+
+_log = logging.getLogger(__name__)
+
+
+@pytest.fixture(scope="module")
+def site(gateway: Gateway) -> Site:
+    return Site(gateway)
+
+
+def run_steps(site: Site, steps: int, *, first_seed: int) -> Counter[str]:
+    """Run rounds of examples until they have taken enough steps, and return the counts."""
+    counts = Counter[str]()
+    # Shrinking would repeat a failing sequence for many minutes.
+    options = settings(
+        max_examples=min(steps // STEPS_PER_EXAMPLE + 1, 100),
+        stateful_step_count=STEPS_PER_EXAMPLE,
+        phases=[Phase.generate],
+        suppress_health_check=list(HealthCheck),
+    )
+    seeds = itertools.count(first_seed)
+    with contextlib.closing(site):
+        while counts["steps"] < steps:
+            number = next(seeds)
+            _log.info("FUZZ_SEED=%d", number)
+            factory = seed(number)(lambda: GatewayMachine(site, counts))
+            run_state_machine_as_test(factory, settings=options)  # type: ignore[arg-type]
+    _log.info("passed %s", dict(counts))
+    return counts
+
+
+@pytest.mark.smoke
+def test_short_sequences_keep_the_invariants(site: Site) -> None:
+    counts = run_steps(site, 200, first_seed=0)
+    # A gateway that refused every change would also keep the invariants.
+    assert counts["accepted"] > counts["refused: needs_force"] > counts["forced"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(4 * 3600)
+def test_long_sequences_keep_the_invariants(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "tests")
+    steps = int(os.environ.get("FUZZ_STEPS", "20000"))
+    first_seed = int(os.environ.get("FUZZ_SEED") or random.randrange(2**32))
+    run_steps(site, steps, first_seed=first_seed)

@@ -1,0 +1,372 @@
+"""The configurations that the state machine generates, its probes, and what each probe should get.
+
+Nothing here uses the product's parser, router or analysis. Every condition and guard is listed
+together with the probes that it accepts.
+"""
+
+import base64
+import re
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from enum import StrEnum, auto
+from functools import cached_property
+from typing import Any, Literal, NamedTuple
+
+import bcrypt
+from hypothesis import strategies as st
+
+from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN
+
+APPS = ("shop", "blog")
+POLICIES = ("staff", "office")
+HOME, OFFICE, CAFE = "127.0.0.1", "127.0.0.2", "127.0.0.3"
+BLOCKED_STATUS = 451
+BROKEN_STATUS = 507
+_PASSWORD = b"secret"
+_HASH = bcrypt.hashpw(_PASSWORD, b"$2b$04$" + b"." * 22).decode()
+
+Json = dict[str, Any]
+Namer = Callable[[str], str]
+"""Returns the name that an app or a policy has on the gateway in this example."""
+
+
+class Probe(NamedTuple):
+    """A request, which is sent to every app after each step."""
+
+    path: str
+    method: str = "GET"
+    client: str = HOME
+    domain: str = BASE_DOMAIN
+    header: bool = False
+    cookie: bool = False
+    query: bool = False
+    user: str = ""
+    key: bool = False
+
+    @property
+    def is_anonymous(self) -> bool:
+        return not (self.user or self.key)
+
+    def encode(self, app_id: str, api_key: str) -> bytes:
+        """Return the request for an app."""
+        password = base64.b64encode(self.user.encode() + b":" + _PASSWORD).decode()
+        lines = {
+            f"{self.method} {self.path}{'?beta=1' if self.query else ''} HTTP/1.1": True,
+            f"Host: {app_id}.{self.domain}": True,
+            "Content-Length: 0": self.method == "POST",
+            "X-Beta: 1": self.header,
+            "Cookie: beta=1": self.cookie,
+            f"Authorization: Basic {password}": self.user,
+            f"Authorization: Bearer {api_key}": self.key,
+        }
+        return "".join(f"{line}\r\n" for line, used in lines.items() if used).encode() + b"\r\n"
+
+
+PROBES = (
+    *(
+        probe
+        for path in ("/", "/admin/export", "/orgs/acme/admin", "/orgs/other/admin")
+        for probe in (
+            Probe(path),
+            Probe(path, "POST", OFFICE, BROWSER_DOMAIN, header=True),
+            Probe(path, "GET", CAFE, cookie=True, query=True),
+        )
+    ),
+    Probe("/admin", "POST", cookie=True),
+    Probe("/orgs/acme/admin/export", header=True, query=True),
+    Probe("/admin/export", user="anna"),
+    Probe("/orgs/acme/admin", client=OFFICE, user="bo"),
+    Probe("/orgs/other/admin", key=True),
+)
+
+
+class Verdict(StrEnum):
+    """What happened to a probe."""
+
+    SERVED = auto()
+    NO_HOST = auto()
+    NO_APP = auto()
+    NO_ROUTE = auto()
+    BROKEN = auto()
+    BYPASSES_POLICY = auto()
+    NEEDS_CREDENTIAL = auto()
+    WRONG_NETWORK = auto()
+    BLOCKED = auto()
+    UNEXPECTED = auto()
+
+
+ADMITTED = {Verdict.SERVED, Verdict.NO_HOST}
+"""No guard is in the way of these requests."""
+REFUSED = {Verdict.NEEDS_CREDENTIAL, Verdict.WRONG_NETWORK, Verdict.BLOCKED}
+"""A guard refused these requests."""
+
+
+class Outcome(NamedTuple):
+    """A verdict. A served probe also has the app of the host, and the mark of its route."""
+
+    verdict: Verdict
+    app: str = ""
+    detail: str = ""
+
+
+@dataclass(frozen=True)
+class Condition:
+    """Some fields of a match."""
+
+    fields: Json
+    holds: Callable[[Probe], object] = field(repr=False)
+
+
+def _path(kind: str, text: str, pattern: str) -> Condition:
+    return Condition({kind: text}, lambda probe: re.fullmatch(pattern, probe.path))
+
+
+PATHS = (
+    _path("prefix", "/", ".*"),
+    _path("prefix", "/orgs/{org}/admin", "/orgs/[^/]+/admin(/.*)?"),
+    _path("prefix", "/orgs/acme", "/orgs/acme(/.*)?"),
+    _path("prefix", "/admin", "/admin(/.*)?"),
+    _path("path", "/admin/export", "/admin/export"),
+    _path("path", "/orgs/{id}/admin/export", "/orgs/[^/]+/admin/export"),
+    _path("path", "/orgs/a{rest}/admin", "/orgs/a[^/]+/admin"),
+    _path("regex", "/orgs/[a-z]+/admin", "/orgs/[a-z]+/admin"),
+    _path("regex", ".*/export", ".*/export"),
+)
+ALWAYS = Condition({}, lambda probe: True)
+CONDITIONS = (
+    Condition({"methods": ["GET"]}, lambda probe: probe.method == "GET"),
+    Condition({"methods": ["POST"]}, lambda probe: probe.method == "POST"),
+    Condition({"headers": {"X-Beta": "1"}}, lambda probe: probe.header),
+    Condition({"headers": {"X-Beta": False}}, lambda probe: not probe.header),
+    Condition({"headers": {"X-Beta": {"regex": "[0-9]+"}}}, lambda probe: probe.header),
+    Condition({"cookies": {"beta": "*"}}, lambda probe: probe.cookie),
+    Condition({"query": {"beta": "1"}}, lambda probe: probe.query),
+    Condition({"clients": [OFFICE]}, lambda probe: probe.client == OFFICE),
+    Condition({"clients": ["127.0.0.2/31"]}, lambda probe: probe.client in (OFFICE, CAFE)),
+    Condition({"hostnames": [f"*.{BROWSER_DOMAIN}"]}, lambda probe: probe.domain == BROWSER_DOMAIN),
+    Condition({"sni": ["tls.example"]}, lambda probe: False),  # Probes don't use TLS.
+)
+
+
+@dataclass(frozen=True)
+class Guard:
+    """A plugin entry. To cover another kind of guard, add it to `GUARDS`.
+
+    Attributes:
+        refusal: What the probes get that it does not admit.
+        has_exceptions: Whether it admits some anonymous requests, but not all.
+    """
+
+    entry: Json
+    admits: Callable[[Probe], object] = field(repr=False)
+    refusal: Verdict = field(repr=False)
+    has_exceptions: bool = field(default=False, repr=False)
+
+
+def _password(*users: str) -> Guard:
+    entry = {"basic_auth": {"users": dict.fromkeys(users, _HASH)}}
+    return Guard(entry, lambda probe: probe.user in users, Verdict.NEEDS_CREDENTIAL)
+
+
+def _allow(*clients: str) -> Guard:
+    entry = {"ip_filter": {"allow": list(clients)}}
+    return Guard(entry, lambda probe: probe.client in clients, Verdict.WRONG_NETWORK, True)
+
+
+def _block(*exceptions: str) -> Guard:
+    entry = {"respond": {"status": BLOCKED_STATUS, "except": list(exceptions)}}
+    return Guard(entry, lambda probe: probe.client in exceptions, Verdict.BLOCKED, True)
+
+
+GUARDS = (
+    _password("anna"),
+    _password("anna", "bo"),
+    Guard({"require_caller": {"any": True}}, lambda probe: probe.key, Verdict.NEEDS_CREDENTIAL),
+    _allow(OFFICE),
+    _allow(OFFICE, CAFE),
+    Guard({"ip_filter": {"allow": ["0.0.0.0/0", "::/0"]}}, ALWAYS.holds, Verdict.WRONG_NETWORK),
+    _block(OFFICE),
+    _block(OFFICE, HOME),
+)
+Plugins = tuple[Guard | str, ...]
+"""A string is the name of a policy."""
+
+
+@dataclass(frozen=True)
+class Route:
+    """A route. `to` is `hosts`, `broken` for a fixed error, or `other` for the other app."""
+
+    matches: tuple[tuple[Condition, Condition], ...]
+    plugins: Plugins = ()
+    priority: int = 0
+    to: Literal["hosts", "other", "broken"] = "hosts"
+    is_marked: bool = True
+
+    @cached_property
+    def mark(self) -> str:
+        """What the route tells the host in `X-Route`, which differs between its versions."""
+        return f"{zlib.crc32(repr(self).encode()):x}" if self.is_marked else ""
+
+    def applies_to(self, probe: Probe) -> bool:
+        return any(path.holds(probe) and extra.holds(probe) for path, extra in self.matches)
+
+
+CATCH_ALL = Route(((PATHS[0], ALWAYS),), is_marked=False)
+
+
+@dataclass(frozen=True)
+class Rules:
+    """An app's routes by name, and the plugins for all of them."""
+
+    routes: Mapping[str, Route] = field(default_factory=dict)
+    plugins: Plugins = ()
+
+
+@dataclass(frozen=True)
+class App:
+    """The settings of an app that decide who can reach it."""
+
+    policy: str | None = None
+    needs_key: bool = False
+
+
+Record = App | Rules | tuple[Guard, ...]
+Change = Mapping[str, Record | None]
+"""Records by key, such as `apps/shop`, `rules/shop` or `policies/staff`. None deletes a record."""
+
+
+def other_app(app: str) -> str:
+    """Return the app that a route with `to="other"` sends to."""
+    return APPS[1 - APPS.index(app)]
+
+
+def document_of(key: str, record: Record, name_of: Namer) -> Json:
+    """Return a record in the form that the API takes."""
+
+    def entries(plugins: Plugins) -> list[Json]:
+        return [{"policy": name_of(it)} if isinstance(it, str) else it.entry for it in plugins]
+
+    if isinstance(record, App):
+        callers = ["keys"] if record.needs_key else ["anyone"]
+        return {"policy": record.policy and name_of(record.policy), "callers": callers}
+    if isinstance(record, tuple):
+        return {"plugins": entries(record)}
+    known = {
+        "other": {"app": name_of(other_app(key.partition("/")[2]))},
+        "broken": {"status": BROKEN_STATUS},
+    }
+    routes = []
+    for name, route in record.routes.items():
+        mark = [{"headers": {"request": {"set": {"X-Route": route.mark}}}}] if route.mark else []
+        fields = {
+            "name": name,
+            "match": [path.fields | extra.fields for path, extra in route.matches],
+            "priority": route.priority,
+            "to": route.to,
+            "plugins": entries(route.plugins) + mark,
+        }
+        routes.append(_without_empty(fields))
+    upstreams = {route.to: known[route.to] for route in record.routes.values() if route.to in known}
+    plugins = entries(record.plugins)
+    return _without_empty({"routes": routes, "upstreams": upstreams, "plugins": plugins})
+
+
+def _without_empty(fields: Json) -> Json:
+    return {name: value for name, value in fields.items() if value}
+
+
+@dataclass(frozen=True)
+class Config:
+    """All the records of one example."""
+
+    records: Mapping[str, Record] = field(default_factory=dict)
+
+    def with_change(self, change: Change) -> "Config":
+        merged = {**self.records, **change}
+        return Config({key: record for key, record in merged.items() if record is not None})
+
+    def app(self, name: str) -> App | None:
+        record = self.records.get(f"apps/{name}")
+        return record if isinstance(record, App) else None
+
+    def rules(self, name: str) -> Rules:
+        record = self.records.get(f"rules/{name}")
+        return record if isinstance(record, Rules) else Rules()
+
+    def routes(self, name: str) -> list[Route]:
+        return list(self.rules(name).routes.values()) or [CATCH_ALL]
+
+    def guards(self, name: str, route: Route) -> Iterator[Guard]:
+        """Yield the guards of a route, in the order in which they run."""
+        policy = (self.app(name) or App()).policy
+        for plugin in (*filter(None, [policy]), *self.rules(name).plugins, *route.plugins):
+            if isinstance(plugin, Guard):
+                yield plugin
+            else:
+                guards = self.records[f"policies/{plugin}"]
+                assert isinstance(guards, tuple)
+                yield from guards
+
+    def candidates(self, name: str, probe: Probe) -> list[Route]:
+        """Return the routes that may take a probe. The routing tests cover which of them wins."""
+        routes = [route for route in self.routes(name) if route.applies_to(probe)]
+        highest = max((route.priority for route in routes), default=0)
+        return [route for route in routes if route.priority == highest]
+
+    def outcomes(self, name: str, probe: Probe) -> set[Outcome]:
+        """Return what a probe may get while every app has a host."""
+        if (app := self.app(name)) is None:
+            return {Outcome(Verdict.NO_APP)}
+        routes = self.candidates(name, probe)
+        outcomes = {self._outcome(name, app, route, probe) for route in routes}
+        return outcomes or {Outcome(Verdict.NO_ROUTE)}
+
+    def _outcome(self, name: str, app: App, route: Route, probe: Probe) -> Outcome:
+        guards = list(self.guards(name, route))
+        # Where keys are checked, a password counts as an invalid key, before any plugin runs.
+        has_invalid_key = probe.user and any("require_caller" in guard.entry for guard in guards)
+        if has_invalid_key or (app.needs_key and not probe.key):
+            return Outcome(Verdict.NEEDS_CREDENTIAL)
+        for guard in guards:
+            if not guard.admits(probe):
+                return Outcome(guard.refusal)
+        if route.to == "broken":
+            return Outcome(Verdict.BROKEN)
+        target = other_app(name) if route.to == "other" else name
+        if (self.app(target) or App()).policy not in (None, app.policy):
+            return Outcome(Verdict.BYPASSES_POLICY)
+        return Outcome(Verdict.SERVED, target, route.mark)
+
+
+app_names = st.sampled_from(APPS)
+policy_names = st.sampled_from(POLICIES)
+route_names = st.sampled_from(("a", "b", "c", "d"))
+guards = st.sampled_from(GUARDS)
+policies = st.lists(guards, min_size=1, max_size=2).map(tuple)
+plugins = st.lists(guards | policy_names, max_size=2).map(tuple)
+priorities = st.sampled_from((0, 0, 0, 1, -1))
+matches = st.lists(
+    st.tuples(st.sampled_from(PATHS), st.just(ALWAYS) | st.sampled_from(CONDITIONS)),
+    min_size=1,
+    max_size=2,
+    unique_by=repr,
+).map(tuple)
+routes = st.builds(
+    Route,
+    matches,
+    st.just(()) | plugins,
+    priorities,
+    st.sampled_from(("hosts", "hosts", "hosts", "hosts", "other", "broken")),
+    st.booleans(),
+)
+# Guards on whole apps are rare, because they hide what the routes do.
+rules = st.builds(
+    lambda named, rest, shared: Rules(named | rest, shared),
+    st.dictionaries(route_names, routes, min_size=1, max_size=3),
+    st.sampled_from(({"rest": replace(CATCH_ALL, is_marked=True)}, {})),
+    st.sampled_from(((),) * 8 + ((GUARDS[0],), (GUARDS[3],), (POLICIES[0],))),
+)
+apps = st.builds(
+    App, st.sampled_from((None, None, *POLICIES)), st.sampled_from((False, False, False, True))
+)
