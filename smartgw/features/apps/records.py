@@ -646,7 +646,7 @@ class Policy:
 
 def injects_secrets(plugins: Iterable[Mapping[str, Any]]) -> bool:
     """Return whether plugins may pass a secret to an app. Password hashes are only compared."""
-    others = [entry for entry in plugins if "basic_auth" not in entry]
+    others = [entry for entry in plugins if entry.keys().isdisjoint(("basic_auth", "sign_in"))]
     return bool(find_secret_references(json.dumps(others, separators=(",", ":")).encode()))
 
 

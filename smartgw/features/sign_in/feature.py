@@ -51,7 +51,7 @@ _REPLICATION_SECONDS: Final = 2.0
 
 
 def check_provider(before: ConfigState, change: StateChange) -> None:
-    """Raise ChangeRefused if a change adds `sign_in` without a provider, or removes one in use."""
+    """Raise ChangeRefused if a change needs a provider that is not set, or removes one in use."""
     has_plugins = any(isinstance(record, Policy | RulesHead) for record in change.values())
     if not has_plugins and SETTINGS_KEY not in change:
         return
@@ -59,7 +59,7 @@ def check_provider(before: ConfigState, change: StateChange) -> None:
     if _has_provider(change.get(SETTINGS_KEY, old)):
         return
     after, _ = before.with_change(change)
-    for key in _using_sign_in(after, after.records if _has_provider(old) else change):
+    for key in _using_provider(after, after.records if _has_provider(old) else change):
         raise ChangeRefused(
             "oidc_disabled",
             f"{describe_key(key)}: the sign_in plugin needs an identity provider, which the "
@@ -71,14 +71,15 @@ def _has_provider(settings: object) -> bool:
     return isinstance(settings, SharedSettings) and "oidc.issuer" in settings.values
 
 
-def _using_sign_in(state: ConfigState, keys: Iterable[str]) -> Iterator[str]:
+def _using_provider(state: ConfigState, keys: Iterable[str]) -> Iterator[str]:
     for key in keys:
         record = state.record(key)
         content = record.content if isinstance(record, Policy) else None
         if isinstance(record, RulesHead):
             content = get_rules(state, record.app_id)
         may_sign_in = content is not None and b'"sign_in"' in content  # saves parsing
-        if may_sign_in and any(each.signs_in for each in readable_rules(content).all_plugins()):
+        plugins = readable_rules(content).all_plugins() if may_sign_in else ()
+        if any(each.needs_provider for each in plugins):
             yield key
 
 

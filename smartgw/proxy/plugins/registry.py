@@ -81,7 +81,7 @@ def read_plugin(
     plugin = PLUGINS[name](reader)
     reader.end()
     if not reader.errors and reader.secrets != len(find_secret_references(entry.encode())):
-        allowed_fields = "headers.request, basic_auth.users and python.settings"
+        allowed_fields = "headers.request, basic_auth.users, sign_in.users and python.settings"
         reader.refuse("", f"would expose a secret; secrets are allowed only in {allowed_fields}")
     if reader.errors:
         raise RulesRefused(*reader.errors)

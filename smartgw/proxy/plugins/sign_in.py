@@ -8,6 +8,7 @@ import unicodedata
 from typing import Final, Protocol, cast
 
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings
+from smartgw.proxy.plugins.users import read_users
 from smartgw.routing.rules.form import format_value
 from smartgw.routing.rules.paths import decoded
 from smartgw.routing.rules.plugin_entry import Admits
@@ -32,7 +33,11 @@ class Visit(Protocol):
 
 
 class SignInPlugin(Plugin):
-    """Admits people by verified email address, email domain or group, and API keys by group."""
+    """Admits people by password or through the identity provider, and API keys by group.
+
+    Attributes:
+        users: The password hash of each user. Empty if people sign in through the provider.
+    """
 
     guard = True
     signs_in = True
@@ -50,8 +55,19 @@ class SignInPlugin(Plugin):
         self._hostnames = frozenset(name.lower().encode() for name in hostnames)
         exempt = _read(settings, "exempt", 100, _PATH, "a path prefix such as /webhooks")
         self._exempt = tuple(path.rstrip("/").encode() + b"/" for path in exempt)
-        if not (emails or domains or self.groups or settings.errors):
-            settings.refuse("", "must specify who may sign in: set emails, domains or groups")
+        self.users = read_users(settings) if "users" in settings else {}
+        self.prompts = bool(self.users)
+        self.needs_provider = bool(emails or domains or self.groups)
+        if self.users and self.needs_provider:
+            settings.refuse(
+                "users",
+                "cannot be combined with emails, domains or groups: people sign in either with "
+                "a password or through the identity provider",
+            )
+        if not (self.users or self.needs_provider or settings.errors):
+            settings.refuse(
+                "", "must specify who may sign in: set users, emails, domains or groups"
+            )
 
     def allows(self, email: str, groups: frozenset[str]) -> bool:
         """Return whether a person is listed. `email` is verified and in lowercase, or empty."""
@@ -75,6 +91,7 @@ class SignInPlugin(Plugin):
 
     def admits(self) -> Admits:
         lists = {
+            "user": [name.decode() for name in self.users],
             "email": self.emails,
             "domain": self.domains,
             "group": self.groups,
@@ -83,8 +100,10 @@ class SignInPlugin(Plugin):
             "exempt path": [path.decode() for path in self._exempt],
         }
         exemption = "anyone can reach the paths that sign_in exempts"
+        method = "a password" if self.users else "single sign-on"
         return Admits(
-            credential="single sign-on or an API key" if self.key_groups else "single sign-on",
+            credential=f"{method} or an API key" if self.key_groups else method,
+            passwords=frozenset((name.decode(), hashed) for name, hashed in self.users.items()),
             anonymous_callers=exemption if self._exempt else "",
             allowed=frozenset(f"{kind} {item}" for kind, items in lists.items() for item in items),
         )

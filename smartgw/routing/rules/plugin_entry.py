@@ -65,6 +65,7 @@ class PluginEntry:
         guard: whether the plugin can reject a request. If so, see `admits`.
         fixed_status: the status with which the plugin answers instead of the app, or 0.
         signs_in: whether the plugin needs the visitor's session.
+        needs_provider: whether visitors sign in through the identity provider.
         prompts: whether the plugin can make a browser prompt for a password.
         rewrites: whether the plugin can change the request path.
         upstream: the only upstream whose requests the plugin applies to, or empty.
@@ -74,6 +75,7 @@ class PluginEntry:
     guard: bool = False
     fixed_status: int = 0
     signs_in: bool = False
+    needs_provider: bool = False
     prompts: bool = False
     rewrites: bool = False
     upstream: str = ""
