@@ -37,7 +37,7 @@ DOES_IO = _patterns("""
     smartgw.control.sync: acks applier
     smartgw.features.*: api cli data feature service settings
     smartgw.features.*.*: api cli feature service
-    smartgw.features.apps: monitor
+    smartgw.features.apps: loading monitor preparation
     smartgw.features.certificates: acme bucket bucket_file
     smartgw.features.certificates.probes: addresses client monitor schedule
     smartgw.features.certificates.remote: receiver source

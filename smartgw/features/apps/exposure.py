@@ -219,18 +219,11 @@ def _read_routes(document: bytes) -> Iterator[_Route]:
         if route.name in shadowed:
             continue
         reach = shared.then(_reach(route.plugins))
-        if error_statuses(table, route):
+        if table.error_statuses(route):
             reach = reach.then(_FIXED_ERROR)
         upstreams = (table.upstreams.get(name) for name, _ in route.to)
         apps = frozenset(each.app_id for each in upstreams if isinstance(each, AppUpstream))
         yield _Route(route.name, reach, apps)
-
-
-def error_statuses(table: RouteTable, route: Route) -> list[int]:
-    """Return the statuses of a route's upstreams if they are all fixed errors, or else nothing."""
-    statuses = table.statuses or {}
-    names = [name for name, _ in route.to]
-    return [statuses[name] for name in names] if statuses.keys() >= set(names) else []
 
 
 def _reach(plugins: Iterable[PluginEntry]) -> _Reach:

@@ -16,7 +16,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from smartgw.base.errors import Reason
-from smartgw.features.apps.exposure import DEFAULT_ROUTE, error_statuses
+from smartgw.features.apps.exposure import DEFAULT_ROUTE
 from smartgw.features.apps.overlap import Example, Overlap, is_single_path, overlap_of
 from smartgw.features.apps.parsed import DocumentCache, parse_rules
 from smartgw.features.apps.route_analysis import covers
@@ -153,9 +153,7 @@ class _Version:
 
     def _guards_of(self, route: Route) -> list[_Guard]:
         guards = _guards(route.plugins, route.name)
-        statuses = error_statuses(self.table, route)
-        # A 5xx status stands for maintenance or a missing backend, which are meant to end.
-        if statuses and max(statuses) < 500:
+        if self.table.is_blocked(route):
             guards.append(_Guard(_STATUS_UPSTREAM, _STATUS_UPSTREAM, NOBODY, route.name))
         return guards
 
@@ -188,7 +186,6 @@ class _Comparison:
         try:
             for old_row, new_row in self._pairs():
                 self._compare_rows(old_row, new_row)
-                self._check_fixed_error(old_row, new_row)
             self._check_other_spellings()
             self._check_other_cases()
         except _Finished:
@@ -344,15 +341,6 @@ class _Comparison:
                         f"of {self._subject} may avoid the guard {guard.name}",
                     )
 
-    def _check_fixed_error(self, old: Row, new: Row) -> None:
-        """Check a guarded path that now gets a fixed error, which covers only its own spelling."""
-        is_blocked = any(guard.name == _STATUS_UPSTREAM for guard in self._new.own[new.route.name])
-        if not is_blocked or old.guards <= new.guards:
-            return
-        overlap = self._overlap(old, new)
-        if overlap and (plain := self._example(overlap, old.route, new.route)):
-            self._try_spellings(old.route, plain)
-
     def _check_other_cases(self) -> None:
         """Find new routes such as `/Admin`, whose paths apps may read as a guarded `/admin`."""
         if not any(row.guards for row in self._old.rows.values()):
@@ -389,6 +377,7 @@ class _Comparison:
 
     def _report_loss(self, losses: dict[_Guard, _Fate], new: Route, example: Example) -> None:
         is_public = all(guard.admits.anyone for guard in self._new.guards(new))
+        is_public &= not self._new.table.error_statuses(new)
         result = f"{example} would become public" if is_public else str(example)
         if new is not DEFAULT_ROUTE:
             result += (

@@ -5,13 +5,13 @@ documents takes a few hundred milliseconds. Results are therefore cached, and th
 caches in a thread before it checks a change on the event loop (see `preparation.py`).
 """
 
-import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
+from threading import Lock
 from typing import Final, Generic, TypeVar
 
-from smartgw.proxy import app_rules
+from smartgw.proxy.app_rules import read
 from smartgw.routing.rules.document import Rules
 from smartgw_hosts.protocol.strict_json import parse_object
 
@@ -29,7 +29,7 @@ class DocumentCache(Generic[T]):
         self._max_size = max_size
         self._size = 0
         self._entries: OrderedDict[bytes, tuple[T, int]] = OrderedDict()
-        self._lock = threading.Lock()
+        self._lock = Lock()
 
     def get(self, documents: Iterable[bytes], compute: Callable[[], T], size: int = 0) -> T:
         """Return the cached value, or compute it. It counts as `size` bytes."""
@@ -74,6 +74,6 @@ def readable_rules(document: bytes | None) -> Rules:
 
 def _parse(document: bytes) -> Rules | None:
     try:
-        return app_rules.read(parse_object(document), strict=False)
+        return read(parse_object(document), strict=False)
     except ValueError:
         return None

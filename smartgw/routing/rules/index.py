@@ -450,27 +450,24 @@ def hostname_keys(name: bytes) -> list[bytes]:
     return found
 
 
-def ranked_rows(routes: Iterable[Route]) -> list[Row]:
-    """Return one row per match, hostname and SNI name, in precedence order."""
-    rows = sorted(_rows(routes), key=_rank)
+def ranked_rows(routes: Iterable[Route], guards: dict[str, frozenset[str]]) -> list[Row]:
+    """Return one row per match, hostname and SNI name, in precedence order.
+
+    `guards` has the guards of each route, by its name.
+    """
+    rows = sorted(_rows(routes, guards), key=_rank)
     for position, row in enumerate(rows):
         row.position = position
     return rows
 
 
-def guards_of(route: Route) -> frozenset[str]:
-    """Return a route's guards, in a form that can be compared between routes."""
-    return frozenset(plugin.text for plugin in route.plugins if plugin.guard)
-
-
-def _rows(routes: Iterable[Route]) -> Iterator[Row]:
+def _rows(routes: Iterable[Route], guards: dict[str, frozenset[str]]) -> Iterator[Row]:
     for route in routes:
-        guards = guards_of(route)
         for match in route.matches:
             checks = checks_of(match)
             clients = _clients_of(match)
             for host, sni in product(match.hosts or (b"",), match.sni or (b"",)):
-                yield Row(route, match, host, sni, guards, checks, clients)
+                yield Row(route, match, host, sni, guards[route.name], checks, clients)
 
 
 def _clients_of(match: RouteMatch) -> Networks | None:

@@ -26,7 +26,6 @@ from smartgw.routing.rules.index import (
     RouteIndex,
     Row,
     choose_trigrams,
-    guards_of,
     hostname_keys,
     ranked_rows,
 )
@@ -189,7 +188,8 @@ class RouteTable:
             subset = [each for each in named if isinstance(each, HostSubset) and not each.group]
             if subset and HOSTS in dict(route.to):
                 self.others[route.name] = HostSubset(without=tuple(subset[:MAX_EXCLUDED_UPSTREAMS]))
-        self.rows = tuple(ranked_rows(rules.routes))
+        self._guards = {route.name: self._guards_of(route) for route in rules.routes}
+        self.rows = tuple(ranked_rows(rules.routes, self._guards))
         # Precomputed results for routes without path variables.
         self._found = [
             FoundRoute(row.route, row.match, {}, len(row.match.path.segments)) for row in self.rows
@@ -223,6 +223,25 @@ class RouteTable:
         self._guarded = self._guards_differ and not rules.literal_paths
         self._folded = RouteIndex(self.rows, fold=True) if cased and self._guarded else self.index
         self._always_ambiguous = cased or self._slashed
+
+    def error_statuses(self, route: Route) -> list[int]:
+        """Return the statuses of a route's upstreams if all are fixed errors, or else nothing."""
+        statuses = self.statuses or {}
+        found = [statuses[name] for name, _ in route.to if name in statuses]
+        return found if len(found) == len(route.to) else []
+
+    def is_blocked(self, route: Route) -> bool:
+        """Return whether a route's upstreams only send 4xx errors, which makes them a guard.
+
+        A 5xx status stands for maintenance or a missing backend, which are meant to end.
+        """
+        statuses = self.error_statuses(route)
+        return len(statuses) > 0 and max(statuses) < 500
+
+    def _guards_of(self, route: Route) -> frozenset[str]:
+        """Return a route's guards, in a form that can be compared between routes."""
+        guards = [plugin.text for plugin in route.plugins if plugin.guard]
+        return frozenset([*guards, "status"] if self.is_blocked(route) else guards)
 
     def find(
         self,
@@ -281,7 +300,7 @@ class RouteTable:
         if isinstance(other, RouteMiss):
             is_unrouted = other.reason in (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED)
             return found if is_unrouted else other
-        if guards_of(other.route) <= guards_of(found.route):
+        if self._guards[other.route.name] <= self._guards[found.route.name]:
             return found
         return RouteMiss(reason)
 

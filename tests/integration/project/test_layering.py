@@ -65,6 +65,7 @@ IO_MODULES = {
 }
 PURE_PARTS = {
     "os.strerror",
+    "threading.Lock",
     "smartgw.control.api.responses.rfc3339",
     "smartgw.settings.core.Settings",
     "smartgw.settings.core.compose",

@@ -62,8 +62,6 @@ def changes(old: Json | list[Json], new: Json | list[Json]) -> list[GuardChange]
         ([ADMIN], [ADMIN, route("new", prefix="/admin", clients=["192.0.2.7"])], "from 192.0.2.7"),
         ([ADMIN], [ADMIN, route("new", regex="/admin/[0-9]+")], "GET /admin/0"),
         ([ADMIN, REST], {"routes": [ADMIN, REST], "literal_paths": True}, "GET /admin;"),
-        ([ADMIN, REST], with_blocked("/admin"), "GET /admin; would become public"),
-        ([ADMIN, REST], with_blocked("/admin/x"), "GET /admin;/x would become public"),
         ([ADMIN, REST], [ADMIN, REST, route("new", prefix="/Admin", priority=1)], "GET /Admin "),
         ({"routes": [{**ADMIN, "plugins": [], "to": "denied"}], "upstreams": DENIED}, [], "/admin"),
     ],
@@ -82,6 +80,7 @@ def test_a_lost_guard_is_shown_with_an_example(old: Any, new: Any, example: str)
         [ADMIN, REST, route("new", prefix="/blog")],
         [ADMIN, REST, route("new", prefix="/Blog")],
         with_blocked("/blog"),
+        with_blocked("/admin/x"),
         [ADMIN, REST, route("new", regex=r"/images/.*\.png")],
         [ADMIN, REST, route("new", prefix="/{page}")],
         [route("admin", prefix="/{page}", plugins=GUARD), REST],
@@ -94,11 +93,12 @@ def test_a_harmless_change_is_not_reported(rules: Any) -> None:
     assert not changes([ADMIN, REST], rules)
 
 
-def test_a_fixed_error_for_an_expression_does_not_cover_other_spellings() -> None:
-    page = route("admin", path="/a/b", plugins=GUARD)
-    blocked = {**route("blocked", regex="/a/.*", priority=1), "to": "denied"}
-    ((message, _),) = changes([page, REST], {"routes": [page, REST, blocked], "upstreams": DENIED})
-    assert "GET /a;/b would become public" in message
+def test_a_fixed_refusal_covers_other_spellings_like_any_guard() -> None:
+    blocked = {"routes": [{**ADMIN, "plugins": [], "to": "denied"}, REST], "upstreams": DENIED}
+    table = RouteTable("shop", read(blocked))
+    assert not isinstance(table.find(b"GET", b"shop", b"", b"/admin;", []), FoundRoute)
+    assert isinstance(table.find(b"GET", b"shop", b"", b"/blog;", []), FoundRoute)
+    assert not changes([ADMIN, REST], blocked)
 
 
 def test_an_unchanged_expression_needs_no_force() -> None:
