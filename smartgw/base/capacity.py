@@ -66,7 +66,8 @@ _TEXTS: Final = {
     ),
     CapacityLimit.PASSWORD_CHECKS: (
         "too many passwords are waiting to be verified",
-        "Add workers (processes.workers), or rate limit the clients that send wrong passwords.",
+        "Many addresses are sending passwords at once. If they are guessing, deny them with "
+        "ip_filter; otherwise add workers (processes.workers).",
     ),
     CapacityLimit.REQUESTS: (
         "this app has used up its share of concurrent requests",

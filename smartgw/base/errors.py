@@ -38,6 +38,7 @@ class Reason(StrEnum):
     AMBIGUOUS_PATH = "ambiguous_path"
     IP_DENIED = "ip_denied"
     PASSWORD_REQUIRED = "password_required"
+    TOO_MANY_GUESSES = "too_many_guesses"
     UNAUTHORIZED = "unauthorized"
     CREDENTIAL_EXPIRED = "credential_expired"
     CREDENTIAL_REVOKED = "credential_revoked"
@@ -268,6 +269,13 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         source=_DOWNSTREAM,
         error="http_request_denied",
         text="A username and password are required.",
+    ),
+    Reason.TOO_MANY_GUESSES: ErrorSpec(
+        status=429,
+        phrase="Too Many Requests",
+        source=_DOWNSTREAM,
+        error="http_request_denied",
+        text="Too many wrong passwords have come from your IP address; try again later.",
     ),
     Reason.UNAUTHORIZED: ErrorSpec(
         status=401,

@@ -73,7 +73,7 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     request = exchange.request
     as_html = prefers_html(exchange)
     wait = 0
-    if reason is Reason.RATE_LIMITED:
+    if reason is Reason.RATE_LIMITED or reason is Reason.TOO_MANY_GUESSES:
         wait, detail = exchange.retry_after, exchange.detail
     elif reason in _REASONS_WITH_DETAIL:
         detail = detail or exchange.detail

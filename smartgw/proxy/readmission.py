@@ -10,7 +10,7 @@ from typing import Final, cast
 from smartgw.base.errors import Reason
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.proxy.filters import Filters
-from smartgw.proxy.plugins.basic_auth import CheckPassword
+from smartgw.proxy.plugins.passwords import CheckPassword
 from smartgw.proxy.plugins.plugin import Decide, Plugin, PluginOperation, PluginRefusal
 from smartgw.proxy.plugins.rate_limit import Charge
 from smartgw.proxy.targets import Targets

@@ -62,6 +62,7 @@ _REASONS: Final = {
         Reason.NOT_ALLOWED,
         Reason.IP_DENIED,
         Reason.PASSWORD_REQUIRED,
+        Reason.TOO_MANY_GUESSES,
     ),
     RequestOutcome.NOT_FOUND: (
         Reason.UNKNOWN_HOST,

@@ -7,9 +7,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from smartgw.base.errors import Reason
-from smartgw.proxy.plugins.basic_auth import CheckPassword, PasswordChecks
 from smartgw.proxy.plugins.caching import keep_uncacheable
 from smartgw.proxy.plugins.forward_auth import AuthRequest
+from smartgw.proxy.plugins.ip_filter import IpFilterPlugin
+from smartgw.proxy.plugins.passwords import CheckPassword, PasswordChecks
 from smartgw.proxy.plugins.plugin import (
     Decide,
     Decision,
@@ -67,11 +68,19 @@ class PluginRunner:
         self._handler = handler
         self._dialer = dialer
         self._names = headers.response_names()
+        self._store = store
         self._limits = PluginLimits(store)
         self._passwords: PasswordChecks | None = None
         self._logins: LoginServices | None = None
         self._files: PythonFiles | None = None
         self._decisions: set[asyncio.Task[None]] = set()
+
+    @property
+    def passwords(self) -> PasswordChecks:
+        """This process's password checks, which the sign-in form uses too."""
+        if self._passwords is None:
+            self._passwords = PasswordChecks(self._store)
+        return self._passwords
 
     def configure(self, settings: "PluginsConfig") -> None:
         """Apply the Python plugin settings, restarting plugin processes if they changed."""
@@ -86,7 +95,7 @@ class PluginRunner:
         self._limits.stop()
         await cancel_and_wait(*self._decisions)
         if self._passwords is not None:
-            self._passwords.stop()
+            await self._passwords.stop()
         if self._files is not None:
             self._files.stop()
         if self._logins is not None:
@@ -109,6 +118,8 @@ class PluginRunner:
             target = routed.target
             if result is None:
                 outcome = plugin.request(exchange, routed)
+                if outcome is not None and (plugin.prompts or isinstance(outcome, CheckPassword)):
+                    outcome = _address_refusal(exchange, routed) or outcome
             else:
                 routed.io_result = None
                 outcome = plugin.resume_request(exchange, routed, result)
@@ -149,9 +160,7 @@ class PluginRunner:
         if isinstance(operation, Charge):
             return self._limits.charge(exchange, operation, callback)
         if isinstance(operation, CheckPassword):
-            if self._passwords is None:
-                self._passwords = PasswordChecks()
-            return self._passwords.check(exchange, operation, callback)
+            return self.passwords.check(exchange, operation, callback)
         if isinstance(operation, CallPython):
             if self._files is None:
                 from smartgw.proxy.plugins.python.process import PythonFiles
@@ -332,6 +341,18 @@ class PluginRunner:
 
     def _refuse(self, exchange: Exchange, refusal: PluginRefusal) -> None:
         self._handler.fail(exchange, refusal.reason, _client_detail(refusal))
+
+
+def _address_refusal(exchange: Exchange, routed: Routed) -> PluginRefusal | None:
+    """Skip to a later `ip_filter` that denies the client, who must not get to try a password."""
+    for index in range(routed.next_plugin + 1, len(routed.plugins)):
+        plugin = routed.plugins[index]
+        if isinstance(plugin, IpFilterPlugin):
+            outcome = plugin.request(exchange, routed)
+            if isinstance(outcome, PluginRefusal):
+                routed.next_plugin = index
+                return outcome
+    return None
 
 
 def _handles_responses(routed: Routed) -> bool:

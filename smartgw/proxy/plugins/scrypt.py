@@ -4,7 +4,6 @@ import base64
 import hashlib
 import hmac
 import re
-from collections.abc import Iterable
 from typing import Final
 
 _COST: Final = 14
@@ -32,12 +31,6 @@ def is_hash(text: str) -> bool:
     """Return whether text is a `hash_password` hash or a bcrypt hash of bounded cost."""
     is_bcrypt = _MIN_BCRYPT_COST <= _bcrypt_cost(text) <= MAX_BCRYPT_COST
     return is_bcrypt or _HASH.match(text) is not None
-
-
-def decoy_hash(hashes: Iterable[str]) -> str:
-    """Return a hash that matches no password, at the highest bcrypt cost in `hashes`."""
-    cost = max(map(_bcrypt_cost, hashes), default=0)
-    return f"$2b${cost:02}${'.' * 53}" if cost else NO_PASSWORD
 
 
 def _bcrypt_cost(text: str) -> int:
