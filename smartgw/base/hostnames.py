@@ -318,3 +318,8 @@ def _valid_ipv6(host: bytes) -> bool:
     except ValueError:
         return False
     return True
+
+
+def is_localhost(hostname: str) -> bool:
+    """Return whether clients resolve a name to their own machine (RFC 6761 6.3)."""
+    return hostname == "localhost" or hostname.endswith(".localhost")

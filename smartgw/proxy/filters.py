@@ -70,6 +70,7 @@ class Filters:
         callers: authenticates callers.
         platform: the platform-wide plugins. If None, they failed to load and requests are rejected.
         select_variant: chooses the old or new rules for a request. None if no rollout is active.
+        rollout_sign_ins: returns the `sign_in` entries that active rollouts give to an app.
         sign_in_gate: returns the plugin that runs first for apps with `sign_in`. A feature sets it.
     """
 
@@ -92,6 +93,7 @@ class Filters:
         self.receive_deployment: Callable[[Exchange, ForwardToken, bytes], None] | None = None
         self.platform: tuple[PluginEntry, ...] | None = ()
         self.select_variant: Callable[[Exchange], RolloutVariant | None] | None = None
+        self.rollout_sign_ins: Callable[[str], list[PluginEntry]] = lambda _: []
         self._hostnames: dict[bytes, bytes] = {}
         self._in_flight = FairShare()
         self._pseudonym = settings.cluster.encode()

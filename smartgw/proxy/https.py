@@ -109,7 +109,6 @@ class HttpsRules:
             or (vhost is not None and vhost.policy.plain_http)
             or client.caller_scheme(request) == b"https"
             or exchange.preflight is not None
-            or request.target.startswith(ACME_PATH)
             or request.target == b"*"
         ):
             return None
@@ -120,6 +119,8 @@ class HttpsRules:
         prompts = (rules is not None and rules.prompts) or any(
             [plugin.prompts for plugin in platform or ()]
         )
+        if request.target.startswith(ACME_PATH) and not prompts:
+            return None
         hostname = exchange.hostname
         needs_https = https_only or prompts or self._is_planned(hostname)
         if not (needs_https or self._has_certificate(hostname.decode())):

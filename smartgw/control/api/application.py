@@ -15,6 +15,7 @@ from aiohttp import web
 from aiohttp.typedefs import Middleware
 
 from smartgw.base.client_ip import parse_client_ip
+from smartgw.base.hostnames import is_localhost
 from smartgw.control.api.anonymous import anonymous_allowance
 from smartgw.control.api.health import HealthApi, ProblemsApi
 from smartgw.control.api.openapi import document
@@ -188,8 +189,16 @@ def _https_check(offers_https: Callable[[], bool]) -> Middleware:
     async def check_https(request: web.Request, handler: Handler) -> web.StreamResponse:
         # The data path sets this header, and believes only trusted proxies.
         is_plain = request.headers.get("X-Forwarded-Proto") == "http"
+        # A browser that is asked for an app's password on localhost sends it to its own machine.
+        is_local_form = (
+            is_plain
+            and "Origin" in request.headers
+            and request.content_type == "application/x-www-form-urlencoded"
+            and is_localhost(request.host.partition(":")[0])
+        )
         # The operations that join a machine or sign in have their credential in the body.
-        if is_plain and ("Authorization" in request.headers or request.body_exists):
+        has_body = request.body_exists and not is_local_form
+        if is_plain and ("Authorization" in request.headers or has_body):
             client = parse_client_ip(request[CLIENT])
             if offers_https() or client is None or not client.is_loopback:
                 raise ApiError(

@@ -1,4 +1,4 @@
-"""The pages on the API hostname that take an app's visitor through the provider.
+"""The pages on the API hostname that ask an app's visitor for a password, or use the provider.
 
 A failure is shown here and never redirected, because the app may not learn anything about a visitor
 who has not agreed to sign in to it.
@@ -6,17 +6,20 @@ who has not agreed to sign in to it.
 
 import json
 import logging
+import math
 import re
 import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from html import escape
 from typing import Final
-from urllib.parse import quote, urlencode
+from urllib.parse import parse_qsl, quote, urlencode
 
 from aiohttp import web
 
+from smartgw.base.hostnames import is_localhost
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.operations import read_limited
 from smartgw.control.api.quotas import CLIENT
@@ -29,6 +32,7 @@ from smartgw.features.sign_in.data import browser
 from smartgw.features.sign_in.data.tickets import (
     CALLBACK_PATH,
     CODE_SECONDS,
+    PASSWORD_PATH,
     START_PATH,
     Purpose,
     Ticket,
@@ -36,7 +40,10 @@ from smartgw.features.sign_in.data.tickets import (
     digest,
     group_hint,
 )
-from smartgw.proxy.plugins.sign_in import EMAIL
+from smartgw.features.sign_in.data.topics import FIND_USER, UserQuery
+from smartgw.features.sign_in.form import password_form
+from smartgw.proxy.plugins.passwords import Busy, Throttled, Verdict
+from smartgw.proxy.plugins.sign_in import EMAIL, account_id
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _STATE_PREFIX: Final = "app."
@@ -46,6 +53,7 @@ _ATTEMPTS_PER_MINUTE: Final = 300
 _MAX_GROUP_BYTES: Final = 2_000
 """Keeps a session within the 4,096 bytes that browsers allow for a cookie."""
 _MAX_CONSENT_BYTES: Final = 65_536
+_MAX_FORM_BYTES: Final = 8_192
 _FAILURE_SECONDS: Final = 900
 """How long a failure is reported, because the next sign-in may reach another gateway."""
 _INVALID: Final = "this sign-in has expired or began in another browser; open the app again"
@@ -53,16 +61,16 @@ _INVALID: Final = "this sign-in has expired or began in another browser; open th
 
 def is_sign_in(request: web.Request) -> bool:
     """Return whether a request is a step of signing in to an app."""
-    if request.path == START_PATH:
+    if request.path in (START_PATH, PASSWORD_PATH):
         return request.method in ("GET", "POST")
     is_root = request.path == "/" and request.method == "GET"
     return is_root and request.query.get("state", "").startswith(_STATE_PREFIX)
 
 
 class SignInPages:
-    """Runs the authorization code flow. Each step may reach a different gateway."""
+    """Serves the form and the authorization code flow. Each step may reach another gateway."""
 
-    def __init__(self, context: Context, provider: Provider, tickets: Tickets) -> None:
+    def __init__(self, context: Context, provider: Provider | None, tickets: Tickets) -> None:
         self._context = context
         self._provider = provider
         self._tickets = tickets
@@ -93,29 +101,81 @@ class SignInPages:
     async def serve(self, request: web.Request) -> web.Response:
         """Respond to a request for which `is_sign_in` is true."""
         try:
-            if request.headers.get("X-Forwarded-Proto") != "https":
+            is_form = request.path == PASSWORD_PATH
+            is_local_form = is_form and is_localhost(request.host.partition(":")[0])
+            if request.headers.get("X-Forwarded-Proto") != "https" and not is_local_form:
                 raise _rejected("you can sign in only over HTTPS")
+            if is_form:
+                return (
+                    await self._submit(request) if request.method == "POST" else self._form(request)
+                )
+            if self._provider is None:
+                raise _rejected(_INVALID)
             with reporting_failures(self._log), self._remembering_failures():
                 if request.path != START_PATH:
-                    return await self._callback(request)
+                    return await self._callback(request, self._provider)
                 if request.method == "POST":
                     return await self._consent(request)
-                return await self._start(request)
+                return await self._start(request, self._provider)
         except ApiError as error:
             text = f"{error.message[0].upper()}{error.message[1:]}."
             return _page(error.status, "Sign-in failed", text)
 
-    async def _start(self, request: web.Request) -> web.Response:
-        ticket = self._tickets.open(Purpose.REQUEST, request.query.get("request", ""), time.time())
+    def _open(self, purpose: Purpose, sealed: str) -> Ticket:
+        ticket = self._tickets.open(purpose, sealed, time.time())
         if ticket is None:
             raise _rejected(_INVALID)
-        metadata = await self._provider.metadata()
+        return ticket
+
+    def _form(self, request: web.Request) -> web.Response:
+        sealed = request.query.get("request", "")
+        return _html(200, password_form(self._open(Purpose.FORM, sealed), sealed))
+
+    async def _submit(self, request: web.Request) -> web.Response:
+        body = await read_limited(request, _MAX_FORM_BYTES, lambda *_: None)
+        fields = dict(parse_qsl(body.decode("latin-1")))
+        sealed = fields.get("request", "")
+        ticket = self._open(Purpose.FORM, sealed)
+        if request.headers.get("Origin") != ticket.api:
+            raise _rejected("another site cannot sign in for you")
+        # Phone keyboards add a space after a word that they complete.
+        username = fields.get("username", "").strip()
+        name, password = username.encode(), fields.get("password", "").encode()
+        tenant, app_id, _ = ticket.audience
+        query = UserQuery(tenant, app_id, ticket.rule, name)
+        user = next(filter(None, await self._context.data_plane.call_all(FIND_USER, query)), None)
+        if user is None:
+            link = f'<a href="{escape(ticket.origin)}/">Sign in again</a>'
+            return _page(403, "Sign-in failed", "The app's list of users has changed.", link)
+        verdict = await self._context.data_plane.local.proxy.filters.plugins.passwords.verify(
+            replace(user.check, password=password),
+            tenant=user.tenant,
+            app_id=app_id,
+            client=request[CLIENT],
+        )
+        if verdict is not True:
+            status, error = _explain_verdict(verdict)
+            response = _html(status, password_form(ticket, sealed, username, error))
+            if isinstance(verdict, Throttled):
+                response.headers["Retry-After"] = str(verdict.seconds)
+            return response
+        ticket = replace(
+            ticket,
+            user=username,
+            account=account_id(name, user.check.hashed),
+            signed_in=int(time.time() * 1000),
+        )
+        return self._hand_back(request, ticket)
+
+    async def _start(self, request: web.Request, provider: Provider) -> web.Response:
+        ticket = self._open(Purpose.REQUEST, request.query.get("request", ""))
+        metadata = await provider.metadata()
         verifier = secrets.token_urlsafe(32)
         state = self._tickets.seal(Purpose.STATE, replace(ticket, api_cookie=digest(verifier)))
         query = {
             "response_type": "code",
-            "client_id": self._provider.client_id,
-            "scope": self._provider.scope,
+            "client_id": provider.client_id,
+            "scope": provider.scope,
             "redirect_uri": f"{ticket.api}/",
             "state": _STATE_PREFIX + state,
             "nonce": code_challenge(verifier),
@@ -128,14 +188,14 @@ class SignInPages:
         url = endpoint + ("&" if "?" in endpoint else "?") + urlencode(query)
         return _redirect(url, browser.add_state(_cookies(request), verifier))
 
-    async def _callback(self, request: web.Request) -> web.Response:
+    async def _callback(self, request: web.Request, provider: Provider) -> web.Response:
         state = request.query["state"].removeprefix(_STATE_PREFIX)
         ticket, verifier = self._resume(request, Purpose.STATE, state)
         if not request.query.get("code"):
             raise _rejected("the identity provider did not sign you in; open the app to try again")
-        groups_claim = self._provider.config.groups_claim
+        groups_claim = provider.config.groups_claim
         with self._limiter.attempt(request[CLIENT]):
-            claims = await self._provider.redeem(
+            claims = await provider.redeem(
                 code=request.query["code"],
                 verifier=verifier,
                 redirect_uri=f"{ticket.api}/",
@@ -180,7 +240,7 @@ class SignInPages:
     def _hand_back(self, request: web.Request, ticket: Ticket) -> web.Response:
         tenant, app_id, hostname = ticket.audience
         details = {
-            "subject": f"user:{ticket.user}",
+            "subject": f"{'password' if ticket.account else 'user'}:{ticket.user}",
             "tenant": tenant,
             "app_id": app_id,
             "hostname": hostname,
@@ -189,8 +249,21 @@ class SignInPages:
         self._context.audit.event("app.sign_in", details)
         expires = int(time.time()) + CODE_SECONDS
         code = self._tickets.seal(Purpose.CODE, replace(ticket, expires=expires))
-        deletion = browser.set_cookie(browser.state_name(ticket.api_cookie))
-        return _redirect(f"{ticket.origin}{CALLBACK_PATH}?code={code}", [deletion])
+        deletions = (
+            [browser.set_cookie(browser.state_name(ticket.api_cookie))] if ticket.api_cookie else []
+        )
+        return _redirect(f"{ticket.origin}{CALLBACK_PATH}?code={code}", deletions)
+
+
+def _explain_verdict(verdict: Verdict) -> tuple[int, str]:
+    """Return the status and the message for a password that was not accepted."""
+    if isinstance(verdict, Throttled):
+        minutes = math.ceil(verdict.seconds / 60)
+        wait = "a minute" if minutes == 1 else f"{minutes} minutes"
+        return 429, f"Too many wrong passwords came from your network. Try again in {wait}."
+    if isinstance(verdict, Busy):
+        return 503, "Too many people are signing in. Try again in a moment."
+    return 403, "The username or password is incorrect."
 
 
 def _with_identity(ticket: Ticket, claims: Claims, groups_claim: str) -> Ticket:
@@ -229,7 +302,10 @@ def _rejected(message: str) -> ApiError:
 
 
 def _page(status: int, title: str, text: str, action: str = "") -> web.Response:
-    body = browser.page(title, text, action)
+    return _html(status, browser.page(title, text, action))
+
+
+def _html(status: int, body: bytes) -> web.Response:
     return web.Response(status=status, body=body, headers=browser.PAGE_HEADERS)
 
 

@@ -17,6 +17,7 @@ from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import get_rules
 from smartgw.features.apps.records import Policy, RulesHead
 from smartgw.features.credentials.feature import CredentialsFeature
+from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.sign_in.api import SignInPages, is_sign_in
 from smartgw.features.sign_in.data.sign_outs import SIGN_OUTS, SignOut, plan_sign_out
 from smartgw.features.sign_in.data.tickets import Tickets
@@ -84,7 +85,7 @@ def _using_provider(state: ConfigState, keys: Iterable[str]) -> Iterator[str]:
 
 
 class SignInFeature(Feature):
-    """Single sign-on for the visitors of apps."""
+    """Signs the visitors of apps in, with a password or through the identity provider."""
 
     data = "smartgw.features.sign_in.data.extension"
     kinds = (SIGN_OUTS_KIND,)
@@ -124,8 +125,9 @@ class SignInFeature(Feature):
         context = self.context
         provider = self._credentials.provider
         self._pages = None
-        if provider is not None and (encryptor := load_encryptor(context.settings)) is not None:
-            self._pages = SignInPages(context, provider, Tickets(encryptor, provider.config))
+        if (encryptor := load_encryptor(context.settings)) is not None:
+            tickets = Tickets(encryptor, context.settings.section(OidcConfig))
+            self._pages = SignInPages(context, provider, tickets)
 
     def _audit_denial(self, details: dict[str, str]) -> None:
         if self._pages is not None:
@@ -139,7 +141,7 @@ class SignInFeature(Feature):
 
     def _end_sessions_of(self, state: ConfigState, name: str, now: float) -> StateChange:
         is_subject = name.startswith("sub:")
-        if self._pages is None or not (is_subject or re.fullmatch(EMAIL, name)):
+        if self._credentials.provider is None or not (is_subject or re.fullmatch(EMAIL, name)):
             return {}
         user = name if is_subject else name.lower()
         return _plan(state, SignOut(user=user, until=int(now * 1000)))

@@ -1,11 +1,8 @@
 """The plugin `basic_auth` (RFC 7617)."""
 
-import base64
-import binascii
 from typing import Final
 
 from smartgw.base.errors import Reason
-from smartgw.base.secrets import split_secret_reference
 from smartgw.proxy.plugins.passwords import Users, password_refusal
 from smartgw.proxy.plugins.plugin import (
     Outcome,
@@ -13,12 +10,11 @@ from smartgw.proxy.plugins.plugin import (
     PluginRefusal,
     PluginSettings,
 )
-from smartgw.proxy.plugins.scrypt import MAX_BCRYPT_COST, is_hash
+from smartgw.proxy.plugins.users import basic_credentials, read_users
 from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
 
-_MAX_USERS: Final = 100
 _MAX_TEXT: Final = 200
 
 
@@ -38,27 +34,8 @@ class BasicAuthPlugin(Plugin):
         self._refusal = PluginRefusal(
             Reason.PASSWORD_REQUIRED, lines=(challenge.encode("ascii", "replace"),)
         )
-        self._hashes: dict[bytes, str] = {}
-        users = settings.form("users")
-        for name in users:
-            hashed = settings.resolve_secret(raw_value := users.text(name, _MAX_TEXT))
-            # During validation, a secret reference is not resolved yet.
-            is_secret_reference = (
-                hashed is raw_value and split_secret_reference(raw_value)[1] is not None
-            )
-            if not is_secret_reference and not is_hash(hashed):
-                users.refuse(
-                    name,
-                    "must be a hash from `smartgw secrets hash-password`, or a bcrypt hash "
-                    "(`htpasswd -nB`) with a "
-                    f"cost of 4 to {MAX_BCRYPT_COST}",
-                )
-            if ":" in name or not name:
-                users.refuse(name, "must be a name without colons")
-            self._hashes[name.encode(errors="replace")] = hashed
+        self._hashes = read_users(settings)
         self._users = Users(self._hashes)
-        if not 0 < len(self._hashes) <= _MAX_USERS:
-            settings.refuse("users", f'must be 1 to {_MAX_USERS} users: {{"anna": "$scrypt$..."}}')
 
     def admits(self) -> Admits:
         passwords = frozenset((name.decode(), hashed) for name, hashed in self._hashes.items())
@@ -66,7 +43,7 @@ class BasicAuthPlugin(Plugin):
         return Admits(credential="a password", allowed=names, passwords=passwords)
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
-        name, password = _credentials(exchange.request.lines)
+        name, password = basic_credentials(exchange.request.lines)
         if name is None:
             return self._refusal
         return self._users.check(name, password)
@@ -74,19 +51,5 @@ class BasicAuthPlugin(Plugin):
     def resume_request(self, exchange: Exchange, routed: Routed, result: object) -> Outcome:
         if refusal := password_refusal(exchange, result, self._refusal):
             return refusal
-        routed.user = _credentials(exchange.request.lines)[0] or b""
+        routed.user = basic_credentials(exchange.request.lines)[0] or b""
         return None
-
-
-def _credentials(lines: list[bytes]) -> tuple[bytes | None, bytes]:
-    """Return a request's username and password. The name is None if they are malformed."""
-    values = [line[14:].strip(b" \t") for line in lines if line[:14].lower() == b"authorization:"]
-    if len(values) != 1 or values[0][:6].lower() != b"basic ":
-        return None, b""
-    try:
-        name, colon, password = base64.b64decode(values[0][6:].strip(), validate=True).partition(
-            b":"
-        )
-    except binascii.Error:
-        return None, b""
-    return name if colon else None, password

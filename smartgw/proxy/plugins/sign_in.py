@@ -5,9 +5,11 @@ This module has only the rule. `features/sign_in` establishes who the visitor is
 
 import re
 import unicodedata
+from hashlib import sha256
 from typing import Final, Protocol, cast
 
-from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginSettings
+from smartgw.proxy.plugins.passwords import Users
+from smartgw.proxy.plugins.plugin import Decision, Outcome, Plugin, PluginSettings
 from smartgw.proxy.plugins.users import read_users
 from smartgw.routing.rules.form import format_value
 from smartgw.routing.rules.paths import decoded
@@ -31,12 +33,19 @@ class Visit(Protocol):
     def authorize(self, rule: "SignInPlugin", exchange: Exchange, routed: Routed) -> Outcome:
         """Admit or reject the request, or ask the visitor to sign in."""
 
+    def on_password_checked(
+        self, rule: "SignInPlugin", exchange: Exchange, routed: Routed, result: object
+    ) -> Outcome:
+        """Continue `authorize` with the result of `CheckPassword`."""
+
 
 class SignInPlugin(Plugin):
     """Admits people by password or through the identity provider, and API keys by group.
 
     Attributes:
         users: The password hash of each user. Empty if people sign in through the provider.
+        accounts: The `account_id` of each user.
+        passwords: Builds the check of a name and a password.
     """
 
     guard = True
@@ -56,6 +65,8 @@ class SignInPlugin(Plugin):
         exempt = _read(settings, "exempt", 100, _PATH, "a path prefix such as /webhooks")
         self._exempt = tuple(path.rstrip("/").encode() + b"/" for path in exempt)
         self.users = read_users(settings) if "users" in settings else {}
+        self.accounts = frozenset(account_id(*user) for user in self.users.items())
+        self.passwords = Users(self.users)
         self.prompts = bool(self.users)
         self.needs_provider = bool(emails or domains or self.groups)
         if self.users and self.needs_provider:
@@ -112,6 +123,19 @@ class SignInPlugin(Plugin):
         if self._exempt and self.is_exempt(exchange.request.target):
             return None
         return cast("Visit", routed.visit).authorize(self, exchange, routed)
+
+    def resume_request(self, exchange: Exchange, routed: Routed, result: object) -> Outcome:
+        if isinstance(result, Decision):
+            return result.outcome
+        return cast("Visit", routed.visit).on_password_checked(self, exchange, routed, result)
+
+
+def account_id(name: bytes, hashed: str) -> str:
+    """Identify a user together with their password, so that changing it ends their sessions.
+
+    The hash has a random salt, so the ID cannot be used to guess the password.
+    """
+    return sha256(name + b":" + hashed.encode()).hexdigest()[:32]
 
 
 def _read(

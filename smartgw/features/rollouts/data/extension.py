@@ -38,6 +38,7 @@ def install(plane: LocalDataPlane) -> None:
             list(tables.values()), routes.table, filters, plane.log.count_variant
         )
         filters.select_variant = chooser.choose if tables else None
+        filters.rollout_sign_ins = chooser.sign_ins
         routes.urls.set_variants({rollout_id: table.apps for rollout_id, table in tables.items()})
 
     plane.handlers.subscribe(CANARIES, update)

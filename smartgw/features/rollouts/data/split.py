@@ -17,6 +17,7 @@ from smartgw.proxy.filters import Filters
 from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.canary import Canary, RolloutVariant
 from smartgw.routing.policy import AppPolicy, AppState
+from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.table import AppUpdate, RoutingTable
 from smartgw.telemetry.traffic_counts import VariantKey
@@ -110,6 +111,16 @@ class VariantChooser:
         self._platform_canary = next(
             (entry for entry in canaries if entry.canary.platform is not None), None
         )
+
+    def sign_ins(self, app_id: str) -> list[PluginEntry]:
+        """Return the `sign_in` entries of an app under the new rules."""
+        platform = self._platform_canary and self._platform_canary.platform
+        entries = [plugin for plugin in platform or () if plugin.signs_in]
+        canary = self._by_app.get(app_id)
+        app = None if canary is None else canary.apps.get(app_id)
+        if app is not None and app.policy.rules is not None:
+            entries += app.policy.rules.sign_ins
+        return entries
 
     def choose(self, exchange: Exchange) -> RolloutVariant | None:
         """Return a request's variant, or None if no rollout affects it."""

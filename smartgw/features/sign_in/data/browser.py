@@ -11,6 +11,8 @@ from smartgw.features.sign_in.data.tickets import ATTEMPT_SECONDS, digest
 
 COOKIE_PREFIX: Final = "__Host-smartgw-"
 SESSION_COOKIE: Final = f"{COOKIE_PREFIX}session"
+ACCOUNT_PREFIX: Final = f"{COOKIE_PREFIX}user-"
+"""Followed by an `account_id`. Each has its own session, because routes can list other users."""
 _STATE_PREFIX: Final = f"{COOKIE_PREFIX}state-"
 _MAX_STATE_BYTES: Final = 3_500
 _MAX_EVICTIONS: Final = 16
@@ -31,8 +33,11 @@ _PAGE: Final = """<!doctype html>
 <meta name="color-scheme" content="light dark">
 <title>{title}</title>
 <style>
-main {{ font: 1rem/1.5 system-ui; max-width: 30rem; margin: 15vh auto; padding: 1rem }}
-p {{ overflow-wrap: anywhere }}
+main {{ font: 1rem/1.5 system-ui; max-width: 30rem; margin: 10vh auto; padding: 1rem }}
+h1, p {{ overflow-wrap: anywhere }}
+label, input {{ display: block; box-sizing: border-box; width: 100% }}
+input {{ font: inherit; padding: .5rem; margin: .25rem 0 1rem }}
+[role=alert] {{ border-left: .25rem solid #d33; padding-left: .75rem }}
 button {{ font: inherit; padding: .5rem 1.5rem }}
 </style>
 <main><h1>{title}</h1><p>{text}</p>{action}</main>

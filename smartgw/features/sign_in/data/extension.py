@@ -4,7 +4,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING
 
 from smartgw.features.sign_in.data.sign_outs import SignOut
-from smartgw.features.sign_in.data.topics import SIGN_OUT_RECORDS
+from smartgw.features.sign_in.data.topics import FIND_USER, SIGN_OUT_RECORDS, UserHash, UserQuery
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.topics import merge_into
 
@@ -26,4 +26,10 @@ def install(plane: LocalDataPlane) -> None:
         plane.extensions.append(sessions)
         return Gate(plane.proxy, sessions)
 
+    async def find_user(query: UserQuery) -> UserHash | None:
+        from smartgw.features.sign_in.data.passwords import find_user
+
+        return find_user(plane, query)
+
     plane.proxy.filters.sign_in_gate = gate
+    plane.handlers.handle(FIND_USER, find_user)

@@ -7,14 +7,23 @@ from typing import Final, cast
 
 from smartgw.base.errors import Reason
 from smartgw.base.header_names import LINE_NAMES
+from smartgw.base.hostnames import is_localhost
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.sign_in.data import browser
-from smartgw.features.sign_in.data.sessions import SIGNED_OUT, Session, Sessions, origin_of
+from smartgw.features.sign_in.data.sessions import (
+    SIGNED_OUT,
+    Session,
+    Sessions,
+    is_https,
+    origin_of,
+)
 from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS
 from smartgw.features.sign_in.data.tickets import CALLBACK_PATH, SIGN_OUT_PATH
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
+from smartgw.proxy.plugins.passwords import password_refusal
 from smartgw.proxy.plugins.plugin import Decide, Outcome, Plugin, PluginRefusal
 from smartgw.proxy.plugins.sign_in import SignInPlugin
+from smartgw.proxy.plugins.users import basic_credentials
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing import cors
 from smartgw.routing.consumer import ConsumerKind
@@ -27,6 +36,20 @@ _IDENTITY: Final = frozenset((b"remote-user", b"remote-email", b"remote-groups",
 _PATH_OVERRIDES: Final = {b"x-original-url", b"x-rewrite-url", b"path-info", b"script-name"}
 """Some apps would serve this path instead of an exempt one, and a trusted CDN passes them on."""
 _REPLACED: Final = _IDENTITY | _PATH_OVERRIDES | {b"cookie"}
+_IDENTITY_AND_PASSWORD: Final = _IDENTITY | {b"authorization"}
+_BROWSER_HEADERS: Final = frozenset((b"sec-fetch-site", b"origin", b"referer"))
+"""Node's `fetch` also sends Sec-Fetch-Mode, and older browsers send none of that family."""
+_CROSS_ORIGIN: Final = PluginRefusal(Reason.NOT_ALLOWED, "another origin cannot use this session")
+_UNLISTED_KEY: Final = PluginRefusal(
+    Reason.NOT_ALLOWED, "the key is in none of sign_in's key_groups"
+)
+_UNLISTED_HOSTNAME: Final = PluginRefusal(
+    Reason.NOT_ALLOWED, "nobody can sign in on this hostname, which sign_in's hostnames do not list"
+)
+_SIGN_IN_FIRST: Final = PluginRefusal(Reason.UNAUTHORIZED, "sign in with a browser, or send a key")
+_BASIC_CHALLENGE: Final = PluginRefusal(
+    Reason.PASSWORD_REQUIRED, lines=(b'WWW-Authenticate: Basic realm="Sign in", charset="UTF-8"',)
+)
 _COOKIE_PREFIX: Final = browser.COOKIE_PREFIX.lower().encode()
 _PAGE_LINES: Final = tuple(": ".join(header).encode() for header in browser.PAGE_HEADERS.items())
 _SIGN_IN_LINK: Final = '<a href="/">Sign in again</a>'
@@ -45,6 +68,8 @@ class Gate(Plugin):
         self._sessions = sessions
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
+        if routed.visit is not None:
+            return None  # An open request is being checked again, and its cookies are removed.
         cookies: dict[str, str] = {}
         kept = []
         for line in exchange.request.lines:
@@ -84,29 +109,84 @@ class Visit:
         self._proxy = proxy
         self._sessions = sessions
         self._cookies = cookies
-        self._verified: Session | None = None
+        self._verified: dict[str, Session] = {}
         self.new_cookies: list[str] = []
 
     def authorize(self, rule: SignInPlugin, exchange: Exchange, routed: Routed) -> Outcome:
         """Admit or reject the request, or ask the visitor to sign in."""
         if _admits_key(rule, exchange):
             return None
+        if rule.users:
+            return self._authorize_user(rule, exchange, routed)
         if _has_key(exchange) and browser.SESSION_COOKIE not in self._cookies:
-            return PluginRefusal(Reason.NOT_ALLOWED, "the key is in none of sign_in's key_groups")
-        if self._sessions.problem:
-            return PluginRefusal(Reason.AUTH_UNAVAILABLE, self._sessions.problem)
+            return _UNLISTED_KEY
+        if problem := self._sessions.problem(rule):
+            return PluginRefusal(Reason.AUTH_UNAVAILABLE, problem)
         if not self._admits_hostname(rule, exchange):
-            detail = "nobody can sign in on this hostname, which sign_in's hostnames do not list"
-            return PluginRefusal(Reason.NOT_ALLOWED, detail)
-        session = self._session(exchange)
+            return _UNLISTED_HOSTNAME
+        session = self._session(exchange, browser.SESSION_COOKIE)
         if session is None or not rule.allows(session.ticket.email, session.groups):
             return Decide(partial(self._challenge, rule, exchange, session))
-        is_read = exchange.request.method in (b"GET", b"HEAD") and exchange.upgrade is None
-        if (not is_read or ORIGIN in exchange.request.captured) and _is_cross_origin(exchange):
-            return PluginRefusal(Reason.NOT_ALLOWED, "another origin cannot use this session")
+        return self._admit(exchange, routed, session)
+
+    def _authorize_user(self, rule: SignInPlugin, exchange: Exchange, routed: Routed) -> Outcome:
+        if not self._admits_hostname(rule, exchange):
+            return _UNLISTED_HOSTNAME
+        # The session comes first, because an Authorization header beside it belongs to the app.
+        for cookie_name in self._cookies:
+            account = cookie_name.removeprefix(browser.ACCOUNT_PREFIX)
+            session = self._session(exchange, cookie_name) if account in rule.accounts else None
+            if session is not None and session.ticket.account == account:
+                return self._admit(exchange, routed, session)
+        name, password = _received_credentials(routed)
+        if name is None and _has_key(exchange):
+            return _UNLISTED_KEY
+        if not (is_https(exchange) or is_localhost(exchange.hostname.decode())):
+            return PluginRefusal(Reason.NOT_ALLOWED, "you can sign in to this app only over HTTPS")
+        if name is None:
+            return self._ask_for_password(rule, exchange)
+        # Browsers add a password that they have cached to any request. It has no SameSite.
+        if _is_forged(exchange) or _is_embedded_in_other_site(exchange):
+            return _CROSS_ORIGIN
+        return rule.passwords.check(name, password)
+
+    def on_password_checked(
+        self, rule: SignInPlugin, exchange: Exchange, routed: Routed, result: object
+    ) -> Outcome:
+        """Continue `authorize` with the result of `CheckPassword`."""
+        if result is not True:
+            # A browser may have cached the app's own password, which must not hide the form.
+            if result is False or (_is_browser(exchange) and _is_navigation(exchange)):
+                return self._ask_for_password(rule, exchange)
+            return password_refusal(exchange, result, _BASIC_CHALLENGE)
+        credentials = _received_credentials(routed)
+        routed.user = credentials[0] or b""
+        # An earlier plugin may have replaced the header with one for the app.
+        has_password = basic_credentials(exchange.request.lines) == credentials
+        removed = _IDENTITY_AND_PASSWORD if has_password else _IDENTITY
+        changes = HeaderChanges(removed, [], [b"Remote-User: " + routed.user])
+        change_request(exchange, routed, changes)
+        return None
+
+    def _ask_for_password(self, rule: SignInPlugin, exchange: Exchange) -> Outcome:
+        is_browser = _is_browser(exchange)
+        sent_password = basic_credentials(exchange.request.lines)[0] is not None
+        if _is_navigation(exchange) and (is_browser or not sent_password):
+            if problem := self._sessions.problem(rule):
+                return PluginRefusal(Reason.AUTH_UNAVAILABLE, problem)
+            return Decide(partial(self._show_form, rule, exchange))
+        # A challenge would make the browser prompt in the middle of a page.
+        return _SIGN_IN_FIRST if is_browser else _BASIC_CHALLENGE
+
+    async def _show_form(self, rule: SignInPlugin, exchange: Exchange) -> Outcome:
+        return self._redirect(*self._sessions.begin(rule, exchange, self._cookies, time.time()))
+
+    def _admit(self, exchange: Exchange, routed: Routed, session: Session) -> Outcome:
+        if _is_forged(exchange):
+            return _CROSS_ORIGIN
         change_request(exchange, routed, HeaderChanges(_IDENTITY, [], session.lines))
         routed.user = session.user
-        routed.is_still_allowed = self._has_session
+        routed.is_still_allowed = self._has_sessions
         return None
 
     async def serve_endpoint(self, exchange: Exchange) -> Outcome:
@@ -123,12 +203,26 @@ class Visit:
         hostname = exchange.hostname.decode()
         if _is_cross_origin(exchange):
             return _page(200, "Sign out?", f"This ends your session at {hostname}.", _SIGN_OUT_LINK)
-        self.new_cookies = [browser.set_cookie(browser.SESSION_COOKIE, SIGNED_OUT, SESSION_SECONDS)]
-        session = self._session(exchange)
-        if session is not None and not await self._sessions.end(exchange, session):
+        if not await self._sign_out(exchange):
             text = f"This browser has left {hostname}, but open tabs stay connected. Close them."
             return _page(503, "Sign-out incomplete", text, _SIGN_IN_LINK)
         return _page(200, "You are signed out", f"You have left {hostname}.", _SIGN_IN_LINK)
+
+    async def _sign_out(self, exchange: Exchange) -> bool:
+        """End all of the browser's sessions at this hostname. Return False if that failed."""
+        self.new_cookies = [browser.set_cookie(browser.SESSION_COOKIE, SIGNED_OUT, SESSION_SECONDS)]
+        accounts = [name for name in self._cookies if name.startswith(browser.ACCOUNT_PREFIX)]
+        has_ended = True
+        for name in (browser.SESSION_COOKIE, *accounts):
+            session = self._session(exchange, name)
+            if session is None:
+                continue
+            if session.ticket.account:
+                self.new_cookies.append(
+                    browser.set_cookie(browser.ACCOUNT_PREFIX + session.ticket.account)
+                )
+            has_ended = has_ended and await self._sessions.end(exchange, session)
+        return has_ended
 
     def _admits_hostname(self, rule: SignInPlugin, exchange: Exchange) -> bool:
         """Whoever controls a hostname's DNS receives its codes and cookies, and can use them."""
@@ -138,16 +232,20 @@ class Visit:
         is_declared = table.is_declared(exchange.vhost.app_id, exchange.hostname, listener)
         return is_declared or rule.lists_hostname(exchange.hostname)
 
-    def _session(self, exchange: Exchange) -> Session | None:
-        cookie = self._cookies.get(browser.SESSION_COOKIE)
+    def _session(self, exchange: Exchange, cookie_name: str) -> Session | None:
+        cookie = self._cookies.get(cookie_name)
+        session = self._verified.get(cookie_name)
         now = time.time()
         # Open streams are checked often, and there may be more of them than the cache holds.
-        if cookie and (self._verified is None or not self._sessions.is_valid(self._verified, now)):
-            self._verified = self._sessions.verify(exchange, cookie, now)
-        return self._verified
+        if cookie and (session is None or not self._sessions.is_valid(session, now)):
+            session = self._sessions.verify(exchange, cookie, now)
+            if session is not None:
+                self._verified[cookie_name] = session
+        return session
 
-    def _has_session(self, exchange: Exchange) -> bool:
-        return self._session(exchange) is not None
+    def _has_sessions(self, exchange: Exchange) -> bool:
+        """Return whether every session that the request has used is still valid."""
+        return all(self._session(exchange, name) is not None for name in self._verified)
 
     async def _challenge(
         self, rule: SignInPlugin, exchange: Exchange, session: Session | None
@@ -158,14 +256,14 @@ class Visit:
             denial = self._sessions.deny(exchange, session, rule)
         if not _is_navigation(exchange):
             if session is None:
-                return PluginRefusal(Reason.UNAUTHORIZED, "sign in with a browser, or send a key")
+                return _SIGN_IN_FIRST
             return PluginRefusal(Reason.NOT_ALLOWED, "this account has no access")
         if denial:
             text = f"{denial} Ask the page's owner for access, or use another account."
             return _page(403, "Access denied", text, _SIGN_OUT_LINK)
-        if exchange.downstream.client_address.caller_scheme(exchange.request) != b"https":
+        if not is_https(exchange):
             return _page(403, "HTTPS required", "You can sign in to this app only over HTTPS.", "")
-        return self._redirect(*self._sessions.begin(exchange, self._cookies, time.time()))
+        return self._redirect(*self._sessions.begin(rule, exchange, self._cookies, time.time()))
 
     def _redirect(self, location: str, cookies: list[str]) -> PluginAnswer:
         self.new_cookies = cookies
@@ -194,6 +292,32 @@ def _is_navigation(exchange: Exchange) -> bool:
     if first_value(request.lines, b"sec-fetch-mode") in (b"cors", b"no-cors"):
         return False
     return b"text/html" in (first_value(request.lines, b"accept") or b"")
+
+
+def _received_credentials(routed: Routed) -> tuple[bytes | None, bytes]:
+    """Return the client's Basic credentials, even if another entry has removed them."""
+    assert routed.received is not None
+    return basic_credentials(routed.received.lines)
+
+
+def _is_browser(exchange: Exchange) -> bool:
+    return any(LINE_NAMES[line] in _BROWSER_HEADERS for line in exchange.request.lines)
+
+
+def _is_forged(exchange: Exchange) -> bool:
+    """Return whether an unlisted origin caused a write, an upgrade or a CORS request."""
+    is_read = exchange.request.method in (b"GET", b"HEAD") and exchange.upgrade is None
+    return (not is_read or ORIGIN in exchange.request.captured) and _is_cross_origin(exchange)
+
+
+def _is_embedded_in_other_site(exchange: Exchange) -> bool:
+    """Return whether a browser would withhold a SameSite=Lax cookie from a read."""
+    lines = exchange.request.lines
+    return (
+        first_value(lines, b"sec-fetch-site") == b"cross-site"
+        and first_value(lines, b"sec-fetch-dest") != b"document"
+        and _is_cross_origin(exchange)
+    )
 
 
 def _is_cross_origin(exchange: Exchange) -> bool:

@@ -3,9 +3,11 @@
 import secrets
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
 
+from smartgw.base.hostnames import is_localhost
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.credentials.settings import OidcConfig
@@ -13,6 +15,7 @@ from smartgw.features.sign_in.data import browser
 from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS, SignOut, keys_for
 from smartgw.features.sign_in.data.tickets import (
     ATTEMPT_SECONDS,
+    PASSWORD_PATH,
     START_PATH,
     Purpose,
     Ticket,
@@ -97,7 +100,7 @@ class Session:
         self.ticket = ticket
         self.is_denial_audited = False
         self.opened_by = opened_by
-        self.sign_out_keys = keys_for(ticket.audience[0], ticket.audience[1], ticket.user)
+        self.sign_out_keys = keys_for(ticket.audience[0], ticket.audience[1], _person(ticket))
         self.user = ticket.user.encode()
         self.groups = frozenset(ticket.groups)
         self.lines = [b"Remote-User: " + self.user]
@@ -109,7 +112,7 @@ class Session:
 
 
 class Sessions(Extension):
-    """The sessions of one process. `problem` says why nobody can sign in here, or is empty."""
+    """The sessions of one process."""
 
     def __init__(self, plane: LocalDataPlane, sign_outs: Mapping[str, SignOut]) -> None:
         self._plane = plane
@@ -119,15 +122,21 @@ class Sessions(Extension):
     def configure(self, settings: Settings) -> None:
         self._cache: OrderedDict[tuple[str, str, str, bytes], Session] = OrderedDict()
         self._tickets: Tickets | None = None
-        self.problem = ""
+        self._problem = ""
         config = settings.section(OidcConfig)
+        self._has_provider = config.issuer is not None
         encryptor = self._plane.routes.encryptor
         if settings.state.sources:
-            self.problem = "remote gateways cannot sign people in; use an API key"
-        elif config.issuer is None or encryptor is None or not settings.hostnames:
-            self.problem = "signing in requires oidc.issuer, hostnames and encryption.key_file"
+            self._problem = "remote gateways cannot sign people in; use an API key"
+        elif encryptor is None or not settings.hostnames:
+            self._problem = "signing in requires hostnames and encryption.key_file"
         else:
             self._tickets = Tickets(encryptor, config)
+
+    def problem(self, rule: SignInPlugin) -> str:
+        """Return why browsers cannot sign in here, or an empty string."""
+        lacks_provider = rule.needs_provider and not self._has_provider
+        return self._problem or ("signing in requires oidc.issuer" if lacks_provider else "")
 
     def verify(self, exchange: Exchange, cookie: str, now: float) -> Session | None:
         """Return the session in a cookie, if it is valid for the request's app and hostname."""
@@ -159,11 +168,14 @@ class Sessions(Extension):
         """End a session on all gateways. Return False if that failed."""
         ticket = session.ticket
         # Anybody whom the provider knows can get a cookie, so a useless one must store nothing.
-        if not any(rule.allows(ticket.email, session.groups) for rule in self._rules(exchange)):
+        if not any(
+            ticket.account in rule.accounts or rule.allows(ticket.email, session.groups)
+            for rule in self._rules(exchange)
+        ):
             return True
         tenant, app_id, _ = ticket.audience
         ended = SignOut(
-            tenant=tenant, app_id=app_id, user=ticket.user, sessions=(ticket.signed_in,)
+            tenant=tenant, app_id=app_id, user=_person(ticket), sessions=(ticket.signed_in,)
         )
         return await self._plane.control.call(SIGN_OUT, ended)
 
@@ -188,7 +200,9 @@ class Sessions(Extension):
             self._plane.control.notify(DENIED, details)
         return reason
 
-    def begin(self, exchange: Exchange, cookies: Mapping[str, str], now: float) -> Redirect:
+    def begin(
+        self, rule: SignInPlugin, exchange: Exchange, cookies: Mapping[str, str], now: float
+    ) -> Redirect:
         """Send a visitor to the API hostname. The URL to return to stays in the state cookie."""
         assert self._tickets is not None
         settings = self._plane.settings
@@ -197,15 +211,28 @@ class Sessions(Extension):
             target = b"/"
         state = f"{secrets.token_urlsafe(16)}.{encode64(target)}"
         origin = origin_of(exchange)
-        port = origin.removeprefix(f"https://{exchange.hostname.decode()}")
+        scheme, _, authority = origin.partition("://")
+        port = authority.removeprefix(exchange.hostname.decode())
         api_port = port and _public_port(settings)
-        groups = self._named_groups(exchange)
+        api = f"https://{settings.hostnames[0]}{api_port}"
+        if scheme == "http":
+            is_local = is_localhost(settings.hostnames[0])
+            secure_api = f"https://{settings.hostnames[0]}{_public_port(settings)}"
+            api = f"http://{settings.hostnames[0]}{port}" if is_local else secure_api
         request = Ticket(
             expires=int(now) + ATTEMPT_SECONDS,
             audience=_audience(exchange),
             origin=origin,
-            api=f"https://{settings.hostnames[0]}{api_port}",
+            api=api,
             app_cookie=digest(state),
+        )
+        new_cookies = browser.add_state(cookies, state)
+        if rule.users:
+            sealed = self._tickets.seal(Purpose.FORM, replace(request, rule=digest(rule.text)))
+            return f"{api}{PASSWORD_PATH}?request={sealed}", new_cookies
+        groups = self._named_groups(exchange)
+        request = replace(
+            request,
             # The client chooses the port, and somebody else may be listening there.
             consent=port != api_port or not self._is_operators_hostname(exchange),
             reauthenticate=cookies.get(browser.SESSION_COOKIE) == SIGNED_OUT,
@@ -213,7 +240,7 @@ class Sessions(Extension):
             scope=_scope(groups),
         )
         sealed = self._tickets.seal(Purpose.REQUEST, request)
-        return f"{request.api}{START_PATH}?request={sealed}", browser.add_state(cookies, state)
+        return f"{api}{START_PATH}?request={sealed}", new_cookies
 
     async def finish(
         self, exchange: Exchange, cookies: Mapping[str, str], now: float
@@ -233,6 +260,7 @@ class Sessions(Extension):
             signed_in=code.signed_in,
             audience=code.audience,
             scope=code.scope,
+            account=code.account,
             user=code.user,
             email=code.email,
             groups=sorted(self._named_groups(exchange).intersection(code.groups)),
@@ -243,9 +271,10 @@ class Sessions(Extension):
             return None
         sealed = tickets.seal(Purpose.SESSION, session)
         target = quote(decode64(state.partition(".")[2]), safe=bytes(range(0x21, 0x7F)))
+        name = browser.ACCOUNT_PREFIX + code.account if code.account else browser.SESSION_COOKIE
         # The location is absolute, so that a target such as //example.com stays on this origin.
         return code.origin + target, [
-            browser.set_cookie(browser.SESSION_COOKIE, sealed, SESSION_SECONDS),
+            browser.set_cookie(name, sealed, SESSION_SECONDS),
             browser.set_cookie(browser.state_name(code.app_cookie)),
         ]
 
@@ -274,10 +303,22 @@ class Sessions(Extension):
 
 
 def origin_of(exchange: Exchange) -> str:
-    """Return the HTTPS origin of a request's hostname and port."""
+    """Return a request's origin. It has the scheme HTTPS, except for plain HTTP on localhost."""
     assert exchange.routed is not None
     authority = placeholder_value("authority", exchange, exchange.routed)
+    if is_localhost(exchange.hostname.decode()) and not is_https(exchange):
+        return "http://" + authority.decode().removesuffix(":80")
     return "https://" + authority.decode().removesuffix(":443")
+
+
+def is_https(exchange: Exchange) -> bool:
+    """Return whether the client used HTTPS, even if it came through a trusted proxy."""
+    return exchange.downstream.client_address.caller_scheme(exchange.request) == b"https"
+
+
+def _person(ticket: Ticket) -> str:
+    """Name a visitor in sign-outs, where a password user must not pass for the provider's."""
+    return f"account:{ticket.account}" if ticket.account else ticket.user
 
 
 def _audience(exchange: Exchange) -> list[str]:

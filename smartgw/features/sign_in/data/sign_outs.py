@@ -28,7 +28,7 @@ class SignOut:
 
     Attributes:
         tenant, app_id: Empty for all apps.
-        user: As in `Remote-User`, or empty for all visitors.
+        user: As in `Remote-User`, or `account:ID` for a password user. Empty for all visitors.
         until: Every session that began up to this time has ended.
         sessions: The start times of later sessions that have ended.
     """

@@ -12,6 +12,8 @@ from smartgw_hosts.protocol.identity import encode64
 
 START_PATH: Final = "/sign-in"
 """On the API hostname."""
+PASSWORD_PATH: Final = "/sign-in/password"
+"""The form on the API hostname."""
 CALLBACK_PATH: Final = "/.smartgw/callback"
 SIGN_OUT_PATH: Final = "/.smartgw/sign-out"
 _MAX_SECONDS_LEFT: Final = 13 * 3600
@@ -21,9 +23,13 @@ CODE_SECONDS: Final = 60
 
 
 class Purpose(StrEnum):
-    """The steps of a sign-in, in order. A ticket is valid for only one of them."""
+    """The steps of a sign-in, in order. A ticket is valid for only one of them.
+
+    With a password, FORM replaces REQUEST, STATE and CONSENT.
+    """
 
     REQUEST = "request"
+    FORM = "form"
     STATE = "state"
     CONSENT = "consent"
     CODE = "code"
@@ -43,7 +49,9 @@ class Ticket:
         reauthenticate: whether the provider should ask for credentials again.
         wanted: the `group_hint` of each group in the app's rules, or "*" for too many to list.
         scope: a digest of those groups, which shows whether a session predates a new group.
-        signed_in: when the provider identified the visitor, in Unix milliseconds.
+        rule: the digest of the `sign_in` entry whose password the form asks for.
+        account: the `account_id` of a visitor who has entered a password.
+        signed_in: when the visitor was identified, in Unix milliseconds.
         user, email, groups: the visitor. `email` is empty unless it is verified.
         has_groups, groups_omitted: whether the provider sent any group, or said that it left them
             out. These only explain a denial.
@@ -59,6 +67,8 @@ class Ticket:
     reauthenticate: bool = False
     wanted: str = ""
     scope: str = ""
+    rule: str = ""
+    account: str = ""
     signed_in: int = 0
     user: str = ""
     email: str = ""

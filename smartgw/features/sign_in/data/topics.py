@@ -1,10 +1,30 @@
 """What the sign-in gate and the control plane send each other."""
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from smartgw.features.sign_in.data.sign_outs import SignOut
+from smartgw.proxy.plugins.passwords import CheckPassword
 from smartgw.proxy.worker.topics import Event, KeyedTopic, Rpc, Stage
 
+
+class UserQuery(NamedTuple):
+    """A name in the `sign_in` entry of an app. `rule` is as in a ticket."""
+
+    tenant: str
+    app_id: str
+    rule: str
+    name: bytes
+
+
+class UserHash(NamedTuple):
+    """A check that lacks only the password, and the tenant as the data plane spells it."""
+
+    check: CheckPassword
+    tenant: str
+
+
+FIND_USER: Final = Rpc[UserQuery, UserHash | None]("find user")
+"""Asks a data plane, which has the rules with their secrets. None if the entry no longer exists."""
 CLAIM_CODE: Final = Rpc[str, bool]("claim sign-in code")
 """Marks a code as used on all gateways. Returns whether this is its first use."""
 DENIED: Final = Event[dict[str, str]]("sign-in denied")

@@ -1,0 +1,212 @@
+"""`sign_in` with passwords, on real gateways that have no identity provider."""
+
+import base64
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import count
+from urllib.parse import urlencode, urlsplit
+
+import pytest
+
+from smartgw.proxy.plugins.scrypt import hash_password
+from tests.support.gateway import Gateway
+from tests.support.raw_http import RawResponse
+from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.upstreams import serve
+
+pytestmark = pytest.mark.smoke
+
+API = "https://api.test"
+PASSWORD = "correct horse ü+&"
+ANNA = hash_password(PASSWORD.encode(), b"a" * 16)
+ANNA_ELSEWHERE = hash_password(PASSWORD.encode(), b"b" * 16)
+RULE = {"users": {"anna": ANNA}, "key_groups": ["scripts"], "exempt": ["/hooks"]}
+SIGNED_IN = ["Remote-User: anna"]
+_NUMBERS = count(1)
+
+
+def basic(name: str = "anna", password: str = PASSWORD) -> str:
+    return "Authorization: Basic " + base64.b64encode(f"{name}:{password}".encode()).decode()
+
+
+def seen(response: RawResponse) -> list[str]:
+    """Return the identity and the credentials that the app received."""
+    assert response.status == 200, response.body
+    lines = map(": ".join, json.loads(response.body)["headers"])
+    names = ("remote", "cookie", "auth", "x-api-key")
+    return sorted(line for line in lines if line.lower().startswith(names))
+
+
+class App:
+    def __init__(self, platform: Platform, **fields: object) -> None:
+        self.platform = platform
+        self.id = f"private-{next(_NUMBERS)}"
+        platform.call_ok("PUT", f"apps/{self.id}?wait=30", fields)
+        self.set_rules(RULE)
+        self.url = f"https://{platform.cluster.host(serve, self.id).hostname}"
+
+    def set_rules(self, *entries: object) -> None:
+        rules = {"plugins": [{"sign_in": entry} for entry in entries]}
+        self.platform.call_ok("PUT", f"apps/{self.id}/rules?wait=30&force=true", rules)
+
+
+class Client:
+    """Has its own IP address, keeps cookies by hostname, and follows no redirects."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self.gateway = gateway
+        self.address = f"192.0.2.{next(_NUMBERS)}"
+        self.cookies: dict[str, dict[str, str]] = defaultdict(dict)
+
+    def send(self, url: str, *headers: str, method: str = "GET", body: bytes = b"") -> RawResponse:
+        scheme, host, *_ = urlsplit(url)
+        jar = self.cookies[host]
+        headers += (f"X-Forwarded-Proto: {scheme}", f"X-Forwarded-For: {self.address}")
+        if jar:
+            headers += ("Cookie: " + "; ".join(map("=".join, jar.items())),)
+        target = url.removeprefix(f"{scheme}://{host}") or "/"
+        response = self.gateway.request(host, target, method, *headers, body=body)
+        for line in response.header_values("set-cookie"):
+            name, _, value = line.decode().partition(";")[0].partition("=")
+            jar[name] = value
+            if b"Max-Age=0" in line:
+                del jar[name]
+        return response
+
+    def follow(self, url: str, *headers: str) -> str:
+        response = self.send(url, "Accept: text/html", "Sec-Fetch-Site: none", *headers)
+        assert response.status == 302, response.body
+        return response.header("location")
+
+    def submit(
+        self, form_url: str, name: str = "anna", password: str = PASSWORD, origin: str = API
+    ) -> RawResponse:
+        found = re.search(rb'name="request" value="([^"]+)"', self.send(form_url).body)
+        assert found, "the page has no form"
+        body = urlencode({"request": found[1], "username": name, "password": password}).encode()
+        return self.send(f"{API}/sign-in/password", f"Origin: {origin}", method="POST", body=body)
+
+    def sign_in(self, url: str) -> None:
+        assert self.follow(self.submit(self.follow(url)).header("location")) == url
+
+
+@pytest.fixture(scope="module")
+def platform() -> Iterator[Platform]:
+    with run_platform(
+        hostnames=["api.test"],
+        proxy={"trusted_proxies": ["127.0.0.1/32"]},
+        processes={"workers": 2},
+    ) as platform:
+        yield platform
+
+
+@pytest.fixture(scope="module")
+def app(platform: Platform) -> App:
+    return App(platform)
+
+
+@pytest.fixture
+def client(platform: Platform) -> Client:
+    return Client(platform.gateway)
+
+
+def test_signing_in_and_out_across_gateways(platform: Platform, app: App, client: Client) -> None:
+    form = client.follow(f"{app.url}/a?b=c")
+    assert form.startswith(f"{API}/")
+    client.gateway = platform.cluster.gateway(platform.settings)
+    assert app.url.encode() in client.send(form).body
+    callback = client.submit(form).header("location")
+    client.gateway = platform.gateway
+    assert client.follow(callback) == f"{app.url}/a?b=c"
+    assert seen(client.send(app.url, "Remote-User: root", "Remote-Email: a@b")) == SIGNED_IN
+    stolen = dict(client.cookies[urlsplit(app.url).netloc])
+    assert client.send(f"{app.url}/.smartgw/sign-out").status == 200
+    assert client.send(app.url).status == 401
+    client.cookies[urlsplit(app.url).netloc] = stolen
+    assert client.send(app.url).status == 401
+
+
+def test_the_form_rejects_wrong_passwords_and_other_sites(app: App, client: Client) -> None:
+    form = client.follow(app.url)
+    for name, password in (("anna", "wrong"), ('"><script>', PASSWORD)):
+        response = client.submit(form, name, password)
+        assert response.status == 403
+        assert b"is incorrect" in response.body
+        assert b"<script>" not in response.body
+    assert client.submit(form, origin=app.url).status == 403
+    assert client.send(form.replace("https:", "http:")).status == 403
+    # An attacker's code must not sign a victim in to the attacker's account.
+    victim = Client(client.gateway)
+    assert victim.send(client.submit(form).header("location")).status == 403
+    assert victim.send(app.url).status == 401
+
+
+def test_the_form_limits_guessing(app: App, client: Client) -> None:
+    form = client.follow(app.url)
+    statuses = [client.submit(form, password=f"guess {number}").status for number in range(12)]
+    assert (statuses[0], statuses[-1]) == (403, 429)
+    assert client.submit(form).status == 429
+    Client(client.gateway).sign_in(f"{app.url}/")
+
+
+def test_programs_get_a_challenge_but_pages_do_not(app: App, client: Client) -> None:
+    for headers in ((), (basic(password="wrong"),), (basic("bob"),), ("Sec-Fetch-Mode: cors",)):
+        assert client.send(app.url, *headers).header("www-authenticate").startswith("Basic ")
+    for headers in (("Sec-Fetch-Site: same-origin",), (f"Origin: {app.url}", basic("bob"))):
+        response = client.send(app.url, *headers)
+        assert response.status == 401
+        assert not response.header("www-authenticate").startswith("Basic")
+    assert client.follow(app.url, basic("the app's user")).startswith(API)
+    assert seen(client.send(app.url, basic(), "Remote-User: root", method="POST")) == SIGNED_IN
+    assert seen(client.send(f"{app.url}/hooks/push")) == []
+
+
+def test_no_password_is_used_over_plain_http(app: App, client: Client) -> None:
+    for path in ("/", "/.well-known/acme-challenge/x"):
+        for headers in ((), (basic(),), ("Accept: text/html",)):
+            assert client.send(app.url.replace("https:", "http:") + path, *headers).status == 403
+
+
+def test_other_origins_cannot_use_a_password_or_session(app: App, client: Client) -> None:
+    evil = "Origin: https://evil.example"
+    assert client.send(app.url, basic(), evil, method="POST").status == 403
+    cross_site = (basic(), "Sec-Fetch-Site: cross-site")
+    assert client.send(app.url, *cross_site, "Sec-Fetch-Dest: script").status == 403
+    assert client.send(app.url, *cross_site, "Sec-Fetch-Dest: document").status == 200
+    client.sign_in(f"{app.url}/")
+    assert client.send(app.url, evil, method="POST").status == 403
+    assert client.send(app.url, f"Origin: {app.url}", method="POST").status == 200
+
+
+def test_the_apps_own_credentials_pass_and_are_no_guesses(app: App, client: Client) -> None:
+    body = {"apps": [app.id], "groups": ["scripts"]}
+    key = app.platform.call_ok("POST", "keys?wait=30", body)["key"]
+    own = ["Authorization: Bearer abc", *(basic(password=str(number)) for number in range(12))]
+    for header in own:
+        assert seen(client.send(app.url, header, f"X-API-Key: {key}")) == [header]
+    client.sign_in(f"{app.url}/")
+    for header in own:
+        assert seen(client.send(app.url, header)) == [header, *SIGNED_IN]
+
+
+def test_a_session_is_bound_to_its_app_and_password(app: App, client: Client) -> None:
+    other = App(app.platform)
+    client.sign_in(f"{other.url}/")
+    client.cookies[urlsplit(app.url).netloc] = client.cookies[urlsplit(other.url).netloc]
+    assert client.send(app.url).status == 401
+    other.set_rules({"users": {"anna": ANNA, "bob": ANNA}, "exempt": ["/new"]})
+    assert seen(client.send(other.url)) == SIGNED_IN
+    for users in ({"anna": ANNA_ELSEWHERE}, {"bob": ANNA}):
+        other.set_rules({"users": users})
+        assert client.send(other.url).status == 401
+
+
+def test_each_entry_needs_its_own_sign_in(platform: Platform, client: Client) -> None:
+    app = App(platform)
+    app.set_rules(RULE, {"users": {"anna": ANNA_ELSEWHERE}})
+    client.sign_in(f"{app.url}/")
+    assert client.send(app.url).status == 401
+    client.sign_in(f"{app.url}/")
+    assert seen(client.send(app.url)) == SIGNED_IN
