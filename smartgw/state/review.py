@@ -39,10 +39,15 @@ class Review:
     def effects(self) -> list[Effect]:
         """The distinct effects, most serious first."""
         codes = get_args(EffectCode)
-        return sorted(
-            dict.fromkeys(chain.from_iterable(self.by_cause.values())),
+        ordered = sorted(
+            chain.from_iterable(self.by_cause.values()),
             key=lambda effect: (not effect.needs_force, codes.index(effect.code), effect.key),
         )
+        # Several records, such as an app and its rules, can report the same consequence.
+        by_message: dict[str, Effect] = {}
+        for effect in ordered:
+            by_message.setdefault(effect.message, effect)
+        return list(by_message.values())
 
     def add(self, permissions: Permissions, before: ConfigState, change: StateChange) -> None:
         """Record those effects of a change that the caller may see."""

@@ -180,7 +180,8 @@ def direct_access(state: ConfigState, app_id: str) -> Access:
         return Access(AccessLevel.PUBLIC, "Anyone can reach it.")
     gaps = sorted({reach.text for _, reach in routes if reach.level is AccessLevel.PARTLY_PUBLIC})
     if unguarded:
-        gaps.insert(0, f"anyone can reach route {name_some(unguarded)}")
+        noun = "route" if len(unguarded) == 1 else "routes"
+        gaps.insert(0, f"anyone can reach {noun} {name_some(unguarded)}")
     if gaps:
         message = "; ".join(gaps)
         return Access(AccessLevel.PARTLY_PUBLIC, f"{message[0].upper()}{message[1:]}.")

@@ -378,11 +378,14 @@ class _Comparison:
     def _report_loss(self, losses: dict[_Guard, _Fate], new: Route, example: Example) -> None:
         is_public = all(guard.admits.anyone for guard in self._new.guards(new))
         is_public &= not self._new.table.error_statuses(new)
-        result = f"{example} would become public" if is_public else str(example)
-        if new is not DEFAULT_ROUTE:
-            result += (
-                f" through route {new.name}" if is_public else f" would go to route {new.name}"
-            )
+        has_name = new is not DEFAULT_ROUTE
+        if is_public:
+            through = f" through route {new.name}" if has_name else ""
+            result = f"{example} would become public{through}"
+        elif has_name:
+            result = f"{example} would go to route {new.name}"
+        else:
+            result = f"this affects {example}"
         for guard, fate in losses.items():
             message = f"{self._describe(guard, fate)}; for example, {result}"
             self._proven[guard.route, guard.name] = message

@@ -101,8 +101,8 @@ class Refusal(NamedTuple):
 
 _DELETED: Final = Refusal(
     "app_deleted",
-    "{app} was deleted and is not served; undo that with `smartgw rollback`, or create it again, "
-    "open to everyone, with: smartgw apps create {app}",
+    "{app} was deleted and is not served; undo that with `smartgw rollback`, or create it again "
+    "with default settings: smartgw apps create {app} (add --policy NAME to keep it private)",
 )
 _OTHER_TENANT: Final = Refusal(
     "other_tenant",

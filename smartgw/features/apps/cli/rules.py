@@ -64,9 +64,12 @@ def run(args: argparse.Namespace) -> int:
     if args.action == "delete":
         response = api.request("DELETE", path + query)
         wait_result = None if response.status == 404 else response_body(response, (200, 204))
-        return print_write_result(
-            args, {"deleted": args.app, **(wait_result or {})}, [f"{args.app} has no rules"]
+        message = (
+            f"{args.app} has no rules"
+            if response.status == 404
+            else f"the rules for {args.app} were deleted"
         )
+        return print_write_result(args, {"deleted": args.app, **(wait_result or {})}, [message])
     if args.action == "set":
         file = _RulesFile(args.file, args.app)
         body = json.dumps(file.rules, default=str).encode()

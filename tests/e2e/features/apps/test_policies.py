@@ -104,6 +104,15 @@ def test_an_app_follows_its_policy(platform: Platform) -> None:
     assert "192.0.2.0" not in (platform.folder / "audit.jsonl").read_text()
 
 
+def test_a_change_to_an_app_and_its_rules_warns_once(platform: Platform) -> None:
+    """Both records report the lost guard, but it is one loss."""
+    put(platform, "policies/once", OFFICE)
+    put(platform, "apps/once", {"policy": "once"})
+    change = {"apps": {"once": {}}, "rules": {"once": {"routes": [{"name": "all"}]}}, "force": True}
+    warnings = str(platform.call_ok("POST", "changes", change)["warnings"])
+    assert warnings.count("app once loses the guard ip_filter") == 1
+
+
 def test_a_route_uses_a_policy_from_a_file(
     platform: Platform, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

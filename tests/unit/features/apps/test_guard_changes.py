@@ -113,6 +113,13 @@ def test_doubt_about_an_expression_needs_force() -> None:
     assert needs_force
 
 
+def test_the_example_is_a_sentence_if_another_guard_remains() -> None:
+    other = [{"forward_auth": {"url": "https://auth.example/check"}}]
+    old = {"plugins": [*GUARD, *other]}
+    ((message, _),) = changes(old, {"plugins": other})
+    assert message == "shop loses the guard ip_filter; for example, this affects GET /"
+
+
 def test_a_guard_of_the_whole_app_is_reported_once() -> None:
     ((message, _),) = changes({"plugins": GUARD}, [ADMIN, REST, route("blog", prefix="/blog")])
     assert message.startswith("shop loses the guard ip_filter; for example, GET /")
