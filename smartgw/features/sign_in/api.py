@@ -142,11 +142,13 @@ class SignInPages:
         username = fields.get("username", "").strip()
         name, password = username.encode(), fields.get("password", "").encode()
         tenant, app_id, _ = ticket.audience
-        query = UserQuery(tenant, app_id, ticket.rule, name)
+        query = UserQuery(tenant, app_id, ticket.rule, name, request[CLIENT])
         user = next(filter(None, await self._context.data_plane.call_all(FIND_USER, query)), None)
         if user is None:
             link = f'<a href="{escape(ticket.origin)}/">Sign in again</a>'
             return _page(403, "Sign-in failed", "The app's list of users has changed.", link)
+        if not user.is_allowed:
+            raise _rejected("access from your IP address is not allowed")
         verdict = await self._context.data_plane.local.proxy.filters.plugins.passwords.verify(
             replace(user.check, password=password),
             tenant=user.tenant,

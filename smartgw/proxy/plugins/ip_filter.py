@@ -29,8 +29,10 @@ class IpFilterPlugin(Plugin):
             denied=self._networks.listed(allowed=False),
         )
 
+    def allows(self, client: str) -> bool:
+        """Return whether an IP address may pass."""
+        allowed = self._networks.find(client)
+        return self._allow_by_default if allowed is None else allowed
+
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
-        allowed = self._networks.find(exchange.client)
-        if self._allow_by_default if allowed is None else allowed:
-            return None
-        return PluginRefusal(Reason.IP_DENIED)
+        return None if self.allows(exchange.client) else PluginRefusal(Reason.IP_DENIED)

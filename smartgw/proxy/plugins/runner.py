@@ -347,11 +347,9 @@ def _address_refusal(exchange: Exchange, routed: Routed) -> PluginRefusal | None
     """Skip to a later `ip_filter` that denies the client, who must not get to try a password."""
     for index in range(routed.next_plugin + 1, len(routed.plugins)):
         plugin = routed.plugins[index]
-        if isinstance(plugin, IpFilterPlugin):
-            outcome = plugin.request(exchange, routed)
-            if isinstance(outcome, PluginRefusal):
-                routed.next_plugin = index
-                return outcome
+        if isinstance(plugin, IpFilterPlugin) and not plugin.allows(exchange.client):
+            routed.next_plugin = index
+            return PluginRefusal(Reason.IP_DENIED)
     return None
 
 

@@ -3,6 +3,7 @@
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.sign_in.data.tickets import digest
 from smartgw.features.sign_in.data.topics import UserHash, UserQuery
+from smartgw.proxy.plugins.ip_filter import IpFilterPlugin
 from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 
@@ -16,7 +17,10 @@ def find_user(plane: LocalDataPlane, query: UserQuery) -> UserHash | None:
     filters = plane.proxy.filters
     plugins = [*(filters.platform or ()), *(() if rules is None else rules.sign_ins)]
     plugins += filters.rollout_sign_ins(query.app_id)
+    app_wide = (*(filters.platform or ()), *(() if rules is None else rules.rules.plugins))
+    ip_filters = [plugin for plugin in app_wide if isinstance(plugin, IpFilterPlugin)]
+    is_allowed = all(ip_filter.allows(query.client) for ip_filter in ip_filters)
     for rule in plugins:
         if isinstance(rule, SignInPlugin) and digest(rule.text) == query.rule:
-            return UserHash(rule.passwords.check(query.name, b""), vhost.tenant)
+            return UserHash(rule.passwords.check(query.name, b""), vhost.tenant, is_allowed)
     return None

@@ -14,13 +14,20 @@ class UserQuery(NamedTuple):
     app_id: str
     rule: str
     name: bytes
+    client: str
 
 
 class UserHash(NamedTuple):
-    """A check that lacks only the password, and the tenant as the data plane spells it."""
+    """A check that lacks only the password, and the tenant as the data plane spells it.
+
+    Attributes:
+        is_allowed: Whether the app's and the platform's `ip_filter` plugins admit the client, who
+            may have obtained the form at another address.
+    """
 
     check: CheckPassword
     tenant: str
+    is_allowed: bool
 
 
 FIND_USER: Final = Rpc[UserQuery, UserHash | None]("find user")

@@ -5,6 +5,7 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import ExitStack
 from itertools import count
 from urllib.parse import urlencode, urlsplit
 
@@ -14,7 +15,7 @@ from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.gateway import Gateway
 from tests.support.raw_http import RawResponse
 from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import serve
+from tests.support.upstreams import Connection, Script, serve
 
 pytestmark = pytest.mark.smoke
 
@@ -40,12 +41,12 @@ def seen(response: RawResponse) -> list[str]:
 
 
 class App:
-    def __init__(self, platform: Platform, **fields: object) -> None:
+    def __init__(self, platform: Platform, script: Script = serve) -> None:
         self.platform = platform
         self.id = f"private-{next(_NUMBERS)}"
-        platform.call_ok("PUT", f"apps/{self.id}?wait=30", fields)
+        platform.call_ok("PUT", f"apps/{self.id}?wait=30", {})
         self.set_rules(RULE)
-        self.url = f"https://{platform.cluster.host(serve, self.id).hostname}"
+        self.url = f"https://{platform.cluster.host(script, self.id).hostname}"
 
     def set_rules(self, *entries: object) -> None:
         rules = {"plugins": [{"sign_in": entry} for entry in entries]}
@@ -151,9 +152,22 @@ def test_the_form_limits_guessing(app: App, client: Client) -> None:
     Client(client.gateway).sign_in(f"{app.url}/")
 
 
+def test_a_denied_address_cannot_use_a_form_from_elsewhere(
+    platform: Platform, client: Client
+) -> None:
+    app, outsider = App(platform), Client(platform.gateway)
+    plugins = [{"sign_in": RULE}, {"ip_filter": {"allow": [f"{client.address}/32"]}}]
+    platform.call_ok("PUT", f"apps/{app.id}/rules?wait=30&force=true", {"plugins": plugins})
+    assert outsider.send(app.url, "Accept: text/html").status == 403
+    form = client.follow(app.url)
+    for password in ("wrong", PASSWORD):
+        assert b"IP address is not allowed" in outsider.submit(form, password=password).body
+    client.sign_in(f"{app.url}/")
+
+
 def test_programs_get_a_challenge_but_pages_do_not(app: App, client: Client) -> None:
-    for headers in ((), (basic(password="wrong"),), (basic("bob"),), ("Sec-Fetch-Mode: cors",)):
-        assert client.send(app.url, *headers).header("www-authenticate").startswith("Basic ")
+    for header in ("Accept: */*", basic(password="wrong"), basic("bob"), "Sec-Fetch-Mode: cors"):
+        assert client.send(app.url, header).header("www-authenticate").startswith("Basic ")
     for headers in (("Sec-Fetch-Site: same-origin",), (f"Origin: {app.url}", basic("bob"))):
         response = client.send(app.url, *headers)
         assert response.status == 401
@@ -210,3 +224,28 @@ def test_each_entry_needs_its_own_sign_in(platform: Platform, client: Client) ->
     assert client.send(app.url).status == 401
     client.sign_in(f"{app.url}/")
     assert seen(client.send(app.url)) == SIGNED_IN
+
+
+def test_only_a_new_password_ends_streams(platform: Platform, client: Client) -> None:
+    def stream(connection: Connection) -> None:
+        connection.head()
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n")
+        connection.wait_closed()
+
+    app = App(platform, stream)
+    client.sign_in(f"{app.url}/")
+    host = urlsplit(app.url).netloc
+    cookie = "Cookie: " + "; ".join(map("=".join, client.cookies[host].items()))
+    head = f"GET / HTTP/1.1\r\nHost: {host}\r\nX-Forwarded-Proto: https\r\n"
+    with ExitStack() as stack:
+        streams = []
+        for credential in (cookie, basic()):
+            streams.append(stack.enter_context(client.gateway.downstream()))
+            streams[-1].send(f"{head}{credential}\r\n\r\n".encode())
+            assert streams[-1].head().status == 200
+            assert streams[-1].chunk() == b"data: 1\n\n"
+        app.set_rules({"users": {"anna": ANNA, "bob": ANNA}})
+        assert not any(each.readable(0.7) for each in streams)
+        app.set_rules({"users": {"anna": ANNA_ELSEWHERE, "bob": ANNA}})
+        for each in streams:
+            assert b"data" not in each.read_to_end()
