@@ -43,6 +43,7 @@ _BY_HAND: Mapping[str, Schema] = {
     **{f"RouteMatch.{name}": _CRITERIA for name in ("headers", "cookies", "query")},
     "ForwardAuthPlugin.headers": _map(True),
     "BasicAuthPlugin.users": _map(_STRING),
+    "SignInPlugin.users": _map(_STRING),
     **{
         f"HeadersPlugin.{message}.{action}": _map(_STRING)
         for message in ("request", "response")

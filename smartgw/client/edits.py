@@ -55,7 +55,7 @@ class Option:
         settings.update(metavar=metavar or None, type=argument_type(parse), help=text)
         self.argument = argument(flag, dest=self.dest, default=argparse.SUPPRESS, **settings)
         self.removal: Argument | None = None
-        if "action" in settings:
+        if settings.get("action") in ("append", "extend"):
             key = metavar.partition("=")[0].partition(":")[0]
             parse_key = settings["type"] if key == metavar else str
             self.removal = remove_option(flag, self.dest, metavar=key, type=parse_key)

@@ -2,6 +2,7 @@
 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from itertools import chain
 from typing import Any, Final
 
@@ -14,9 +15,10 @@ from smartgw.client.output import plural, print_error, print_secret
 from smartgw.client.parser import Command, Parser, address, argument, argument_type, int_in_range
 from smartgw.features.apps.cli.access import (
     POLICY_HELP,
+    StorePolicy,
     access_lines,
     check_policy_option,
-    prepare_policy,
+    prepared_policy,
     user_of,
 )
 from smartgw.features.hosts.tokens import (
@@ -113,8 +115,6 @@ def _create(api: ApiClient, args: argparse.Namespace) -> Any:
             "--hostname applies to container labels, so it needs --docker or --kubernetes; for "
             "other hosts, run: smartgw apps set APP --hostnames NAME"
         )
-    if args.policy and user_of(args.policy):
-        args.policy = _password_policy(api, args)
     options = {
         "uses": args.uses,
         "ttl_seconds": args.expires and args.expires.seconds,
@@ -123,10 +123,11 @@ def _create(api: ApiClient, args: argparse.Namespace) -> Any:
         "ephemeral": args.ephemeral,
         "hostnames": args.hostnames,
         "urls": args.url,
-        "policy": args.policy,
     }
-    body = {name: value for name, value in options.items() if value}
-    result = (_create_app_token if api.is_tenant() else _create_host_token)(api, args, body)
+    create_token = _create_app_token if api.is_tenant() else _create_host_token
+    with _policy(api, args) as policy:
+        args.policy = options["policy"] = policy
+        result = create_token(api, args, {name: value for name, value in options.items() if value})
     if result["local_only"] and not args.url:
         print_error(
             "smartgw",
@@ -137,8 +138,10 @@ def _create(api: ApiClient, args: argparse.Namespace) -> Any:
     return result
 
 
-def _password_policy(api: ApiClient, args: argparse.Namespace) -> str:
-    """Return the policy for `--policy user:NAME`, which has the name of the token's only app."""
+def _policy(api: ApiClient, args: argparse.Namespace) -> AbstractContextManager[str | None]:
+    """Prepare the token's policy. For `user:NAME`, it has the name of the token's only app."""
+    if not (args.policy and user_of(args.policy)):
+        return nullcontext(args.policy)
     if len(args.apps) > 1:
         raise CommandError(
             "several apps need a shared policy; create one, and pass its name to --policy: "
@@ -146,7 +149,7 @@ def _password_policy(api: ApiClient, args: argparse.Namespace) -> str:
         )
     response = api.request("GET", f"/api/v3/apps/{segment(args.apps[0])}")
     tenant = response.body["tenant"] if response.status == 200 else None
-    return prepare_policy(api, args.policy, args.apps[0], tenant=tenant)
+    return prepared_policy(api, args.policy, args.apps[0], tenant=tenant)
 
 
 def _token(args: argparse.Namespace) -> int:
@@ -181,7 +184,12 @@ def access_notes(api: ApiClient, apps: Sequence[str]) -> Iterator[str]:
 
 
 def host_token(
-    api: ApiClient, apps: Sequence[str], *, cluster: str | None, prefix: str | None
+    api: ApiClient,
+    apps: Sequence[str],
+    *,
+    cluster: str | None,
+    prefix: str | None,
+    policy: str | None,
 ) -> JoinToken:
     """Return the token that `smartgw invite host` would print. Raises CommandError."""
     parser = Parser("smartgw invite")
@@ -189,6 +197,7 @@ def host_token(
     args = parser.parse_args(["host", *(f"--app={app}" for app in apps)])
     args.cluster = cluster
     args.prefix = prefix
+    args.policy = policy
     return JoinToken.parse(_create(api, args)["join"])
 
 
@@ -271,6 +280,7 @@ _INVITE_HOST = action(
     argument(
         "--policy",
         metavar="POLICY",
+        action=StorePolicy,
         type=argument_type(check_policy_option),
         help=f"guard the host's apps with {POLICY_HELP}",
     ),

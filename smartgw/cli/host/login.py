@@ -23,6 +23,7 @@ from smartgw.client.client import (
 from smartgw.client.contexts import contexts_file
 from smartgw.client.errors import CommandError
 from smartgw.client.output import report
+from smartgw.features.apps.cli.access import REPEATED_POLICY, attach_policy, check_policy_option
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
 from smartgw_hosts import keyfile
 from smartgw_hosts.files import make_directory, write_atomic
@@ -38,6 +39,7 @@ def fill_options(args: argparse.Namespace) -> None:
         return
     if any("*" in app for app in args.app or ()):
         args.usage_error("--app must name an app, without *")
+    _check_policy(args)
     host = (sorted(args.app or ()), args.cluster, args.id or str(args.to))
     path = (
         state_directory() / f"login-{short_digest(endpoint.context, endpoint.address, host)}.token"
@@ -49,6 +51,9 @@ def fill_options(args: argparse.Namespace) -> None:
             args.join = JoinToken.parse(path.read_text(encoding="ascii"))
             target = endpoint.context or endpoint.address
             report([f"Reconnecting to {target}. If that is rejected, add --rejoin."], sys.stderr)
+            # The earlier run may have published the app without a policy.
+            for app in args.join.apps if args.policy else ():
+                attach_policy(ApiClient(endpoint), args.policy, app)
         else:
             make_directory(path.parent)
             args.join = _invite(ApiClient(endpoint), args, path)
@@ -70,6 +75,18 @@ def fill_options(args: argparse.Namespace) -> None:
         args.key = key
     if args.rejoin and args.install:
         service.remove_replaced(args.id, previous)
+
+
+def _check_policy(args: argparse.Namespace) -> None:
+    """Exit with a usage error if `--policy` is invalid."""
+    values = [text for name, text in args.given if name == "policy"]
+    if len(values) > 1:
+        args.usage_error(REPEATED_POLICY)
+    try:
+        for text in values:
+            check_policy_option(text)
+    except ValueError as error:
+        args.usage_error(f"--policy: {error}")
 
 
 def _select_installation(args: argparse.Namespace) -> ApiEndpoint | None:
@@ -117,12 +134,14 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
         # Only the platform's invitations register their apps.
         if is_tenant and not _exists(api, apps[0]):
             _create_app(api, apps[0], args.cluster)
-        return invite.host_token(api, apps, cluster=args.cluster, prefix=prefix)
+        return invite.host_token(api, apps, cluster=args.cluster, prefix=prefix, policy=args.policy)
     # Random, so that the URL is hard to guess and says nothing about this machine.
     app = f"app-{secrets.token_hex(5)}"
     _create_app(api, app, args.cluster)
     try:
-        return invite.host_token(api, [app], cluster=args.cluster, prefix=prefix)
+        return invite.host_token(
+            api, [app], cluster=args.cluster, prefix=prefix, policy=args.policy
+        )
     except CommandError:
         with suppress(CommandError):  # otherwise, each attempt would leave another app behind
             api.delete(_app_path(app))

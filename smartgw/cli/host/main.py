@@ -58,7 +58,7 @@ After `smartgw login`, or as root on a gateway, no token is needed. Without --ap
 random name, which it keeps:
 
   smartgw host 3000
-  smartgw host 3000 --app shop
+  smartgw host 3000 --app shop --policy user:anna
 
 Without a token, an operator must enroll the host first:
 
@@ -184,9 +184,10 @@ def _reject_linux_options(args: argparse.Namespace) -> None:
 def _fill_from_login(args: argparse.Namespace) -> None:
     """Get a join token for a host whose options do not say how it joins."""
     if args.join or args.key or args.tunnel or args.nats:
-        if args.context or args.rejoin:
+        if args.context or args.rejoin or args.policy:
             args.usage_error(
-                "--context and --rejoin cannot be used with --join, --key, --tunnel or --nats"
+                "--context, --policy and --rejoin cannot be used with --join, --key, --tunnel or "
+                "--nats"
             )
     elif args.to:
         # Imported late, because other hosts have no use for the API client.
@@ -760,7 +761,14 @@ _KUBERNETES = (
 )
 _READY_FILE = _option("ready-file", "FILE", Path, argparse.SUPPRESS)
 """For a container's health check: a file to create once a gateway has accepted the agent."""
-_OPTIONS = (*_COMMON, *_APP, *_KUBERNETES, _READY_FILE)
+_POLICY = _option(
+    "policy",
+    "POLICY",
+    str,
+    "without --join: guard the app with an existing policy, or user:NAME to require that "
+    "person's password",
+)
+_OPTIONS = (*_COMMON, *_APP, *_KUBERNETES, _READY_FILE, _POLICY)
 """The options that can also be set as environment variables."""
 _URL = argument(
     "url",
@@ -773,6 +781,7 @@ _URL = argument(
 )
 _LOGIN = (
     argument("--context", metavar="NAME", help="context saved by `smartgw login` to publish in"),
+    _POLICY,
     _switch("rejoin", "replace the join token that an earlier run without --join has saved"),
 )
 _SERVICE = (

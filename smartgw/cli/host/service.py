@@ -36,7 +36,7 @@ SYSTEMD_RUNNING = Path("/run/systemd/system")
 UNITS = Path("/etc/systemd/system")
 STATE = Path("/var/lib/smartgw-host")
 
-_REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id")
+_REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id", "policy")
 _FILE_OPTIONS: Final = ("upstream-ca", "gateway-ca", "token-file", "header-file")
 _RUNS_ELSEWHERE: Final = "it is connected from another machine"
 _SETTINGS: Final = """\

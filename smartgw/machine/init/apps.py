@@ -7,9 +7,8 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Final, Self
 
 from smartgw.base.hostnames import canonical_hostname
@@ -19,7 +18,7 @@ from smartgw.client.client import ApiClient
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
 from smartgw.client.parser import app_address
-from smartgw.features.apps.cli.access import access_lines, prepare_policy, user_of
+from smartgw.features.apps.cli.access import access_lines, attach_policy, prepared_policy
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.records import Machine
@@ -126,7 +125,6 @@ def connect_app(
     host = LocalHost.load_all(directory).get(app.name)
     exists = api.request("GET", path).status != 404
     is_guarded = False
-    prepare = partial(prepare_policy, api, read_hash=read_hash)
     if host is not None and host.token_id in join_token_ids(api):
         host = replace(host, url=str(app.address))
         # A container's restart must not undo a later change of the policy.
@@ -146,11 +144,14 @@ def connect_app(
         return []
     else:
         body = {"hostnames": app.hostnames, "owner": machine.cluster}
-        if policy and not exists:
-            body["policy"] = prepare(policy, app.name)
-        response = api.create(path, body)
+        with ExitStack() as stack:
+            if policy and not exists:
+                prepared = prepared_policy(api, policy, app.name, read_hash=read_hash)
+                body["policy"] = stack.enter_context(prepared)
+            response = api.create(path, body)
+            if response.status != 412:
+                api.result(response)
         if response.status != 412:
-            api.result(response)
             is_guarded = "policy" in body
         elif (tenant := api.get(path)["tenant"]) not in (None, DEFAULT_TENANT):
             _warn(
@@ -161,7 +162,7 @@ def connect_app(
         host = None
     if policy and not is_guarded:
         try:
-            _attach_policy(api, app.name, policy, prepare)
+            attach_policy(api, policy, app.name, read_hash=read_hash)
         except CommandError as error:
             # A container repeats its command at every start, and must still serve its other apps.
             if not _is_in_foreground(directory):
@@ -184,21 +185,6 @@ def connect_app(
         for name in served
         if not name.startswith("*")
     ]
-
-
-def _attach_policy(api: ApiClient, app_id: str, policy: str, prepare: Callable[..., str]) -> None:
-    """Give an existing app the policy of `--policy`. Raises CommandError if it has another one."""
-    path = f"/api/v3/apps/{app_id}"
-    current = api.request("GET", path)
-    app = api.result(current)
-    if app["policy"] not in (None, app_id if user_of(policy) else policy):
-        raise CommandError(
-            f"{app_id} has policy {app['policy']}; pass --policy {app['policy']}, or first run: "
-            f"smartgw apps set {app_id} --policy {shlex.quote(policy)}"
-        )
-    name = prepare(policy, app_id, tenant=app["tenant"])
-    if app["policy"] is None:
-        api.result(api.request("PATCH", path, {"policy": name}, {"If-Match": str(current.etag)}))
 
 
 def _create_host(

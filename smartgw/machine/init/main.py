@@ -6,7 +6,7 @@ from pathlib import Path
 
 from smartgw.base.hostnames import canonical_hostname
 from smartgw.client.parser import JSON, Command, argument, argument_type, check_cluster
-from smartgw.features.apps.cli.access import POLICY_HELP, check_policy_option
+from smartgw.features.apps.cli.access import POLICY_HELP, StorePolicy, check_policy_option
 from smartgw.features.hosts.tokens import canonical_hostname_pattern
 from smartgw.machine.cli.options import ACME_OPTIONS, FOREGROUND, MACHINE_OPTIONS
 from smartgw.machine.init.apps import AppOption, check_apps
@@ -94,6 +94,7 @@ COMMAND = Command(
         argument(
             "--policy",
             metavar="POLICY",
+            action=StorePolicy,
             type=argument_type(check_policy_option),
             help=f"guard each --app with {POLICY_HELP}",
         ),

@@ -19,6 +19,14 @@ _MIN_BCRYPT_COST: Final = 4
 _BCRYPT: Final = re.compile(r"\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}\Z")
 _BCRYPT_BYTES: Final = 72
 """bcrypt uses only this many bytes of a password, so longer passwords are truncated."""
+_MIN_SAFE_LENGTH: Final = 12
+
+
+def password_warning(password: str) -> str:
+    """Return a warning if a new password is short, or else an empty string."""
+    if len(password) >= _MIN_SAFE_LENGTH:
+        return ""
+    return f"a short password is easy to guess; use at least {_MIN_SAFE_LENGTH} characters"
 
 
 def hash_password(password: bytes, salt: bytes) -> str:

@@ -105,7 +105,7 @@ def run_with_compose(guide: Guide, operator: Operator, engine: Engine) -> None:
     page = operator.run(request)
     assert any(page_of(engine, name) in page for name in ("wiki-wiki-3", "wiki-wiki-4"))
 
-    hashed = operator.run(in_project("hash-password"), stdin="password\n").split()[-1]
+    hashed = operator.run(in_project("hash-password"), stdin="a-long-password\n").split()[-1]
     policy = "infra/docker/policies/staff.toml"
     operator.save("docker-1", policy, re.sub(r'\$scrypt[^"]+', hashed, guide.file(policy)))
     engine.run("sed -i '/smartgw.app:/a\\      smartgw.policy: staff' wiki/compose.yaml")

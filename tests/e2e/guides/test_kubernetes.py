@@ -31,7 +31,7 @@ def test_a_deployment_is_served_over_https() -> None:
             cloud.repeat(curl, pod["metadata"]["name"])
         cloud.repeat(guide.next("smartgw status"), "3 of 3 up")
 
-        hashed = cloud.type(f"echo password | {guide.next('hash-password').line}").split()[-1]
+        hashed = cloud.type(f"echo long-password | {guide.next('hash-password').line}").split()[-1]
         with (cloud.node.folder / "smartgw.yaml").open("a") as values:
             values.write(guide.file("smartgw.yaml", 1).replace("HASH", hashed))
         cloud.type(f"{guide.next('helm upgrade').line} --reuse-values")  # keeps the test's CA

@@ -40,11 +40,15 @@ def test_three_commands_serve_a_private_app(operator: Operator) -> None:
     hostname = "shop.apps.example.com"
 
     async def steps(tab: Dashboard) -> None:
-        await visit(tab, f"https://anna:sesame@{hostname}/", "shop-1")
+        await visit(tab, f"https://{hostname}/", "Username")
+        await tab.fill("Username", "anna")
+        await tab.fill("Password", "sesame")
+        await tab.click("Sign in")
+        await tab.wait_text("shop-1")
 
     for name in ("gw-1", "gw-2"):
         curl = f"curl -si --resolve {hostname}:443:{operator[name].address} https://{hostname}/"
         operator.repeat(Command(f"{curl}?anonymous", "laptop"), "HTTP/2 401")
         operator.repeat(Command(f"{curl} -u anna:sesame", "laptop"), "HTTP/2 200")
-        browse(operator["laptop"], {hostname: operator[name]}, steps)
+        browse(operator["laptop"], {"*.apps.example.com": operator[name]}, steps)
     assert "anonymous" not in app.output

@@ -1,5 +1,6 @@
 """API endpoints for policies. As with rules, the audit log records only a digest."""
 
+import os
 import time
 from dataclasses import replace
 from hashlib import sha256
@@ -24,6 +25,7 @@ from smartgw.features.apps.api.rules import canonical_json, read_body
 from smartgw.features.apps.policies import policy_users
 from smartgw.features.apps.records import POLICIES, Policy, policy_key
 from smartgw.proxy import app_rules
+from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password, password_warning
 from smartgw.routing.rules.plugin_entry import check_policy_name
 from smartgw.state.config_state import ConfigState
 from smartgw.state.parts import MAX_PART_BYTES
@@ -69,6 +71,19 @@ class PolicyDetails(NamedPolicy):
     used_by: list[str] = Field(
         examples=[["app wiki"]], description=f"Up to {MAX_PAGE:,} apps and invitations."
     )
+
+
+class NewPassword(Model):
+    """A password to hash."""
+
+    password: str = Field(min_length=1, max_length=256, examples=["correct-horse"], repr=False)
+
+
+class PasswordHash(Model):
+    """The hash of a password."""
+
+    hash: str = Field(examples=["$scrypt$ln=14,r=8,p=1$..."])
+    advice: str | None = Field(examples=[None], description="Why the password is weak, if it is.")
 
 
 class PoliciesApi(Endpoints, tag="apps"):
@@ -144,6 +159,23 @@ class PoliciesApi(Endpoints, tag="apps"):
         """
         tenant, name = _tenant_and_name(call)
         return await self._records.delete(call, policy_key(tenant, name), {"policy": name})
+
+    @endpoint(
+        "POST",
+        "/api/v3/password-hashes",
+        PasswordHash,
+        scope=OperationScope.TENANTS,
+        stateless=True,
+    )
+    async def create_password_hash(self, call: ApiRequest, body: NewPassword) -> Reply:
+        """Hash a password.
+
+        Returns a hash for the `users` of `sign_in` or `basic_auth`. Nothing is stored.
+        """
+        hashed = await self._executor.run(
+            call.tenants, hash_password, body.password.encode(), os.urandom(SALT_BYTES)
+        )
+        return Reply({"hash": hashed, "advice": password_warning(body.password) or None})
 
 
 def policy_of(tenant: str, name: str, value: object) -> Policy:

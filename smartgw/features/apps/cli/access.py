@@ -1,23 +1,40 @@
 """What several commands share to put a password on an app, and to say who can reach it."""
 
+import argparse
 import getpass
 import os
 import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 from urllib.parse import urlencode
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.client.client import ApiClient
+from smartgw.client.client import ApiClient, segment
 from smartgw.client.errors import CommandError
 from smartgw.client.output import report
-from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password
+from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password, password_warning
 from smartgw.routing.rules.plugin_entry import check_policy_name
 
 USER_PREFIX: Final = "user:"
 POLICY_HELP: Final = "an existing policy, or user:NAME to require that person's password"
 _MAX_USERNAME: Final = 200
+REPEATED_POLICY: Final = (
+    "an app has one policy, so pass --policy once; to add more people, run: "
+    "smartgw policies set POLICY --user NAME"
+)
+
+
+class StorePolicy(argparse.Action):
+    """Stores the value of `--policy`, and rejects a second one instead of dropping the first."""
+
+    def __call__(
+        self, parser: argparse.ArgumentParser, args: Any, value: Any, flag: str | None = None
+    ) -> None:
+        if getattr(args, self.dest, None) is not None:
+            parser.error(REPEATED_POLICY)
+        setattr(args, self.dest, value)
 
 
 def check_username(text: str) -> str:
@@ -26,11 +43,21 @@ def check_username(text: str) -> str:
         raise ValueError(
             "expected a username without colons; the password is read from a prompt or from stdin"
         )
+    if "," in text:
+        raise ValueError(
+            "expected one username, without commas; to add more people, run: "
+            "smartgw policies set POLICY --user NAME --user NAME"
+        )
     return text
 
 
 def check_policy_option(text: str) -> str:
     """Return a value of `--policy`, which is a policy's name or `user:NAME`. Raises ValueError."""
+    if text == "none":
+        raise ValueError(
+            "none is not a policy; omit --policy for a public app, or remove an app's policy "
+            'with: smartgw apps set APP --policy "" --force'
+        )
     if (user := user_of(text)) is None:
         return check_policy_name(text)
     return USER_PREFIX + check_username(user)
@@ -54,35 +81,32 @@ def read_password_hash(user: str) -> str:
         password = ""
     if not password:
         raise CommandError(f"no password for {user}; enter it at the prompt or pipe it to stdin")
+    if warning := password_warning(password):
+        report([f"warning: {warning}"], sys.stderr)
     return hash_password(password.encode(errors="surrogateescape"), os.urandom(SALT_BYTES))
 
 
-def password_plugins(users: Mapping[str, str]) -> list[Any]:
-    """Return plugins that admit these users, by password hash, and hide passwords from the app."""
-    return [
-        {"basic_auth": {"users": dict(users)}},
-        {"headers": {"request": {"remove": ["Authorization"]}}},
-    ]
-
-
-def prepare_policy(
+@contextmanager
+def prepared_policy(
     api: ApiClient,
     option: str,
     app_id: str,
     *,
     tenant: str | None = None,
     read_hash: Callable[[str], str] = read_password_hash,
-) -> str:
-    """Return the name of the policy that a value of `--policy` selects for an app.
+) -> Iterator[str]:
+    """Yield the name of the policy that a value of `--policy` selects for an app.
 
-    For `user:NAME`, that is a policy with the app's name, which is created if necessary. An
-    existing policy is never changed, so that a repeated command cannot bring back a password.
+    For `user:NAME`, that is a policy with the app's name, which is created if necessary, and
+    deleted again if the block fails. An existing policy is never changed, so that a repeated
+    command cannot bring back a password.
 
     Raises:
         CommandError: There is no password, or the existing policy does not admit the user.
     """
     if (user := user_of(option)) is None:
-        return option
+        yield option
+        return
     tenant_option = "" if tenant in (None, DEFAULT_TENANT) else f" --tenant {tenant}"
     try:
         path = f"/api/v3/policies/{check_policy_name(app_id)}"
@@ -95,18 +119,47 @@ def prepare_policy(
     command = f"smartgw policies set {app_id}{tenant_option} --user NAME"
     current = api.request("GET", path)
     if current.status == 404:
-        api.result(api.create(path, {"plugins": password_plugins({user: read_hash(user)})}))
+        plugins = [{"sign_in": {"users": {user: read_hash(user)}}}]
+        api.result(api.create(path, {"plugins": plugins}))
+        try:
+            yield app_id
+        except CommandError:
+            with suppress(CommandError):  # The gateway keeps a policy that is in use after all.
+                api.request("DELETE", path)
+            raise
         outcome = f"Created policy {app_id}, which admits {user}."
     else:
-        guards = (entry.get("basic_auth", {}) for entry in api.result(current)["plugins"])
+        guards = (entry.get("sign_in", {}) for entry in api.result(current)["plugins"])
         if not any(user in guard.get("users", ()) for guard in guards):
             raise CommandError(
                 f"policy {app_id} already exists, and has no user {user}; pass --policy {app_id} "
                 f"to use it as it is, or first run: {command}"
             )
+        yield app_id
         outcome = f"Policy {app_id} already exists, so its users and passwords are unchanged."
     report([outcome, f"To add a person or change a password, run: {command}"], sys.stderr)
-    return app_id
+
+
+def attach_policy(
+    api: ApiClient,
+    option: str,
+    app_id: str,
+    *,
+    read_hash: Callable[[str], str] = read_password_hash,
+) -> None:
+    """Give an existing app the policy of `--policy`. Raises CommandError if it has another one."""
+    path = f"/api/v3/apps/{segment(app_id)}"
+    current = api.request("GET", path)
+    app = api.result(current)
+    if app["policy"] not in (None, app_id if user_of(option) else option):
+        raise CommandError(
+            f"{app_id} has policy {app['policy']}; pass --policy {app['policy']}, or first run: "
+            f"smartgw apps set {app_id} --policy {shlex.quote(option)}"
+        )
+    with prepared_policy(api, option, app_id, tenant=app["tenant"], read_hash=read_hash) as name:
+        if app["policy"] is None:
+            condition = {"If-Match": str(current.etag)}
+            api.result(api.request("PATCH", path, {"policy": name}, condition))
 
 
 def access_level(app: Mapping[str, Any]) -> str:

@@ -1,6 +1,8 @@
 """`smartgw apps`: shows and changes registered apps."""
 
 import argparse
+from contextlib import ExitStack
+from functools import cache
 from typing import Any
 
 from smartgw.client import traffic
@@ -12,7 +14,7 @@ from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
 from smartgw.client.tables import status_cell
 from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, print_write_result
-from smartgw.features.apps.cli.access import access_level, prepare_policy
+from smartgw.features.apps.cli.access import access_level, prepared_policy
 from smartgw.features.apps.cli.move import MOVE
 from smartgw.features.apps.cli.options import DEFAULTS, OPTIONS, STATES
 from smartgw.features.apps.holders import LABELED_POLICY
@@ -127,24 +129,32 @@ def _changed_settings(app: Item) -> dict[str, Any]:
 
 def _write(args: argparse.Namespace) -> int:
     api = connect(args)
+    stack = ExitStack()
+
+    @cache  # `change` runs again after a concurrent write.
+    def policy_name(option: str, tenant: str | None) -> str:
+        return stack.enter_context(prepared_policy(api, option, args.name, tenant=tenant))
 
     def change(before: Item) -> Item:
         if args.action not in _STATES:
             fields = changed_fields(OPTIONS, args, before)
             if option := fields.get("policy"):
                 tenant = {**before, **fields}.get("tenant")
-                fields["policy"] = prepare_policy(api, option, args.name, tenant=tenant)
+                fields["policy"] = policy_name(option, tenant)
                 # Even if a container chose the same policy, labels can no longer replace it.
                 fields["labels"] = dict({**before, **fields}.get("labels") or {})
                 fields["labels"].pop(LABELED_POLICY, None)
             return fields | ({"llm": None} if fields.get("protocol") in ("http", "v2") else {})
         return {"state": _STATES[args.action]}
 
-    response = APPS.write(args, change)
-    if response.status == 404 and response.detail("reason") == "unknown_app":
-        # The API reports another tenant's app as not found, even for writes.
-        raise CommandError(f'App ID "{args.name}" is taken by another tenant. Choose another ID.')
-    app = api.result(response)
+    with stack:
+        response = APPS.write(args, change)
+        if response.status == 404 and response.detail("reason") == "unknown_app":
+            # The API reports another tenant's app as not found, even for writes.
+            raise CommandError(
+                f'App ID "{args.name}" is taken by another tenant. Choose another ID.'
+            )
+        app = api.result(response)
     names = ", ".join(app["served"]) or "no hostname"
     verb = "is registered and" if response.status == 201 else "is"
     preposition = "served as" if app["state"] == "active" else "and reserves"

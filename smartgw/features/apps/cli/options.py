@@ -11,7 +11,7 @@ from typing import Final
 from smartgw.client.durations import parse_duration
 from smartgw.client.edits import Option, or_unset
 from smartgw.client.parser import int_in_range, key_value
-from smartgw.features.apps.cli.access import POLICY_HELP, check_policy_option
+from smartgw.features.apps.cli.access import POLICY_HELP, StorePolicy, check_policy_option
 from smartgw.routing.access_policy import (
     BUDGET_SCOPES,
     CALLER_KINDS,
@@ -85,6 +85,7 @@ OPTIONS: Final = (
         "POLICY",
         f'guard every request with {POLICY_HELP}; "" for none',
         lambda text: text and check_policy_option(text),
+        action=StorePolicy,
     ),
     Option("label", "LABEL", 'subdomain under the base domains, or "" for the default'),
     Option(

@@ -2,6 +2,9 @@
 
 import argparse
 import json
+import shlex
+import sys
+from itertools import takewhile
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -10,20 +13,21 @@ from smartgw.client.edits import diff_lines, edited_list, remove_option
 from smartgw.client.errors import CommandError
 from smartgw.client.files import is_toml, read_source
 from smartgw.client.names import check_existence, check_tenants
-from smartgw.client.output import field_lines, print_result
+from smartgw.client.output import field_lines, print_result, report
 from smartgw.client.parser import Command, argument, argument_type
 from smartgw.client.resource import Resource, query_parameters
 from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, connect_for_write, print_write_result
-from smartgw.features.apps.cli.access import check_username, password_plugins, read_password_hash
+from smartgw.features.apps.cli.access import check_username, read_password_hash
 
 EXAMPLES = """\
 A policy is a named list of plugins. --user adds a person or changes their password, which it
-prompts for or reads from stdin. The --allow and --exempt options are for single sign-on. Options
-keep everything else in the policy, but a file replaces it.
+prompts for or reads from stdin. For single sign-on, use --allow-email, --allow-domain or
+--allow-group instead. Options keep everything else in the policy, but a file replaces it.
 
 examples:
   smartgw policies create shop --user anna
   smartgw policies set shop --user bo --remove-user anna
+  smartgw policies set shop --exempt /webhooks --allow-key-group scripts
   smartgw policies create staff --allow-domain example.com
   smartgw policies create family --allow-email ana@example.org bo@example.org --exempt /webhooks
   smartgw policies set family --remove-email bo@example.org
@@ -53,7 +57,10 @@ _SIGN_IN: Final = {
     "hostnames": ("--allow-hostname", "NAME", "let people sign in on these custom domains"),
     "exempt": ("--exempt", "PATH", "serve these path prefixes without a sign-in"),
 }
-"""The flag, placeholder and help for each setting of the `sign_in` plugin."""
+"""The flag, placeholder and help for each list in the `sign_in` plugin."""
+_PROVIDER_FIELDS: Final = ("emails", "domains", "groups")
+_FILTERS: Final = frozenset(("ip_filter", "rate_limit"))
+_RESPONDERS: Final = frozenset(("respond", "redirect", "python"))
 
 
 def _path(args: argparse.Namespace, query: str = "") -> str:
@@ -72,9 +79,9 @@ def _show(args: argparse.Namespace) -> int:
     return print_result(args, policy, (*field_lines(facts), "plugins", *plugins))
 
 
-def _edited_sign_in(settings: dict[str, list[str]], args: argparse.Namespace) -> dict[str, Any]:
-    """Apply the options to a `sign_in` plugin. Raises CommandError if a removal matches nothing."""
-    edited = {}
+def _edited_sign_in(settings: dict[str, Any], args: argparse.Namespace) -> dict[str, Any]:
+    """Apply the options to a `sign_in` plugin, and read new passwords. Raises CommandError."""
+    edited: dict[str, Any] = {}
     for field in _SIGN_IN:
         # The gateway ignores the case of addresses, so a removal must match every spelling.
         normalize = str.lower if field in ("emails", "domains", "hostnames") else str
@@ -83,12 +90,33 @@ def _edited_sign_in(settings: dict[str, list[str]], args: argparse.Namespace) ->
         removed = [normalize(item) for item in vars(args).get(f"remove_{field}") or ()]
         if items := edited_list(field, old, added, removed):
             edited[field] = items
-    if edited.keys().isdisjoint(("emails", "domains", "groups")):
+    hashes = settings.get("users", {})
+    users = edited_list("users", hashes, args.user, vars(args).get("remove_users"))
+    uses_provider = not edited.keys().isdisjoint(_PROVIDER_FIELDS)
+    if not (users or uses_provider):
         raise CommandError(
             f"nobody could sign in with policy {args.name}; "
-            "also pass --allow-email, --allow-domain or --allow-group"
+            "also pass --user, --allow-email, --allow-domain or --allow-group"
         )
-    return edited
+    if users and uses_provider:
+        raise CommandError(
+            "people sign in either with a password or through the provider; "
+            f"{_switch_hint(settings)}"
+        )
+    if not users:
+        return edited
+    hashes = hashes | {name: read_password_hash(name) for name in dict.fromkeys(args.user or ())}
+    return {"users": {name: hashes[name] for name in users}, **edited}
+
+
+def _switch_hint(settings: dict[str, Any]) -> str:
+    """Say which options remove everyone who signs in with the current method."""
+    removals = [
+        shlex.join([f"--remove-{field.removesuffix('s')}", *settings[field]])
+        for field in ("users", *_PROVIDER_FIELDS)
+        if settings.get(field)
+    ]
+    return f"to switch, add: {' '.join(removals)}" if removals else "choose one of them"
 
 
 def _settings_of(plugins: list[Any], name: str) -> dict[str, Any]:
@@ -103,45 +131,36 @@ def _edit_sign_in(plugins: list[Any], args: argparse.Namespace) -> tuple[list[An
     """Return the edited plugins, and lines that describe the edit. Raises CommandError."""
     old = _settings_of(plugins, "sign_in")
     new = _edited_sign_in(old, args)
-    lines = [*diff_lines("", old, new), _admitted(new)]
-    if not old:
-        return [*plugins, {"sign_in": new}], lines
-    return [{"sign_in": new} if "sign_in" in entry else entry for entry in plugins], lines
+    # Hashes stay out of the output.
+    lines = [*diff_lines("", old | {"users": None}, new | {"users": None})]
+    for name in dict.fromkeys(args.user or ()):
+        verb = "Changed" if name in old.get("users", ()) else "Set"
+        lines.append(f"{verb} the password of {name}.")
+    lines.append(_admitted(new))
+    if old:
+        return [{"sign_in": new} if "sign_in" in entry else entry for entry in plugins], lines
+    if any("basic_auth" in entry for entry in plugins):
+        warning = "visitors must also pass the policy's basic_auth; to remove it, use --file"
+        report([f"warning: {warning}"], sys.stderr)
+    position = _sign_in_position(plugins)
+    return [*plugins[:position], {"sign_in": new}, *plugins[position:]], lines
 
 
-def _edit_users(plugins: list[Any], args: argparse.Namespace) -> tuple[list[Any], list[str]]:
-    """Like `_edit_sign_in`, for the users of `basic_auth`."""
-    old = _settings_of(plugins, "basic_auth")
-    hashes = old.get("users", {})
-    kept = edited_list("users", hashes, removed=vars(args).get("remove_users"))
-    users = {name: hashes[name] for name in kept}
-    lines = []
-    for name in args.user or ():
-        users[name] = read_password_hash(name)
-        lines.append(f"{'Changed' if name in hashes else 'Set'} the password of {name}.")
-    if not users:
-        raise CommandError(f"nobody could sign in with policy {args.name}; also pass --user")
-    lines.append(f"Who can sign in: {', '.join(users)}")
-    if not old:
-        # First, because another plugin may answer the request or replace its Authorization header.
-        return [*password_plugins(users), *plugins], lines
-    new = {"basic_auth": {**old, "users": users}}
-    return [new if "basic_auth" in entry else entry for entry in plugins], lines
+def _sign_in_position(plugins: list[Any]) -> int:
+    """Return where a new `sign_in` belongs.
+
+    That is after the filters, so that the clients they reject cannot guess passwords, but before
+    any plugin that could answer a visitor who has not signed in.
+    """
+    leading = takewhile(_RESPONDERS.isdisjoint, plugins)
+    ends = (end for end, entry in enumerate(leading, 1) if not _FILTERS.isdisjoint(entry))
+    return max(ends, default=0)
 
 
-def _check_one_method(policy: str, plugins: list[Any], edited: str) -> None:
-    """Raise CommandError if an edit would make visitors need both a password and a sign-in."""
-    methods = {name for entry in plugins for name in entry} & {"basic_auth", "sign_in"}
-    if methods and edited not in methods:
-        raise CommandError(
-            f"policy {policy} uses {methods.pop()}, and with {edited} every visitor would have to "
-            "pass both; use another policy, or replace this one with --file"
-        )
-
-
-def _admitted(settings: dict[str, list[str]]) -> str:
+def _admitted(settings: dict[str, Any]) -> str:
     """Say who can sign in, because a domain or a group may still cover a removed address."""
     people = [
+        *settings.get("users", ()),
         *(f"everyone at {domain}" for domain in settings.get("domains", ())),
         *(f"the group {group}" for group in settings.get("groups", ())),
         *settings.get("emails", ()),
@@ -151,11 +170,12 @@ def _admitted(settings: dict[str, list[str]]) -> str:
 
 
 def _set(args: argparse.Namespace) -> int:
-    edits_sign_in = any(
-        vars(args).get(f"{verb}{field}") for verb in ("", "remove_") for field in _SIGN_IN
+    edits_sign_in = args.user or any(
+        vars(args).get(f"{verb}{field}")
+        for verb in ("", "remove_")
+        for field in ("users", *_SIGN_IN)
     )
-    edits_users = bool(args.user or vars(args).get("remove_users"))
-    if [bool(args.file), edits_sign_in, edits_users].count(True) != 1:
+    if bool(args.file) == bool(edits_sign_in):
         raise CommandError(
             "pass one of: --user for a password, an --allow option for single sign-on, or --file "
             "to replace the whole policy"
@@ -171,8 +191,7 @@ def _set(args: argparse.Namespace) -> int:
         document, text = read_source(args.file)
         changes: list[str] = []
     else:
-        _check_one_method(args.name, old, "basic_auth" if edits_users else "sign_in")
-        plugins, changes = (_edit_users if edits_users else _edit_sign_in)(old, args)
+        plugins, changes = _edit_sign_in(old, args)
         document = {"plugins": plugins}
         text = json.dumps(document)
     sends_toml = args.file and is_toml(args.file, text)

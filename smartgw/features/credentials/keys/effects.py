@@ -1,10 +1,15 @@
 """Describes where a new or changed API key will not work as expected."""
 
+import shlex
 from collections.abc import Iterator
 
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.exposure import AccessLevel, direct_access
-from smartgw.features.apps.queries import get_app
+from smartgw.features.apps.parsed import readable_rules
+from smartgw.features.apps.queries import effective_rules, get_app
+from smartgw.features.apps.records import App, Policy, policy_key
 from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.routing.access_policy import BUDGET_SCOPES, OPEN_ACCESS
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
@@ -45,6 +50,8 @@ def _mismatch(state: ConfigState, key: ApiKey, app_id: str) -> str:
     if app is None or app.effective_tenant != key.tenant:
         return f"the key's tenant {key.tenant} has no app {app_id}; check the ID and the tenant"
     access = app.access or OPEN_ACCESS
+    if (access.anyone or access.keys) and (advice := _sign_in_advice(state, key, app)):
+        return advice
     if access.anyone:
         level = direct_access(state, app_id).level
         if level is AccessLevel.PRIVATE or (app.policy and level is AccessLevel.PARTLY_PUBLIC):
@@ -54,3 +61,31 @@ def _mismatch(state: ConfigState, key: ApiKey, app_id: str) -> str:
             f"smartgw apps set {app_id} --callers keys"
         )
     return "" if access.keys else f"app {app_id} does not accept keys; add keys to its callers"
+
+
+def _sign_in_advice(state: ConfigState, key: ApiKey, app: App) -> str:
+    """Return how to get a key past a `sign_in` that guards a whole app, or "" if it passes."""
+    for plugin in readable_rules(effective_rules(state, app.app_id)).plugins:
+        if not isinstance(plugin, SignInPlugin) or not plugin.key_groups.isdisjoint(key.groups):
+            continue
+        group = shlex.quote(min(plugin.key_groups or key.groups, default="scripts"))
+        steps = []
+        if plugin.key_groups or not key.groups:
+            steps.append(f"run: smartgw api-keys set {key.key_id} --group {group}")
+        if not plugin.key_groups:
+            steps.append(_allow_group_step(state, app, plugin, group))
+        return (
+            f"app {app.app_id} rejects this key, because sign_in admits only keys in its "
+            f"key_groups; {' and then '.join(steps)}"
+        )
+    return ""
+
+
+def _allow_group_step(state: ConfigState, app: App, plugin: SignInPlugin, group: str) -> str:
+    tenant = app.effective_tenant
+    policy = state.get(policy_key(tenant, app.policy), Policy) if app.policy else None
+    entries = readable_rules(policy.content).plugins if policy else ()
+    if all(entry.text != plugin.text for entry in entries):
+        return f"add {group} to key_groups in the app's rules"
+    tenant_option = "" if tenant == DEFAULT_TENANT else f" --tenant {tenant}"
+    return f"run: smartgw policies set {app.policy}{tenant_option} --allow-key-group {group}"

@@ -95,6 +95,22 @@ def test_a_port_keeps_its_url_and_a_revoked_host_rejoins_only_on_request(
         assert enrolled(platform, app) == [[third["host_id"]]]
 
 
+@pytest.mark.parametrize("claims", [{}, {"tenants": ["acme"]}], ids=["platform", "tenant"])
+@pytest.mark.parametrize("was_public", [False, True])
+def test_a_policy_is_in_place_before_the_host_connects(
+    platform: Platform, port: str, claims: dict[str, Any], was_public: bool
+) -> None:
+    bearer = log_in(platform, **claims)
+    known = set(apps_of(platform, bearer))
+    if was_public:
+        main(["host", port, "--check"])
+    with patch("sys.stdin", io.StringIO("secret\n")):
+        main(["host", port, "--policy", "user:anna", "--check"])
+    (app,) = set(apps_of(platform, bearer)) - known
+    assert platform.call_ok("GET", f"apps/{app}")["access"]["level"] == "private"
+    assert main(["host", port, "--policy", "other", "--check"]) == 1
+
+
 def test_each_context_publishes_only_its_own_apps(platform: Platform, port: str) -> None:
     first = log_in(platform, "first", tenants=["first"])
     second = log_in(platform, "second", tenants=["second"])

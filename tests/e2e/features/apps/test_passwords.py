@@ -4,6 +4,7 @@ import base64
 import io
 import json
 import os
+import re
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -14,7 +15,7 @@ from smartgw.cli.main import main
 from smartgw_hosts.joining.token import JoinToken
 from tests.support.container_agent import container, scripted_agent
 from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.gateway import BROWSER_DOMAIN, Gateway, wait_until
 from tests.support.guides import documented_commands
 from tests.support.upstreams import Upstream, serve
 from tests.support.walkthroughs import read
@@ -49,7 +50,7 @@ def cli(
 
 def status(gateway: Gateway, app: str, login: str = "") -> int:
     headers = [f"Authorization: Basic {base64.b64encode(login.encode()).decode()}"] if login else []
-    return gateway.request(f"{app}.{BASE_DOMAIN}", "/", "GET", *headers).status
+    return gateway.request(f"{app}.{BROWSER_DOMAIN}", "/", "GET", *headers).status
 
 
 def test_the_documented_commands_manage_who_gets_in(clusters: Federation, cli: Cli) -> None:
@@ -120,14 +121,76 @@ def test_a_password_in_an_argument_is_rejected(
     assert "hunter2" not in errors
 
 
-def test_users_are_added_in_front_of_other_plugins(cli: Cli) -> None:
-    page = {"respond": {"status": 200}}
-    cli("policies create page -f -", json.dumps({"plugins": [page]}))
-    cli("policies set page --user anna --user bo", "one\ntwo\n")
-    plugins = json.loads(cli("policies show page --json"))["plugins"]
-    assert (list(plugins[0]["basic_auth"]["users"]), plugins[-1]) == (["anna", "bo"], page)
-    assert "pass both" in cli("policies set page --allow-domain example.com", code=1)
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        ("apps set a --policy user:a,b", "without commas"),
+        ("apps set a --policy none", "none is not a policy"),
+        ("apps set a --policy user:a --policy user:b", "pass --policy once"),
+        ("invite host --app a --policy a --policy b", "pass --policy once"),
+        ("init --policy a --policy b", "pass --policy once"),
+        ("host 3000 --policy a --key a.seed", "cannot be used with"),
+    ],
+)
+def test_an_unclear_policy_is_rejected(
+    command: str, error: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main(command.split())
+    assert error in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["apps set kept", "invite host --app kept"])
+def test_a_refused_command_leaves_no_policy(cli: Cli, command: str) -> None:
+    bundle = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
+    if "kept" not in cli("apps"):
+        cli("policies create office -f -", json.dumps(bundle))
+        cli("apps create kept --policy office")
+    assert "Created" not in cli(f"{command} --policy user:anna", "secret\n", code=1)
+    assert "kept" not in cli("policies")
+
+
+def test_sign_in_goes_after_filters_and_before_responses(cli: Cli) -> None:
+    office, page = {"ip_filter": {"allow": ["192.0.2.0/24"]}}, {"respond": {"status": 200}}
+    cli("policies create page -f -", json.dumps({"plugins": [office, page, office]}))
+    output = cli("policies set page --user anna --user bo", "one\na-long-enough-password\n")
+    assert output.count("short password") == 1
+    first, sign_in, *rest = json.loads(cli("policies show page --json"))["plugins"]
+    assert (first, rest) == (office, [page, office])
+    assert list(sign_in["sign_in"]["users"]) == ["anna", "bo"]
     assert "does not contain" in cli("policies set page --remove-user typo", code=1)
+
+
+def test_a_policy_switches_between_passwords_and_a_provider(cli: Cli) -> None:
+    cli("config set oidc.issuer=https://id.invalid oidc.client_id=gateway --wait")
+    cli("policies create team --user anna --exempt /hooks", "secret\n")
+    for option, stdin, admitted in (
+        ("--allow-domain example.com", "", "everyone at example.com"),
+        ("--user bo", "secret\n", "bo"),
+    ):
+        command = f"policies set team {option}"
+        removal = cli(command, code=1).partition("to switch, add: ")[2]
+        assert f"Who can sign in: {admitted}" in cli(f"{command} {removal}", stdin)
+    (entry,) = json.loads(cli("policies show team --json"))["plugins"]
+    assert (list(entry["sign_in"]), entry["sign_in"]["exempt"]) == (["users", "exempt"], ["/hooks"])
+
+
+def test_the_advice_for_a_new_key_works(clusters: Federation, cli: Cli) -> None:
+    cli("apps create wiki --policy user:anna --wait", "secret\n")
+    output = cli("api-keys create monitor --app wiki")
+    assert "app wiki rejects this key" in output
+    (key,) = re.findall(r"sgw_\w+", output)
+
+    def key_status() -> int:
+        gateway = clusters.gateways["c1"]
+        return gateway.request(f"wiki.{BROWSER_DOMAIN}", "/", "GET", f"X-Api-Key: {key}").status
+
+    wait_until(lambda: key_status() == 403)
+    for command in re.findall(r"run: smartgw (.*?group \w+)", output):
+        cli(command)
+    wait_until(lambda: key_status() == 503)  # The app has no host.
+    assert "--group scripts" in cli("api-keys create other --app wiki")
+    assert "warning" not in cli("api-keys create third --app wiki --group scripts")
 
 
 @pytest.mark.parametrize(("repeated", "code"), [("secret", 0), ("typo", 1)])

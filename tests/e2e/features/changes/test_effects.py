@@ -277,7 +277,7 @@ def test_likely_mistakes_get_a_warning(cli: Cli) -> None:
 def test_adding_a_person_to_a_policy_is_no_warning(
     cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sys.stdin, "readline", lambda: "password\n")
+    monkeypatch.setattr(sys.stdin, "readline", lambda: "a-long-enough-password\n")
     cli("apps create photos --policy user:ana")
     assert "warning" not in cli("policies set photos --user bo")
 

@@ -123,7 +123,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
         operation
         for operation in operations
         if operation.scope == "tenants"
-        and re.search("/certificates|/explain|/owner|/installer", operation.path)
+        and re.search("/certificates|/explain|/owner|/installer|/password-hashes", operation.path)
     ]
     operations = [operation for operation in operations if operation not in tested_elsewhere]
     assert len(operations) > 60

@@ -17,8 +17,9 @@ from smartgw.client.resource import Item
 from smartgw.routing.access_policy import MAX_PERIOD_UNITS
 
 EXAMPLES = """\
-API keys work for apps that accept them: `smartgw apps set chat --callers keys`. A key's secret is
-shown only once, when it is created. Changes normally apply within two seconds.
+API keys work for apps that accept them: `smartgw apps set chat --callers keys`. If people sign in
+to the app, give the key a --group, and pass that to `smartgw policies set --allow-key-group`. A
+key's secret is shown only once, when it is created. Changes normally apply within two seconds.
 
 examples:
   smartgw api-keys create alice --app chat
@@ -61,8 +62,9 @@ def _rotate(args: argparse.Namespace) -> int:
 
 def _notes(key: Item) -> Iterator[str]:
     scope = "" if key["tenant"] == DEFAULT_TENANT else f" in tenant {key['tenant']}"
-    yield f"Key {key['id']} grants access to {', '.join(key['apps'])}{scope}."
-    yield "It is shown only once. Clients send it as `Authorization: Bearer KEY`."
+    yield f"Key {key['id']} is for {', '.join(key['apps'])}{scope}."
+    yield "It is shown only once."
+    yield "Clients send it as `Authorization: Bearer KEY` or `X-Api-Key: KEY`."
 
 
 def _repeatable(item: str, text: str, unrestricted: str | None = None) -> Option:

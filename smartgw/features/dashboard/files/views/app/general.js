@@ -16,7 +16,7 @@ export const APP_SETTINGS = [
     label: "Policy",
     placeholder: "None",
     unset: "",
-    help: "Applies to every request. For passwords, run smartgw policies create POLICY --user NAME.",
+    help: "Applies to every request.",
   },
   {
     name: "exposure",

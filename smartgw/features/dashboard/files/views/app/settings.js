@@ -21,6 +21,7 @@ import { settingText } from "../shared/settings-form.js";
 import { unregisteredApp } from "../shared/unregistered.js";
 import { APP_SETTINGS, editApp } from "./general.js";
 import { ownerCard } from "./move.js";
+import { loadPolicy, peopleCard } from "./people.js";
 
 const STATE_AFTER = { suspend: "suspended", retire: "retired", resume: "active" };
 
@@ -34,13 +35,14 @@ export default {
       get("discovery/owner", { app: params.app }),
       ownerCandidates(),
     ]);
-    return { app, owner: placement.owner, clusters };
+    return { app, owner: placement.owner, clusters, policy: await loadPolicy(app) };
   },
 
-  render({ app, owner, clusters }, { params }) {
+  render({ app, owner, clusters, policy }, { params }) {
     if (app === null) return unregisteredApp(params.app, "settings");
     return html`<div class="stack">
-      ${generalCard(app)} ${ownerCard(app, owner, clusters)} ${can("write") ? dangerCard(app) : nothing}
+      ${generalCard(app)} ${peopleCard(app, policy)}
+      ${ownerCard(app, owner, clusters)} ${can("write") ? dangerCard(app) : nothing}
     </div>`;
   },
 };

@@ -17,10 +17,12 @@ import {
   steps,
 } from "../../ui/index.js";
 import { createJoinToken } from "../app/join-tokens.js";
+import { passwordField, usernameField, withNewPolicy } from "../app/people.js";
 import "../shared/common.js";
 
+const EMPTY = { appId: "", isPrivate: false, username: "", error: "", isSubmitting: false };
 /** The form's state, which starts afresh each time the page is opened. */
-let draft = { visit: {}, appId: "", tenant: "", error: "", isSubmitting: false };
+let draft = { ...EMPTY, visit: {}, tenant: "" };
 
 /** The API accepts other IDs too, but only a DNS label gives the app a URL. */
 const DNS_LABEL = /^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$/;
@@ -42,11 +44,11 @@ function invalidId(appId, message) {
 /**
  * @param {string} appId
  * @param {string | undefined} tenant
+ * @param {string} [policy]
  */
-async function createApp(appId, tenant) {
-  if (!DNS_LABEL.test(appId)) throw invalidId(appId, NOT_A_LABEL);
+async function createApp(appId, tenant, policy) {
   try {
-    await send("PUT", path`apps/${appId}`, { body: tenant ? { tenant } : {}, create: true });
+    await send("PUT", path`apps/${appId}`, { body: { tenant, policy }, create: true });
   } catch (error) {
     if (!(error instanceof ApiError)) throw error;
     // The ID may belong to another tenant, or be the hostname label of another app.
@@ -67,7 +69,13 @@ async function submit(event) {
   const appId = values.app_id.trim();
   update({ error: "", isSubmitting: true });
   try {
-    await createApp(appId, values.tenant?.trim());
+    if (!DNS_LABEL.test(appId)) throw invalidId(appId, NOT_A_LABEL);
+    const tenant = values.tenant?.trim() || undefined;
+    if (values.is_private) {
+      await withNewPolicy(appId, tenant, values, () => createApp(appId, tenant, appId));
+    } else {
+      await createApp(appId, tenant);
+    }
     await createJoinToken(appId);
     navigate(href("apps", appId, "connect"));
   } catch (error) {
@@ -93,9 +101,24 @@ function tenantField() {
     : nothing;
 }
 
+function accessFields() {
+  const choice = field({
+    name: "is_private",
+    label: "Require a password",
+    type: "checkbox",
+    help: draft.isPrivate
+      ? "The app will be private. You can add more people in its settings."
+      : "The app will be public, so anyone can open it.",
+    onInput: (isPrivate) => update({ isPrivate, username: "" }),
+  });
+  const person = html`${usernameField((username) => update({ username }))} ${passwordField()}`;
+  return html`${choice} ${draft.isPrivate ? person : nothing}`;
+}
+
 function form() {
   const tenant = draft.tenant.trim();
   const options = tenant ? ["--tenant", tenant] : [];
+  if (draft.isPrivate) options.push("--policy", `user:${draft.username.trim() || "NAME"}`);
   return html`<form class="stack" @submit=${submit}>
       ${field({
         name: "app_id",
@@ -105,7 +128,7 @@ function form() {
         help: "The ID becomes part of the app's URL. Use lowercase letters, digits and hyphens.",
         onInput: (appId) => update({ appId }),
       })}
-      ${tenantField()} ${draft.error ? notice("critical", draft.error) : nothing}
+      ${tenantField()} ${accessFields()} ${draft.error ? notice("critical", draft.error) : nothing}
       <div class="actions">
         <button type="submit" class="btn btn-primary" aria-busy=${draft.isSubmitting ? "true" : nothing}>Create app</button>
         ${button({ label: "Cancel", href: href("apps") })}
@@ -124,7 +147,7 @@ export default {
   render(_, { params }) {
     if (draft.visit !== params) {
       const tenant = session.tenants && session.tenants.length > 1 ? session.tenants[0] : "";
-      draft = { visit: params, appId: "", tenant, error: "", isSubmitting: false };
+      draft = { ...EMPTY, visit: params, tenant };
     }
     if (!can("write")) {
       return page(

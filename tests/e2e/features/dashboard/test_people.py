@@ -1,0 +1,75 @@
+"""Adding an app with a password, and managing its people, in Chromium."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from smartgw.proxy.plugins.scrypt import verify_password
+from tests.support.browser import Chromium
+from tests.support.dashboard import Dashboard, open_dashboard
+from tests.support.tenant_gateways import Platform, run_platform
+
+pytestmark = pytest.mark.slow
+
+PASSWORD = "open-sesame-1234"
+
+
+@pytest.fixture(scope="module")
+def platform() -> Iterator[Platform]:
+    with run_platform() as instance:
+        yield instance
+
+
+def users(platform: Platform, policy: str, tenant: str = "default") -> dict[str, str]:
+    (entry,) = platform.call_ok("GET", f"policies/{policy}?tenant={tenant}")["plugins"]
+    return dict(entry["sign_in"]["users"])
+
+
+async def enter(dashboard: Dashboard, name: str, password: str, button: str) -> None:
+    await dashboard.fill("Username", name)
+    await dashboard.fill("Password", password)
+    await dashboard.assert_accessible()
+    await dashboard.click(button)
+
+
+async def test_a_tenant_adds_a_private_app_and_manages_its_people(
+    platform: Platform, chromium: Chromium
+) -> None:
+    platform.call_ok("PUT", "apps/taken", {})
+    body = {"name": "writer", "tenant": "acme"}
+    token = platform.call_ok("POST", "tokens", body, platform.gateway.operator_token())["token"]
+    async with open_dashboard(chromium, platform.gateway, token, route="apps") as dashboard:
+        await dashboard.click("Add app")
+        await dashboard.wait_text("The app will be public")
+        await dashboard.fill("App ID", "taken")
+        await dashboard.fill("Require a password", True)
+        await dashboard.wait_text("The app will be private")
+        await enter(dashboard, "anna", PASSWORD, "Create app")
+        await dashboard.wait_text("is already in use")
+        assert platform.call("GET", "policies/taken?tenant=acme").status == 404
+
+        await dashboard.fill("App ID", "shop")
+        await dashboard.click("Create app")
+        await dashboard.wait_text("Address of your app")
+        assert platform.call_ok("GET", "apps/shop")["access"]["level"] == "private"
+        assert verify_password(PASSWORD.encode(), users(platform, "shop", "acme")["anna"])
+
+        await dashboard.go("apps/shop/settings")
+        await dashboard.click("Add person")
+        await enter(dashboard, "bo", "short", "Save password")
+        await dashboard.wait_text("easy to guess")
+        await dashboard.click("Remove anna")
+        await dashboard.click("Remove person")
+        await dashboard.wait_text("Removed anna")
+    assert list(users(platform, "shop", "acme")) == ["bo"]
+    files = (path for path in platform.gateway.folder.rglob("*") if path.is_file())
+    assert [path for path in files if PASSWORD.encode() in path.read_bytes()] == []
+
+
+async def test_a_public_app_gets_a_password(platform: Platform, chromium: Chromium) -> None:
+    platform.call_ok("PUT", "apps/blog", {})
+    async with open_dashboard(chromium, platform.gateway, route="apps/blog/settings") as dashboard:
+        await dashboard.click("Require a password")
+        await enter(dashboard, "anna", PASSWORD, "Save password")
+        await dashboard.wait_text("Every request needs a password")
+    assert list(users(platform, "blog")) == ["anna"]
