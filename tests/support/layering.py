@@ -73,7 +73,7 @@ DOES_IO = _patterns("""
     smartgw.proxy.limits: budget_counters counter deferred filter meter redis_client
         redis_connection redis_counter redis_discovery selector shared_counters shared_table
         table_counter
-    smartgw.proxy.plugins: login_services password_failures passwords rate_limit runner
+    smartgw.proxy.plugins: login_services password_checks password_failures rate_limit runner
     smartgw.proxy.plugins.python: interpreter process
     smartgw.settings: core keys load values
     smartgw.state: disk_cache keyvalue lease nats_connection predecessor service store tenant_queue

@@ -10,7 +10,8 @@ from smartgw.base.errors import Reason
 from smartgw.proxy.plugins.caching import keep_uncacheable
 from smartgw.proxy.plugins.forward_auth import AuthRequest
 from smartgw.proxy.plugins.ip_filter import IpFilterPlugin
-from smartgw.proxy.plugins.passwords import CheckPassword, PasswordChecks
+from smartgw.proxy.plugins.password_checks import PasswordChecks
+from smartgw.proxy.plugins.passwords import CheckPassword
 from smartgw.proxy.plugins.plugin import (
     Decide,
     Decision,

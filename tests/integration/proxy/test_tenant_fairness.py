@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw.proxy.limits import table
-from smartgw.proxy.plugins import login_services, passwords
+from smartgw.proxy.plugins import login_services, password_checks
 from smartgw.proxy.plugins import rate_limit as limit
 from smartgw.proxy.plugins.python.process import PythonProcess
 from smartgw.proxy.plugins.scrypt import hash_password
@@ -210,8 +210,8 @@ async def test_overflow_windows_and_single_gateways_always_ask_redis() -> None:
 async def test_a_password_flood_neither_refuses_nor_starves_another_tenant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(passwords, "_NICE", os.nice(0))
-    monkeypatch.setattr(passwords, "_MAX_ADDRESSES", 72)
+    monkeypatch.setattr(password_checks, "_NICE", os.nice(0))
+    monkeypatch.setattr(password_checks, "_MAX_ADDRESSES", 72)
     rules = plugin(basic_auth={"users": {"anna": hash_password(b"right", bytes(16))}})
     async with running() as gateway:
         gateway.put_app("shop", "quiet", rules)

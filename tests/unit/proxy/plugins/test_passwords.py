@@ -7,9 +7,10 @@ from collections.abc import AsyncIterator
 import pytest
 
 from smartgw.base.clock import SECOND
-from smartgw.proxy.plugins import password_failures, passwords
+from smartgw.proxy.plugins import password_checks, password_failures
+from smartgw.proxy.plugins.password_checks import PasswordChecks
 from smartgw.proxy.plugins.password_failures import MAX_FAILURES
-from smartgw.proxy.plugins.passwords import Busy, PasswordChecks, Throttled, Users, Verdict
+from smartgw.proxy.plugins.passwords import Busy, Throttled, Users, Verdict
 
 
 class Checker:
@@ -33,8 +34,8 @@ class Checker:
 @pytest.fixture
 async def checker(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Checker]:
     checker = Checker()
-    monkeypatch.setattr(passwords, "_NICE", os.nice(0))
-    monkeypatch.setattr(passwords, "verify_password", checker.verify_password)
+    monkeypatch.setattr(password_checks, "_NICE", os.nice(0))
+    monkeypatch.setattr(password_checks, "verify_password", checker.verify_password)
     yield checker
     await checker.checks.stop()
 
