@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from smartgw.base.errors import Reason
 from smartgw.base.hostnames import ACME_PATH
 from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.table import RouteMiss
 from smartgw.transport.exchange import Exchange, FilterAction
 
 if TYPE_CHECKING:
@@ -116,10 +117,10 @@ class HttpsRules:
         # Without a certificate, the redirect leads to an error. That is better than a login page
         # that sends a password unencrypted. A name that will never get a certificate keeps plain
         # HTTP, unless the gateway itself would ask for the password.
-        prompts = (rules is not None and rules.prompts) or any(
-            [plugin.prompts for plugin in platform or ()]
-        )
-        if request.target.startswith(ACME_PATH) and not prompts:
+        platform_prompts = any([plugin.prompts for plugin in platform or ()])
+        prompts = platform_prompts or (rules is not None and rules.prompts)
+        is_challenge = request.target.startswith(ACME_PATH)
+        if is_challenge and not (platform_prompts or _route_prompts(exchange)):
             return None
         hostname = exchange.hostname
         needs_https = https_only or prompts or self._is_planned(hostname)
@@ -128,3 +129,22 @@ class HttpsRules:
         location = b"https://%b%b%b" % (hostname, port, request.target)
         exchange.detail = location.decode("latin-1")
         return Reason.HTTPS_REQUIRED
+
+
+def _route_prompts(exchange: Exchange) -> bool:
+    """Return whether this request would be asked for a password, and not only others to its app.
+
+    An ACME client such as cert-manager adds an open route for its challenge to a private app.
+    """
+    rules = None if exchange.vhost is None else exchange.vhost.policy.rules
+    if rules is None or not rules.prompts:
+        return False
+    request, sni = exchange.request, exchange.downstream.client_address.server_name
+    plugins = rules.rules.plugins
+    if rules.rows:
+        found = rules.find(
+            request.method, exchange.hostname, sni, request.target, request.lines, exchange.client
+        )
+        if not isinstance(found, RouteMiss):
+            plugins += found.route.plugins
+    return any(plugin.prompts for plugin in plugins)

@@ -140,6 +140,13 @@ def test_no_password_prompt_over_plain_http_without_a_certificate(tmp_path: Path
 
         assert status_after("apps/shop", {}) == 503  # not redirected, and without hosts
         assert status_after("apps/shop/rules", rules) == 308
+        challenge = (f"shop.{BASE_DOMAIN}", "/.well-known/acme-challenge/x")
+        assert platform.gateway.request(*challenge).status == 308
+        solver = {"name": "solver", "match": [{"path": challenge[1]}]}
+        assert (
+            status_after("apps/shop/rules", {"routes": [solver, {"name": "app", **rules}]}) == 308
+        )
+        assert platform.gateway.request(*challenge).status == 503
         assert status_after("apps/shop", {"plain_http": True}) == 401
 
 
