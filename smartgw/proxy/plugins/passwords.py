@@ -30,7 +30,9 @@ class CheckPassword(PluginOperation):
 
     def digest(self, key: bytes, size: int) -> bytes:
         """Return a value that identifies the check. Without the hash, it cannot be computed."""
-        text = b"%s %d %s%s" % (self.hashed.encode(), len(self.name), self.name, self.password)
+        # A name can be unknown to one entry, and have the borrowed hash in another.
+        fields = (self.hashed.encode(), self.exists, len(self.name), self.name, self.password)
+        text = b"%s %d %d %s%s" % fields
         return hashlib.blake2b(text, key=key, digest_size=size).digest()
 
 

@@ -25,9 +25,14 @@ class Checker:
         return password.decode() == hashed
 
     async def attempt(
-        self, password: str, client: str = "192.0.2.1", tenant: str = "acme", name: bytes = b"anna"
+        self,
+        password: str,
+        client: str = "192.0.2.1",
+        tenant: str = "acme",
+        name: bytes = b"anna",
+        user: bytes = b"anna",
     ) -> Verdict:
-        operation = Users({b"anna": "right"}).check(name, password.encode())
+        operation = Users({user: "right"}).check(name, password.encode())
         return await self.checks.verify(operation, tenant=tenant, app_id=tenant, client=client)
 
 
@@ -86,6 +91,11 @@ async def test_an_unknown_name_is_hashed_and_never_admitted(checker: Checker) ->
     assert await checker.attempt("right") is True
     assert await checker.attempt("right", name=b"eve") is False
     assert checker.hashed == ["right", "right"]
+
+
+async def test_a_removed_user_is_not_admitted_with_a_borrowed_hash(checker: Checker) -> None:
+    assert await checker.attempt("right", name=b"bo", user=b"bo") is True
+    assert await checker.attempt("right", name=b"bo", user=b"anna") is False
 
 
 def test_unknown_names_cost_as_much_as_real_ones() -> None:
