@@ -135,11 +135,10 @@ def test_deployments_are_merged_by_id(cli: Cli) -> None:
     assert "did you mean qwen?" in cli("models set merged qwne gpu=qwen-gpu", 1)
 
 
-def test_switching_the_policy_of_an_invited_app_needs_force(cli: Cli) -> None:
+def test_an_invited_app_can_switch_to_another_password_policy(cli: Cli) -> None:
     cli("invite host --app invited --policy user:anna")
     cli("policies create successor --user bo")
-    assert "smartgw hosts revoke HOST" in cli("apps set invited --policy successor", 1)
-    cli("apps set invited --policy successor --force")
+    assert '"invited" -> "successor"' in cli("apps set invited --policy successor")
 
 
 @pytest.mark.parametrize(

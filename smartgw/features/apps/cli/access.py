@@ -142,7 +142,7 @@ def prepared_policy(
 
 def attach_policy(
     api: ApiClient,
-    option: str,
+    policy: str,
     app_id: str,
     *,
     read_hash: Callable[[str], str] = read_password_hash,
@@ -151,12 +151,12 @@ def attach_policy(
     path = f"/api/v3/apps/{segment(app_id)}"
     current = api.request("GET", path)
     app = api.result(current)
-    if app["policy"] not in (None, app_id if user_of(option) else option):
+    if app["policy"] not in (None, app_id if user_of(policy) else policy):
         raise CommandError(
             f"{app_id} has policy {app['policy']}; pass --policy {app['policy']}, or first run: "
-            f"smartgw apps set {app_id} --policy {shlex.quote(option)}"
+            f"smartgw apps set {app_id} --policy {shlex.quote(policy)}"
         )
-    with prepared_policy(api, option, app_id, tenant=app["tenant"], read_hash=read_hash) as name:
+    with prepared_policy(api, policy, app_id, tenant=app["tenant"], read_hash=read_hash) as name:
         if app["policy"] is None:
             condition = {"If-Match": str(current.etag)}
             api.result(api.request("PATCH", path, {"policy": name}, condition))
