@@ -78,6 +78,8 @@ PROBES = (
     Probe("/admin/export", user="anna"),
     Probe("/orgs/acme/admin", client=OFFICE, user="bo"),
     Probe("/orgs/other/admin", key=True),
+    Probe("/admin/export", domain=BROWSER_DOMAIN, user="anna"),
+    Probe("/orgs/acme/admin", "POST", OFFICE, BROWSER_DOMAIN, user="bo"),
 )
 
 
@@ -169,6 +171,21 @@ def _password(*users: str) -> Guard:
     return Guard(entry, lambda probe: probe.user in users, Verdict.NEEDS_CREDENTIAL)
 
 
+def _sign_in(*users: str, exempt: str = "") -> Guard:
+    def admits(probe: Probe) -> bool:
+        # Over plain HTTP, only a localhost name accepts passwords.
+        has_password = probe.user in users and probe.domain == BROWSER_DOMAIN
+        return has_password or bool(exempt and probe.path.startswith(exempt))
+
+    settings = {"users": dict.fromkeys(users, _HASH), "exempt": [exempt] if exempt else []}
+    entry = {"sign_in": _without_empty(settings)}
+    return Guard(entry, admits, Verdict.NEEDS_CREDENTIAL, has_exceptions=bool(exempt))
+
+
+def _without_empty(fields: Json) -> Json:
+    return {name: value for name, value in fields.items() if value}
+
+
 def _allow(*clients: str) -> Guard:
     entry = {"ip_filter": {"allow": list(clients)}}
     return Guard(entry, lambda probe: probe.client in clients, Verdict.WRONG_NETWORK, True)
@@ -188,6 +205,9 @@ GUARDS = (
     Guard({"ip_filter": {"allow": ["0.0.0.0/0", "::/0"]}}, ALWAYS.holds, Verdict.WRONG_NETWORK),
     _block(OFFICE),
     _block(OFFICE, HOME),
+    _sign_in("anna"),
+    _sign_in("anna", "bo"),
+    _sign_in("anna", exempt="/orgs/acme"),
 )
 Plugins = tuple[Guard | str, ...]
 """A string is the name of a policy."""
@@ -272,10 +292,6 @@ def document_of(key: str, record: Record, name_of: Namer) -> Json:
     return _without_empty({"routes": routes, "upstreams": upstreams, "plugins": plugins})
 
 
-def _without_empty(fields: Json) -> Json:
-    return {name: value for name, value in fields.items() if value}
-
-
 @dataclass(frozen=True)
 class Config:
     """All the records of one example."""
@@ -300,7 +316,9 @@ class Config:
     def guards(self, name: str, route: Route) -> Iterator[Guard]:
         """Yield the guards of a route, in the order in which they run."""
         policy = (self.app(name) or App()).policy
-        for plugin in (*filter(None, [policy]), *self.rules(name).plugins, *route.plugins):
+        # The app's policy runs only once, even if the rules name it too.
+        listed = (it for it in (*self.rules(name).plugins, *route.plugins) if it != policy)
+        for plugin in (*filter(None, [policy]), *listed):
             if isinstance(plugin, Guard):
                 yield plugin
             else:
@@ -328,9 +346,21 @@ class Config:
         has_invalid_key = probe.user and any("require_caller" in guard.entry for guard in guards)
         if has_invalid_key or (app.needs_key and not probe.key):
             return Outcome(Verdict.NEEDS_CREDENTIAL)
+        remaining = probe
+        is_denied = any(
+            guard.refusal is Verdict.WRONG_NETWORK and not guard.admits(probe) for guard in guards
+        )
         for guard in guards:
-            if not guard.admits(probe):
+            is_sign_in = "sign_in" in guard.entry
+            is_exempt = guard.admits(probe._replace(user=""))
+            needs_password = (is_sign_in or "basic_auth" in guard.entry) and not is_exempt
+            if needs_password and is_denied:  # Address filters apply before any password.
+                return Outcome(Verdict.WRONG_NETWORK)
+            if not guard.admits(probe if is_sign_in else remaining):
                 return Outcome(guard.refusal)
+            # sign_in removes the password that it used, and only another sign_in still sees it.
+            if is_sign_in and not is_exempt:
+                remaining = probe._replace(user="")
         if route.to == "broken":
             return Outcome(Verdict.BROKEN)
         target = other_app(name) if route.to == "other" else name

@@ -35,6 +35,7 @@ _VERDICTS_BY_STATUS = {
     BROKEN_STATUS: Verdict.BROKEN,
 }
 _VERDICTS_BY_REASON = {
+    "not_allowed": Verdict.NEEDS_CREDENTIAL,
     "ip_denied": Verdict.WRONG_NETWORK,
     "no_route": Verdict.NO_ROUTE,
     "route_method_not_allowed": Verdict.NO_ROUTE,
