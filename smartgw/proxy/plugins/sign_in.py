@@ -64,7 +64,7 @@ class SignInPlugin(Plugin):
         self._hostnames = frozenset(name.lower().encode() for name in hostnames)
         exempt = _read(settings, "exempt", 100, _PATH, "a path prefix such as /webhooks")
         self._exempt = tuple(path.rstrip("/").encode() + b"/" for path in exempt)
-        self.users = read_users(settings) if "users" in settings else {}
+        self.users = {} if settings.value("users") is None else read_users(settings)
         self.accounts = frozenset(account_id(*user) for user in self.users.items())
         self.passwords = Users(self.users)
         self.prompts = bool(self.users)
