@@ -208,7 +208,8 @@ async def _restore(
 def _wait_for_gateway(settings: Settings, revision: int) -> None:
     """Wait until this machine's gateway, if it is running, has switched to the restored state.
 
-    Until then, the next command would read the old state, and its writes would be rejected.
+    Until it has read that state, the next command would see the old one, and its writes would be
+    rejected. Requests follow the old state for longer, until the routing tables are rebuilt.
     """
     endpoint = ApiEndpoint(connectable(settings.listen.internal))
     deadline = time.monotonic() + _SWITCH_TIMEOUT
@@ -218,10 +219,11 @@ def _wait_for_gateway(settings: Settings, revision: int) -> None:
         except CommandError:
             return
         match readiness:
-            case {"state": {"age_seconds": 0, "revision": int(applied)}} if applied >= revision:
-                return
+            case {"state": {"age_seconds": 0, "settled": True, "revision": int(applied)}}:
+                if applied >= revision:
+                    return
         time.sleep(_POLL_INTERVAL)
-    warning = "warning: this gateway has not loaded the restored state yet; see `smartgw status`"
+    warning = "warning: this gateway is not serving the restored state yet; see `smartgw status`"
     report([warning], sys.stderr)
 
 

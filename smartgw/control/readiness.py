@@ -118,8 +118,13 @@ class ReadinessTracker:
             without_table=self.hosts.missing(),
             undecided=pending,
             problems=problems,
-            state=context.shared.summary(),
+            state=context.shared.summary() | {"settled": self._is_state_settled()},
         )
+
+    def _is_state_settled(self) -> bool:
+        """Return whether every process has caught up with the state that the gateway has read."""
+        report, state = self._context.applier.report, self._context.shared.source.state
+        return report is not None and report.answered >= state.generation
 
     def _pending(self) -> Sequence[str]:
         context = self._context

@@ -55,6 +55,11 @@ class StateDigest(Model):
             "loaded."
         ),
     )
+    settled: bool = Field(
+        description=(
+            "Whether every change up to `revision` is either in effect for requests, or rejected."
+        ),
+    )
 
 
 class Ready(Model):

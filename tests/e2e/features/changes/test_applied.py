@@ -1,5 +1,6 @@
 """Changes at two real gateways, one of them with workers."""
 
+import contextlib
 import json
 import os
 import re
@@ -165,22 +166,53 @@ def test_ack_means_every_process_applied_the_change(gateway_pair: list[Gateway],
     call(gateway_pair[0], "PUT", "/api/v3/apps/acked?wait=61", {}, 400)
 
 
-def test_frozen_worker_delays_the_ack(gateway_pair: list[Gateway]) -> None:
-    """An ACK covers all of the gateway's processes."""
-    pid = gateway_pair[0].pid
+@contextlib.contextmanager
+def frozen_worker(gateway: Gateway) -> Iterator[None]:
+    """Pause one of a gateway's workers."""
+    pid = gateway.pid
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     worker = next(
         child for child in children if "--channel" in Path(f"/proc/{child}/cmdline").read_text()
     )
     os.kill(int(worker), signal.SIGSTOP)
     try:
+        yield
+    finally:
+        os.kill(int(worker), signal.SIGCONT)
+
+
+def test_frozen_worker_delays_the_ack(gateway_pair: list[Gateway]) -> None:
+    """An ACK covers all of the gateway's processes."""
+    with frozen_worker(gateway_pair[0]):
         assert (
             GATEWAY_NAMES[0]
             in call(gateway_pair[1], "PUT", "/api/v3/apps/late?wait=1", {}, 201)["silent"]
         )
-    finally:
-        os.kill(int(worker), signal.SIGCONT)
     assert apply(gateway_pair[1], apps={"late": {}})["acked"] == GATEWAY_NAMES
+
+
+def test_restore_waits_until_requests_see_it(
+    gateway_pair: list[Gateway], run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The gateway reads a restored state before its workers serve it."""
+    gateway = gateway_pair[0]
+    backup = f"earlier.backup --config {gateway.config}"
+    restore = f"backup restore --force --only state {backup}"
+    warning = "is not serving the restored state yet"
+    code, output = run(f"backup create {backup}")
+    assert code == 0, output
+
+    apply(gateway, apps={"newer": {}}, rules={"newer": respond_with("newer")})
+    with frozen_worker(gateway), monkeypatch.context() as patch:
+        patch.setattr("smartgw.cli.restore._SWITCH_TIMEOUT", 1.0)
+        code, output = run(restore)
+    assert (code, warning in output) == (0, True), output
+
+    apply(gateway, apps={"newer": {}}, rules={"newer": respond_with("newer")})
+    assert fetch_text(gateway, "newer") == "newer"
+    code, output = run(restore)
+    assert (code, warning in output) == (0, False), output
+    assert {fetch_text(gateway, "newer") for _ in range(6)} == {"404"}
 
 
 def test_rollback_restores_the_previous_version(gateway_pair: list[Gateway]) -> None:
