@@ -231,12 +231,12 @@ class RouteTable:
         return found if len(found) == len(route.to) else []
 
     def is_blocked(self, route: Route) -> bool:
-        """Return whether a route's upstreams only send 4xx errors, which makes them a guard.
+        """Return whether a route's upstreams only send 401 or 403, which makes them a guard.
 
-        A 5xx status stands for maintenance or a missing backend, which are meant to end.
+        Other statuses stand for a missing page, a missing backend or maintenance.
         """
         statuses = self.error_statuses(route)
-        return len(statuses) > 0 and max(statuses) < 500
+        return len(statuses) > 0 and all([status in (401, 403) for status in statuses])
 
     def _guards_of(self, route: Route) -> frozenset[str]:
         """Return a route's guards, in a form that can be compared between routes."""
