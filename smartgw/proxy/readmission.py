@@ -23,7 +23,6 @@ from smartgw.routing.rules.document import (
     UpstreamUrl,
     UrlUpstream,
 )
-from smartgw.routing.rules.routed import Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.exchange import Exchange
 from smartgw_hosts.http.heads import CHUNKED
@@ -179,7 +178,7 @@ def _plugin_refusal(probe: Exchange, exchange: Exchange) -> CallerRefusal | None
         if isinstance(outcome, PluginRefusal):
             return CallerRefusal(outcome.reason, outcome.detail)
         if isinstance(outcome, PluginOperation):
-            if not _has_passed(probe, routed, plugin, outcome, _plugins(exchange)):
+            if not _has_passed(exchange, plugin, outcome):
                 return _NEW_GUARD
         elif outcome is not None:
             return _NEW_GUARD
@@ -188,19 +187,13 @@ def _plugin_refusal(probe: Exchange, exchange: Exchange) -> CallerRefusal | None
     return None if has_session or routed.is_still_allowed is None else _NEW_GUARD
 
 
-def _has_passed(
-    probe: Exchange,
-    routed: Routed,
-    plugin: Plugin,
-    operation: PluginOperation,
-    passed: Sequence[Plugin],
-) -> bool:
+def _has_passed(exchange: Exchange, plugin: Plugin, operation: PluginOperation) -> bool:
     """Return whether the plugins that admitted a request have already decided an operation."""
     if isinstance(operation, Charge):
         return True  # rate limits apply to new requests
-    same_kind = [old for old in passed if old.name == plugin.name]
     if isinstance(operation, CheckPassword):
-        # Only this user's hash matters, and a secret can change it without changing the entry.
-        return any(old.request(probe, routed) == operation for old in same_kind)
+        # Only this user's hash matters. A password beside a key or a session was never checked.
+        return exchange.routed is not None and operation in exchange.routed.password_checks
     # A guard uses `Decide` to send the visitor away.
-    return not isinstance(operation, Decide) and any(old.text == plugin.text for old in same_kind)
+    is_same_entry = any(old.text == plugin.text for old in _plugins(exchange))
+    return is_same_entry and not isinstance(operation, Decide)

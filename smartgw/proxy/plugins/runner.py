@@ -161,6 +161,8 @@ class PluginRunner:
         if isinstance(operation, Charge):
             return self._limits.charge(exchange, operation, callback)
         if isinstance(operation, CheckPassword):
+            assert exchange.routed is not None
+            exchange.routed.password_checks += (operation,)
             return self.passwords.check(exchange, operation, callback)
         if isinstance(operation, CallPython):
             if self._files is None:

@@ -177,6 +177,7 @@ class Routed:
         charged_app: for a forwarded request, the app that the client called if known, else "".
         operation: for a forwarded request, the format or price name that the sender supplied.
         user: the user name that `basic_auth` or `sign_in` has verified, or empty.
+        password_checks: the `CheckPassword` operations that the request has had to pass.
         visit: the `sign_in.Visit` of a request to an app whose visitors sign in, or None.
         is_still_allowed: given the exchange, returns whether the visitor's session is still valid.
         public_cors: a rule allows every origin to read the response, instead of the app's list.
@@ -202,6 +203,7 @@ class Routed:
         "max_body_bytes",
         "next_plugin",
         "operation",
+        "password_checks",
         "plugins",
         "public_cors",
         "received",
@@ -239,6 +241,7 @@ class Routed:
         self.charged_app = ""
         self.operation = b""
         self.user = b""
+        self.password_checks: tuple[object, ...] = ()
         self.visit: object = None
         self.is_still_allowed: Callable[[Any], bool] | None = None
         self.public_cors = False
