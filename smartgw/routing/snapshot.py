@@ -429,6 +429,11 @@ class Snapshot:
             position = hostname.find(b".", position + 1)
         return position >= 0
 
+    def is_custom_domain(self, app_id: str, hostname: bytes) -> bool:
+        """Return whether a hostname matches one of the app's verified custom domains."""
+        wildcard = b"*." + hostname.partition(b".")[2]
+        return app_id in (self.domains.get(hostname), self.domains.get(wildcard))
+
     def covers_other_tenants(self, tenant: str, domain: bytes) -> bool:
         """Return whether another tenant has an app at this domain or a subdomain of it; O(1)."""
         app_id = self._app_id_for(domain)

@@ -25,7 +25,7 @@ _FORM: Final = """{error}<form method="post" action="{action}">
 
 def password_form(ticket: Ticket, sealed: str, username: str = "", error: str = "") -> bytes:
     """Render the form for a ticket, whose encrypted text is `sealed`."""
-    tenant, app_id, _ = ticket.audience
+    tenant, _, hostname = ticket.audience
     owner = "" if tenant == DEFAULT_TENANT else f', which belongs to the tenant "{tenant}"'
     form = _FORM.format(
         error=error and f'<p role="alert">{escape(error)}</p>',
@@ -36,4 +36,4 @@ def password_form(ticket: Ticket, sealed: str, username: str = "", error: str = 
         password_focus=" autofocus" if username else "",
     )
     text = f"Enter your password for {ticket.origin}{owner}."
-    return browser.page(f"Sign in to {app_id}", text, form)
+    return browser.page(f"Sign in to {hostname}", text, form)

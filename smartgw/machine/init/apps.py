@@ -132,8 +132,8 @@ def connect_app(
     elif host is not None and not exists:
         _warn(
             f"{app.name} was deleted and is not served; undo that with `smartgw rollback`, or "
-            f"create it again, open to everyone, with `smartgw apps create {app.name}`; then "
-            "repeat this command while the gateway is running"
+            f"create it again with `smartgw apps create {app.name}` (add --policy NAME to keep it "
+            "private); then repeat this command while the gateway is running"
         )
         return []
     elif host is not None and _is_in_foreground(directory):

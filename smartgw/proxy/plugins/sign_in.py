@@ -46,6 +46,7 @@ class SignInPlugin(Plugin):
         users: The password hash of each user. Empty if people sign in through the provider.
         accounts: The `account_id` of each user.
         passwords: Builds the check of a name and a password.
+        allows_custom_domains: Whether people can sign in on all of the app's custom domains.
     """
 
     guard = True
@@ -68,6 +69,7 @@ class SignInPlugin(Plugin):
         self.accounts = frozenset(account_id(*user) for user in self.users.items())
         self.passwords = Users(self.users)
         self.prompts = bool(self.users)
+        self.allows_custom_domains = bool(self.users) and not self._hostnames
         self.needs_provider = bool(emails or domains or self.groups)
         if self.users and self.needs_provider:
             settings.refuse(
@@ -117,6 +119,7 @@ class SignInPlugin(Plugin):
             passwords=frozenset((name.decode(), hashed) for name, hashed in self.users.items()),
             anonymous_callers=exemption if self._exempt else "",
             allowed=frozenset(f"{kind} {item}" for kind, items in lists.items() for item in items),
+            denied=frozenset(() if self.allows_custom_domains else ("unlisted custom domains",)),
         )
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:

@@ -645,4 +645,8 @@ def test_custom_domains_and_catch_all_names_are_not_declared(
         DomainUpdate("labeled.test", "shop", is_labeled=True),
     ]
     table.register(updates, ())
-    assert table.publish().is_declared("shop", hostname, listener) is expected
+    snapshot = table.publish()
+    assert snapshot.is_declared("shop", hostname, listener) is expected
+    is_custom = hostname in (b"customer.test", b"a.customers.test")
+    assert snapshot.is_custom_domain("shop", hostname) is is_custom
+    assert not snapshot.is_custom_domain("other", hostname)

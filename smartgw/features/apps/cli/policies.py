@@ -54,7 +54,7 @@ _SIGN_IN: Final = {
     "domains": ("--allow-domain", "DOMAIN", "admit people with an address at these domains"),
     "groups": ("--allow-group", "GROUP", "admit members of these groups"),
     "key_groups": ("--allow-key-group", "GROUP", "admit API keys that are in these groups"),
-    "hostnames": ("--allow-hostname", "NAME", "let people sign in on these custom domains"),
+    "hostnames": ("--allow-hostname", "NAME", "allow sign-in on only these custom domains"),
     "exempt": ("--exempt", "PATH", "serve these path prefixes without a sign-in"),
 }
 """The flag, placeholder and help for each list in the `sign_in` plugin."""

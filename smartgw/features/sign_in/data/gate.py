@@ -229,8 +229,10 @@ class Visit:
         listener = exchange.downstream.client_address.listener
         table = self._proxy.targets.table_of(exchange)
         assert exchange.vhost is not None
-        is_declared = table.is_declared(exchange.vhost.app_id, exchange.hostname, listener)
-        return is_declared or rule.lists_hostname(exchange.hostname)
+        app_id, hostname = exchange.vhost.app_id, exchange.hostname
+        if table.is_declared(app_id, hostname, listener) or rule.lists_hostname(hostname):
+            return True
+        return rule.allows_custom_domains and table.is_custom_domain(app_id, hostname)
 
     def _session(self, exchange: Exchange, cookie_name: str) -> Session | None:
         cookie = self._cookies.get(cookie_name)

@@ -12,8 +12,9 @@ from urllib.parse import urlencode, urlsplit
 import pytest
 
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.gateway import Gateway
+from tests.support.gateway import Gateway, wait_until
 from tests.support.raw_http import RawResponse
+from tests.support.servers import free_port
 from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.upstreams import Connection, Script, serve
 
@@ -95,8 +96,11 @@ class Client:
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
+    name_server = f"127.0.0.1:{free_port()}"
     with run_platform(
         hostnames=["api.test"],
+        dns={"listen": [name_server], "response_rate_limit": 0},
+        domains={"private_networks": ["127.0.0.0/8"], "resolvers": [name_server]},
         proxy={"trusted_proxies": ["127.0.0.1/32"]},
         processes={"workers": 2},
     ) as platform:
@@ -127,6 +131,33 @@ def test_signing_in_and_out_across_gateways(platform: Platform, app: App, client
     assert client.send(app.url).status == 401
     client.cookies[urlsplit(app.url).netloc] = stolen
     assert client.send(app.url).status == 401
+
+
+def test_passwords_work_on_verified_custom_domains(platform: Platform, client: Client) -> None:
+    app, zone = App(platform), "dns/zones/example.com"
+    platform.call_ok("PUT", f"apps/{app.id}?wait=30&force=true", {"hostnames": ["*"]})
+    platform.call_ok("PUT", zone, {"nameservers": ["ns.example.com."]})
+    platform.call_ok("PUT", f"apps/{app.id}/domains/pending.example.com?wait=30", {})
+    domain, url = f"apps/{app.id}/domains/shop.example.com", "https://shop.example.com/"
+    records = platform.call_ok("PUT", domain, {})["records"]
+    proof = next(record for record in records if record["proof"] == "txt")
+    rrset = {"ttl": 60, "rdata": [json.dumps(proof["value"])]}
+    platform.call_ok("PUT", f"{zone}/rrsets/{proof['name']}./TXT?wait=30", rrset)
+    wait_until(lambda: platform.call("POST", f"{domain}/check").status == 200)
+    wait_until(lambda: client.send(url).status == 401)
+
+    assert b"<h1>Sign in to shop.example.com<" in client.send(client.follow(url)).body
+    client.sign_in(url)
+    assert seen(client.send(url)) == SIGNED_IN
+    assert seen(Client(client.gateway).send(url, basic())) == SIGNED_IN
+    for unverified in ("https://pending.example.com/", "https://stranger.test/"):
+        assert client.send(unverified, basic()).status == 403
+
+    app.set_rules({**RULE, "hostnames": ["other.example.com"]})
+    assert client.send(url).status == client.send(url, basic()).status == 403
+    app.set_rules({**RULE, "hostnames": ["shop.example.com"]})
+    assert seen(client.send(url)) == SIGNED_IN
+    platform.call_ok("PUT", f"apps/{app.id}?wait=30&force=true", {"hostnames": []})
 
 
 def test_the_form_rejects_wrong_passwords_and_other_sites(app: App, client: Client) -> None:
