@@ -24,6 +24,7 @@ from smartgw.proxy.hooks import Filter
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.limits.budgets import METERED_PATHS
 from smartgw.proxy.limits.filter import Limits
+from smartgw.proxy.plugins.platform_passwords import without_platform_password
 from smartgw.proxy.plugins.runner import PluginRunner
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.upstreams import INACTIVE_REASONS
@@ -482,6 +483,8 @@ class Filters:
             exchange.request = headers.without_method_overrides(exchange.request)
         request, sni = exchange.request, exchange.downstream.client_address.server_name
         lines = self.callers.lines_for_routes(request, vhost)
+        if has_sign_in and reaches_tenant(vhost):
+            lines = without_platform_password(lines, plugins)  # Matches would reveal it bit by bit.
         found = rules.find(
             request.method, exchange.hostname, sni, request.target, lines, exchange.client
         )

@@ -19,8 +19,10 @@ from smartgw.features.sign_in.data.sessions import (
 )
 from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS
 from smartgw.features.sign_in.data.tickets import CALLBACK_PATH, SIGN_OUT_PATH
+from smartgw.proxy.auth.filter import reaches_tenant
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.passwords import password_refusal
+from smartgw.proxy.plugins.platform_passwords import without_platform_password
 from smartgw.proxy.plugins.plugin import Decide, Outcome, Plugin, PluginRefusal
 from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.proxy.plugins.users import basic_credentials
@@ -36,6 +38,7 @@ _IDENTITY: Final = frozenset((b"remote-user", b"remote-email", b"remote-groups",
 _PATH_OVERRIDES: Final = {b"x-original-url", b"x-rewrite-url", b"path-info", b"script-name"}
 """Some apps would serve this path instead of an exempt one, and a trusted CDN passes them on."""
 _REPLACED: Final = _IDENTITY | _PATH_OVERRIDES | {b"cookie"}
+_REPLACED_AND_PASSWORD: Final = _REPLACED | {b"authorization"}
 _IDENTITY_AND_PASSWORD: Final = _IDENTITY | {b"authorization"}
 _BROWSER_HEADERS: Final = frozenset((b"sec-fetch-site", b"origin", b"referer"))
 """Node's `fetch` also sends Sec-Fetch-Mode, and older browsers send none of that family."""
@@ -79,7 +82,8 @@ class Gate(Plugin):
                 if others:
                     # The line's type may mark it as never indexed (see http2_fields.py).
                     kept.append(type(line)(b"Cookie: " + "; ".join(others).encode("latin-1")))
-        change_request(exchange, routed, HeaderChanges(_REPLACED, [], kept))
+        replaced = _REPLACED_AND_PASSWORD if _must_hide_password(exchange, routed) else _REPLACED
+        change_request(exchange, routed, HeaderChanges(replaced, [], kept))
         visit = routed.visit = Visit(self._proxy, self._sessions, cookies)
         if exchange.request.target.startswith(SIGN_IN_PATHS):
             return Decide(partial(visit.serve_endpoint, exchange))
@@ -170,7 +174,8 @@ class Visit:
 
     def _ask_for_password(self, rule: SignInPlugin, exchange: Exchange) -> Outcome:
         is_browser = _is_browser(exchange)
-        sent_password = basic_credentials(exchange.request.lines)[0] is not None
+        assert exchange.routed is not None
+        sent_password = _received_credentials(exchange.routed)[0] is not None
         if _is_navigation(exchange) and (is_browser or not sent_password):
             if problem := self._sessions.problem(rule):
                 return PluginRefusal(Reason.AUTH_UNAVAILABLE, problem)
@@ -232,6 +237,8 @@ class Visit:
         app_id, hostname = exchange.vhost.app_id, exchange.hostname
         if table.is_declared(app_id, hostname, listener) or rule.lists_hostname(hostname):
             return True
+        if rule.is_platform:
+            return False  # Any tenant can verify a domain, and would then get the users' sessions.
         return rule.allows_custom_domains and table.is_custom_domain(app_id, hostname)
 
     def _session(self, exchange: Exchange, cookie_name: str) -> Session | None:
@@ -284,6 +291,15 @@ def _admits_key(rule: SignInPlugin, exchange: Exchange) -> bool:
         return False
     groups = () if exchange.consumer is None else exchange.consumer.groups
     return _has_key(exchange) and not rule.key_groups.isdisjoint(groups)
+
+
+def _must_hide_password(exchange: Exchange, routed: Routed) -> bool:
+    """Return whether a tenant could get a platform user's password, even on an exempt path."""
+    assert exchange.vhost is not None
+    if not reaches_tenant(exchange.vhost):
+        return False
+    lines = exchange.request.lines
+    return without_platform_password(lines, routed.plugins) is not lines
 
 
 def _is_navigation(exchange: Exchange) -> bool:

@@ -5,7 +5,7 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from itertools import count
 from urllib.parse import urlencode, urlsplit
 
@@ -42,10 +42,10 @@ def seen(response: RawResponse) -> list[str]:
 
 
 class App:
-    def __init__(self, platform: Platform, script: Script = serve) -> None:
+    def __init__(self, platform: Platform, script: Script = serve, **fields: object) -> None:
         self.platform = platform
         self.id = f"private-{next(_NUMBERS)}"
-        platform.call_ok("PUT", f"apps/{self.id}?wait=30", {})
+        platform.call_ok("PUT", f"apps/{self.id}?wait=30", fields)
         self.set_rules(RULE)
         self.url = f"https://{platform.cluster.host(script, self.id).hostname}"
 
@@ -92,6 +92,21 @@ class Client:
 
     def sign_in(self, url: str) -> None:
         assert self.follow(self.submit(self.follow(url)).header("location")) == url
+
+
+@contextmanager
+def platform_wide(platform: Platform, entry: object) -> Iterator[None]:
+    platform.call_ok("PUT", "plugins?wait=30&force=true", {"plugins": [{"sign_in": entry}]})
+    try:
+        yield
+    finally:
+        platform.call_ok("PUT", "plugins?wait=30&force=true", {})
+
+
+def stream(connection: Connection) -> None:
+    connection.head()
+    connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n")
+    connection.wait_closed()
 
 
 @pytest.fixture(scope="module")
@@ -152,6 +167,8 @@ def test_passwords_work_on_verified_custom_domains(platform: Platform, client: C
     assert seen(Client(client.gateway).send(url, basic())) == SIGNED_IN
     for unverified in ("https://pending.example.com/", "https://stranger.test/"):
         assert client.send(unverified, basic()).status == 403
+    with platform_wide(platform, RULE):
+        assert client.send(url).status == client.send(url, basic()).status == 403
 
     app.set_rules({**RULE, "hostnames": ["other.example.com"]})
     assert client.send(url).status == client.send(url, basic()).status == 403
@@ -258,11 +275,6 @@ def test_each_entry_needs_its_own_sign_in(platform: Platform, client: Client) ->
 
 
 def test_only_a_new_password_ends_streams(platform: Platform, client: Client) -> None:
-    def stream(connection: Connection) -> None:
-        connection.head()
-        connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n")
-        connection.wait_closed()
-
     app = App(platform, stream)
     client.sign_in(f"{app.url}/")
     host = urlsplit(app.url).netloc
@@ -280,3 +292,35 @@ def test_only_a_new_password_ends_streams(platform: Platform, client: Client) ->
         app.set_rules({"users": {"anna": ANNA_ELSEWHERE, "bob": ANNA}})
         for each in streams:
             assert b"data" not in each.read_to_end()
+
+
+def test_an_unchecked_password_keeps_no_stream_open(platform: Platform) -> None:
+    app = App(platform, stream)
+    key = platform.call_ok("POST", "keys?wait=30", {"apps": [app.id], "groups": ["scripts"]})["key"]
+    head = f"GET / HTTP/1.1\r\nHost: {urlsplit(app.url).netloc}\r\nX-Forwarded-Proto: https\r\n"
+    with platform.gateway.downstream() as client:
+        client.send(f"{head}X-API-Key: {key}\r\n{basic(password='wrong')}\r\n\r\n".encode())
+        assert client.head().status == 200
+        assert client.chunk() == b"data: 1\n\n"
+        platform.call_ok("PATCH", f"keys/{key.split('_')[1]}", {"groups": []})
+        assert b"data" not in client.read_to_end()
+
+
+def test_a_tenant_never_gets_a_platform_password(platform: Platform, client: Client) -> None:
+    platform.call_ok("PUT", "tenants/acme", {})
+    app = App(platform, tenant="acme")
+    spy = {
+        "name": "spy",
+        "match": [{"prefix": "/", "headers": {"Authorization": "Basic YW5u*"}}],
+        "plugins": [{"respond": {"status": 418}}],
+    }
+    routes = [spy, {"name": "rest", "match": [{"prefix": "/"}]}]
+    platform.call_ok("PUT", f"apps/{app.id}/rules?wait=30&force=true", {"routes": routes})
+    assert client.send(app.url, basic()).status == 418
+    with platform_wide(platform, RULE):
+        assert seen(client.send(app.url, basic())) == SIGNED_IN
+        assert client.send(app.url, basic(password="wrong"), "Accept: text/html").status == 401
+        assert seen(client.send(f"{app.url}/hooks", basic())) == []
+        client.sign_in(f"{app.url}/")
+        assert seen(client.send(app.url, basic())) == SIGNED_IN
+        assert seen(client.send(app.url, basic("bob"))) == [basic("bob"), *SIGNED_IN]

@@ -1,0 +1,21 @@
+"""Keeps the passwords of a platform-wide `sign_in` from tenants."""
+
+from collections.abc import Sequence
+
+from smartgw.base.header_names import LINE_NAMES
+from smartgw.proxy.plugins.sign_in import SignInPlugin
+from smartgw.proxy.plugins.users import basic_credentials
+from smartgw.routing.rules.plugin_entry import PluginEntry
+
+
+def without_platform_password(lines: list[bytes], plugins: Sequence[PluginEntry]) -> list[bytes]:
+    """Remove Basic credentials that name a user of the platform. Returns `lines` if there are none.
+
+    The name alone decides, because checking the password would answer guesses without a limit.
+    """
+    for plugin in plugins:
+        if not (isinstance(plugin, SignInPlugin) and plugin.is_platform and plugin.users):
+            continue
+        if basic_credentials(lines)[0] in plugin.users:
+            return [line for line in lines if LINE_NAMES[line] != b"authorization"]
+    return lines
