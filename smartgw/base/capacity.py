@@ -7,6 +7,8 @@ from typing import Final
 class CapacityLimit(StrEnum):
     """A limit that can delay or reject a request. The value is its setting's name, if any."""
 
+    CLIENT_BUFFERS = "client_buffers"
+    CLIENT_SHARE = "client_share"
     CONNECTIONS = "limits.connections"
     CONNECTIONS_PER_ADDRESS = "limits.connections_per_address"
     CONNECTIONS_PER_HOST = "upstream.max_connections_per_host"
@@ -32,6 +34,15 @@ class CapacityLimit(StrEnum):
 
 
 _TEXTS: Final = {
+    CapacityLimit.CLIENT_SHARE: (
+        "this address has too many requests in progress at a busy app",
+        "Find the addresses in the access log, and deny unwanted ones with ip_filter.",
+    ),
+    CapacityLimit.CLIENT_BUFFERS: (
+        "too much data from or for this address is waiting to be read",
+        "If these clients are legitimate, speed up the app or give the gateway more memory "
+        "(limits.memory_mib).",
+    ),
     CapacityLimit.CONNECTIONS: (
         "too many client connections",
         "Raise limits.connections, or add gateways.",

@@ -18,6 +18,7 @@ from smartgw.control.health.history import ProblemHistory, root_causes
 from smartgw.control.health.problems import LOGS_DROPPED
 from smartgw.control.services import Services
 from smartgw.control.status import GatewayHealth
+from smartgw.proxy.worker.topics import BUSY_HOST_CAUSES
 from smartgw.telemetry.detect_runtime import detect_runtime
 from smartgw.telemetry.failed_requests import FailedRequest, FailedRequestLog
 from smartgw.telemetry.problem import Finding, Severity
@@ -86,10 +87,11 @@ class HealthMonitor(BackgroundService):
         self._collect_traffic()
         # Concurrently, so that a slow or failing check does not hold up the other features.
         results = await asyncio.gather(*(feature.check(now) for feature in context.features))
+        causes = await self._busy_host_causes(now)
         # A replaced process may drain for minutes with keys that have since been rotated. Its
         # findings would be false alarms in the log that it shares with the serving process.
         if not context.is_replaced:
-            findings = [*self._health.findings(), *chain(*results), *self._findings(now)]
+            findings = [*self._health.findings(), *chain(*results), *self._findings(now, causes)]
             self._record(findings, wall_time)
         for event in self._events.flush(wall_time):
             if event.kind not in _LOGGED_ELSEWHERE:
@@ -109,11 +111,19 @@ class HealthMonitor(BackgroundService):
             return request
         return request._replace(tenant=self._context.apps.tenant_of(request.app_id))
 
-    def _findings(self, now: float) -> Iterator[Finding]:
+    async def _busy_host_causes(self, now: float) -> set[str]:
+        """Ask the workers which client addresses have filled a host, if one was full."""
+        plane = self._context.data_plane
+        if not self._capacity.has_busy_host(plane.counters().capacity_delayed, now):
+            return set()
+        answers = await plane.call_all(BUSY_HOST_CAUSES, None)
+        return {address for answer in answers for address in answer or ()}
+
+    def _findings(self, now: float, causes: set[str]) -> Iterator[Finding]:
         plane = self._context.data_plane
         counters = plane.counters()
         yield from self._capacity.findings(
-            counters.capacity_delayed, counters.capacity_rejected, now
+            counters.capacity_delayed, counters.capacity_rejected, now, causes
         )
         if dropped := self._dropped.increase(plane.log_lines()[1], now):
             yield Finding(LOGS_DROPPED, {"count": dropped})

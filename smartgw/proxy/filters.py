@@ -41,6 +41,7 @@ from smartgw.routing.wellknown import BUDGETS_PATH, PROBE_PATH, is_download, is_
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw.transport.upstream.client_shares import AddressShares
 from smartgw_hosts.http.syntax import HeadLimits
 from smartgw_hosts.tunnel.handshake import PATH as TUNNEL_PATH
 
@@ -97,6 +98,7 @@ class Filters:
         self.rollout_sign_ins: Callable[[str], list[PluginEntry]] = lambda _: []
         self._hostnames: dict[bytes, bytes] = {}
         self._in_flight = FairShare()
+        self._address_shares = AddressShares()
         self._pseudonym = settings.cluster.encode()
         self._id_prefix = b"%x-" % random.SystemRandom().getrandbits(64)
         self._id_count = 0
@@ -396,14 +398,18 @@ class Filters:
             return FilterAction.PREFLIGHT
         vhost = exchange.vhost
         assert vhost is not None
-        reason = self.admission_refusal(
-            vhost, exchange.tenant, self._counters.requests_in_flight - 1
-        )
+        others = self._counters.requests_in_flight - 1
+        reason = self.admission_refusal(vhost, exchange.tenant, others)
+        # From here on, a single app may have used half of its share.
+        if reason is None and 4 * others >= self._max_requests and vhost.app_id:
+            used = others + self._in_flight.usage(exchange.tenant, vhost.app_id)
+            if not self._address_shares.admit(exchange, vhost.app_id, self._max_requests - used):
+                exchange.exceeded_limit = CapacityLimit.CLIENT_SHARE
+                return Reason.OVERLOADED
         if reason is None:
             self._in_flight.add(exchange.tenant, vhost.app_id)
             exchange.admitted = True
         elif reason is Reason.OVERLOADED:
-            others = self._counters.requests_in_flight - 1
             exchange.exceeded_limit = self._reached_limit(vhost, exchange.tenant, others)
         elif reason is Reason.NOT_READY:
             exchange.detail = "The app's record cannot be read by this version of the gateway."
@@ -538,6 +544,8 @@ class Filters:
         """Release the slot of an admitted exchange."""
         assert exchange.vhost is not None
         self._in_flight.remove(exchange.tenant, exchange.vhost.app_id)
+        if self._address_shares.requests:
+            self._address_shares.release(exchange)
 
 
 def _reads_budgets(exchange: Exchange, vhost: VirtualHost) -> bool:

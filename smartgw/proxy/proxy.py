@@ -268,6 +268,17 @@ class Proxy(ExchangeHandler):
         # The exact cause is reported in the host's status, not to the client.
         self.run(exchange, self.router.on_connect_failed, reason)
 
+    def evict(self, exchange: Exchange, limit: CapacityLimit = CapacityLimit.CLIENT_SHARE) -> None:
+        # Neither the host nor a peer is to blame, and the request is not retried.
+        self.chooser.end_attempt(exchange, None)
+        self.targets.fence.abandon(exchange)
+        exchange.exceeded_limit = limit
+        if exchange.status:
+            self.counters.capacity_rejected[limit] += 1
+            self.fail(exchange, Reason.CLIENT_STALLED)
+        else:
+            self.fail(exchange, Reason.OVERLOADED)
+
     def unanswered(self, exchange: Exchange, now: float) -> None:
         self.chooser.probe_other_host(exchange, now)
 

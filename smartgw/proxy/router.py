@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
-from smartgw.base.capacity import limit_named_in
+from smartgw.base.capacity import CapacityLimit, limit_named_in
 from smartgw.base.errors import Reason
 from smartgw.proxy import upstreams
 from smartgw.proxy.chooser import Chooser
@@ -58,6 +58,8 @@ _PATH_FAILED = (Reason.UPSTREAM_RESET, Reason.UPSTREAM_UNRESPONSIVE)
 """Failures that may be caused by the path to a host instead of the host itself."""
 _SIBLING_DECLINED = NO_HOST | {Reason.OVERLOADED, Reason.UPSTREAM_RESET}
 """The errors of a sibling after which an unsent request may go elsewhere."""
+_EVICTING_LIMITS = (CapacityLimit.CLIENT_SHARE, CapacityLimit.CLIENT_BUFFERS)
+"""The limits for which a peer ends a request in progress because of its client."""
 _SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
 _TOKEN_KINDS: Final = {
     AttemptTarget.LOCAL: None,
@@ -493,9 +495,17 @@ class Router:
         if call is not None and not call.format_name and not report.declined:
             # The peer already charged for the request if it reached a host, so a retry is free.
             call.paid = call.paid or reason is None or not unsent
-        if reason in (Reason.OVERLOADED, Reason.SATURATED) and attempts.failure is None:
+        if reason in (Reason.OVERLOADED, Reason.SATURATED):
             limit = limit_named_in(headers.first_value(head.lines, b"proxy-status") or b"")
-            if limit is not None and plan is not None and plan.attempt is not None:
+            if limit is not None and limit in _EVICTING_LIMITS and not unsent:
+                # The peer evicted the request. A host has seen it, and the client is the cause.
+                self._chooser.end_attempt(exchange, None, peer_replied=True)
+                exchange.sent = _SENT.get(report.sent, exchange.sent)
+                exchange.detail = limit.detail
+                self._handler.fail(exchange, Reason.OVERLOADED)
+                return False
+            is_first = attempts.failure is None
+            if is_first and limit is not None and plan is not None and plan.attempt is not None:
                 exchange.detail = f"in cluster {plan.attempt.cluster}, {limit.detail}"
         if report.restarting and attempts.restarting is None and exchange.forward is not _SIBLING:
             attempts.restarting = Destination(exchange)

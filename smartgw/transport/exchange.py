@@ -37,6 +37,8 @@ SAFE_METHODS: Final = frozenset(method.encode() for method in guard.SAFE_METHODS
 
 PENDING_LIMIT: Final = 65_536
 """Maximum request body bytes buffered while waiting for an upstream."""
+_PART_OVERHEAD: Final = 64
+"""Bytes of memory that each part of a body takes in addition to its content."""
 
 
 class Sent(IntEnum):
@@ -202,6 +204,10 @@ class UpstreamStream(ABC):
     @abstractmethod
     def unsent(self) -> int:
         """Return the number of written bytes that the host has not acknowledged."""
+
+    def buffered(self) -> int:
+        """Return the number of written bytes that are still in this process's memory."""
+        return 0
 
     @abstractmethod
     def reset(self) -> None:
@@ -389,6 +395,12 @@ class ExchangeHandler(ABC):
     @abstractmethod
     def attempt_failed(self, exchange: "Exchange", reason: Reason) -> None:
         """Handle a failure to connect to the chosen host or peer. Nothing was sent."""
+
+    @abstractmethod
+    def evict(
+        self, exchange: "Exchange", limit: CapacityLimit = CapacityLimit.CLIENT_SHARE
+    ) -> None:
+        """End a request whose client holds a place or memory that other addresses need."""
 
     @abstractmethod
     def unanswered(self, exchange: "Exchange", now: float) -> None:
@@ -948,6 +960,22 @@ class Exchange:
         else:
             self.pending.append(payload)
         self.pending_size += len(payload)
+
+    def buffered_bytes(self) -> int:
+        """Return the memory that the request body takes, here and in the upstream's buffer."""
+        call, pending = self.call, self.pending
+        if call is not None and call.holding:
+            return self.received
+        kept = 0 if pending is None else self.pending_size + _PART_OVERHEAD * len(pending)
+        # While a body is both kept and being written, the two share its parts.
+        return kept if self.upstream is None else max(kept, self.upstream.buffered())
+
+    def drop_retry_copy(self) -> None:
+        """Stop keeping a body that has been passed to an upstream, which rules out a retry."""
+        keeps_whole_body = self.call is not None and self.call.has_body
+        if self.upstream is not None and self.pending is not None and not keeps_whole_body:
+            self.stop_buffering()
+            self.pending = None
 
     def buffer_for_retry(self, payload: bytes) -> None:
         """Keep a copy of sent body bytes for a retry, while the whole body is small enough."""

@@ -1,13 +1,26 @@
 """Tracks counter increases, and reports the capacity limits reached in the last minute."""
 
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.control.health.problems import LIMIT_REACHED
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.problem import Finding, Severity
+
+_HOST_LIMITS: Final = (
+    CapacityLimit.CLIENT_SHARE,
+    CapacityLimit.CONNECTIONS_PER_HOST,
+    CapacityLimit.HOST_STREAMS,
+    CapacityLimit.TUNNEL_STREAMS,
+)
+_PER_ADDRESS_LIMITS: Final = (
+    CapacityLimit.CLIENT_BUFFERS,
+    CapacityLimit.CLIENT_SHARE,
+    CapacityLimit.CONNECTIONS_PER_ADDRESS,
+)
+_MAX_NAMED: Final = 5
 
 
 class CapacityWatch:
@@ -17,13 +30,21 @@ class CapacityWatch:
         self._delayed = {limit: CounterWindow() for limit in CapacityLimit}
         self._rejected = {limit: CounterWindow() for limit in CapacityLimit}
 
+    def has_busy_host(self, delays: Mapping[CapacityLimit, int], now: float) -> bool:
+        """Return whether a request has waited for a full host in the last minute."""
+        return any(self._delayed[limit].increase(delays[limit], now) for limit in _HOST_LIMITS)
+
     def findings(
         self,
         delays: Mapping[CapacityLimit, int],
         rejections: Mapping[CapacityLimit, int],
         now: float,
+        causes: Collection[str] = (),
     ) -> Iterator[Finding]:
-        """Yield a single finding that lists all limits reached, given the cumulative totals."""
+        """Yield a single finding that lists all limits reached, given the cumulative totals.
+
+        `causes` are the client addresses that have filled a host, as in `RecentCauses`.
+        """
         reached: dict[CapacityLimit, str] = {}
         severity = Severity.INFO
         for limit in CapacityLimit:
@@ -32,14 +53,27 @@ class CapacityWatch:
             if delayed > 0 or rejected > 0:
                 reached[limit] = f"{limit} ({delayed:,} delayed, {rejected:,} rejected)"
             # Any client can hit its own per-address limit, which must not page anyone.
-            if rejected > 0 and limit is not CapacityLimit.CONNECTIONS_PER_ADDRESS:
+            if rejected > 0 and limit not in _PER_ADDRESS_LIMITS:
                 severity = Severity.WARNING
         if reached:
             facts = {
                 "limits": ", ".join(reached.values()) + " in the last minute",
-                "next": " ".join(limit.fix for limit in reached),
+                "next": " ".join(_fixes(reached, causes)),
             }
             yield Finding(LIMIT_REACHED, facts, severity=severity)
+
+
+def _fixes(reached: Collection[CapacityLimit], causes: Collection[str]) -> Iterator[str]:
+    """Yield the advice. More hosts do not help against a client that would fill them too."""
+    addresses = sorted(set(causes) - {""})[:_MAX_NAMED]
+    if addresses:
+        yield (
+            f"Most of a busy host's requests came from one client: {', '.join(addresses)}. "
+            "If it is unwanted, deny it with ip_filter. "
+            "If it is your own proxy, add it to proxy.trusted_proxies."
+        )
+    explained = _HOST_LIMITS if addresses and "" not in causes else ()
+    yield from (limit.fix for limit in reached if limit not in explained)
 
 
 def exhaustion_findings(counters: Counters) -> Iterator[Finding]:

@@ -283,6 +283,7 @@ class LocalDataPlane:
         self.handlers.handle(topics.DRAINED_APPS, self._drained_apps)
         self.handlers.handle(topics.FAILING_URLS, self.routes.urls.failing)
         self.handlers.handle(topics.LOST_HOSTS, self._lost_hosts)
+        self.handlers.handle(topics.BUSY_HOST_CAUSES, self._busy_host_causes)
         self.handlers.handle(topics.HOST_COUNT, self._host_count)
         for module in process.modules:
             importlib.import_module(module).install(self)
@@ -402,6 +403,9 @@ class LocalDataPlane:
 
     async def _drained_apps(self, _: None) -> dict[str, int]:
         return self.proxy.targets.fence.drained()
+
+    async def _busy_host_causes(self, _: None) -> list[str]:
+        return self.pools.causes.addresses(self.pools.loop.time())
 
     async def _lost_hosts(self, _: None) -> tuple[str, list[str]]:
         return self.process.replica_id, self.pools.lost_hosts()

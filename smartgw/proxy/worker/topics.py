@@ -210,6 +210,8 @@ FAILING_URLS: Final = Rpc[None, list[tuple[str, str]]]("failing URLs")
 """Returns the tenant and URL of each upstream that is ejected or recently refused to connect."""
 LOST_HOSTS: Final = Rpc[None, tuple[str, list[str]]]("lost hosts")
 """Returns the replica ID, and the tunneled hosts that are silent or failed to reconnect."""
+BUSY_HOST_CAUSES: Final = Rpc[None, list[str]]("busy host causes")
+"""Returns the client addresses that have recently filled a pool. See `RecentCauses`."""
 HOST_COUNT: Final = Rpc[str, int]("host count")
 """Returns the number of hosts that get an app's requests."""
 

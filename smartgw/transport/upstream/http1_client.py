@@ -179,7 +179,6 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         "_method",
         "_on_lost",
         "_on_proof",
-        "_paused",
         "_poll",
         "_private",
         "_served",
@@ -197,6 +196,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         "loop",
         "names",
         "owner",
+        "paused",
         "signer",
         "state",
         "token_line",
@@ -246,7 +246,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self._poll: select.poll | None = None
         self._fd = -1
         self._encrypted = False
-        self._paused = False
+        self.paused = False
         # Only a host that has proven its key may mark a response as coming from the sidecar.
         self._verified = handshake is not None
         self._served = False
@@ -479,16 +479,19 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
 
     def pause_reading(self) -> None:
         if not self.transport.is_closing():
-            self._paused = True
+            self.paused = True
             self.transport.pause_reading()
 
     def resume_reading(self) -> None:
         if not self.transport.is_closing():
-            self._paused = False
+            self.paused = False
             self.transport.resume_reading()
 
     def unsent(self) -> int:
         return unsent(self.transport)
+
+    def buffered(self) -> int:
+        return self.transport.get_write_buffer_size()
 
     def reset(self) -> None:
         """Abort the connection, so that the host does not treat a partial request as complete."""
@@ -644,7 +647,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         """Process the chunks that were deferred to this event loop iteration."""
         deferred, self._deferred = self._deferred, b""
         if deferred and self.exchange is not None and self.head is not None:
-            if not self._paused:
+            if not self.paused:
                 self.resume_reading()
             self.data_received(deferred)
 
@@ -661,7 +664,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         elif reusable and self.owner is not None and not self.transport.is_closing():
             self.state = _IDLE
             self.idle_since = self.loop.time()
-            if self._paused:
+            if self.paused:
                 self.resume_reading()
             self.owner.release(self)
         else:

@@ -26,6 +26,7 @@ from smartgw.transport.http2_fields import (
 )
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
+from smartgw.transport.upstream.client_shares import Place
 from smartgw.transport.upstream.fair_queue import Shares
 from smartgw.transport.upstream.http1_client import MAX_INTERIM, UpstreamConnection
 from smartgw.transport.upstream.pool import REASON_FOR_PROOF, HostPool, PoolEndpoint, Pools
@@ -338,6 +339,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         """Record that a stream carries a WebSocket, or a response that stays open."""
         if self.is_stream_open(stream) and stream.number not in self.long_lived:
             self.long_lived.add(stream.number)
+            stream.release_share()
             self.owner.stream_available()
 
 
@@ -347,6 +349,7 @@ class ClientStream(UpstreamStream):
     Attributes:
         sent_at: monotonic time at which the request was sent.
         flushes: the connection's flush count before this request.
+        shares: where the stream is counted for its app, or None.
         speaks_grpc: see `Http2Client`.
     """
 
@@ -368,6 +371,7 @@ class ClientStream(UpstreamStream):
         "number",
         "paused",
         "sent_at",
+        "shares",
         "speaks_grpc",
     )
 
@@ -378,6 +382,7 @@ class ClientStream(UpstreamStream):
         self.held = 0
         self.number = 0
         self.paused = False
+        self.shares: Shares[ClientStream] | None = None
         self.speaks_grpc = client.speaks_grpc
         self._client = client
         self._h2 = h2
@@ -403,6 +408,12 @@ class ClientStream(UpstreamStream):
     def responding(self) -> bool:
         """Whether the response has begun and not ended."""
         return self._answered and self.exchange is not None
+
+    def release_share(self) -> None:
+        """Stop counting the stream for its app."""
+        if self.shares is not None:
+            self.shares.release(self)
+            self.shares = None
 
     # ---- sending the request ----
 
@@ -472,10 +483,13 @@ class ClientStream(UpstreamStream):
             (downstream.pause_reading if blocked else downstream.resume_reading)()
 
     def unsent(self) -> int:
-        queued = self._client.queued_bytes(self.number) if self._client.is_stream_open(self) else 0
-        return queued + unsent(self._client.transport)
+        return self.buffered() + unsent(self._client.transport)
+
+    def buffered(self) -> int:
+        return self._client.queued_bytes(self.number) if self._client.is_stream_open(self) else 0
 
     def reset(self) -> None:
+        self.release_share()
         self._detach()
         self._client.cancel(self)
 
@@ -608,6 +622,7 @@ class ClientStream(UpstreamStream):
     def closed(self, error: int) -> None:
         """Handle a closed stream. If the exchange has not ended, the host has aborted it."""
         self._client.long_lived.discard(self.number)
+        self.release_share()
         if self._window is not None:
             self._window.close()
         exchange = self.exchange
@@ -625,6 +640,7 @@ class ClientStream(UpstreamStream):
 
     def lost(self, reason: Reason, detail: str) -> None:
         """Fail the exchange of a stream that has ended early."""
+        self.release_share()
         if self._window is not None:
             self._window.close()
         exchange, relay, handler = self.exchange, self._relay, self._client.handler
@@ -687,8 +703,9 @@ class ClientStream(UpstreamStream):
 
 
 _LOG_SECONDS = 60.0
-# Streams are not counted per app, because a pool can have 50,000 of them.
-_NO_SHARES: Shares[UpstreamConnection] = Shares()
+# Only a host's tunnels count streams by app. An agent has its own shares, and an HTTP/2 host has
+# more streams than one app may have requests.
+_NO_SHARES: Shares[ClientStream] = Shares()
 
 _log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
 
@@ -703,7 +720,8 @@ class StreamPool(HostPool):
         """Return a stream for a request, or None if the request has to wait."""
 
     def acquire(self, exchange: Exchange) -> UpstreamStream | None:
-        stream = None if self.waiting else self.open_stream(exchange)
+        others_first = bool(self.waiting) and self._next() is not None
+        stream = None if others_first else self.open_stream(exchange)
         if stream is None:
             self.enqueue(exchange)
         return stream
@@ -815,6 +833,9 @@ class Http2HostPool(StreamPool):
             self.fail_waiting(Reason.UPSTREAM_REFUSED)
 
     # ---- open connections ----
+
+    def places(self) -> list[Place]:
+        return [stream for client in self._clients for stream in client.streams.values()]
 
     def streams(self, endpoint: PoolEndpoint) -> list[UpstreamStream]:
         return [stream for client in self._clients for stream in client.streams.values()]

@@ -386,6 +386,10 @@ class PeerPool(ExchangePool):
     def open_connection(self) -> None:
         self.open_at(min(self._choices(), key=lambda gate: (gate.load, random.random())))
 
+    def usable_endpoints(self) -> list[PoolEndpoint]:
+        working: list[PoolEndpoint] = [gate for gate in self._gateways if not gate.failing]
+        return working or self.endpoints
+
     def _choices(self) -> list[GatewayEndpoint]:
         """Return the gateways to dial now. A busy healthy gateway is preferred to a failing one."""
         gateways = [gate for gate in self._gateways if not gate.failing] or self._gateways

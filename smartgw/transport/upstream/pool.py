@@ -16,6 +16,14 @@ from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import RECONNECT_SECONDS, WORKER_RECONNECT_SECONDS
 from smartgw.transport.exchange import ConnectionPool, Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
+from smartgw.transport.upstream.client_shares import (
+    PLACES_PER_SECOND,
+    REVIEW_SECONDS,
+    ClientShares,
+    Place,
+    RecentCauses,
+    address_of,
+)
 from smartgw.transport.upstream.dialer import UNIX, ConnectFailed, Dialer
 from smartgw.transport.upstream.fair_queue import FairQueue, Shares
 from smartgw.transport.upstream.http1_client import (
@@ -195,6 +203,9 @@ class PoolEndpoint(ConnectionOwner):
         self.connections.discard(connection)
         if connection in self.idle:
             self.idle.remove(connection)
+        # An app that was at its share may now have an idle connection, ahead of new requests.
+        if self.idle and (exchange := self.next_waiting()) is not None:
+            self.pool.serve(exchange, self.take(exchange, self.pool.pools.loop.time()))
         self.pool.lost()
 
     def failed_first_exchange(self, connection: UpstreamConnection) -> None:
@@ -264,7 +275,7 @@ class ExchangePool(ConnectionPool):
         paused: this machine has run out of ports, so no connection is opened for a moment.
     """
 
-    __slots__ = ("endpoints", "paused", "pools", "waiting")
+    __slots__ = ("_client_shares", "endpoints", "paused", "pools", "waiting")
 
     def __init__(self, pools: "Pools", host_id: str = "", cluster_id: str = "") -> None:
         super().__init__(host_id, cluster_id)
@@ -272,6 +283,7 @@ class ExchangePool(ConnectionPool):
         self.endpoints: list[PoolEndpoint] = []
         self.waiting: FairQueue[Exchange] = FairQueue()
         self.paused = False
+        self._client_shares: ClientShares | None = None
 
     # ---- implemented by subclasses ----
 
@@ -314,6 +326,17 @@ class ExchangePool(ConnectionPool):
         """Return the streams of an endpoint."""
         return list(endpoint.connections)
 
+    def usable_endpoints(self) -> list[PoolEndpoint]:
+        """Return the endpoints to which connections are opened for waiting requests."""
+        return self.endpoints
+
+    def places(self) -> list[Place]:
+        """Return the connections or streams that count toward the limit that has been reached."""
+        places: list[Place] = []
+        for endpoint in self.endpoints:
+            places.extend(endpoint.connections - endpoint.long_lived)
+        return places
+
     def close_idle(self, endpoint: PoolEndpoint) -> None:
         """Close the idle connections of an endpoint."""
         endpoint.close_idle()
@@ -335,12 +358,35 @@ class ExchangePool(ConnectionPool):
         return connection
 
     def enqueue(self, exchange: Exchange) -> None:
-        """Queue an exchange until a connection is free and its app is next in the fair queue."""
-        self.waiting.add(exchange)
+        """Queue an exchange until a connection is free and it is next in the fair queue."""
+        self.waiting.add(exchange, address_of(exchange.client))
+        if self._client_shares is None:
+            self._client_shares = ClientShares()
+            self.pools.loop.call_later(REVIEW_SECONDS, self._review, self._client_shares)
         self.dial()
         limit = self.reached_limit()
         if limit is not None:
             self.pools.handler.counters.capacity_delayed[limit] += 1
+
+    def _review(self, shares: ClientShares) -> None:
+        """Share a full pool between client addresses. This repeats until no request is waiting."""
+        if not self.waiting:
+            self._client_shares = None
+            return
+        pools = self.pools
+        is_full = not self.paused and self.reached_limit() is not None
+        places = self.places() if is_full else []
+        delay = max(REVIEW_SECONDS, (len(places) + len(self.waiting)) / PLACES_PER_SECOND)
+        pools.loop.call_later(delay, self._review, shares)
+        if not is_full:
+            return
+        now = pools.loop.time()
+        opening = sum([endpoint.dialing for endpoint in self.endpoints])
+        victims = shares.review(places, self.waiting, opening, now)
+        pools.causes.add(shares.dominant, now)
+        for exchange in victims:
+            if not exchange.ended:
+                pools.handler.run(exchange, pools.handler.evict)
 
     def reached_limit(self) -> CapacityLimit | None:
         if not self.waiting:
@@ -359,7 +405,7 @@ class ExchangePool(ConnectionPool):
         """Return whether a request has to wait until another request frees a connection."""
         dialing = 0
         pooled = 0
-        for endpoint in self.endpoints:
+        for endpoint in self.usable_endpoints():
             if endpoint.needs_connection():
                 return False
             dialing += endpoint.dialing
@@ -719,6 +765,7 @@ class Pools:
         self.check_budget = TokenBucket(CHECK_RATE, CHECK_BURST)
         self.blocked_pools: dict[ExchangePool, None] = {}
         """The pools that are waiting for capacity to open a connection, longest waiting first."""
+        self.causes = RecentCauses()
         self._make_pool = make_pool
         self._url_pool = url_pool
         self.with_idle: dict[HasIdleConnections, None] = {}

@@ -16,6 +16,8 @@ from smartgw.telemetry.labels import TunnelEnd
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.http2_fields import OutgoingFields
 from smartgw.transport.sockets import seconds_since_data
+from smartgw.transport.upstream.client_shares import Place
+from smartgw.transport.upstream.fair_queue import Shares
 from smartgw.transport.upstream.http2_client import (
     ClientOwner,
     ClientStream,
@@ -169,6 +171,17 @@ class TunnelClient(Http2Client):
     def is_busy(self) -> bool:
         """Whether the tunnel has reached its request limit. Long-lived streams do not count."""
         return len(self.streams) - len(self.long_lived) >= self.max_requests
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether half of the tunnel's streams may be in use."""
+        return 2 * len(self.streams) >= min(self.max_requests, self._max_streams)
+
+    @property
+    def free_requests(self) -> int:
+        """The number of requests that the tunnel can still take."""
+        below_limit = self.max_requests - len(self.streams) + len(self.long_lived)
+        return max(0, min(below_limit, self.free_streams)) if self.accepts_requests else 0
 
     # ---- an agent's containers ----
 
@@ -493,7 +506,15 @@ class TunnelPool(StreamPool):
         share: the streams that an agent's containers hold, by tenant and app.
     """
 
-    __slots__ = ("_heard_at", "_reconnect_deadline", "_tunnels", "blocked", "containers", "share")
+    __slots__ = (
+        "_heard_at",
+        "_reconnect_deadline",
+        "_shares",
+        "_tunnels",
+        "blocked",
+        "containers",
+        "share",
+    )
 
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
@@ -501,6 +522,7 @@ class TunnelPool(StreamPool):
         self.blocked: dict[ContainerPool, None] = {}
         self.containers: dict[ContainerPool, None] = {}
         self.share = FairShare()
+        self._shares: Shares[ClientStream] = Shares()
         self._tunnels: dict[TunnelClient, None] = {}
         self._heard_at = 0.0  # on the tunnels that have closed
         self._reconnect_deadline = 0.0
@@ -536,11 +558,29 @@ class TunnelPool(StreamPool):
     def reached_limit(self) -> CapacityLimit | None:
         if self.last_error:
             return None
-        busy = any(tunnel.is_busy for tunnel in self._tunnels)
+        busy = any(
+            tunnel.is_busy or 0 < tunnel.free_requests < tunnel.free_streams
+            for tunnel in self._tunnels
+        )
         return CapacityLimit.TUNNEL_STREAMS if busy else CapacityLimit.HOST_STREAMS
 
+    def places(self) -> list[Place]:
+        counts_long_lived = self.reached_limit() is CapacityLimit.HOST_STREAMS
+        return [
+            stream
+            for tunnel in self._tunnels
+            for stream in tunnel.streams.values()
+            if counts_long_lived or stream.number not in tunnel.long_lived
+        ]
+
+    def _free(self) -> int:
+        return sum([tunnel.free_requests for tunnel in self._tunnels])
+
+    def _next(self) -> Exchange | None:
+        return self.waiting.first(self._shares, self._free())
+
     def open_stream(self, exchange: Exchange) -> ClientStream | None:
-        """Return a stream on the least loaded tunnel, or None if all tunnels are full."""
+        """Return a stream on the least loaded tunnel, or None if the app may not have one."""
         while True:
             best: TunnelClient | None = None
             for tunnel in self._tunnels:
@@ -548,9 +588,17 @@ class TunnelPool(StreamPool):
                     best = tunnel
             if best is None:
                 return None
+            crowded = best.is_crowded
+            if crowded and not self._shares.has_room_for_app(
+                exchange.tenant, exchange.app_id, self._free()
+            ):
+                return None
             # A tunnel that turns out to be closed is skipped in the next round.
             stream = best.open_stream()
             if stream is not None:
+                if crowded:
+                    stream.shares = self._shares
+                    self._shares.assign(stream, exchange.tenant, exchange.app_id)
                 return stream
 
     def is_ejected(self) -> bool:
@@ -559,7 +607,7 @@ class TunnelPool(StreamPool):
     def is_busy(self) -> bool:
         for tunnel in self._tunnels:
             if tunnel.has_stream:
-                return False
+                return bool(self._shares.apps) and self._shares.is_exhausted(self._free())
         return not self.is_disconnected()
 
     def stream_available(self) -> None:
@@ -781,6 +829,11 @@ class ContainerPool(StreamPool):
     def count_relay(self, change: int) -> None:
         super().count_relay(change)
         self.pools.forget_if_unused(self)
+
+    def places(self) -> list[Place]:
+        if self.reached_limit() is CapacityLimit.HOST_STREAMS:
+            return list(self._streams)
+        return list(self.requests)
 
     def streams(self, endpoint: PoolEndpoint) -> list[UpstreamStream]:
         return list(self._streams)

@@ -1,13 +1,15 @@
-"""Fair sharing of a host's or peer's connections between apps."""
+"""Fair sharing of a host's or peer's connections between apps and client addresses."""
 
 from __future__ import annotations
 
 import json
+import select
+import socket
 import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from hypothesis import given
@@ -190,3 +192,43 @@ def test_slow_app_does_not_exhaust_peer_connections(tmp_path: Path) -> None:
         with saturate_app(gateway, slow, release):
             hostname = clusters.hostname(other)
             assert gateway.request(hostname, "/", "POST", body=b"x", timeout=5).status == 200
+
+
+def test_slow_uploads_give_way_to_another_address(cluster: Cluster) -> None:
+    """The largest holder loses an upload, and the status names it. A lone upload finishes."""
+    app = cluster.new_app()
+    hostname = f"{app}.{BASE_DOMAIN}"
+    gateway = cluster.gateway(SMALL_POOL_SETTINGS)
+
+    def answer_after_body(connection: Connection, request: Request) -> None:
+        connection.read_body(request)
+        connection.reply()
+
+    host = cluster.host(per_request(answer_after_body), [app])
+    head = f"POST / HTTP/1.1\r\nHost: {hostname}\r\nContent-Length: 2\r\n\r\na".encode()
+
+    def status() -> str:
+        return str(gateway.problems().get("limit_reached"))
+
+    with ExitStack() as stack:
+        stack.callback(gateway.stop)
+        stack.callback(host.stop)
+
+        def begin_upload(source: str) -> socket.socket:
+            sock = socket.create_connection(("127.0.0.1", gateway.port), WAIT_TIMEOUT, (source, 0))
+            stack.enter_context(sock).sendall(head)
+            return sock
+
+        wait_until(lambda: gateway.request(hostname).status == 200, description="the host")
+        lone = begin_upload("127.0.0.3")
+        slow = [begin_upload("127.0.0.2") for _ in range(POOL_SIZE + 10)]
+        wait_until(lambda: "one client: 127.0.0.2" in status(), timeout=20, description=status)
+        assert "Add hosts" not in status()
+        assert not select.select(slow, [], [], 0)[0]
+
+        assert gateway.request(hostname).status == 200
+        evicted = select.select(slow, [], [], WAIT_TIMEOUT)[0][0].recv(65_536)
+        assert evicted.startswith(b"HTTP/1.1 503")
+        assert b"X-Smartgw-Request-Sent: partial" in evicted
+        lone.sendall(b"b")
+        assert lone.recv(65_536).startswith(b"HTTP/1.1 200")

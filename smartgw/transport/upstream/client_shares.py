@@ -1,0 +1,228 @@
+"""Shares a full pool between client addresses.
+
+Requests are not counted as they pass. While some are waiting, a periodic review looks at who holds
+the pool's places, so a pool with room pays nothing. A place is a connection or a stream.
+"""
+
+from collections import Counter
+from functools import lru_cache
+from typing import Final, NamedTuple, Protocol
+
+from smartgw.base.client_ip import client_ip_key
+from smartgw.base.fair_share import FairShare
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.timeouts import TimedDownstream
+from smartgw.transport.upstream.fair_queue import FairQueue
+
+REVIEW_SECONDS: Final = 0.1
+PLACES_PER_SECOND: Final = 20_000
+"""Very large pools are reviewed less often, so that a review's cost stays small."""
+MIN_STALL_SECONDS: Final = 0.5
+"""A request is evicted only after it has kept the gateway waiting for this long."""
+_PATIENCE_SECONDS: Final = 0.25
+"""Time for a place to become free by itself, before a waiting request causes an eviction."""
+_CONTINUE_SECONDS: Final = 5.0
+"""How long a client may wait for 100 Continue. Some apps never send it (RFC 9110 10.1.1)."""
+_MAX_PROTECTED: Final = 6
+"""The places that an address never loses: as many as a browser opens connections."""
+_MIN_ADDRESSES: Final = 16
+"""A small pool protects fewer places, so that it still takes this many addresses to fill it."""
+_MAX_DECISIONS: Final = 32
+"""Limits the work of one review."""
+_MIN_REQUESTS: Final = 64
+"""The requests that an address may always add to a crowded gateway."""
+_CAUSE_SECONDS: Final = 60.0
+_MAX_CAUSES: Final = 5
+
+address_of: Final = lru_cache(maxsize=4096)(client_ip_key)
+"""Groups client addresses as the rate limiter does. Parsing IPv6 is slow, hence the cache."""
+
+
+class Place(Protocol):
+    """A connection or a stream. `paused` means that its response is not being read."""
+
+    exchange: Exchange | None
+    paused: bool
+
+
+class Holder(NamedTuple):
+    """A request that holds a place or wants one.
+
+    Attributes:
+        stalled: seconds for which it has been waiting for its client, 0 if it waits for the app.
+    """
+
+    tenant: str
+    app_id: str
+    address: str
+    stalled: float = 0.0
+
+
+def choose_victim(holders: list[Holder], claimant: Holder) -> int | None:
+    """Return the index of the request that must give up its place to `claimant`, or None.
+
+    Only the address with the most places can lose one, and only if it is left with no fewer than
+    the claimant. A place never moves to an app or a tenant that would then hold more than the one
+    that lost it, so a busy app cannot harm the clients of another.
+    """
+    tenants = Counter([holder.tenant for holder in holders])
+    apps = Counter([holder.app_id for holder in holders])
+    addresses = Counter([holder.address for holder in holders])
+    victim: int | None = None
+    highest = (0, 0.0)
+    for index, holder in enumerate(holders):
+        if holder.tenant != claimant.tenant:
+            in_reach = tenants[holder.tenant] > tenants[claimant.tenant] + 1
+        else:
+            same_app = holder.app_id == claimant.app_id
+            in_reach = same_app or apps[holder.app_id] > apps[claimant.app_id] + 1
+        rank = (addresses[holder.address], holder.stalled)
+        if in_reach and rank > highest:
+            victim, highest = index, rank
+    held, stalled = highest
+    protected = min(_MAX_PROTECTED, len(holders) // _MIN_ADDRESSES)
+    holds_too_many = held > max(protected, addresses[claimant.address] + 1)
+    return victim if holds_too_many and stalled >= MIN_STALL_SECONDS else None
+
+
+def waits_for_client(exchange: Exchange, response_paused: bool, now: float) -> bool:
+    """Return whether a request that has a place is held up by its client, and not by the app."""
+    downstream = exchange.downstream
+    if exchange.stopped or not isinstance(downstream, TimedDownstream):
+        return False
+    if response_paused and downstream.is_write_blocked():
+        return True
+    if exchange.request_done or not exchange.request.length or downstream.paused:
+        return False
+    awaits_continue = exchange.request.expect and not exchange.received
+    return not (awaits_continue and now < exchange.started + _CONTINUE_SECONDS)
+
+
+class ClientShares:
+    """The reviews of one pool, for as long as requests are waiting.
+
+    Attributes:
+        dominant: the address that held more than half of the places at the last review, or empty.
+    """
+
+    __slots__ = ("_stalled_since", "dominant")
+
+    def __init__(self) -> None:
+        self.dominant = ""
+        # Single bytes do not restart these clocks. Only having to wait for the app does.
+        self._stalled_since: dict[Exchange, float] = {}
+
+    def review(
+        self, places: list[Place], waiting: FairQueue[Exchange], opening: int, now: float
+    ) -> list[Exchange]:
+        """Move the addresses with the fewest places forward, and return the requests to evict.
+
+        Args:
+            opening: the number of places that are about to become available.
+        """
+        exchanges: list[Exchange] = []
+        holders: list[Holder] = []
+        stalled_since: dict[Exchange, float] = {}
+        for place in places:
+            exchange = place.exchange
+            # The callers of the gateway's own API have allowances instead.
+            if exchange is None or not exchange.app_id:
+                continue
+            since = now
+            if waits_for_client(exchange, place.paused, now):
+                since = self._stalled_since.get(exchange, now)
+                stalled_since[exchange] = since
+            address = address_of(exchange.client)
+            exchanges.append(exchange)
+            holders.append(Holder(exchange.tenant, exchange.app_id, address, now - since))
+        self._stalled_since = stalled_since
+        held = Counter([holder.address for holder in holders])
+        self.dominant = ""
+        for address, count in held.most_common(1):
+            if count > 1 and 2 * count > len(holders):
+                self.dominant = address
+        waiting.rank_addresses(held, self.dominant)
+        if not stalled_since:
+            return []
+        victims = _choose_victims(holders, waiting, opening, now)
+        return [exchanges[index] for index in victims]
+
+
+def _choose_victims(
+    holders: list[Holder], waiting: FairQueue[Exchange], opening: int, now: float
+) -> list[int]:
+    """Return the indexes of the holders to evict, and put their claimants in their place."""
+    victims: list[int] = []
+    decisions = 0
+    for requests in waiting.by_app():
+        for exchange in requests:
+            if now < exchange.started + _PATIENCE_SECONDS:
+                continue
+            if opening > 0:
+                opening -= 1
+                continue
+            decisions += 1
+            if decisions > _MAX_DECISIONS:
+                return victims
+            claimant = Holder(exchange.tenant, exchange.app_id, address_of(exchange.client))
+            index = choose_victim(holders, claimant)
+            if index is None:
+                break  # the app's other addresses hold at least as many places
+            holders[index] = claimant
+            victims.append(index)
+    return victims
+
+
+class AddressShares:
+    """Counts requests by app and address, but only those admitted while the gateway is crowded.
+
+    One address could otherwise use up an app's share of `limits.requests`, so that other clients
+    would be refused before they reach a pool.
+
+    Attributes:
+        requests: the app and the address of each request that is counted.
+    """
+
+    __slots__ = ("_held", "requests")
+
+    def __init__(self) -> None:
+        self.requests: dict[Exchange, str] = {}
+        self._held = FairShare()
+
+    def admit(self, exchange: Exchange, app_id: str, free: int) -> bool:
+        """Count a request. Return False if its address already has more than remains `free`."""
+        holder = f"{app_id} {address_of(exchange.client)}"
+        if self._held.member_usage(holder) >= max(free, _MIN_REQUESTS):
+            return False
+        self.requests[exchange] = holder
+        self._held.add("", holder)
+        return True
+
+    def release(self, exchange: Exchange) -> None:
+        """Stop counting a request. Unknown requests are ignored."""
+        holder = self.requests.pop(exchange, None)
+        if holder is not None:
+            self._held.remove("", holder)
+
+
+class RecentCauses:
+    """The addresses that have filled a pool in the last minute, for the status.
+
+    The empty address stands for a pool that was full although no single address filled it.
+    """
+
+    __slots__ = ("_seen",)
+
+    def __init__(self) -> None:
+        self._seen: dict[str, float] = {}
+
+    def add(self, address: str, now: float) -> None:
+        """Record the cause of a full pool."""
+        self._seen.pop(address, None)
+        self._seen[address] = now
+        if len(self._seen) > _MAX_CAUSES:
+            del self._seen[next(iter(self._seen))]
+
+    def addresses(self, now: float) -> list[str]:
+        """Return the recent causes."""
+        return [address for address, seen in self._seen.items() if now < seen + _CAUSE_SECONDS]
