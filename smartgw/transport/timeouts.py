@@ -8,7 +8,10 @@ import asyncio
 from abc import abstractmethod
 from typing import TYPE_CHECKING, Final, Protocol
 
+from smartgw.base.capacity import CapacityLimit
+from smartgw.base.client_ip import client_ip_key
 from smartgw.base.errors import Reason
+from smartgw.transport.body_memory import ClientMemory
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, ExchangeHandler
 from smartgw_hosts.ticks import until_tick
@@ -131,7 +134,7 @@ class Timeouts:
 
 
 class Timing:
-    """The timeouts and the deadline checker that all exchanges share."""
+    """The timeouts, the deadline checker and the memory that all exchanges share."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, checker: DeadlineChecker, timeouts: Timeouts
@@ -139,6 +142,8 @@ class Timing:
         self.loop = loop
         self.checker = checker
         self.timeouts = timeouts
+        self.unread = ClientMemory()
+        """The bytes of requests and responses that wait to be read, by client address."""
 
 
 class TimedDownstream(Downstream):
@@ -148,9 +153,20 @@ class TimedDownstream(Downstream):
         deadline: monotonic seconds. The creator adds this object to the `DeadlineChecker`.
         exchange: the current exchange.
         paused: reading from the client is paused.
+        charged: the bytes last counted in `Timing.unread`.
     """
 
-    __slots__ = ("_handler", "_timing", "_unsent", "deadline", "exchange", "paused")
+    __slots__ = (
+        "_client",
+        "_client_key",
+        "_handler",
+        "_timing",
+        "_unsent",
+        "charged",
+        "deadline",
+        "exchange",
+        "paused",
+    )
 
     def __init__(
         self, client_address: ClientAddress, handler: ExchangeHandler, timing: Timing
@@ -158,7 +174,8 @@ class TimedDownstream(Downstream):
         super().__init__(client_address)
         self._handler = handler
         self._timing = timing
-        self._unsent = 0
+        self._unsent = self.charged = 0
+        self._client = self._client_key = ""
         self.deadline = 0.0
         self.exchange: Exchange | None = None
         self.paused = False
@@ -174,6 +191,62 @@ class TimedDownstream(Downstream):
     @abstractmethod
     def expired(self) -> None:
         """Handle a deadline that passed between two exchanges."""
+
+    # ---- memory ----
+
+    def own_buffered_bytes(self) -> int:
+        """Return the bytes that are buffered here, apart from the exchange's request body."""
+        return 0
+
+    def count_buffered(self) -> None:
+        """Update the client's charge. This ends no request, so any callback may call it."""
+        exchange = self.exchange
+        size = self.own_buffered_bytes()
+        if exchange is not None and exchange.received and not exchange.ended:
+            size += exchange.buffered_bytes()
+        if size or self.charged:
+            self.charged = size
+            self._timing.unread.hold(self, self.charged_client(), size)
+
+    def charged_client(self) -> str:
+        """Return the key of the latest request's original client, even behind a proxy."""
+        exchange = self.exchange
+        client = (self._client or self.client_address.peer) if exchange is None else exchange.client
+        if client != self._client:
+            self._client, self._client_key = client, client_ip_key(client)
+        return self._client_key
+
+    def limit_buffered(self) -> None:
+        """Count the input that was just processed, and slow down or refuse a client with too much.
+
+        This may end any request, including the current one, so call it last.
+        """
+        self.count_buffered()
+        memory, exchange = self._timing.unread, self.exchange
+        if not self.charged or not memory.is_tight(self._client_key):
+            return
+        if exchange is not None and _can_wait_unread(exchange):
+            self.pause_reading()
+        memory.make_room(self)
+
+    def release_buffered(self) -> None:
+        """End the client's charge, because the buffers are gone or belong to someone else."""
+        self.charged = 0
+        self._timing.unread.forget(self)
+
+    def evict(self) -> None:
+        """Free the buffers. The request survives if only its copy for a retry was left."""
+        exchange = self.exchange
+        if exchange is None or exchange.ended:
+            if self.own_buffered_bytes():
+                self.reset()
+            return
+        exchange.drop_retry_copy()
+        if exchange.buffered_bytes() or self.own_buffered_bytes():
+            exchange.request.keep_alive = False  # drops the pipelined requests
+            self._handler.run(exchange, self._handler.evict, CapacityLimit.CLIENT_BUFFERS)
+
+    # ---- deadlines ----
 
     def await_body(self, exchange: Exchange) -> None:
         """Set the deadline for the next part of the request body."""
@@ -254,3 +327,9 @@ class TimedDownstream(Downstream):
             unsent_now = 0 if exchange.upstream is None else exchange.upstream.unsent()
         self._unsent = unsent_now
         return unsent_now > 0 and (not previous or unsent_now < previous)
+
+
+def _can_wait_unread(exchange: Exchange) -> bool:
+    """Return whether the rest of a body is needed only once the request has an upstream."""
+    is_needed_now = exchange.call is not None and exchange.call.holding
+    return exchange.upstream is None and not (exchange.request_done or is_needed_now)

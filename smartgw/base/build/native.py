@@ -108,6 +108,7 @@ MODULES = (
     "smartgw.proxy.upstreams",
     "smartgw.transport.upstream.issue_clock",
     "smartgw.transport.upstream.pool",
+    "smartgw.transport.body_memory",
     "smartgw.transport.timeouts",
     "smartgw.transport.scheduling",
     "smartgw.transport.upgrade",

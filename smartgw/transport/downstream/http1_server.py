@@ -66,6 +66,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         "_chunked_out",
         "_closing",
         "_deferred",
+        "_handed_over",
         "_has_length",
         "_is_new",
         "_linger_end",
@@ -101,6 +102,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._linger_end = 0.0
         self._processing = False
         self._has_length = True
+        self._handed_over = False  # the transport has closed, or has another protocol
         self._is_new = True  # no request has begun to arrive
         self._refused = False  # the next request has to wait for its turn
 
@@ -144,9 +146,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 # The client is not reading its responses, so stop processing its requests.
                 self._buffer += data
                 self._pause()
+                self.limit_buffered()
                 return
             if self._refused:
                 self._await_turn(self._buffer + data)
+                self.limit_buffered()
                 return
             if self._buffer:
                 buffered, self._buffer = self._buffer, b""
@@ -156,6 +160,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                     and len(data) <= self._listener.bounds.head
                 ):
                     self._buffer = data
+                    self.limit_buffered()
                     return
             else:
                 self._is_new = False
@@ -167,8 +172,10 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 self._deferred += data
             else:
                 self._process_body(exchange, data)
+            self.limit_buffered()
         else:
             self._buffer_pipelined(self._buffer + data)
+            self.limit_buffered()
 
     def eof_received(self) -> bool | None:
         while self._deferred:
@@ -193,11 +200,16 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         exchange = self.exchange
         if exchange is not None and not exchange.ended:
             self._handler.run(exchange, self._client_disconnected)
+        self._hand_over_buffers()
         self._listener.refused.discard(connection_key(self.client_address.peer), self)
         self._listener.remove(self)
 
     def pause_writing(self) -> None:
         self._write_paused = True
+        self.count_buffered()
+        if self._listener.unread.is_over_share(self):
+            # Eviction waits, because the caller is in the middle of a response.
+            self._listener.loop.call_soon(self._listener.unread.make_room, self)
         exchange = self.exchange
         if exchange is None or exchange.upstream is None:
             return
@@ -207,6 +219,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._write_paused = False
+        self.count_buffered()
         exchange = self.exchange
         if exchange is None:
             self._process_next()
@@ -248,6 +261,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._handler.crashed(self.exchange, error)
         finally:
             self._processing = False
+            exchange = self.exchange
+            if self._buffer or self.charged or (exchange is not None and exchange.request.length):
+                self.limit_buffered()
 
     def _await_turn(self, data: bytes) -> None:
         """Hold the bytes that follow a refused request, and stop reading until `run_step`."""
@@ -345,6 +361,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
         successor = Http2Connection(self._listener, self.client_address)
         self._closing = True
+        self._hand_over_buffers()
         self._listener.replace(self, successor)
         successor.take_over(self.transport.release(successor), data)
 
@@ -393,6 +410,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if not self._body_paused:
             self._resume()
         self._handler.run(exchange, self._process_body, deferred)
+        self.limit_buffered()
 
     def _process_body(self, exchange: Exchange, data: bytes) -> None:
         handler = self._handler
@@ -430,6 +448,12 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def unsent(self) -> int:
         return unsent(self.transport)
+
+    def own_buffered_bytes(self) -> int:
+        if self._handed_over:
+            return 0
+        unwritten = self.transport.get_write_buffer_size() if self._write_paused else 0
+        return len(self._buffer) + len(self._deferred) + unwritten
 
     def is_write_blocked(self) -> bool:
         return self._write_paused
@@ -494,6 +518,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._end(exchange)
         else:
             self.await_progress(written=True)
+            if self.charged:
+                self.count_buffered()
             if self._write_paused:
                 self.pause_writing()  # the buffer may have filled before this upstream was attached
 
@@ -532,6 +558,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         early, self._buffer = self._buffer, b""
         self.exchange = None
         self._closing = True
+        self._hand_over_buffers()
         # Resume first, because writing the early data may pause reading again.
         self._resume()
         if self._write_paused:
@@ -560,17 +587,26 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         )
         self.exchange = None
         self._closing = True
+        self._hand_over_buffers()
         self._resume()
         self._listener.remove(self)
         return self.transport.release(protocol)
 
+    def _hand_over_buffers(self) -> None:
+        """Stop counting for good, because the transport has closed or has another protocol."""
+        self._handed_over = True
+        if self.charged:
+            self.release_buffered()
+
     def pause_reading(self) -> None:
+        self.count_buffered()
         exchange = self.exchange
         if exchange is not None and not exchange.request_done:
             self._body_paused = True
             self._pause()
 
     def resume_reading(self) -> None:
+        self.count_buffered()
         if self.paused and not (self.exchange is not None and self.exchange.request_done):
             self._body_paused = False
             if not self._deferred:
@@ -585,6 +621,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self.exchange = None
         self._body = None
         self._deferred = b""
+        if self.charged:
+            self.count_buffered()
         listener = self._listener
         if exchange.upgrade is not None and self._buffer:
             # Bytes after a rejected upgrade request are in the new protocol, and must not be
@@ -597,6 +635,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             return
         self._closing = True
         unread, self._buffer = bool(self._buffer), b""
+        if unread:
+            self.count_buffered()
         now = listener.loop.time()
         self.deadline = now + listener.timeouts.response_body
         if (

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
+from smartgw.base.client_ip import client_ip_key
 from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
 from smartgw.base.fair_share import connection_key
 from smartgw.transport.client_address import ClientAddress
@@ -37,8 +38,8 @@ _STREAM_WINDOW: Final = 262_144
 _CONNECTION_WINDOW: Final = 1_048_576
 _MIN_INITIAL_WINDOW: Final = 1_024
 """The smallest initial window expected from a client that intends to read its responses."""
-_FREE_UNREAD_BYTES: Final = 524_288
-"""Unread bytes that each connection may buffer without being charged, enough for one download."""
+_FREE_UNREAD_BYTES: Final = 32_768
+"""Bytes that a connection may buffer without being charged, so small responses skip the cost."""
 
 
 class Http2Connection(Http2ServerSession["Http2Stream"]):
@@ -52,6 +53,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     """
 
     __slots__ = (
+        "_client_key",
         "_deferred",
         "_frames",
         "_head_deadline",
@@ -83,6 +85,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self._frames = ReceivedFrames()
         self._head_deadline = NEVER
         self._deferred = b""
+        self._client_key = ""
         self._window = _CONNECTION_WINDOW
         self._unread = self._unsent_bytes = self.finished = 0
 
@@ -113,6 +116,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if self._deferred:
             self._deferred += data
             self.transport.pause_reading()
+            self._account_deferred()
         elif self.refused:
             self._deferred = data
             self._await_turn()
@@ -136,6 +140,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     def _await_turn(self) -> None:
         scheduler = self.listener.refused if self.refused else self.listener.scheduler
         scheduler.add(connection_key(self.client_address.peer), self)
+        self._account_deferred()
 
     def credit(self) -> None:
         """Allow one more request without delay, because a response has finished."""
@@ -153,6 +158,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if self.progressed and not self._closing and self._reads_responses():
             self.listener.scheduler.credit(connection_key(self.client_address.peer))
         self.progressed = False
+        if self._unread:
+            self._count_unread()
         if not self._deferred and not self.transport.is_closing():
             self.transport.resume_reading()
 
@@ -164,7 +171,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.listener.remove(self)
-        self._count_unread(0)
+        self._unread = 0
+        self.listener.unread.forget(self)
         if self._deferred:
             for scheduler in (self.listener.scheduler, self.listener.refused):
                 scheduler.discard(connection_key(self.client_address.peer), self)
@@ -221,32 +229,41 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     # ---- data buffered for the client ----
 
     def account_buffered(self) -> None:
-        """Account for unread responses, and abort the connection if its address is over the limit.
+        """Account for unread responses, and make room if the client's address is over its share."""
+        memory = self.listener.unread
+        if self._count_unread() and memory.is_over_share(self):
+            # Eviction waits, because the caller is in the middle of a response.
+            self.listener.loop.call_soon(memory.make_room, self)
 
-        Stalled uploads beyond the initial window also count, because a flow control window cannot
-        be revoked.
+    def _account_deferred(self) -> None:
+        """Account for frames that wait for their turn.
+
+        They cost the connection only as a last resort, because once they are processed, the excess
+        requests can be refused one by one.
         """
-        size = max(self._h2.queued_body_size(), self.finished) - _FREE_UNREAD_BYTES
-        if self._window > _CONNECTION_WINDOW and not self._closing:
-            held = sum(stream.held for stream in self._streams.values())
-            size = max(size, 0) + max(held - _CONNECTION_WINDOW, 0)
-        if (size > 0 or self._unread) and not self.client_address.trusted:
-            self._count_unread(max(size, 0))
+        memory = self.listener.unread
+        if self._count_unread() and memory.used > memory.limit:
+            self.listener.loop.call_soon(memory.make_room, self)
 
-    def _count_unread(self, size: int) -> None:
-        delta = size - self._unread
-        if not delta:
-            return
-        memory, holder = self.listener.unread, connection_key(self.client_address.peer)
-        if delta < 0:
-            memory.release(holder, -delta)
-        elif self.transport.is_closing():
-            return
-        elif not memory.reserve(holder, delta):
-            self.count_flood()
-            self.transport.abort()
-            return
+    def _count_unread(self) -> bool:
+        """Update the client's charge, and return whether it has grown."""
+        size = max(self._h2.queued_body_size(), self.finished) + len(self._deferred)
+        if self._write_paused:
+            size += self.transport.get_write_buffer_size()
+        if size <= _FREE_UNREAD_BYTES:
+            size = 0
+        previous = self._unread
+        if size == previous or self.client_address.trusted or self.transport.is_closing():
+            return False
         self._unread = size
+        self._client_key = self._client_key or client_ip_key(self.client_address.peer)
+        self.listener.unread.hold(self, self._client_key, size)
+        return size > previous
+
+    def evict(self) -> None:
+        """Abort the connection, because its client's address holds too much memory."""
+        self.count_flood()
+        self.transport.abort()
 
     def apply_backpressure(self, stream: SessionStream) -> None:
         super().apply_backpressure(stream)
@@ -391,14 +408,17 @@ class Http2Stream(TimedDownstream):
         if payload:
             self._connection.progressed = True
         self._connection.consume(self, len(payload))
-        if self.paused:
-            self._connection.account_buffered()
         if not done and not self.response_done and self._connection.is_stream_open(self):
             self._grow_window(len(payload))
         if done:
             self.take_end([])
         elif exchange is not None and not exchange.ended:
             self.await_body(exchange)
+        self.limit_buffered()
+
+    def own_buffered_bytes(self) -> int:
+        # A WebSocket has no exchange, and what it receives while paused waits for the upstream.
+        return 0 if self._relay is None or self.response_done else self.held
 
     @property
     def upgraded(self) -> bool:
@@ -411,14 +431,16 @@ class Http2Stream(TimedDownstream):
         return 0 if self._window is None else self._window.size - _STREAM_WINDOW
 
     def _grow_window(self, received: int) -> None:
-        """Grow the stream's receive window, as long as the upstream keeps up."""
+        """Grow the stream's receive window, while the upstream keeps up and memory is ample."""
         listener = self._connection.listener
+        client = self.charged_client()
         window = self._window
         if window is None:
-            holder = connection_key(self.client_address.peer)
-            window = GrowingWindow(listener.windows, holder, _STREAM_WINDOW)
+            window = GrowingWindow(listener.windows, client, _STREAM_WINDOW)
             self._window = window
-        if window.record_received(received, paused=self.paused, now=listener.loop.time()):
+        promised = listener.windows.grown.get(client, 0)
+        held_back = self.paused or listener.unread.is_tight(client, promised)
+        if window.record_received(received, paused=held_back, now=listener.loop.time()):
             self._h2.set_local_window_size(window.size, stream_id=self.number)
             self._connection.grow_window()
 
@@ -452,6 +474,8 @@ class Http2Stream(TimedDownstream):
         # Break the reference cycles with this stream, which would keep the connection and its
         # unsent data alive.
         self._relay = self._bodyless_exchange = None
+        if self.charged:
+            self.release_buffered()
         if relay is not None:
             relay.connection_lost(None)
         elif exchange is not None and not exchange.ended:
@@ -468,9 +492,11 @@ class Http2Stream(TimedDownstream):
 
     def pause_reading(self) -> None:
         self.paused = True
+        self.count_buffered()
 
     def resume_reading(self) -> None:
         self._connection.resume(self)
+        self.count_buffered()
         if self.exchange is not None and not self.exchange.request_done:
             self.await_body(self.exchange)
 
@@ -509,6 +535,8 @@ class Http2Stream(TimedDownstream):
         else:
             self.await_progress(written=True)
             connection.account_buffered()
+            if self.charged:
+                self.count_buffered()
 
     def send_body(self, payload: bytes) -> None:
         connection = self._connection
@@ -560,6 +588,8 @@ class Http2Stream(TimedDownstream):
 
     def _release(self) -> None:
         self.exchange = None
+        if self.charged:
+            self.release_buffered()
         if self.paused:
             self._connection.resume(self)
         self._connection.listener.remove(self)
@@ -576,6 +606,7 @@ class Http2Stream(TimedDownstream):
         lines = [line for line in head.lines if not line.lower().startswith(_ACCEPT)]
         self._h2.send_response(self.number, response_fields(200, lines))
         connection.flush_soon()
+        self.charged_client()  # remember the original client, which only the exchange knows
         self.exchange = None
         self._relay = relay.down
         up, leftover = upstream.take_over(relay.up)

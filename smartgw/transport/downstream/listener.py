@@ -22,7 +22,6 @@ from smartgw.base.os import descriptors, memory
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.settings.cdn_networks import expand_cdns
 from smartgw.telemetry.traffic_counts import adjust_count
-from smartgw.transport.body_memory import BodyMemory
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
 from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
@@ -45,7 +44,6 @@ _MEMORY_IDLE_INTERVAL = 2.0
 _BATCH_HEADROOM = 32 * ACCEPT_BATCH_SIZE
 # Grace period for in-flight requests from a cluster that was removed from the directory.
 _PEER_GRACE_SECONDS = 0.5
-_MAX_UNREAD_BYTES = 1 << 30
 
 _LOAD_REASONS = frozenset((Reason.RATE_LIMITED, Reason.OVERLOADED, Reason.SATURATED))
 
@@ -117,8 +115,6 @@ class Listener(Timing):
         self.relays: set[Relay] = set()
         self.peer_connections: set[ClientConnection] = set()
         """Connections that gateways of other clusters have opened."""
-        self.unread = BodyMemory(_MAX_UNREAD_BYTES)
-        """The response bytes buffered for HTTP/2 clients, by address."""
         self.windows = WindowBudget()
         """Limits the growth of flow control windows for uploads, by address."""
         self._timer: asyncio.TimerHandle | None = None
@@ -152,9 +148,7 @@ class Listener(Timing):
         mib = settings.limits.memory_mib
         memory_limit = mib << 20 if mib is not None else memory.limit()
         self._pressure = MemoryPressure(memory_limit)
-        self.unread.limit = (
-            _MAX_UNREAD_BYTES if memory_limit is None else min(_MAX_UNREAD_BYTES, memory_limit // 2)
-        )
+        self.unread.follow(memory_limit)
 
     async def listen(
         self, sockets: Iterable[socket.socket], protocol_factory: Callable[[], asyncio.Protocol]
