@@ -41,6 +41,7 @@ class WaitingRequest:
     """A waiting request. `connection` resolves to the connection that it gets."""
 
     tenant = ""
+    client = "192.0.2.1"
     app_id, request = "app", SimpleNamespace(method=b"POST")
 
     def __init__(self) -> None:
