@@ -213,7 +213,8 @@ class TimedDownstream(Downstream):
         exchange = self.exchange
         client = (self._client or self.client_address.peer) if exchange is None else exchange.client
         if client != self._client:
-            self._client, self._client_key = client, client_ip_key(client)
+            self._client = client
+            self._client_key = client_ip_key(client)
         return self._client_key
 
     def limit_buffered(self) -> None:

@@ -6,8 +6,6 @@ import contextlib
 import threading
 from dataclasses import dataclass
 
-import pytest
-
 from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
 from tests.support.http2 import Http2Client
 from tests.support.raw_http import Downstream
@@ -40,7 +38,6 @@ def begin_uploads(client: Http2Client, count: int) -> list[int]:
     return numbers
 
 
-@pytest.mark.extended
 def test_only_the_largest_holder_loses_its_excess(cluster: Cluster, make_host: MakeHost) -> None:
     """Another address's waiting upload finishes, and another app accepts new connections."""
     busy, released = threading.Event(), threading.Event()
