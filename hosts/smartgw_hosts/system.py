@@ -38,6 +38,10 @@ _DEFAULT_OPEN_FILES: Final = 10_240
 """OPEN_MAX of macOS. It also serves as the limit on Windows, which has none for sockets."""
 _TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}.get(sys.platform, 0)
 """Python builds that target older systems do not define this option, and Windows lacks it."""
+_DISTANT_MICROSECONDS: Final = 2_000
+"""The round trip below which any congestion control recovers quickly from a lost packet."""
+_TCP_INFO: Final = struct.Struct("68xI28xI44xI")
+"""`tcpi_rtt`, `tcpi_total_retrans` and `tcpi_min_rtt` in Linux's `struct tcp_info`."""
 _SELECT_SOCKETS: Final = 512
 _SIGNAL_POLL_SECONDS: Final = 0.2
 _SIOCGIFADDR: Final = 0x8915
@@ -229,6 +233,21 @@ def limit_unsent(sock: Any, size: int) -> None:
     if _TCP_NOTSENT_LOWAT and sock is not None:
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size)
+
+
+def use_bbr_if_distant(sock: Any) -> None:
+    """Switch a connection to BBR congestion control, unless it is local or BBR is unavailable.
+
+    The usual algorithms slow down at every lost packet, and take many round trips to recover. BBR
+    does not, but it paces packets, which would only cost CPU time on loopback or a LAN. It needs no
+    privileges once its module is loaded, because it adds itself to the allowed algorithms.
+    """
+    if sys.platform == "linux" and sock is not None:
+        with suppress(OSError, struct.error):
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            _, _, shortest_round_trip = _TCP_INFO.unpack(info)
+            if shortest_round_trip >= _DISTANT_MICROSECONDS:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
 
 
 def watch_until_writable(

@@ -26,6 +26,9 @@ _UNIT: Final = """\
 Description={description}
 Wants=network-online.target
 After=network-online.target
+# Distant connections use BBR, whose module the service itself may not load.
+Wants=modprobe@tcp_bbr.service
+After=modprobe@tcp_bbr.service
 StartLimitIntervalSec=0
 
 [Service]

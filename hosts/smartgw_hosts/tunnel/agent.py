@@ -30,7 +30,7 @@ from smartgw_hosts.resolver import is_address
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
-from smartgw_hosts.system import state_directory
+from smartgw_hosts.system import state_directory, use_bbr_if_distant
 from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     cancel_and_wait,
@@ -476,6 +476,7 @@ class TunnelClient(ABC):
                 self._opening.remove(greeting.replica)
             if connection.key is not None:
                 self._pins.verify(connection.key)  # it may have been retired during the handshake
+            use_bbr_if_distant(transport.get_extra_info("socket"))
             loop = asyncio.get_running_loop()
             tunnel = TunnelConnection(self, greeting.replica, version, self._flush_queue, loop)
             if connection.key is not None:

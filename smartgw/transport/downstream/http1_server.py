@@ -33,6 +33,7 @@ from smartgw_hosts.http.heads import (
 )
 from smartgw_hosts.http.tls import TlsLayer
 from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter
+from smartgw_hosts.system import use_bbr_if_distant
 
 _PHRASES: Final = {
     **{status.value: b" " + status.phrase.encode() for status in HTTPStatus},
@@ -329,6 +330,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             body = self.client_address.accept_peer_handshake(request, listener.timeouts.keepalive)
             if body is not None:
                 listener.peer_connections.add(self)
+                use_bbr_if_distant(self.transport.get_extra_info("socket"))
                 lines = [
                     b"Content-Type: text/plain",
                     b"Cache-Control: no-store",

@@ -36,6 +36,7 @@ from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.ownership.clusters import Cluster, Gateway
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.challenge import Proof, Verdict
+from smartgw_hosts.system import use_bbr_if_distant
 
 # The receiver announces its idle timeout. The sender closes earlier, which leaves time for a
 # request that is already in transit.
@@ -88,6 +89,7 @@ class PeerHandshake(ForwardSigner):
         tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
         if tls is not None and peer_public_key(tls) not in self._cluster.keys:
             return Verdict(Proof.BAD_SIGNATURE, "the peer's TLS key is not listed in the directory")
+        use_bbr_if_distant(transport.get_extra_info("socket"))
         # Use a new nonce for each connection, because a name may first resolve to the wrong server.
         self._nonce = os.urandom(NONCE_BYTES)
         value = hello(self._keyring, self._cluster.id, self._nonce)

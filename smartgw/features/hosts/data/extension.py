@@ -38,6 +38,7 @@ from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import response_names
 from smartgw_hosts.http.heads import HTTP_2
 from smartgw_hosts.protocol.identity import PublicKey, encode64
+from smartgw_hosts.system import use_bbr_if_distant
 from smartgw_hosts.tasks import cancel_and_wait, spawn
 from smartgw_hosts.tunnel.handshake import (
     APP_REFUSAL_HEADER,
@@ -354,6 +355,7 @@ class Tunnels(Extension):
             HostEntry(admitted.host_id, TUNNEL, admitted.key, admitted.weight, http2=admitted.http2)
         )
         assert isinstance(pool, TunnelPool)
+        use_bbr_if_distant(downstream.transport.get_extra_info("socket"))
         accepted = _AcceptedConnection(self, downstream, number, admitted)
         self._notices[number] = admitted.host_id, admitted.notice
         tunnel = TunnelClient(
