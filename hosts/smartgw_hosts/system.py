@@ -250,6 +250,26 @@ def use_bbr_if_distant(sock: Any) -> None:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
 
 
+def is_slowed_by_loss(sock: Any) -> bool:
+    """Return whether a backed-up connection is slowed by lost packets rather than by a full link.
+
+    More connections help only in the first case. Only Linux can tell, so it is assumed elsewhere.
+    """
+    if sys.platform != "linux":
+        return True
+    else:
+        try:
+            algorithm = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            round_trip, retransmitted, shortest_round_trip = _TCP_INFO.unpack(info)
+        except (OSError, struct.error):
+            return False
+        is_distant = shortest_round_trip >= _DISTANT_MICROSECONDS
+        is_queuing = round_trip > 2 * shortest_round_trip
+        slows_at_loss = not algorithm.startswith(b"bbr")
+        return bool(is_distant and retransmitted and slows_at_loss and not is_queuing)
+
+
 def watch_until_writable(
     loop: "asyncio.AbstractEventLoop", sock: Any, callback: Callable[[], None]
 ) -> Callable[[], None] | None:

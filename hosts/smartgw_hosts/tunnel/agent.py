@@ -64,6 +64,9 @@ STANDBY_INTERVAL: Final = 1.0
 STANDBY_TIMEOUT: Final = 3.0
 LOG_INTERVAL_SECONDS: Final = 30.0
 PYTHON_CHECK_SECONDS: Final = 5.0
+MAX_TUNNELS_PER_REPLICA: Final = 4
+EXTRA_TUNNEL_SECONDS: Final = 60.0
+"""How long idle extra tunnels stay open after a backlog, because a transfer cannot move to one."""
 _HOST_IN_USE: Final = (HandshakeReason.DUPLICATE_HOST, HandshakeReason.SUPERSEDED_BOOT)
 
 
@@ -188,6 +191,7 @@ class TunnelClient(ABC):
         self._working_urls: dict[str, str] = {}
         self._open: set[TunnelConnection] = set()
         self._opening: set[str] = set()
+        self._extra_timers: dict[str, asyncio.TimerHandle] = {}
         self._listed_tunnels: set[TunnelConnection] = set()
         self._dials: set[asyncio.Task[None]] = set()
         self._wake = asyncio.Event()
@@ -217,6 +221,7 @@ class TunnelClient(ABC):
         """Reopen all tunnels, because the host description is sent only in the handshake."""
         self._version += 1
         self._plan.connected.clear()
+        self._plan.backed_up.clear()
         self._wake.set()
 
     async def _watch_python(self) -> None:
@@ -278,6 +283,8 @@ class TunnelClient(ABC):
         self._stopping = True
         await cancel_and_wait(*self._tasks, *self._dials)
         await self._leave()
+        for timer in self._extra_timers.values():
+            timer.cancel()
         if self.guard is not None:
             await self.guard.stop()
         await self._close()
@@ -456,7 +463,7 @@ class TunnelClient(ABC):
             )
 
     async def _open_tunnel(self, connection: GatewayConnection, result: _DialResult) -> None:
-        """Open a tunnel, unless the replica already has one. Raises OSError or TunnelRefused."""
+        """Open a tunnel, unless the replica needs none. Raises OSError or TunnelRefused."""
         url = connection.url
         tunnel = None
         try:
@@ -465,7 +472,8 @@ class TunnelClient(ABC):
                 detail = f"this gateway is in cluster {greeting.cluster}, not {self._cluster}"
                 raise TunnelRefused(403, HandshakeReason.WRONG_CLUSTER, detail, 0.0)
             result.reached.add(greeting.replica)
-            if self._standby or greeting.replica in self._plan.connected | self._opening:
+            is_needed = self._plan.needs_tunnel(greeting.replica)
+            if self._standby or not is_needed or greeting.replica in self._opening:
                 return
             version = self._version
             message = self._handshake_message(url, greeting)
@@ -554,6 +562,8 @@ class TunnelClient(ABC):
         if tunnel.version != self._version:
             return
         self._plan.connected.add(tunnel.replica)
+        if len(self._tunnels_to(tunnel.replica)) >= MAX_TUNNELS_PER_REPLICA:
+            self._plan.backed_up.discard(tunnel.replica)
         for other in self._open:
             if other.replica == tunnel.replica and other.version < tunnel.version:
                 other.leave()
@@ -561,6 +571,41 @@ class TunnelClient(ABC):
                 # send key updates over it.
                 self._proven_keys.pop(other, None)
                 self._listed_keys.pop(other, None)
+
+    def _tunnels_to(self, replica: str) -> list[TunnelConnection]:
+        """Return the up-to-date tunnels to a replica."""
+        return [
+            tunnel
+            for tunnel in self._open
+            if tunnel.replica == replica and tunnel.version == self._version
+        ]
+
+    def backed_up(self, tunnel: TunnelConnection) -> None:
+        if tunnel.version != self._version or self._stopping:
+            return
+        self._close_extra_tunnels_later(tunnel.replica)
+        if len(self._tunnels_to(tunnel.replica)) < MAX_TUNNELS_PER_REPLICA:
+            self._plan.backed_up.add(tunnel.replica)
+            self._wake.set()
+
+    def _close_extra_tunnels_later(self, replica: str) -> None:
+        if replica in self._extra_timers:
+            self._extra_timers[replica].cancel()
+        self._extra_timers[replica] = asyncio.get_running_loop().call_later(
+            EXTRA_TUNNEL_SECONDS, self._close_extra_tunnels, replica
+        )
+
+    def _close_extra_tunnels(self, replica: str) -> None:
+        """Close the idle tunnels to a replica, but never its last one."""
+        del self._extra_timers[replica]
+        self._plan.backed_up.discard(replica)
+        tunnels = self._tunnels_to(replica)
+        idle = [tunnel for tunnel in tunnels if tunnel.is_idle]
+        for tunnel in idle[: len(tunnels) - 1]:
+            self.draining(tunnel)
+            tunnel.leave()
+        if len(self._tunnels_to(replica)) > 1 or replica in self._opening:
+            self._close_extra_tunnels_later(replica)
 
     def alternates_listed(self, alternates: Mapping[str, list[Address]]) -> None:
         # A gateway that is restarting is not listed, but must still be found.
@@ -609,6 +654,10 @@ class TunnelClient(ABC):
     def draining(self, tunnel: TunnelConnection) -> None:
         if tunnel.version == self._version:
             tunnel.version = -1  # outdated, so that it does not count
+            # Only a new backlog replaces an extra tunnel, so a failing one cannot cause a loop.
+            self._plan.backed_up.discard(tunnel.replica)
+            if self._tunnels_to(tunnel.replica):
+                return
             served = tunnel in self._listed_tunnels
             self._plan.ended(tunnel.replica, time.monotonic(), random.random(), served=served)
             self._wake.set()

@@ -73,6 +73,9 @@ _RESERVE_FILES: Final = 64
 PING_SECONDS: Final = 10.0
 """Silence after which the host sends a PING. The gateway's own PING normally comes sooner."""
 REPLY_SECONDS: Final = 5.0
+_BACKLOG_CHECK_SECONDS: Final = 0.25
+_BACKLOG_CHECKS: Final = 4
+"""Consecutive checks that must find the socket full before a tunnel counts as backed up."""
 
 _log_limited = RateLimitedLogger(60.0, logging.getLogger(__name__))
 
@@ -129,6 +132,9 @@ class TunnelOwner(Protocol):
     def placements_listed(self, cluster: str, notice: str) -> None:
         """Handle the notice of placements from a gateway of `cluster`."""
 
+    def backed_up(self, tunnel: "TunnelConnection") -> None:
+        """Handle a tunnel that lost packets have slowed down. Repeated while that lasts."""
+
     def draining(self, tunnel: "TunnelConnection") -> None:
         """Open a successor for a tunnel on which the gateway starts no more requests."""
 
@@ -147,6 +153,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
     """
 
     __slots__ = (
+        "_full_checks",
         "_last_received",
         "_owner",
         "_pinged",
@@ -173,6 +180,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         self.poll: Poll | None = None
         self.ready: list[tuple[TunneledRequest, AppPool | Http2AppPool]] = []
         self._poll_stream: TunneledRequest | None = None
+        self._full_checks = 0  # 0 while no check of the backlog is scheduled
         self._last_received = 0.0
         self._pinged = False
         self._owner = owner
@@ -220,6 +228,29 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
             self._h2.ping()
             self.flush_soon()
         self._timer = self.loop.call_later(delay, self._tick)
+
+    # ---- backlog ----
+
+    def _update_write_paused(self) -> None:
+        super()._update_write_paused()
+        if self._write_paused and not self._full_checks:
+            self._check_backlog()
+
+    def _check_backlog(self) -> None:
+        """Tell the owner if the socket stays full, and another tunnel would help."""
+        if not self._write_paused or self.transport.is_closing():
+            self._full_checks = 0
+            return
+        self._full_checks += 1
+        self.loop.call_later(_BACKLOG_CHECK_SECONDS, self._check_backlog)
+        is_due = self._full_checks % _BACKLOG_CHECKS == 0
+        if is_due and system.is_slowed_by_loss(self.transport.get_extra_info("socket")):
+            self._owner.backed_up(self)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the tunnel carries no request or WebSocket."""
+        return len(self._streams) <= (0 if self._poll_stream is None else 1)
 
     # ---- closing ----
 

@@ -121,6 +121,7 @@ class TunnelPlan:
 
     Attributes:
         connected: the replicas that have an up-to-date tunnel. The host adds new ones.
+        backed_up: the connected replicas that need another tunnel. The host maintains this set.
         unreached: the replicas that `MAX_MISSED_DIALS` consecutive dials did not reach.
         expected: the peak number of known replicas since the lists were last complete.
     """
@@ -129,6 +130,7 @@ class TunnelPlan:
         """Plan one tunnel per replica. `known_urls` were saved by an earlier process."""
         self._replica_lists: dict[str, Mapping[str, str | None]] = {}
         self.connected: set[str] = set()
+        self.backed_up: set[str] = set()
         self._targets: dict[str | None, _Target] = {None: _Target()}
         self._missed: dict[str, int] = {}
         self.unreached: frozenset[str] = frozenset()
@@ -270,10 +272,14 @@ class TunnelPlan:
             for replica, url in replicas.items()
         }
 
+    def needs_tunnel(self, replica: str) -> bool:
+        """Return whether a replica has no tunnel, or too few."""
+        return replica not in self.connected or replica in self.backed_up
+
     def missing(self) -> dict[str, str | None]:
         """Return the known replicas that need a tunnel."""
         listed = self._listed()
-        return {replica: url for replica, url in listed.items() if replica not in self.connected}
+        return {replica: url for replica, url in listed.items() if self.needs_tunnel(replica)}
 
     def connections(self, target: str | None) -> int:
         """Return how many connections a dial to this target opens at once."""

@@ -27,6 +27,7 @@ from smartgw.transport.upstream.http2_client import (
 )
 from smartgw.transport.upstream.pool import HostPool, PoolEndpoint, Pools
 from smartgw_hosts.http import http2_library
+from smartgw_hosts.http.http2_scheduler import MIN_SEND_BYTES
 from smartgw_hosts.http.http2_session import CANCEL, NO_ERROR, SessionStream
 from smartgw_hosts.tunnel import inventory
 from smartgw_hosts.tunnel.windows import (
@@ -50,6 +51,8 @@ _HANDSHAKE_TIMEOUT: Final = 10.0
 """Seconds to wait for the host's SETTINGS and its response to the list of replicas."""
 _RESET_RETRY_SECONDS: Final = 0.1
 """Seconds between attempts to send deferred stream resets."""
+_BACKLOG_SECONDS: Final = 0.25
+"""How long after a large read the host is assumed to have more data waiting."""
 _REPLICAS_PATH: Final = b"/.well-known/smartgw/replicas"
 
 
@@ -84,6 +87,7 @@ class TunnelClient(Http2Client):
 
     __slots__ = (
         "_any_resets",
+        "_backlog_until",
         "_check_started",
         "_deferred_resets",
         "_holder",
@@ -128,6 +132,7 @@ class TunnelClient(Http2Client):
         self.end = TunnelEnd.LOST
         self.round_trip = 0.0
         self._any_resets = admitted.resets == 0
+        self._backlog_until = 0.0
         self._check_started = 0.0
         self._last_sent = 0.0
         self._next_ping = 0.0
@@ -171,6 +176,20 @@ class TunnelClient(Http2Client):
     def is_busy(self) -> bool:
         """Whether the tunnel has reached its request limit. Long-lived streams do not count."""
         return len(self.streams) - len(self.long_lived) >= self.max_requests
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether a new request would have to share the tunnel with a transfer."""
+        is_downloading = self.loop.time() < self._backlog_until
+        return len(self.streams) > self.own_streams and (self._write_paused or is_downloading)
+
+    def is_less_loaded_than(self, other: "TunnelClient") -> bool:
+        """Compare by whether a stream is free, then by backlog, and then by open streams."""
+        if (self.free_streams > 0) != (other.free_streams > 0):
+            return self.free_streams > 0
+        if self.has_backlog != other.has_backlog:
+            return other.has_backlog
+        return len(self.streams) < len(other.streams)
 
     @property
     def is_crowded(self) -> bool:
@@ -282,6 +301,8 @@ class TunnelClient(Http2Client):
     def data_received(self, data: bytes) -> None:
         self._missed = 0
         super().data_received(data)
+        if len(data) >= MIN_SEND_BYTES:
+            self._backlog_until = self.last_received + _BACKLOG_SECONDS
         if self.last_received >= self.heard_at + 1:
             # After this process has stalled, the data may be much older than the read.
             self.heard_at = self.last_received - seconds_since_data(self.transport)
@@ -584,7 +605,7 @@ class TunnelPool(StreamPool):
         while True:
             best: TunnelClient | None = None
             for tunnel in self._tunnels:
-                if tunnel.has_stream and (best is None or len(tunnel.streams) < len(best.streams)):
+                if tunnel.has_stream and (best is None or tunnel.is_less_loaded_than(best)):
                     best = tunnel
             if best is None:
                 return None
@@ -786,7 +807,7 @@ class ContainerPool(StreamPool):
         for tunnel in self._agent.agent_tunnels():
             free += max(0, tunnel.free_streams)
             max_requests += tunnel.max_requests
-            if best is None or tunnel.free_streams > best.free_streams:
+            if best is None or tunnel.is_less_loaded_than(best):
                 best = tunnel
         held = self._agent.share.usage(self.holder[0], self.holder[1]) + len(self._streams)
         return best if len(self.requests) < max_requests and held < free else None

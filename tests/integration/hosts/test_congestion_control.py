@@ -1,7 +1,9 @@
 """The choice of congestion control for tunnels and peer connections."""
 
 import socket
+import struct
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -43,3 +45,22 @@ def test_a_distant_connection_uses_bbr_if_it_is_available(
 def test_a_socket_that_rejects_the_option_is_left_alone() -> None:
     with socket.socket(socket.AF_UNIX) as sock:
         system.use_bbr_if_distant(sock)
+
+
+@pytest.mark.parametrize(
+    ("name", "shortest_ms", "current_ms", "retransmitted", "expected"),
+    [
+        pytest.param(b"cubic", 40, 45, 3, True, id="lossy"),
+        pytest.param(b"bbr", 40, 45, 3, False, id="bbr"),
+        pytest.param(b"cubic", 1, 1, 3, False, id="local"),
+        pytest.param(b"cubic", 40, 45, 0, False, id="no loss"),
+        pytest.param(b"cubic", 40, 900, 3, False, id="full link"),
+    ],
+)
+def test_more_connections_help_only_against_loss(
+    name: bytes, shortest_ms: int, current_ms: int, retransmitted: int, expected: bool
+) -> None:
+    info = struct.pack("68xI28xI44xI", current_ms * 1000, retransmitted, shortest_ms * 1000)
+    options = {socket.TCP_CONGESTION: name, socket.TCP_INFO: info}
+    sock = Mock(getsockopt=lambda _level, option, _size: options[option])
+    assert system.is_slowed_by_loss(sock) is expected
