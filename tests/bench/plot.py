@@ -136,12 +136,16 @@ def _bar(row: Row, *, x: int, y: int, scale: float, baseline: float | None) -> l
     low = x + round((row.cpu_us_min or median) * scale)
     high = x + round((row.cpu_us_max or median) * scale)
     label = f"{median:.0f} ({median / baseline:.1f}x)" if baseline else f"{median:.0f}"
-    color = _OUR_COLOR if row.proxy.startswith(OURS) else _OTHER_COLOR
     return [
-        f'<rect x="{x}" y="{y}" width="{round(median * scale)}" height="18" fill="{color}"/>',
+        bar(x, y, round(median * scale), ours=row.proxy.startswith(OURS)),
         f'<line x1="{low}" y1="{y + 9}" x2="{high}" y2="{y + 9}" stroke="black"/>',
         text(high + 5, y + 14, label),
     ]
+
+
+def bar(x: int, y: int, width: int, *, ours: bool) -> str:
+    color = _OUR_COLOR if ours else _OTHER_COLOR
+    return f'<rect x="{x}" y="{y}" width="{width}" height="18" fill="{color}"/>'
 
 
 def text(x: int, y: int, content: str, *, bold: bool = False) -> str:

@@ -48,6 +48,13 @@ def _parser() -> argparse.ArgumentParser:
         metavar="KIND[:MACHINE]",
         help=f"run these steps one at a time instead: {', '.join(schedule.KINDS)}",
     )
+    parser.add_argument(
+        "--round-trip",
+        type=int,
+        default=0,
+        metavar="MS",
+        help="the delay between the clusters, in milliseconds (default: 0)",
+    )
     parser.add_argument("--plant", choices=planted.BUGS, help="test a copy that has this bug")
     parser.add_argument("--output", type=Path, metavar="DIR", help="a new folder for the results")
     parser.add_argument("--dry-run", action="store_true", help="only print the schedule")
@@ -82,6 +89,8 @@ def _command(options: argparse.Namespace) -> str:
         words.append("--one-gateway")
     if options.skip:
         words += ["--skip", str(options.skip)]
+    if options.round_trip:
+        words += ["--round-trip", str(options.round_trip)]
     if options.plant:
         words += ["--plant", options.plant]
     return shlex.join(words)
@@ -131,6 +140,10 @@ def main() -> int:
     options = parser.parse_args()
     if options.seed is None:
         options.seed = random.randrange(1_000_000)
+    if options.round_trip < 0:
+        parser.error("--round-trip must not be negative")
+    if options.round_trip and options.one_gateway:
+        parser.error("--round-trip needs two clusters, so it cannot be used with --one-gateway")
     if options.check and not (options.check / "history.json").is_file():
         parser.error(f"{options.check} has no history.json; pass the output folder of a run")
     try:
@@ -164,7 +177,12 @@ def main() -> int:
     source = planted.plant(options.plant, output / "source") if options.plant else REPO
     print(f"Building the installation for seed {options.seed} in {output}", flush=True)
     history = runner.run(
-        episodes, options.seed, output / "machines", source, one_gateway=options.one_gateway
+        episodes,
+        options.seed,
+        output / "machines",
+        source,
+        one_gateway=options.one_gateway,
+        round_trip=options.round_trip / 1_000,
     )
     history.command = _command(options)
     history.save(output / "history.json")

@@ -147,6 +147,14 @@ class Installation:
     def directory(self, name: str) -> MachineDirectory:
         return MachineDirectory(self[name].disk / "home/smartgw")
 
+    def separate_clusters(self, round_trip: float) -> None:
+        """Put a round trip of this many seconds between the machines of different clusters."""
+        clusters = GATEWAYS | {name: host.cluster for name, host in HOSTS.items()}
+        regions: dict[str, list[LinuxMachine]] = {}
+        for name, cluster in clusters.items():
+            regions.setdefault(cluster, []).append(self[name])
+        self.internet.separate(list(regions.values()), round_trip)
+
     def build(self) -> None:
         """Create the gateways, the apps and their hosts, and the custom domain."""
         pebble = self.internet.pebble

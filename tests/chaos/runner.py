@@ -27,13 +27,24 @@ _PAGES_PER_MIB = (1 << 20) // os.sysconf("SC_PAGE_SIZE")
 
 
 def run(
-    schedule: list[Episode], seed: int, folder: Path, source: Path, *, one_gateway: bool
+    schedule: list[Episode],
+    seed: int,
+    folder: Path,
+    source: Path,
+    *,
+    one_gateway: bool,
+    round_trip: float,
 ) -> History:
-    """Run a schedule with the packages in `source`. The machines' logs stay in `folder`."""
+    """Run a schedule with the packages in `source`. The machines' logs stay in `folder`.
+
+    `round_trip` is the delay between the clusters, in seconds.
+    """
     zones = ["example.com", "example.org"]
     with run_internet(folder, zones, certificate_seconds=CERTIFICATE_SECONDS) as internet:
         installation = Installation(internet, source, one_gateway=one_gateway)
         try:
+            if round_trip:
+                installation.separate_clusters(round_trip)
             installation.build()
             with installation["laptop"].network.inside():
                 history = asyncio.run(_Run(installation, seed).perform(schedule))

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from itertools import count
+from itertools import count, permutations, product
 from pathlib import Path
 from typing import TypeVar
 
@@ -30,10 +30,12 @@ from tests.support.gateway import wait_until
 from tests.support.networks import Machine, Network
 from tests.support.process_logs import ProcessLog
 from tests.support.servers import find_binary
+from tests.support.slow_link import Conditions, make_slow_router
 
 COMMAND_TIMEOUT = 120.0
 _M = TypeVar("_M", bound="LinuxMachine")
 _SERVICES_ADDRESS = "10.18.0.1"
+_SLOW_ROUTER_ADDRESS = "10.18.0.254"
 _CA_HOSTNAME = "ca.example.net"
 _ZONE = """\
 $TTL 1
@@ -389,6 +391,20 @@ class Internet:
         self.machines[name] = machine
         self._stack.callback(machine.close)
         return machine
+
+    def separate(self, regions: Sequence[Sequence[LinuxMachine]], round_trip: float) -> None:
+        """Put a round trip of this many seconds between regions. Call this at most once.
+
+        Machines that are in no region stay close to all others.
+        """
+        router = self._network.machine(_SLOW_ROUTER_ADDRESS)
+        make_slow_router(router, Conditions(megabits=1_000, round_trip=round_trip))
+        for here, there in permutations(regions, 2):
+            for source, target in product(here, there):
+                route = f"{target.public_address} via {_SLOW_ROUTER_ADDRESS}"
+                with (source.router or source.network).inside():
+                    # Most distributions default to CUBIC, but this computer may not.
+                    _run(f"ip route add {route} congctl cubic")
 
     def issue_certificate(self, hostname: str, *, age: float = 0) -> tuple[str, str]:
         """Return a certificate and its key. Programs that start afterward trust the certificate.

@@ -22,9 +22,9 @@ from smartgw.base.build import native
 from smartgw.base.os.parent import die_with
 from smartgw_hosts.http.relay import reset
 from tests.bench.installation import invite
-from tests.bench.slow_link import FAR_ADDRESS, NEAR_ADDRESS, SlowLink
 from tests.support.installation import DOMAIN, InstalledMachine
 from tests.support.programs import SMARTGW
+from tests.support.slow_link import FAR_ADDRESS, NEAR_ADDRESS, Conditions, SlowLink
 
 _HOSTNAME = f"bulk.{DOMAIN}"
 _APP_PORT = 8000
@@ -187,7 +187,7 @@ def main(argv: Sequence[str]) -> int:
     for megabits, round_trip, counts in ((10, 20, args.transfers), (100, 80, [1])):
         if not counts:
             continue
-        link = SlowLink(args.congestion, megabits=megabits, round_trip=round_trip / 1_000)
+        link = SlowLink(args.congestion, Conditions(megabits, round_trip / 1_000))
         label = f"{megabits} Mbit/s, {round_trip} ms"
         with link.far.inside():
             app = socket.create_server(("", _APP_PORT))

@@ -1,0 +1,208 @@
+"""Page loads, downloads and uploads over distant, lossy and slow links, next to nginx.
+
+The links are emulated, and are measured at the same time, each with its own processes. Requires
+root.
+"""
+
+import argparse
+import contextlib
+import json
+import math
+import multiprocessing
+import os
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import asdict
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+
+from smartgw.base.os.parent import die_with
+from tests.bench import compare, plot, publish, report
+from tests.bench.load import ROOT
+from tests.bench.network_stage import PAGE_TIMEOUT, PROGRAMS, Figures, Site, Stage
+from tests.support.children import ProcessGuard
+from tests.support.slow_link import Conditions, SlowLink
+
+_DATA = "docs/assets/network.json"
+_CHART = "docs/assets/network.svg"
+_LINKS = {
+    "distant": Conditions(megabits=100, round_trip=0.08, queue=0.08),
+    "lossy": Conditions(megabits=100, round_trip=0.04, queue=0.04, loss=0.005),
+    "slow": Conditions(megabits=10, round_trip=0.02, queue=1),
+}
+_OURS = plot.PROXIES[plot.OURS]
+_SETUPS: dict[str, tuple[str, Callable[[Stage], Site]]] = {
+    "nginx-cubic": ("nginx, CUBIC", partial(Stage.nginx, congestion="cubic")),
+    "nginx-bbr": ("nginx, BBR", partial(Stage.nginx, congestion="bbr")),
+    "nginx-ssh": ("nginx behind ssh -R", Stage.nginx_behind_ssh),
+    "tunnel": (f"{_OURS}, tunnel", partial(Stage.tunnel, bbr=True)),
+    "tunnel-no-bbr": (f"{_OURS}, tunnel without BBR", partial(Stage.tunnel, bbr=False)),
+    # This comes last, because the first cluster would miss the second one once it has stopped.
+    "clusters": (f"{_OURS}, between clusters", Stage.clusters),
+}
+"""The title of each setup and the function that starts it, in the order in which they run."""
+_COLUMNS = {
+    "page_load": "Page load, ms",
+    "page_during_downloads": "Page during downloads, ms",
+    "one_download": "One download, Mbit/s",
+    "eight_downloads": "Eight downloads, Mbit/s",
+    "upload": "Upload, Mbit/s",
+}
+_TITLE = (
+    "Emulated links. Shorter is better for times (ms), and longer is better for rates (Mbit/s)."
+)
+_LEFT = 250
+_COLUMN_WIDTH = 175
+_BAR_WIDTH = 110
+_LINE_HEIGHT = 22
+
+Results = Mapping[str, Mapping[str, Figures]]
+"""The figures by link and setup."""
+
+
+def _measure(name: str, setups: Sequence[str], seconds: float) -> dict[str, Figures]:
+    """Measure one link. This changes the environment, so it needs its own process."""
+    link = SlowLink("cubic", _LINKS[name])
+    results = {}
+    with (
+        tempfile.TemporaryDirectory(prefix=name) as folder,
+        contextlib.closing(ProcessGuard()) as guard,
+        link.near.inside(),
+    ):
+        os.environ.update(dict.fromkeys(("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME"), folder))
+        os.environ["OPENSSL_CONF"] = os.devnull  # Ignore the TLS policy of this machine.
+        for variable in [key for key in os.environ if key.lower().endswith("_proxy")]:
+            del os.environ[variable]
+        stage = Stage(link, Path(folder), guard)
+        with stage.scope():
+            stage.start_app_and_gateway()
+            for setup in setups:
+                _, start = _SETUPS[setup]
+                with stage.scope():
+                    results[setup] = stage.measure(start(stage), seconds)
+                print(f"{name}, {setup}: {', '.join(_cells(results[setup]))}", file=sys.stderr)
+    return results
+
+
+def _heading(name: str) -> str:
+    link = _LINKS[name]
+    return (
+        f"{name.capitalize()}: {link.megabits:g} Mbit/s, "
+        f"{1_000 * link.round_trip:g} ms round trip, "
+        f"{100 * link.loss:g}% loss, {1_000 * link.queue:,g} ms queue"
+    )
+
+
+def _label(value: float) -> str:
+    if math.isinf(value):
+        return f"> {1_000 * PAGE_TIMEOUT:,}"
+    return f"{value:.1f}" if value < 10 else f"{value:,.0f}"
+
+
+def _cells(figures: Figures) -> list[str]:
+    return [_label(getattr(figures, column)) for column in _COLUMNS]
+
+
+def _table(name: str, rows: Mapping[str, Figures]) -> str:
+    lines = [[_SETUPS[setup][0], *_cells(figures)] for setup, figures in rows.items()]
+    return report.table([_heading(name), *_COLUMNS.values()], lines)
+
+
+def _section(rows: Mapping[str, Figures], top: int) -> list[str]:
+    """Draw a line for each setup and a column, with its own scale, for each workload."""
+    titles = [_SETUPS[setup][0] for setup in rows]
+    parts = [
+        plot.text(8, top + line * _LINE_HEIGHT + 14, title) for line, title in enumerate(titles)
+    ]
+    for index, (column, heading) in enumerate(_COLUMNS.items()):
+        x = _LEFT + index * _COLUMN_WIDTH
+        parts.append(plot.text(x, top - 8, heading))
+        values: list[float] = [getattr(figures, column) for figures in rows.values()]
+        lengths = [min(value, 1_000 * PAGE_TIMEOUT) for value in values]
+        for line, title in enumerate(titles):
+            y = top + line * _LINE_HEIGHT
+            width = round(_BAR_WIDTH * lengths[line] / (max(lengths) or 1))
+            parts.append(plot.bar(x, y, width, ours=title.startswith(_OURS)))
+            parts.append(plot.text(x + width + 5, y + 14, _label(values[line])))
+    return parts
+
+
+def _svg(results: Results) -> str:
+    parts = [plot.text(8, 22, _TITLE)]
+    y = 54
+    for name, rows in results.items():
+        parts.append(plot.text(8, y, _heading(name), bold=True))
+        parts += _section(rows, top=y + 28)
+        y += 28 + (len(rows) + 1) * _LINE_HEIGHT
+    width = _LEFT + len(_COLUMNS) * _COLUMN_WIDTH
+    frame = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {y}" '
+        'font-family="sans-serif" font-size="13">',
+        f'<rect width="{width}" height="{y}" fill="white"/>',
+    ]
+    return "\n".join([*frame, *parts, "</svg>", ""])
+
+
+def _rounded(figures: Figures) -> dict[str, float | None]:
+    """Return the figures for the data file, in which null stands for a timeout."""
+    return {
+        column: None if math.isinf(value) else round(value, 1)
+        for column, value in asdict(figures).items()
+    }
+
+
+def write_results(root: Path, results: Results, machine: Mapping[str, str], method: str) -> None:
+    """Write the data file and the chart, and update the page, in the repository at `root`."""
+    rows = [
+        {"link": name, "setup": setup, **_rounded(figures)}
+        for name, setups in results.items()
+        for setup, figures in setups.items()
+    ]
+    links = {name: asdict(_LINKS[name]) for name in results}
+    data = {"method": method, "machine": dict(machine), "links": links, "rows": rows}
+    (root / _DATA).write_text(json.dumps(data, indent=1) + "\n")
+    (root / _CHART).write_text(_svg(results))
+    section = (
+        "![Page load times and transfer rates on three emulated links](../assets/network.svg)\n\n"
+        "The raw results are in [network.json](../assets/network.json).\n"
+        f"{report.conditions(machine, method)}\n"
+    )
+    page = root / publish.PAGE
+    markers = ("<!-- network: begin -->", "<!-- network: end -->")
+    page.write_text(report.replace_section(page.read_text(), section, markers))
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the benchmark and print its figures."""
+    parser = argparse.ArgumentParser("./run bench network", description=__doc__)
+    parser.add_argument("--links", nargs="+", choices=_LINKS, default=list(_LINKS))
+    parser.add_argument("--setups", nargs="+", choices=_SETUPS, default=list(_SETUPS))
+    parser.add_argument("--seconds", type=float, default=6, help="for each workload (default: 6)")
+    parser.add_argument("--chart", action="store_true", help=f"compile, and update {publish.PAGE}")
+    args = parser.parse_args(argv)
+    links = [name for name in _LINKS if name in args.links]
+    setups = [name for name in _SETUPS if name in args.setups]
+    if args.chart and (links != list(_LINKS) or setups != list(_SETUPS)):
+        parser.error("--chart needs all links and setups")
+    if os.geteuid() != 0:
+        sys.exit("bench: emulating a link requires root")
+    if missing := [program for program in PROGRAMS if not shutil.which(program)]:
+        sys.exit(f"bench: {', '.join(missing)} not found; run .ci/install --slow")
+    if args.chart and (build := compare.compile_data_path()) != compare.COMPILED:
+        sys.exit(f"bench: only a compiled gateway is published, not {build}")
+    method = (
+        f"Measured on {datetime.now(UTC).date()} at commit {compare.commit()}, with one run of "
+        f"{args.seconds:g} s per workload. Load average: {os.getloadavg()[0]:.1f} before the run."
+    )
+    context = multiprocessing.get_context("fork")
+    with ProcessPoolExecutor(len(links), context, partial(die_with, os.getpid())) as pool:
+        measured = pool.map(partial(_measure, setups=setups, seconds=args.seconds), links)
+        results = dict(zip(links, measured, strict=True))
+    print("\n\n".join(_table(name, rows) for name, rows in results.items()))
+    if args.chart:
+        write_results(ROOT, results, compare.machine(), method)
+    return 0
