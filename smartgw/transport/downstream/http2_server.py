@@ -20,7 +20,7 @@ from smartgw.transport.http2_frames import ReceivedFrames
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, TimedDownstream
 from smartgw_hosts.http import http2_library
-from smartgw_hosts.http.heads import HTTP_2, MessageRefused, ResponseHead
+from smartgw_hosts.http.heads import HTTP_2, MessageRefused, RequestHead, ResponseHead
 from smartgw_hosts.http.http2_session import (
     INTERNAL_ERROR,
     REFUSED_STREAM,
@@ -40,6 +40,14 @@ _MIN_INITIAL_WINDOW: Final = 1_024
 """The smallest initial window expected from a client that intends to read its responses."""
 _FREE_UNREAD_BYTES: Final = 32_768
 """Bytes that a connection may buffer without being charged, so small responses skip the cost."""
+_FREE_HEAD_BYTES: Final = 4_096
+"""The size up to which `limits.requests` alone bounds the memory that request heads take."""
+_STREAM_OVERHEAD_BYTES: Final = 4_096
+"""The approximate memory of a stream and its exchange, apart from the head."""
+
+
+def _head_size(request: RequestHead) -> int:
+    return len(request.target) + sum(map(len, request.lines))
 
 
 class Http2Connection(Http2ServerSession["Http2Stream"]):
@@ -199,6 +207,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             exchange.end_request()
         if rejection is None and not (request.length or done or request.upgrade):
             stream.await_end(exchange)
+            stream.charge_head(_head_size(request))  # `limits.requests` does not count it yet
             return
         stream.begin(exchange)
         if rejection is not None:
@@ -213,6 +222,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             handler.accept(exchange)  # called directly, because `run` costs more than a filter
         except Exception as error:
             handler.crashed(exchange, error)
+        if stream.exchange is not None and (size := _head_size(request)) > _FREE_HEAD_BYTES:
+            stream.charge_head(size)
 
     def grow_window(self) -> None:
         """Grow the connection's flow control window along with the stream windows.
@@ -346,6 +357,7 @@ class Http2Stream(TimedDownstream):
         "_bodyless_exchange",
         "_connection",
         "_h2",
+        "_head_bytes",
         "_largest_chunk",
         "_on_closed",
         "_relay",
@@ -365,7 +377,7 @@ class Http2Stream(TimedDownstream):
         self._connection = connection
         self._h2 = h2
         self._bodyless_exchange: Exchange | None = None
-        self.held = self._largest_chunk = 0
+        self.held = self._largest_chunk = self._head_bytes = 0
         self._on_closed: Callable[[], None] | None = None
         self._relay: asyncio.Protocol | None = None
         self._window: GrowingWindow | None = None
@@ -388,6 +400,20 @@ class Http2Stream(TimedDownstream):
         listener = self._connection.listener
         self.deadline = listener.loop.time() + listener.timeouts.request_body
         listener.checker.add(self)
+
+    def charge_head(self, size: int) -> None:
+        """Count a head toward its client's memory. This may end any request, so call it last."""
+        # Parsing leaves a second copy of many header values.
+        self._head_bytes = _STREAM_OVERHEAD_BYTES + 2 * size
+        self.count_buffered()
+        self._connection.listener.unread.make_room(self)
+
+    def evict(self) -> None:
+        if self._bodyless_exchange is None:
+            super().evict()
+        else:
+            self._bodyless_exchange = None
+            self.refuse_unprocessed()
 
     # ---- what the client sends ----
 
@@ -417,8 +443,10 @@ class Http2Stream(TimedDownstream):
         self.limit_buffered()
 
     def own_buffered_bytes(self) -> int:
+        if self.response_done:
+            return 0
         # A WebSocket has no exchange, and what it receives while paused waits for the upstream.
-        return 0 if self._relay is None or self.response_done else self.held
+        return self._head_bytes if self._relay is None else self.held
 
     @property
     def upgraded(self) -> bool:
@@ -609,6 +637,7 @@ class Http2Stream(TimedDownstream):
         self.charged_client()  # remember the original client, which only the exchange knows
         self.exchange = None
         self._relay = relay.down
+        self.count_buffered()
         up, leftover = upstream.take_over(relay.up)
         relay.join(cast("asyncio.BaseTransport", StreamTransport(connection, self)), up)
         if leftover:
