@@ -299,6 +299,21 @@ def watch_until_writable(
     return end_watch
 
 
+def send_counters(sock: Any) -> tuple[str, int, int] | None:
+    """Return a socket's congestion control, its data segments and its retransmitted segments.
+
+    The counters wrap at 32 bits. Returns None unless this is an open TCP socket on Linux.
+    """
+    if sys.platform == "linux" and sock is not None:
+        with suppress(OSError, struct.error):
+            name = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 160)
+            # `tcpi_total_retrans` and `tcpi_data_segs_out`
+            resent, sent = struct.unpack("100xI52xI", info)
+            return name.partition(b"\0")[0].decode(), sent, resent
+    return None
+
+
 def reset_on_close(sock: Any) -> None:
     """Make a socket send a TCP reset when it is closed."""
     no_linger = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)

@@ -1,4 +1,4 @@
-"""Lets a request wait for a host that is restarting, instead of failing it."""
+"""Lets a request wait for a host that is restarting or briefly silent, instead of failing it."""
 
 from collections.abc import Callable
 from typing import Final
@@ -20,6 +20,7 @@ from smartgw.telemetry.traffic_counts import adjust_count
 from smartgw.transport import headers
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
+    SAFE_METHODS,
     Destination,
     Exchange,
     ExchangeHandler,
@@ -68,16 +69,19 @@ class RestartWaiter:
     def note_failure(self, exchange: Exchange, reason: Reason) -> None:
         """Remember the local hosts that have just failed a request, if one should be back soon."""
         attempts = exchange.track_attempts()
-        is_candidate = attempts.restarting is None and reason in _RESTART_REASONS
+        pool = exchange.pool
+        fell_silent = isinstance(pool, HostPool) and pool.is_silent()
+        is_candidate = attempts.restarting is None and (reason in _RESTART_REASONS or fell_silent)
         if is_candidate and self._expects_host(exchange):
             attempts.restarting = Destination(exchange)
 
     def keeps_sticky_host(self, exchange: Exchange, pool: HostPool) -> bool:
-        """Return whether a caller waits for its host's next tunnel, so that its session lasts."""
+        """Return whether a caller waits for its host to come back, so that its session lasts."""
         target = exchange.target
         if target is None or target.policy.sticky is None:
             return False
-        return pool.is_reconnecting() and self._expects_host(exchange)
+        holds_write = exchange.request.method not in SAFE_METHODS and pool.is_silent()
+        return (holds_write or pool.is_reconnecting()) and self._expects_host(exchange)
 
     def may_wait(self, exchange: Exchange, reason: Reason) -> bool:
         """Return whether a request that has nowhere else to go should wait at this gateway."""
@@ -139,7 +143,8 @@ class RestartWaiter:
         restarting = self.restarts.expects_host(target, deployment_id, now, forwarded=forwarded)
         if restarting and _waited(exchange, now) < self.restarts.timeout:
             return True
-        return any([self._pools.pool_for(host).is_reconnecting() for host in target.hosts])
+        pools = [self._pools.pool_for(host) for host in target.hosts]
+        return any([pool.is_reconnecting() or pool.is_silent() for pool in pools])
 
 
 def _waited(exchange: Exchange, now: float) -> float:

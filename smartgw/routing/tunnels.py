@@ -1,11 +1,12 @@
 """Tunnel messages exchanged between a gateway's processes."""
 
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from smartgw.telemetry.labels import TunnelEnd
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tunnel.handshake import HandshakeReason, TunnelHandshake
+from smartgw_hosts.tunnel.link import Sending
 
 TUNNEL: Final = "tunnel"
 """The placeholder address of hosts that connect through a tunnel and cannot be dialed."""
@@ -107,6 +108,13 @@ class RefusedTunnel:
     fault: HandshakeReason
     detail: str
     wait: float = 0.0
+
+
+class TunnelLink(NamedTuple):
+    """How each end of a tunnel sends, where that is known."""
+
+    host: Sending | None = None
+    gateway: Sending | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -805,6 +805,9 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
     def _on_streams_closed(self) -> None:
         """Called after one or more streams have closed."""
 
+    def on_ping(self, payload: bytes) -> None:
+        """Handle a PING, which has already been acknowledged."""
+
     def on_ping_ack(self) -> None:
         """Handle a PING acknowledgment."""
 
@@ -869,6 +872,7 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
                     self._apply_settings()
             elif kind is PingReceived:
                 self._count_window(PING_COST)
+                self.on_ping(event.opaque_data)
             elif kind is GoAwayReceived:
                 self._draining = True
             elif kind is PingAcknowledged:

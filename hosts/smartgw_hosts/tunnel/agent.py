@@ -63,6 +63,8 @@ STANDBY_INTERVAL: Final = 1.0
 """Seconds between the check-ins of a process that waits for another one to disconnect."""
 STANDBY_TIMEOUT: Final = 3.0
 LOG_INTERVAL_SECONDS: Final = 30.0
+BRIEF_OUTAGE_SECONDS: Final = 10.0
+"""Seconds after a tunnel ends in which dials fail quietly, as while a gateway restarts."""
 PYTHON_CHECK_SECONDS: Final = 5.0
 MAX_TUNNELS_PER_REPLICA: Final = 4
 EXTRA_TUNNEL_SECONDS: Final = 60.0
@@ -201,6 +203,7 @@ class TunnelClient(ABC):
         self._was_accepted = False
         self._token_over = asyncio.Event()
         self._unreached: frozenset[str] = frozenset()
+        self._quiet_until = 0.0
         self._warn = RateLimitedLogger(LOG_INTERVAL_SECONDS, _log)
 
     @property
@@ -413,7 +416,7 @@ class TunnelClient(ABC):
                 # All gateways share the name. Back off, because the wanted one may be down.
                 result.failed = True
                 text = f"no tunnel to {target}: no answer, and {result.url} led to another gateway"
-                self._warn(logging.WARNING, text, text)
+                self._warn_if_outage_lasts(text, text)
         if target is None and result.reached:
             self._plan.record_reached(result.reached)
             self._warn_unreached()
@@ -450,8 +453,18 @@ class TunnelClient(ABC):
                     return
                 if error.fix:
                     text += f"; {error.fix}"
-            text += "".join(f"; {other}: {errors[other]}" for other in urls if other in errors)
-            self._warn(logging.WARNING, f"{url} {text}", f"no tunnel to {url}: {text}")
+            failures = [f"{url}: {text}"]
+            failures += [f"{other}: {errors[other]}" for other in urls if other in errors]
+            # The URLs take turns to go first, which does not make the failure a new one.
+            kind, text = " ".join(sorted(failures)), f"no tunnel to {'; '.join(failures)}"
+            if isinstance(error, TunnelRefused) and error.fix:
+                self._warn(logging.WARNING, kind, text)
+            else:
+                self._warn_if_outage_lasts(kind, text)
+
+    def _warn_if_outage_lasts(self, kind: str, text: str) -> None:
+        if time.monotonic() >= self._quiet_until:
+            self._warn(logging.WARNING, kind, text)
 
     def _check_scheme(self, urls: list[Address]) -> None:
         # Any local user could listen on a learned loopback URL, and without TLS the server
@@ -659,6 +672,8 @@ class TunnelClient(ABC):
             if self._tunnels_to(tunnel.replica):
                 return
             served = tunnel in self._listed_tunnels
+            if served:
+                self._quiet_until = time.monotonic() + BRIEF_OUTAGE_SECONDS
             self._plan.ended(tunnel.replica, time.monotonic(), random.random(), served=served)
             self._wake.set()
 

@@ -49,6 +49,7 @@ from smartgw_hosts.tunnel.inventory import (
     read_poll,
 )
 from smartgw_hosts.tunnel.inventory import PATH as INVENTORY_PATH
+from smartgw_hosts.tunnel.link import SendMeter
 from smartgw_hosts.tunnel.replicas import (
     MAX_REPLICA_LIST_BYTES,
     PATH,
@@ -155,6 +156,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
     __slots__ = (
         "_full_checks",
         "_last_received",
+        "_meter",
         "_owner",
         "_pinged",
         "_poll_stream",
@@ -182,6 +184,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         self._poll_stream: TunneledRequest | None = None
         self._full_checks = 0  # 0 while no check of the backlog is scheduled
         self._last_received = 0.0
+        self._meter = SendMeter()
         self._pinged = False
         self._owner = owner
         self._timer: asyncio.TimerHandle | None = None
@@ -192,6 +195,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         transport.set_protocol(self)
         self._isolate_streams(self._owner.windows.unread, self._owner.windows.unsent)
         self._timer = self.loop.call_later(PING_SECONDS, self._tick)
+        self._report_sending()
         self.data_received(data)
         self.flush_soon()
 
@@ -227,7 +231,15 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
             self._pinged = True
             self._h2.ping()
             self.flush_soon()
+        self._report_sending()
         self._timer = self.loop.call_later(delay, self._tick)
+
+    def _report_sending(self) -> None:
+        """Tell the gateway how this end sends, if that has changed."""
+        sending = self._meter.measure(self.transport.get_extra_info("socket"))
+        if sending is not None:
+            self._h2.ping(sending.encode())
+            self.flush_soon()
 
     # ---- backlog ----
 

@@ -19,7 +19,7 @@ from smartgw.features.hosts.registry.grants import Grant, partition_apps
 from smartgw.features.hosts.registry.precedence import RESTART_SECONDS, outranked
 from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
 from smartgw.features.hosts.registry.timers import Timers
-from smartgw.routing.tunnels import HANDOVER_SECONDS
+from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelLink
 from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import UNREADY_REASONS, Message, MessageKind, RejectionReason
@@ -42,6 +42,7 @@ class Tunnel:
     round_trip: float = 0.0
     boot: int = 0
     draining: bool = False
+    link: TunnelLink = field(default_factory=TunnelLink)
 
 
 @dataclass(slots=True)
@@ -349,6 +350,13 @@ class TunneledHosts:
             host_id = self._tunnels.get((replica, number))
             if host_id is not None:
                 self._hosts[host_id].tunnels[replica, number].round_trip = seconds
+
+    def record_links(self, replica: str, links: Mapping[int, TunnelLink]) -> None:
+        """Record the links of a replica's tunnels, keyed by tunnel number."""
+        for number, link in links.items():
+            host_id = self._tunnels.get((replica, number))
+            if host_id is not None:
+                self._hosts[host_id].tunnels[replica, number].link = link
 
     def count_by_replica(self, replicas: Iterable[str]) -> dict[str, int]:
         """Return the number of hosts that have tunnels to each of the given replicas."""

@@ -669,6 +669,10 @@ class HostPool(ExchangePool):
         """Return whether the host has no tunnel to this process, but is about to open one."""
         return False
 
+    def is_silent(self) -> bool:
+        """Return whether the host's tunnels are open, but have failed a liveness check."""
+        return False
+
     def is_lost(self) -> bool:
         """Return whether a tunneled host has gone silent, or has not reconnected in time."""
         return False

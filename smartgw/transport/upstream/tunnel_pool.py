@@ -11,7 +11,7 @@ from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import FairShare
 from smartgw.routing.snapshot import HostEntry
-from smartgw.routing.tunnels import PING_SECONDS, TUNNEL, AdmittedTunnel
+from smartgw.routing.tunnels import PING_SECONDS, TUNNEL, AdmittedTunnel, TunnelLink
 from smartgw.telemetry.labels import TunnelEnd
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.http2_fields import OutgoingFields
@@ -30,6 +30,7 @@ from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.http2_scheduler import MIN_SEND_BYTES
 from smartgw_hosts.http.http2_session import CANCEL, NO_ERROR, SessionStream
 from smartgw_hosts.tunnel import inventory
+from smartgw_hosts.tunnel.link import Sending, SendMeter, read_report
 from smartgw_hosts.tunnel.windows import (
     INITIAL_WINDOW_BYTES,
     MAX_STREAMS,
@@ -80,7 +81,7 @@ class TunnelClient(Http2Client):
             Long-lived streams do not count.
         on_draining: called once if the tunnel stays open only to finish its requests.
         on_polled: receives the result of each poll, and None when the tunnel becomes ready.
-        failed_check: when the last unanswered liveness check began, or 0.
+        failed_check: when the last unanswered liveness check began, or 0 if data has arrived since.
         heard_at: when data last reached this machine. It may be up to a second behind.
         round_trip: seconds between the last PING and its reply, 0 before the first.
     """
@@ -91,8 +92,11 @@ class TunnelClient(Http2Client):
         "_check_started",
         "_deferred_resets",
         "_holder",
+        "_host_sending",
         "_inventory",
         "_last_sent",
+        "_link_changed",
+        "_meter",
         "_missed",
         "_next_ping",
         "_pending_replicas",
@@ -139,6 +143,9 @@ class TunnelClient(Http2Client):
         self._holder = admitted.holder
         self._deferred_resets: dict[SessionStream, int] = {}
         self._inventory: InventoryStream | None = None
+        self._host_sending: Sending | None = None
+        self._link_changed = False
+        self._meter = SendMeter()
         self._missed = 0
         self._pinged = 0.0
         self.failed_check = 0.0
@@ -170,7 +177,12 @@ class TunnelClient(Http2Client):
     @property
     def has_stream(self) -> bool:
         """Whether the tunnel can take another request now."""
-        return self.accepts_requests and not self.is_busy and len(self.streams) < self._max_streams
+        return self.is_usable and not self.is_busy and len(self.streams) < self._max_streams
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the tunnel accepts requests, and has not fallen silent."""
+        return self.accepts_requests and not self.failed_check
 
     @property
     def is_busy(self) -> bool:
@@ -300,9 +312,13 @@ class TunnelClient(Http2Client):
 
     def data_received(self, data: bytes) -> None:
         self._missed = 0
+        was_silent = self.failed_check > 0
+        self.failed_check = 0.0
         super().data_received(data)
         if len(data) >= MIN_SEND_BYTES:
             self._backlog_until = self.last_received + _BACKLOG_SECONDS
+        if was_silent:
+            self._tunnel_owner.stream_available()
         if self.last_received >= self.heard_at + 1:
             # After this process has stalled, the data may be much older than the read.
             self.heard_at = self.last_received - seconds_since_data(self.transport)
@@ -314,6 +330,7 @@ class TunnelClient(Http2Client):
 
     def begin(self, stream: ClientStream, fields: OutgoingFields, done: bool) -> int:
         self._last_sent = stream.sent_at
+        self._link_changed = True
         return super().begin(stream, fields, done)
 
     def _on_streams_closed(self) -> None:
@@ -358,6 +375,22 @@ class TunnelClient(Http2Client):
         if self.last_received < check_started and not self._closing:
             self.failed_check = check_started
             self._tunnel_owner.on_unresponsive(self)
+
+    # ---- the quality of the link ----
+
+    def on_ping(self, payload: bytes) -> None:
+        sending = read_report(payload)
+        if sending is not None:
+            self._host_sending = sending
+            self._link_changed = True
+
+    def measure_link(self) -> TunnelLink | None:
+        """Return how both ends send, or None if the tunnel has been idle since the last call."""
+        if self._closing or not (self._link_changed or len(self.streams) > self.own_streams):
+            return None
+        self._link_changed = False
+        self._meter.measure(self.transport.get_extra_info("socket"))
+        return TunnelLink(self._host_sending, self._meter.latest)
 
     # ---- closing ----
 
@@ -519,7 +552,7 @@ class TunnelPool(StreamPool):
     """The tunnels of one host. A request uses the least loaded tunnel.
 
     While all tunnels are full, requests wait in the pool's queue. A host without a tunnel is marked
-    as suspect, and its requests go back to the router.
+    as suspect, and its requests go back to the router. So do those of a silent host.
 
     Attributes:
         blocked: the containers whose requests wait for a stream, in the order of their turns.
@@ -552,7 +585,7 @@ class TunnelPool(StreamPool):
     # ---- requests ----
 
     def enqueue(self, exchange: Exchange) -> None:
-        if self.is_disconnected():
+        if self.is_cut_off():
             self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
         else:
             super().enqueue(exchange)
@@ -565,16 +598,19 @@ class TunnelPool(StreamPool):
     def is_reconnecting(self) -> bool:
         return self.is_disconnected() and self.pools.loop.time() < self._reconnect_deadline
 
+    def is_silent(self) -> bool:
+        return self.is_cut_off() and not self.is_disconnected()
+
     def is_lost(self) -> bool:
         heard_at = self._heard_at
         for tunnel in self._tunnels:
             heard_at = max(heard_at, tunnel.heard_at)
-        is_silent = 0 < heard_at <= self.pools.loop.time() - _SILENT_SECONDS
-        return is_silent or (self.is_disconnected() and not self.is_reconnecting())
+        missed_ping = 0 < heard_at <= self.pools.loop.time() - _SILENT_SECONDS
+        return missed_ping or (self.is_disconnected() and not self.is_reconnecting())
 
     def agent_tunnels(self) -> list[TunnelClient]:
         """Return the tunnels that accept requests for containers."""
-        return [tunnel for tunnel in self._tunnels if tunnel.agent and tunnel.accepts_requests]
+        return [tunnel for tunnel in self._tunnels if tunnel.agent and tunnel.is_usable]
 
     def reached_limit(self) -> CapacityLimit | None:
         if self.last_error:
@@ -623,13 +659,13 @@ class TunnelPool(StreamPool):
                 return stream
 
     def is_ejected(self) -> bool:
-        return self.is_disconnected()
+        return self.is_cut_off()
 
     def is_busy(self) -> bool:
         for tunnel in self._tunnels:
             if tunnel.has_stream:
                 return bool(self._shares.apps) and self._shares.is_exhausted(self._free())
-        return not self.is_disconnected()
+        return not self.is_cut_off()
 
     def stream_available(self) -> None:
         """Serve the waiting requests, or return them to the router if no tunnel is left."""
@@ -643,14 +679,14 @@ class TunnelPool(StreamPool):
                 self.blocked.pop(container, None)
             elif len(container.waiting) < waiting:
                 self.blocked[container] = self.blocked.pop(container, None)  # move it to the end
-        if self.is_disconnected():
-            self._fail_all_waiting(Reason.NO_UPSTREAM)
+        if self.is_cut_off():
+            self._fail_all_waiting()
 
-    def _fail_all_waiting(self, reason: Reason) -> None:
+    def _fail_all_waiting(self) -> None:
         blocked, self.blocked = self.blocked, {}
-        self.fail_waiting(reason)
+        self.fail_waiting(Reason.NO_UPSTREAM)
         for container in blocked:
-            container.fail_waiting(reason)
+            container.fail_waiting(Reason.NO_UPSTREAM)
 
     def dial(self) -> None:
         """Do nothing, because the host opens the connections."""
@@ -732,7 +768,7 @@ class TunnelPool(StreamPool):
             self._update_containers()
         if self.is_cut_off():
             # Do this first, so that no waiting request takes the stream of a retried one.
-            self._fail_all_waiting(Reason.CONNECT_TIMEOUT)
+            self._fail_all_waiting()
         self.pools.retry_elsewhere(list(tunnel.streams.values()))
 
     def is_cut_off(self) -> bool:
@@ -778,7 +814,7 @@ class ContainerPool(StreamPool):
     # ---- requests ----
 
     def enqueue(self, exchange: Exchange) -> None:
-        if self._agent.is_disconnected():
+        if self._agent.is_cut_off():
             self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
         else:
             self._agent.blocked[self] = None
@@ -820,13 +856,16 @@ class ContainerPool(StreamPool):
         return CapacityLimit.TUNNEL_STREAMS if busy else CapacityLimit.HOST_STREAMS
 
     def is_ejected(self) -> bool:
-        return self.retired or self._agent.is_disconnected()
+        return self.retired or self._agent.is_cut_off()
 
     def is_busy(self) -> bool:
         return self._next_tunnel() is None and not self.is_ejected()
 
     def is_reconnecting(self) -> bool:
         return self._agent.is_reconnecting()
+
+    def is_silent(self) -> bool:
+        return self._agent.is_silent()
 
     def dial(self) -> None:
         """Do nothing, because the agent opens the connections."""

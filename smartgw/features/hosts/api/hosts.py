@@ -129,6 +129,8 @@ class HostsApi(Endpoints, tag="hosts"):
                     "since": rfc3339(tunnel.since + offset),
                     "seconds": round(now - tunnel.since, 3),
                     "rtt_seconds": round(tunnel.round_trip, 4) or None,
+                    "from_host": tunnel.link.host and tunnel.link.host._asdict(),
+                    "to_host": tunnel.link.gateway and tunnel.link.gateway._asdict(),
                 }
                 for (replica, _), tunnel in tunnels.items()
             ],

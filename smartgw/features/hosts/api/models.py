@@ -23,6 +23,16 @@ class RefusedApp(Model):
     reason: str = Field(examples=["app_not_enrolled"])
 
 
+class TunnelSender(Model):
+    """How one end of a tunnel sends."""
+
+    congestion_control: str = Field(examples=["bbr"], description="The TCP algorithm.")
+    retransmitted: float | None = Field(
+        examples=[0.005],
+        description="The fraction of recent segments that were sent again. Null if few were sent.",
+    )
+
+
 class HostTunnel(Model):
     """A connection that a host has opened to a process of this gateway."""
 
@@ -34,6 +44,10 @@ class HostTunnel(Model):
     rtt_seconds: float | None = Field(
         examples=[0.012], description="Round-trip time of the last PING."
     )
+    from_host: TunnelSender | None = Field(
+        description="The direction of responses, as reported by the host. Null if unknown."
+    )
+    to_host: TunnelSender | None = Field(description="The direction of requests. Null if unknown.")
 
 
 class HostSummary(Model):

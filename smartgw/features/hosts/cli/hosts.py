@@ -79,8 +79,10 @@ def _detail_lines(hosts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
                 value = (
                     f"{value['requests']:,} requests in the last minute, {value['failed']:,} failed"
                 )
-            if name == "tunnels":
-                value = "; ".join(_format_tunnel(tunnel) for tunnel in value)
+            if name == "tunnels" and value:
+                for tunnel in value:
+                    yield from with_label(f"{'tunnel':<16} ", _format_tunnel(tunnel))
+                continue
             if name == "refused_apps":
                 value = [f"{app['app_id']}: {app['reason']}" for app in value]
             text = ", ".join(value) if isinstance(value, list) else value
@@ -90,7 +92,13 @@ def _detail_lines(hosts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
 def _format_tunnel(tunnel: Mapping[str, Any]) -> str:
     rtt = tunnel["rtt_seconds"]
     latency = "" if rtt is None else f", {rtt * 1000:.1f} ms away"
-    return f"{tunnel['replica']} for {duration(tunnel['seconds'])}{latency}"
+    text = f"{tunnel['replica']} for {duration(tunnel['seconds'])}{latency}"
+    for direction, sender in (("downloads", tunnel["from_host"]), ("uploads", tunnel["to_host"])):
+        if sender is not None:
+            text += f"; {direction}: {sender['congestion_control']}"
+            if sender["retransmitted"] is not None:
+                text += f", {sender['retransmitted']:.2%} retransmitted"
+    return text
 
 
 COMMAND = Command(

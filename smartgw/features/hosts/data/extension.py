@@ -29,6 +29,7 @@ from smartgw.routing.tunnels import (
     PollCommand,
     PollResult,
     RefusedTunnel,
+    TunnelLink,
     TunnelReplica,
 )
 from smartgw.settings.core import Settings
@@ -72,6 +73,8 @@ POLLED: Final = Rpc[PollResult, None]("agent polled")
 DRAINING: Final = Event[tuple[str, int]]("tunnel draining")
 """The replica ID and the number of a tunnel that is only finishing its requests."""
 ENDED: Final = Event[EndedTunnel]("tunnel ended")
+LINKS: Final = Event[tuple[str, Mapping[int, TunnelLink]]]("tunnel links")
+"""Reports a replica ID and the links of its recently used tunnels, keyed by tunnel number."""
 ROUND_TRIPS: Final = Event[tuple[str, Mapping[int, float]]]("tunnel round trips")
 """Reports a replica ID and the round-trip time in seconds of each of its tunnels, keyed by tunnel
 number.
@@ -377,12 +380,19 @@ class Tunnels(Extension):
         self._proxy.settle(exchange)
 
     def _report_round_trips(self) -> None:
-        """Report tunnel round-trip times to the control process for as long as tunnels are open."""
+        """Report round trips and links to the control process for as long as tunnels are open."""
         self._rtt_timer = None
         if self._tunnels:
             self._rtt_timer = self.pools.loop.call_later(PING_SECONDS, self._report_round_trips)
             found = {number: tunnel.round_trip for number, tunnel in self._tunnels.items()}
             self._control.notify(ROUND_TRIPS, (self._replica_id, found))
+            links = {
+                number: link
+                for number, tunnel in self._tunnels.items()
+                if (link := tunnel.measure_link()) is not None
+            }
+            if links:
+                self._control.notify(LINKS, (self._replica_id, links))
 
     def ended(self, number: int, reason: TunnelEnd) -> None:
         """Forget a tunnel that has closed."""

@@ -19,6 +19,7 @@ from smartgw.features.hosts.data.extension import (
     CHECK_IN,
     DRAINING,
     ENDED,
+    LINKS,
     NOTICE,
     POLL,
     POLLED,
@@ -124,6 +125,7 @@ class HostTunnels:
         handlers.subscribe(DRAINING, self.hosts.mark_draining)
         handlers.subscribe(ENDED, self.on_tunnel_closed)
         handlers.subscribe(ROUND_TRIPS, lambda measured: self.hosts.record_round_trips(*measured))
+        handlers.subscribe(LINKS, lambda measured: self.hosts.record_links(*measured))
         handlers.subscribe(WORKER_EXITED, self.on_worker_exited)
 
     async def stop(self) -> None:
