@@ -227,8 +227,15 @@ class GatewayMachine(RuleBasedStateMachine):
             for app in APPS:
                 old, new, current = before.app(app), after.app(app), self.config.app(app)
                 has_later_callers = current and current.needs_key != (new or App()).needs_key
-                if old and current and has_later_callers and f"apps/{app}" in change:
+                if not (current and has_later_callers and f"apps/{app}" in change):
+                    continue
+                # A rollback never undoes a later edit to the callers, even by deleting the app.
+                if old:
                     change[f"apps/{app}"] = replace(old, needs_key=current.needs_key)
+                else:
+                    del change[f"apps/{app}"]
+                    if change.get(f"rules/{app}") is None:
+                        change.pop(f"rules/{app}", None)
             return change
 
         body = {"generation": generation}

@@ -6,6 +6,7 @@ plugins, `policies/staff` or `policies/acme/staff`, and `settings` for the share
 """
 
 import json
+import shlex
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -38,6 +39,7 @@ from smartgw.features.apps.records import (
     RulesHead,
     RulesPart,
     app_key,
+    app_of_key,
     app_of_rules_key,
     policy_key,
     rules_key,
@@ -312,9 +314,18 @@ class ChangeDocument:
                 change |= _restored_enrollment(desired, content, time.time())
             elif isinstance(content, Enrollment):
                 change[key] = with_creator(content)
+            elif (app_id := app_of_key(key)) and self._keeps_app(desired, app_id):
+                message = (
+                    f"app {app_id} and its rules are not deleted, because a rollback keeps later "
+                    "edits to its state, callers, exposure or owner; to delete it, run: "
+                    f"smartgw apps delete {shlex.quote(app_id)}"
+                )
+                warn(desired, Effect(key, "ineffective", message))
             elif (app_id := app_of_rules_key(key)) is None:
                 assert not isinstance(content, bytes)
                 change[key] = self._preserve_current_state(key, content, desired.record(key))
+            elif content is None and self._keeps_app(desired, app_id):
+                continue  # the app would otherwise be served without its guards
             elif content != get_rules(desired, app_id):
                 assert isinstance(content, bytes | None)
                 change |= _rules_records(desired, app_id, content)
@@ -324,6 +335,14 @@ class ChangeDocument:
                 if "owner" not in fields:
                     change[key] = with_former_owner(desired, app)
         return change
+
+    def _keeps_app(self, desired: ConfigState, app_id: str) -> bool:
+        """Return whether a rollback spares an app, because deleting it would undo later edits."""
+        key = app_key(app_id)
+        created, current = self.undone.get(key), get_app(desired, app_id)
+        if not isinstance(created, App) or self.contents.get(key) is not None:
+            return False
+        return with_facts(created, current) != created
 
     def _claims(self, desired: ConfigState, key: str, requested: Content) -> StateChange:
         """Return the claims to write. Only a rollback takes a token or a state from `requested`."""
@@ -370,12 +389,12 @@ class ChangeDocument:
                 raise needs_move(current, requested.owner)
             sets_owner = "owner" in self.app_fields.get(key, ())
             requested = keep_placement(requested, current, sets_owner=sets_owner)
-        if isinstance(undone, App) and with_facts(undone, current) != undone:
-            return (
-                with_later_facts(requested, undone, current)
-                if isinstance(requested, App)
-                else current
-            )
+            was_recreated = key in self.undone and undone is None
+            if was_recreated and requested.effective_tenant == current.effective_tenant:
+                # Whatever the new app sets beyond the defaults is a later edit.
+                undone = App(current.app_id)
+            if isinstance(undone, App) and with_facts(undone, current) != undone:
+                return with_later_facts(requested, undone, current)
         if isinstance(requested, App) and key in self.stateless:
             return replace(requested, state=current.state)
         return requested

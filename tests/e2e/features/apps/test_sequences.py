@@ -6,6 +6,7 @@ import logging
 import os
 import random
 from collections import Counter
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
@@ -13,6 +14,7 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from tests.support.gateway import Gateway
 from tests.support.sequences.machine import GatewayMachine
+from tests.support.sequences.model import GUARDS, App, Rules
 from tests.support.sequences.site import Site
 
 STEPS_PER_EXAMPLE = 50
@@ -51,6 +53,44 @@ def test_short_sequences_keep_the_invariants(site: Site) -> None:
     counts = run_steps(site, 200, first_seed=0)
     # A gateway that refused every change would also keep the invariants.
     assert counts["accepted"] > counts["refused: needs_force"] > counts["forced"] > 0
+
+
+@pytest.fixture
+def machine(site: Site) -> Iterator[GatewayMachine]:
+    """A machine whose last change deleted the app `shop`. Its host is still running."""
+    machine = GatewayMachine(site, Counter())
+    try:
+        machine.set_up(policies=(GUARDS[:1],) * 2, rules=(Rules(),) * 2, invited_with=None)
+        machine.after_each_step()
+        machine.delete_app(app="shop", force=True)
+        yield machine
+    finally:
+        machine.teardown()
+        site.close()
+
+
+def test_rolling_back_a_creation_deletes_the_app(machine: GatewayMachine) -> None:
+    machine.apply(change={"apps/shop": App(needs_key=True)}, force=True)
+    machine.roll_back(age=1, force=True)
+    assert machine.config.app("shop") is None
+
+
+def test_rolling_back_a_creation_keeps_an_app_with_later_callers(machine: GatewayMachine) -> None:
+    rules = Rules(plugins=("staff",))
+    machine.apply(change={"apps/shop": App(needs_key=True), "rules/shop": rules}, force=True)
+    body = {"generation": machine.history[-1].generation, "force": True, "dry_run": True}
+    machine.set_callers(app="shop", needs_key=False, force=True)
+    (warning,) = machine.site.call("POST", "rollbacks", body).body["warnings"]
+    assert warning["code"] == "ineffective"
+    assert "smartgw apps delete" in warning["message"]
+    machine.roll_back(age=2, force=True)
+    assert (machine.config.app("shop"), machine.config.rules("shop")) == (App(), rules)
+
+
+def test_rolling_back_a_deletion_keeps_later_callers(machine: GatewayMachine) -> None:
+    machine.apply(change={"apps/shop": App(needs_key=True)}, force=True)
+    machine.roll_back(age=2, force=True)
+    assert machine.config.app("shop") == App(needs_key=True)
 
 
 @pytest.mark.slow
