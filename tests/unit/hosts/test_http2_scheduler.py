@@ -48,6 +48,7 @@ class Link:
         self.events: list[Any] = []
         self.windows = WindowBudget()
         self.socket = Mock(fileno=lambda: _INVALID_DESCRIPTOR)
+        self.socket.getsockopt.side_effect = OSError
         self.transport = Mock(write=self._write, is_closing=lambda: False)
         self.transport.get_extra_info.return_value = self.socket
         self.peer = ngh2.Connection(ngh2.Role.CLIENT if end == "host" else ngh2.Role.SERVER)
