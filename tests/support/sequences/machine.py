@@ -524,15 +524,15 @@ class GatewayMachine(RuleBasedStateMachine):
 
 
 def _was_widened(before: Config, after: Config, app: str, probe: Probe, refusal: Verdict) -> bool:
-    """Return whether a probe still meets the kind of guard that refused it, as an exception."""
-    return all(
-        any(
-            guard.refusal is refusal and guard.has_exceptions
-            for route in config.candidates(app, probe)
-            for guard in config.guards(app, route)
-        )
-        for config in (before, after)
-    )
+    """Return whether a probe is now an exception of the same plugin that refused it before."""
+
+    def guards(config: Config) -> list[Guard]:
+        routes = config.candidates(app, probe)
+        met = (guard for route in routes for guard in config.guards(app, route))
+        return [guard for guard in met if guard.refusal is refusal]
+
+    plugins = {name for guard in guards(before) for name in guard.entry}
+    return any(guard.has_exceptions and plugins & guard.entry.keys() for guard in guards(after))
 
 
 def _is_private(config: Config, app: str) -> bool:
