@@ -88,3 +88,9 @@ def pytest_collection_finish() -> None:
         load_kinds()
     gc.freeze()
     gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def _no_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep commands from asking questions on the terminal that runs the tests."""
+    monkeypatch.setattr("smartgw.client.terminal.DEVICE", "/dev/null")

@@ -26,6 +26,17 @@ COMMON_OPTIONS = (*_LEADING_OPTIONS, "--help")
 
 T = TypeVar("T")
 
+_ADVICE = {
+    "expose": "to publish an app, run: smartgw host PORT",
+    "http": "to publish an app, run: smartgw host PORT",
+    "logs": "for requests, run `smartgw requests`; for the gateway's log: journalctl -u smartgw",
+    "restart": "to restart this gateway without dropping connections, run: smartgw upgrade",
+    "stop": "for an app, run `smartgw apps suspend APP`; for this gateway: systemctl stop smartgw",
+    "uninstall": "for a host, run `smartgw host --uninstall ID`; for everything: "
+    "/opt/smartgw/install --uninstall",
+    "users": "people and their passwords belong to policies; see smartgw policies --help",
+}
+"""What to do instead of the top-level commands that people know from other tools."""
 _DESTRUCTIVE = frozenset(
     {"abort", "delete", "drain", "leave", "remove", "restore", "retire", "revoke", "rollback"}
     | {"rotate", "suspend", "unset"}
@@ -213,6 +224,8 @@ class Parser(argparse.ArgumentParser):
 
     def _advice(self, word: str) -> str:
         """Say what to type instead of an unknown command."""
+        if self is self._root and word in _ADVICE:
+            return _ADVICE[word]
         others = self.walk() if self is self._root else self._root.subcommands.values()
         places = [
             other.prog for other in others if other.listed and other.prog.endswith(f" {word}")

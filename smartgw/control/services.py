@@ -48,7 +48,10 @@ class AppLookup(Protocol):
         """Return whether an app is registered, and neither suspended nor retired."""
 
     def expects_hosts(self, app_id: str) -> bool:
-        """Return whether an app is active, and has more than the record that a host created."""
+        """Return whether an app is active, not temporary, and more than a host's default record."""
+
+    def is_temporary(self, app_id: str) -> bool:
+        """Return whether an app was shared from a terminal, so that losing its host is normal."""
 
     def is_catalog_only(self, app_id: str) -> bool:
         """Return whether an app is reached only as a deployment of a catalog."""

@@ -8,6 +8,7 @@ from dataclasses import fields
 from typing import Any
 
 from smartgw.base.build import native
+from smartgw.base.os.resources import has_memory_to_compile
 from smartgw.control.health.capacity import exhaustion_findings
 from smartgw.control.health.compiled import compilation_findings
 from smartgw.control.health.problems import PYTHON_CHANGED
@@ -36,6 +37,7 @@ class GatewayHealth:
         self._readiness = readiness
         self._issuer_findings = issuer_findings
         self._redis = RedisHealth(context.settings)
+        self._has_memory_to_compile = has_memory_to_compile()
         self._is_checkout = native.is_checkout()
 
     @property
@@ -62,10 +64,11 @@ class GatewayHealth:
             compiled=native.active(),
             disabled=os.environ.get(native.VARIABLE) == "off",
             checkout=self._is_checkout,
+            has_memory=self._has_memory_to_compile,
             platform=sys.platform,
         )
         if python_changed():
-            yield Finding(PYTHON_CHANGED, {"machines": "the gateway"})
+            yield Finding(PYTHON_CHANGED, {"machines": f"gateway {context.settings.gateway}"})
         for feature in context.features:
             yield from feature.findings()
         yield from bucket_findings(context.nats_client, context.shared.findings())

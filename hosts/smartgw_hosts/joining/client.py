@@ -46,6 +46,9 @@ class _Session(NamedTuple):
 class CheckInClient:
     """Enrolls a host and keeps track of its cluster's gateways and keys.
 
+    Args:
+        read_only: Do not store gateways and keys, because another client of the host does that.
+
     Raises:
         ValueError: The stored cluster keys are unreadable.
         keyfile.KeyFileError: The key file cannot be used.
@@ -58,7 +61,9 @@ class CheckInClient:
         host_id: str,
         key_file: Path,
         tls: ssl.SSLContext | None = None,
+        read_only: bool = False,
     ) -> None:
+        self._read_only = read_only
         self._token = token
         self._host_id = host_id
         self._identity = keyfile.load(key_file)
@@ -170,6 +175,8 @@ class CheckInClient:
         self._session = session._replace(
             greeting=replace(session.greeting, nonce=nonce), greeted_at=time.monotonic()
         )
+        if self._read_only:
+            return response
         # A gateway with TLS must not be able to send this host to an unauthenticated address.
         self._known.save(url for url in response.gateways if url.startswith("https:"))
         if session.connection.key is not None and response.keys:
@@ -197,7 +204,7 @@ class CheckInClient:
     async def _greet(self, connection: GatewayConnection) -> _Session:
         async with asyncio.timeout(CONNECT_TIMEOUT):
             greeting = await connection.greet(connection.url)
-        if greeting.cluster != self._token.cluster:
+        if self._token.cluster not in ("", greeting.cluster):
             raise OSError(f"it is in cluster {greeting.cluster}, not {self._token.cluster}")
         return _Session(str(connection.url), connection, greeting, time.monotonic())
 

@@ -39,6 +39,7 @@ class CheckInResponse:
 
     Attributes:
         app_url: The URL of the host's first app, or "" if it has none.
+        app_access: Who can reach that app, as in the API's `access.level`, or "" if unknown.
         app_refusal: Why one of the host's apps is not served, or "".
         gateways: The URLs of the cluster's gateways.
         keys: The cluster's public keys.
@@ -49,6 +50,7 @@ class CheckInResponse:
     """
 
     app_url: str
+    app_access: str = ""
     app_refusal: str = ""
     gateways: tuple[str, ...]
     keys: tuple[PublicKey, ...]
@@ -60,6 +62,7 @@ class CheckInResponse:
     def encode(self) -> bytes:
         document = {
             "app_url": self.app_url,
+            "app_access": self.app_access,
             "app_refusal": self.app_refusal,
             "gateways": self.gateways,
             "keys": [key.text for key in self.keys],
@@ -86,6 +89,7 @@ class CheckInResponse:
                 )
             return cls(
                 app_url=ascii(document["app_url"])[1:-1],
+                app_access=ascii(document.get("app_access", ""))[1:-1],
                 app_refusal=ascii(document.get("app_refusal", ""))[1:-1],
                 gateways=parse_urls(document["gateways"]),
                 keys=parse_keys(document["keys"]),

@@ -24,6 +24,7 @@ from smartgw.client.contexts import contexts_file
 from smartgw.client.errors import CommandError
 from smartgw.client.output import report
 from smartgw.features.apps.cli.access import REPEATED_POLICY, attach_policy, check_policy_option
+from smartgw.features.apps.holders import TEMPORARY
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
 from smartgw_hosts import keyfile
 from smartgw_hosts.files import make_directory, write_atomic
@@ -73,6 +74,8 @@ def fill_options(args: argparse.Namespace) -> None:
         args.id = args.join.prefix + args.id  # the gateway chooses the prefix of a tenant's hosts
     if key.exists():
         args.key = key
+    if args.install:
+        _make_permanent(ApiClient(endpoint), args.join.default_apps)
     if args.rejoin and args.install:
         service.remove_replaced(args.id, previous)
 
@@ -137,7 +140,7 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
         return invite.host_token(api, apps, cluster=args.cluster, prefix=prefix, policy=args.policy)
     # Random, so that the URL is hard to guess and says nothing about this machine.
     app = f"app-{secrets.token_hex(5)}"
-    _create_app(api, app, args.cluster)
+    _create_app(api, app, args.cluster, is_temporary=not args.install)
     try:
         return invite.host_token(
             api, [app], cluster=args.cluster, prefix=prefix, policy=args.policy
@@ -148,14 +151,27 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
         raise
 
 
-def _create_app(api: ApiClient, app: str, cluster: str | None) -> None:
+def _create_app(
+    api: ApiClient, app: str, cluster: str | None, *, is_temporary: bool = False
+) -> None:
     """Register an app. Raises CommandError, also if the app exists."""
-    response = api.create(_app_path(app), {"owner": cluster} if cluster else {})
+    fields: dict[str, object] = {"owner": cluster} if cluster else {}
+    if is_temporary:
+        fields["labels"] = {TEMPORARY: "true"}
+    response = api.create(_app_path(app), fields)
     if response.status != 201:
         message = f"cannot create the app {shlex.quote(app)}: {response.error}"
         if response.detail("reason") != "unknown_cluster":
             message += "\nName another app with --app. To list your apps, run: smartgw apps"
         raise CommandError(message)
+
+
+def _make_permanent(api: ApiClient, apps: list[str]) -> None:
+    """Have the gateways report outages of apps that began as temporary shares."""
+    for app in apps:
+        response = api.request("GET", _app_path(app))
+        if response.status == 200 and TEMPORARY in response.body["labels"]:
+            api.result(api.request("PATCH", _app_path(app), {"labels": {TEMPORARY: None}}))
 
 
 def _exists(api: ApiClient, app: str) -> bool:

@@ -14,8 +14,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from smartgw.cli.host import containers, service, token, tunnel
+from smartgw.cli.host import conflicts, containers, neighbors, service, token, tunnel
+from smartgw.cli.host.access import report_started
 from smartgw.cli.host.check import check
+from smartgw.client import terminal
 from smartgw.client.durations import parse_duration
 from smartgw.client.errors import CommandError
 from smartgw.client.parser import Argument, Command, address, argument, check_host
@@ -50,9 +52,9 @@ EXAMPLES = """\
 no open port. With --listen, gateways connect to the host instead. --install runs it as a systemd
 service:
 
-  smartgw host 3000 --join TOKEN
-  smartgw host 3000 --join TOKEN --listen 0.0.0.0:9000
-  smartgw host 3000 --join TOKEN --install
+  smartgw host --join TOKEN 3000
+  smartgw host --join TOKEN --listen 0.0.0.0:9000 3000
+  smartgw host --join TOKEN --install 3000
 
 After `smartgw login`, or as root on a gateway, no token is needed. Without --app, the app gets a
 random name, which it keeps:
@@ -134,6 +136,10 @@ def _start(args: argparse.Namespace) -> int:
             "--deployment cannot be used with --raw or --http2, because those modes do not parse "
             "requests"
         )
+    # A service or a supervisor names both files. Its host was checked when it was set up.
+    is_managed = bool(args.join_file and args.key and not args.install)
+    if args.join and args.to is None and not args.source:
+        _ask_for_address(args)
     args.provider = _provider(args)
     _fill_from_login(args)
     if args.install:
@@ -163,9 +169,29 @@ def _start(args: argparse.Namespace) -> int:
     system.raise_open_file_limit()
     if args.source:
         return containers.run(args)
+    if args.join and not (args.check or is_managed):
+        with tunnel.command_errors():
+            conflicts.check(args)
     if uses_tunnel:
         return tunnel.run(args)
     return _run(args)
+
+
+def _ask_for_address(args: argparse.Namespace) -> None:
+    """Set `args.to`, or exit with a usage error. A default could publish the wrong app."""
+    question = "Which local port or URL does the app listen on? "
+    while not args.json and (text := terminal.ask(question)):
+        try:
+            args.to = _app_address(text)
+        except ValueError as error:
+            question = f"{error}\nPort or URL: "
+        else:
+            args.given = (*args.given, ("to", expand_port(text)))
+            return
+    args.usage_error(
+        "the app's address is missing; add its port or URL to the end of the command, and run "
+        "it again"
+    )
 
 
 def _reject_linux_options(args: argparse.Namespace) -> None:
@@ -286,7 +312,7 @@ async def _serve(sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace) -
     """
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
-        async with sidecar:
+        async with sidecar, neighbors.discoverable(args):
             if agent.renewal is not None:
                 await _first_check_in(agent.renewal)
             async with agent:
@@ -296,7 +322,7 @@ async def _serve(sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace) -
                 try:
                     if agent.renewal is not None:
                         await _wait_until_challenged(sidecar, agent)
-                        token.print_url(args, agent.renewal.app_url)
+                        await report_started(args, agent.renewal.app_url)
                     await asyncio.Event().wait()
                 finally:
                     _log.info("shutting down: waiting for in-flight requests to finish")
@@ -784,6 +810,11 @@ _LOGIN = (
     _POLICY,
     _switch("rejoin", "replace the join token that an earlier run without --join has saved"),
 )
+_FORCE = _switch(
+    "force",
+    "publish an address that this machine serves as a private app, or move a running host to "
+    "another address",
+)
 _SERVICE = (
     _switch("install", "set up and start a systemd service with these options (needs root)"),
     _option("uninstall", "ID", check_host, "revoke this host, and remove its systemd service"),
@@ -794,7 +825,7 @@ def _command(source: str | None, epilog: str, *arguments: Argument) -> Command:
     """Return one form of the command. The options of the other forms keep their defaults."""
     defaults = {
         flags[0].removeprefix("--").replace("-", "_"): settings.get("default")
-        for flags, settings in (_URL, *_OPTIONS, *_LOGIN, *_SERVICE)
+        for flags, settings in (_URL, *_OPTIONS, *_LOGIN, _FORCE, *_SERVICE)
     }
     return Command(
         epilog=epilog,
@@ -808,7 +839,7 @@ def _command(source: str | None, epilog: str, *arguments: Argument) -> Command:
     )
 
 
-COMMAND = _command(None, EXAMPLES, _URL, *_COMMON, *_APP, *_LOGIN, *_SERVICE)
+COMMAND = _command(None, EXAMPLES, _URL, *_COMMON, *_APP, *_LOGIN, _FORCE, *_SERVICE)
 DOCKER = _command("docker", _AGENT_HELP.format("docker"), *_COMMON, _READY_FILE, *_SERVICE)
 KUBERNETES = _command(
     "kubernetes", _AGENT_HELP.format("kubernetes"), *_COMMON, _READY_FILE, *_KUBERNETES

@@ -19,8 +19,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from smartgw.cli.host import token
+from smartgw.cli.host import access, token
 from smartgw.cli.host.check import check_app
+from smartgw.cli.host.neighbors import Neighbor, address_tag
 from smartgw.client import systemd
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
@@ -28,7 +29,9 @@ from smartgw_hosts import keyfile, system
 from smartgw_hosts.files import make_directory, write_atomic
 from smartgw_hosts.joining.client import CheckInClient, describe_failure
 from smartgw_hosts.joining.identity import beside
+from smartgw_hosts.joining.messages import CheckInResponse
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.tunnel.handshake import HandshakeReason
 
@@ -178,6 +181,23 @@ def _installed_roles() -> dict[str, _Role]:
     return roles
 
 
+def installed_at(args: argparse.Namespace) -> Iterator[Neighbor]:
+    """Yield the other services for this host's address. A unit does not say who can reach it."""
+    for host_id, role in _installed_roles().items():
+        if host_id == args.id or role.address is None:
+            continue
+        if address_tag(read_app_address(role.address)) == address_tag(args.to):
+            yield Neighbor(host_id, role.address, dict.fromkeys(role.apps, access.UNKNOWN))
+
+
+def _describe(host_id: str) -> str:
+    """Return an installed host's ID, with what it serves."""
+    role = _installed_roles().get(host_id)
+    if role is None:
+        return host_id
+    return f"{host_id} ({', '.join(role.apps)} at {role.address or 'Docker'})"
+
+
 def fill_options(args: argparse.Namespace) -> None:
     """Like `token.fill_options`, but with the ID and key of the service that this one replaces.
 
@@ -187,8 +207,8 @@ def fill_options(args: argparse.Namespace) -> None:
     if not args.join:
         message = "--install needs --join with a token from `smartgw invite host`, or a login"
         for service in map(Service, _installed_ids()):
-            message += f"\nTo change {service.host_id}, add: --id {service.host_id}"
-            message += f" --join-file {service.token}"
+            message += f"\nTo change {_describe(service.host_id)}, add:"
+            message += f" --id {service.host_id} --join-file {service.token}"
         args.usage_error(message)
     roles = _installed_roles()
     if args.id is None and args.key is None:
@@ -208,8 +228,8 @@ def fill_options(args: argparse.Namespace) -> None:
 
 def _choice_required(host_ids: Iterable[str]) -> CommandError:
     return CommandError(
-        f"this command could replace an installed host ({', '.join(host_ids)}); add --id with "
-        "the ID of the host to replace, or with a new ID to add a host"
+        f"this command could replace an installed host: {', '.join(map(_describe, host_ids))}; "
+        "add --id with the ID of the host to replace, or with a new ID to add a host"
     )
 
 
@@ -271,7 +291,7 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
                 )
             args.key = service.key  # the service knows the cluster's current keys and gateways
         engine_access = [] if docker_host is None else _engine_access(docker_host)
-        url = asyncio.run(_enroll(args))
+        enrolled = asyncio.run(_enroll(args))
         changed = _write_files(service, args, engine_access)
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}") from None
@@ -287,17 +307,17 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
         if app.fix:
             print_error("smartgw host", f"warning: {app.text}; {app.fix}")
     if args.json:
-        urls = [url] if url else []
-        app_id = args.app[0] if args.app else None
-        result = {"app_id": app_id, "host_id": args.id, "urls": urls, "unit": service.name}
-        print(json.dumps(result))
+        result = access.started_json(args, enrolled.app_url, enrolled.app_access)
+        print(json.dumps({**result, "unit": service.name}))
         return 0
     print(f"Started {service.name}, which also starts at boot.", file=sys.stderr)
     print(f"  User:    {service.user}", file=sys.stderr)
     print(f"  Logs:    journalctl -u {service.name}", file=sys.stderr)
     print(f"  Remove:  sudo {_program_for_sudo()} host --uninstall {args.id}", file=sys.stderr)
-    if url:
-        print(url)
+    if args.app:
+        print(access.describe(args.app[0], enrolled.app_access, args.to), file=sys.stderr)
+    if enrolled.app_url:
+        print(enrolled.app_url)
     return 0
 
 
@@ -308,8 +328,8 @@ def uninstall(host_id: str) -> int:
     """
     service = Service(host_id)
     if not service.unit.exists():
-        installed = _installed_ids()
-        print(f"Host {host_id} is not installed. Installed hosts: {', '.join(installed) or 'none'}")
+        installed = ", ".join(map(_describe, _installed_ids()))
+        print(f"Host {host_id} is not installed. Installed hosts: {installed or 'none'}")
         return 0
     failure = _remove(service)
     if failure is None:
@@ -366,13 +386,13 @@ def _revoke(service: Service) -> str | None:
     return None
 
 
-async def _enroll(args: argparse.Namespace) -> str:
-    """Check in as the service will, and return the app's URL."""
+async def _enroll(args: argparse.Namespace) -> CheckInResponse:
+    """Check in as the service will."""
     tls = ssl.create_default_context(cafile=args.gateway_ca) if args.gateway_ca else None
     client = CheckInClient(args.join, host_id=args.id, key_file=args.key, tls=tls)
     nats_user = client.nats_key.public_key if token.listens(args) else None
     try:
-        return (await client.check_in(tuple(args.app), nats_user)).app_url
+        return await client.check_in(tuple(args.app), nats_user)
     except (OSError, TunnelRefused) as error:
         message = describe_failure(error)
         if "SUDO_USER" in os.environ and not isinstance(error, TunnelRefused):

@@ -94,8 +94,6 @@ def fill_options(args: argparse.Namespace) -> None:
 
 
 def _validate(args: argparse.Namespace, token: JoinToken) -> None:
-    if args.to is None and not args.source:
-        args.usage_error("the app's address is missing, as in: smartgw host 3000")
     if not args.app and not args.source:
         args.usage_error(f"the token allows {', '.join(token.apps)}; name the app with --app")
     if args.cluster not in (None, token.cluster):
@@ -123,21 +121,6 @@ def route_to_gateways(token: JoinToken, listen: Address) -> str | None:
             probe.connect((gateway.host, gateway.port))
             return str(Address("http", probe.getsockname()[0], listen.port))
     return None
-
-
-def print_url(args: argparse.Namespace, url: str) -> None:
-    """Print the URL that a gateway has reported for the host's first app."""
-    if not url:
-        app = ascii(args.app[0])[1:-1]
-        fix = f"smartgw apps set {app} --label NAME"
-        _log.info(
-            "%s is ready and has no public URL, as expected for an internal app such as a "
-            "catalog's deployment. If it should be public but has no hostname, run: %s",
-            app,
-            fix,
-        )
-        return
-    print_app_url(args, args.app[0], url)
 
 
 def print_app_url(args: argparse.Namespace, app_id: str, url: str) -> None:

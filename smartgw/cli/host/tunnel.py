@@ -10,14 +10,15 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from smartgw.base.build.extras import install_command
-from smartgw.cli.host import service
+from smartgw.cli.host import neighbors, service
+from smartgw.cli.host.access import report_started
 from smartgw.cli.host.check import CheckResult, check_app, check_key, print_steps, upstream_servers
-from smartgw.cli.host.token import print_url, watch_file
+from smartgw.cli.host.token import watch_file
 from smartgw.client.errors import CommandError
 from smartgw.client.process import cancel_on_signal
 from smartgw_hosts import keyfile, system
 from smartgw_hosts.joining.identity import beside, pin_file_for
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, spawn
 from smartgw_hosts.tunnel.handshake import HandshakeReason
 from smartgw_hosts.write_guard import WriteGuard
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from smartgw_hosts.tunnel.agent import TunnelAgent, TunnelClient, TunnelOptions
 
 _log = logging.getLogger("smartgw.host")
+_reports: set[asyncio.Task[None]] = set()
 
 
 def fill_missing_options(args: argparse.Namespace) -> None:
@@ -84,7 +86,7 @@ def tunnel_options(args: argparse.Namespace) -> "TunnelOptions":
         "tls": tls,
         "token": args.token_file or args.token,
         "cluster": args.cluster,
-        "on_serving": None if args.check or args.source else partial(print_url, args),
+        "on_serving": None if args.check or args.source else partial(_report_soon, args),
         "insecure": args.insecure,
         "boot_file": beside(args.key, "boot"),
         "gateways_file": beside(args.key, "gateways"),
@@ -95,6 +97,10 @@ def tunnel_options(args: argparse.Namespace) -> "TunnelOptions":
         # Nobody would start a service or an agent again when the newer process stops.
         "outlast": bool(args.source or args.join_file),
     }
+
+
+def _report_soon(args: argparse.Namespace, url: str) -> None:
+    spawn(_reports, report_started(args, url), name="smartgw-host-report")
 
 
 def _create_agent(args: argparse.Namespace) -> "TunnelAgent":
@@ -142,7 +148,7 @@ async def _serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> 
         _log.warning("--insecure: tunnel traffic without TLS can be read and modified in transit")
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
-        async with agent:
+        async with agent, neighbors.discoverable(args):
             _log.info("%s: dialing %s", name, ", ".join(args.tunnel))
             try:
                 await _wait(args, agent)

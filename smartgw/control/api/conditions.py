@@ -9,6 +9,8 @@ from aiohttp import web
 from smartgw.control.api.responses import ApiError, bad_parameter
 
 _TAG: Final = re.compile(r'[ \t]*((?:W/)?"[!\x23-\x7e]*")[ \t]*(?:,|\Z)')
+_ETAG_FIELD: Final = re.compile(r"[0-9]+-[0-9a-f]+")
+"""The `etag` field of a resource, which generated clients pass on without adding quotes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,8 @@ def _tags(request: web.Request, name: str) -> frozenset[str] | None:
     text = ", ".join(request.headers.getall(name)).strip(" \t")
     if text == "*":
         return frozenset("*")
+    if _ETAG_FIELD.fullmatch(text):
+        return frozenset((f'"{text}"',))
     tags: set[str] = set()
     position = 0
     while position < len(text):

@@ -1,4 +1,4 @@
-"""The labels that record which Kubernetes controllers or containers manage an app.
+"""The labels that record which Kubernetes controllers, containers or hosts manage an app.
 
 They are defined here because gateways report disagreements without loading the controller.
 """
@@ -11,6 +11,8 @@ from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
 LABELED_POLICY: Final = "smartgw/labeled-policy"
 """The app label that names a policy that a container label attached, rather than an operator."""
+TEMPORARY: Final = "smartgw/temporary"
+"""The label of an app that was shared from a terminal, and is expected to lose its host."""
 SITE_PREFIX: Final = "site."
 """Starts the ID of each app that serves a hostname for a controller."""
 LABEL_PREFIX: Final = "k8s/"

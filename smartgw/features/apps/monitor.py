@@ -11,6 +11,7 @@ from itertools import islice
 
 from smartgw.control.context import Context
 from smartgw.features.apps.exposure import AccessLevel, direct_access
+from smartgw.features.apps.holders import TEMPORARY
 from smartgw.features.apps.problems import CATALOG_BYPASSED
 from smartgw.features.apps.queries import (
     DEPLOYED,
@@ -163,7 +164,12 @@ class RegisteredApps:
         return (app := self.get(app_id)) is not None and app.state is AppState.ACTIVE
 
     def expects_hosts(self, app_id: str) -> bool:
-        return self.is_active(app_id) and not is_unconfigured(self._context.state, app_id)
+        is_permanent = self.is_active(app_id) and not self.is_temporary(app_id)
+        return is_permanent and not is_unconfigured(self._context.state, app_id)
+
+    def is_temporary(self, app_id: str) -> bool:
+        app = self.get(app_id)
+        return app is not None and TEMPORARY in dict(app.labels)
 
     def is_catalog_only(self, app_id: str) -> bool:
         return is_catalog_only(self._context.state, app_id)

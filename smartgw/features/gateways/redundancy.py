@@ -21,9 +21,10 @@ def summary(membership: Membership, health: NatsHealth) -> str:
     """Say how many more machines, and which clusters, the installation can lose."""
     if health.excluded:
         return "This machine is no longer part of the installation."
-    if not health.quorum:
+    # A bucket can lose most of its replicas while most servers are still connected.
+    if not health.quorum or health.tolerance() < 0:
         return "Changes are rejected until more machines can reach each other."
-    changes = min(max(0, health.tolerance()), max(_MACHINES))
+    changes = min(health.tolerance(), max(_MACHINES))
     text = _machine_losses(membership, health, changes)
     clusters = sorted({machine.cluster for machine in membership.active})
     if len(clusters) < 2 or not changes:

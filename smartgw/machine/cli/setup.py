@@ -68,6 +68,14 @@ def detect_nat(args: argparse.Namespace, plan: MachinePlan, domain: str) -> Mach
     return replace(plan, public_address=public, public_ipv6=ipv6)
 
 
+def unconfirmed_public_address(machine: Machine, resolved: set[str]) -> str | None:
+    """Return the address in DNS that may lead to this machine through NAT and a closed firewall."""
+    if machine.public_address != machine.address or not nat.may_be_translated(machine.address):
+        return None
+    addresses = (ip_address(text) for text in sorted(resolved))
+    return next((str(each) for each in addresses if each.version == 4 and each.is_global), None)
+
+
 def nat_lines(machine: Machine) -> Iterator[str]:
     """Yield advice for a machine that may be behind a NAT that `detect_nat` could not confirm."""
     if machine.public_address == machine.address and nat.may_be_translated(machine.address):

@@ -44,6 +44,7 @@ from smartgw.machine.cli.setup import (
     firewall_rules,
     machine_arguments,
     nat_lines,
+    unconfirmed_public_address,
     plan_machine,
     reject_changes,
 )
@@ -340,6 +341,11 @@ def _dns_lines(
         for name, kind, value in missing:
             yield f"For IPv6 clients, add:  {name}.  {kind}  {value}"
         return
+    if public := unconfirmed_public_address(machine, resolved):
+        yield f"*.{installation.domain} points to {public}, but this machine did not answer there."
+        yield "If that is its public address, open ports 80 and 443 in its firewall, and then run:"
+        yield f"  smartgw gateways set-address --public-address {public}"
+        yield "Otherwise, change DNS as follows."
     what, when = (
         ("this DNS record", "it exists")
         if len(missing) == 1
@@ -353,4 +359,5 @@ def _dns_lines(
     if resolved:
         yield f"The name currently points to {', '.join(sorted(resolved))}."
         yield "If that is a CDN, keep the record and make this machine the CDN's origin."
-    yield from nat_lines(machine)
+    if not public:
+        yield from nat_lines(machine)

@@ -9,6 +9,8 @@ from typing import Final
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
 from smartgw.control.health.heartbeat import MAX_IDLE
+from smartgw.features.apps.exposure import access_view, direct_access, other_states
+from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.features.hosts.records import token_key
@@ -174,6 +176,19 @@ class HostGrants:
         if not apps or self.app_refusal(host_id, apps[:1]):
             return ""
         return app_url(apps[0], self._gateway.state, self._gateway.settings)
+
+    def app_access(self, host_id: str, apps: Sequence[str]) -> str:
+        """Return the access level of the first app that a host may serve, or "" if unknown."""
+        if not apps or self.app_refusal(host_id, apps[:1]):
+            return ""
+        state = self._gateway.state
+        if (app := get_app(state, apps[0])) is not None:
+            return access_view(state, app, other_states(self._gateway, state))["level"]
+        # The app is about to be registered, with the enrollment's policy if there is one.
+        enrollment = self.grant_of(host_id)
+        if not isinstance(enrollment, Enrollment) or enrollment.policy:
+            return ""
+        return direct_access(state, apps[0]).level.value
 
     def app_refusal(self, host_id: str, apps: Sequence[str]) -> str:
         """Return the first reason why one of a host's enrolled `apps` is not served, or ""."""

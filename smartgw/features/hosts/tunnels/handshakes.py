@@ -277,6 +277,7 @@ class TunnelAdmission:
         age = self._gateway.directory_age()
         response = CheckInResponse(
             app_url=self._grants.app_url(host_id, admission.apps),
+            app_access=self._grants.app_access(host_id, admission.apps),
             app_refusal=self._grants.app_refusal(host_id, admission.apps),
             gateways=self._addresses.address_of(self._gateway.settings.cluster)[0],
             keys=self._keys.cluster_keys,

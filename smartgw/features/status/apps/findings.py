@@ -55,6 +55,7 @@ _NOT_REPORTED: Final = (
     "fixed_error",
 )
 """The reasons that are intentional."""
+_HOST_GONE: Final = ("no_hosts", "no_hosts_in_owner", "hosts_unreachable")
 
 
 async def app_findings(
@@ -76,6 +77,8 @@ async def app_findings(
     by_reason: dict[str, list[str]] = {}
     unexplained: dict[tuple[ProblemType, str], list[str]] = {}
     async for app_id, status in slices.sliced(statuses.items()):
+        if status.reason in _HOST_GONE and context.apps.is_temporary(app_id):
+            continue  # the share has ended, even if visitors still come
         if status.reason in (REQUESTS_FAILING, URL_FAILING):
             # An app is degraded while it recovers from being down, which must not page again.
             if not status.live or now - status.since >= SUSTAINED_SECONDS:

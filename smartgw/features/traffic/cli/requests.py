@@ -3,7 +3,8 @@
 import argparse
 from urllib.parse import urlencode
 
-from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, select_gateway
+from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, segment, select_gateway
+from smartgw.client.names import not_found
 from smartgw.client.output import print_result, table
 from smartgw.client.parser import Command, argument
 from smartgw.client.traffic import warn_about_coverage
@@ -23,7 +24,12 @@ _HEADINGS = ("TIME (UTC)", "STATUS", "REASON", "REQUEST ID", "REQUEST")
 
 def run(args: argparse.Namespace) -> int:
     params = {name: value for name in _PARAMS if (value := getattr(args, name)) is not None}
-    response = ApiClient(select_gateway(args)).get(f"/api/v3/requests?{urlencode(params)}")
+    api = ApiClient(select_gateway(args))
+    response = api.get(f"/api/v3/requests?{urlencode(params)}")
+    # A deleted app may still have requests, so the name is checked only if there are none.
+    is_empty = args.app and not response["requests"]
+    if is_empty and api.request("GET", f"/api/v3/apps/{segment(args.app)}").status == 404:
+        raise not_found(api, "app", args.app)
     warn_about_coverage("requests", response)
     rows = [
         (

@@ -15,6 +15,7 @@ import pytest
 
 from smartgw.cli.host import service
 from smartgw.cli.main import main
+from smartgw.features.apps.holders import TEMPORARY
 from tests.e2e.cli.host.test_host_service import calls, command_of
 from tests.support.api.issuer import token
 from tests.support.cli.host import host
@@ -111,6 +112,15 @@ def test_a_policy_is_in_place_before_the_host_connects(
     assert main(["host", port, "--policy", "other", "--check"]) == 1
 
 
+def test_a_share_is_temporary_until_it_is_installed(platform: Platform, port: str) -> None:
+    log_in(platform)
+    with published(platform, port) as share:
+        path = f"apps/{share['app_id']}"
+    assert TEMPORARY in platform.call_ok("GET", path)["labels"]
+    assert main(["host", port, "--install"]) == 0
+    assert TEMPORARY not in platform.call_ok("GET", path)["labels"]
+
+
 def test_each_context_publishes_only_its_own_apps(platform: Platform, port: str) -> None:
     first = log_in(platform, "first", tenants=["first"])
     second = log_in(platform, "second", tenants=["second"])
@@ -190,3 +200,13 @@ def test_rejoining_replaces_the_service_and_its_key(
         keys.append(installed.key.read_text())
     assert keys[1] == keys[2]
     assert len(set(keys)) == 3
+
+
+def test_the_requests_of_a_mistyped_app_are_an_error(
+    platform: Platform, capsys: pytest.CaptureFixture[str]
+) -> None:
+    log_in(platform)
+    platform.call_ok("PUT", "apps/gallery", {})
+    assert main(["requests", "--app", "gallery"]) == 0
+    assert main(["requests", "--app", "galery"]) == 1
+    assert "did you mean gallery?" in capsys.readouterr().err

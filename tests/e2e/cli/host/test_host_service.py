@@ -208,11 +208,11 @@ def test_installing_with_another_port_replaces_the_service(
     assert "add --id" in run(1, "--app-version", "2", code=1)
     assert "still serves http://127.0.0.1:3" in run(4, "--app-version", "2")
     run(5, "--id", "replica")
-    assert "add --id" in run(6, code=1)
+    assert "replica (moved at http://127.0.0.1:5)" in run(6, code=1)
     run(6, "--id", "replica")
     run(3, "--weight", "7")
     token = join_string(tunnel_setup, capsys, "--app", "unrelated")
-    assert "serves" not in run(7)
+    assert not re.search("(no longer|still) serves", run(7))
     assert ports() == [3, 4, 6, 7]
 
 

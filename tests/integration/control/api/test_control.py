@@ -359,6 +359,13 @@ async def test_a_conditional_read_returns_304(call: Caller) -> None:
     assert (await call("GET", path, If_None_Match='"x"')).status == 200
 
 
+async def test_the_etag_field_is_a_valid_precondition(call: Caller) -> None:
+    path = "/api/v3/apps/shop"
+    etag = (await call("PUT", path, {})).body["etag"]
+    assert (await call("PUT", path, {"limit": 1}, If_Match=etag)).status == 200
+    assert (await call("PUT", path, {"limit": 2}, If_Match=etag)).status == 412
+
+
 @pytest.mark.parametrize("condition", ["5", '"5', "W/5", '"a" "b"', 'w/"5"', '"\\u00e4"x'])
 async def test_a_malformed_precondition_is_rejected(call: Caller, condition: str) -> None:
     """A malformed precondition gets 400 instead of being ignored."""

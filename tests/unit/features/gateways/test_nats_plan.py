@@ -314,6 +314,11 @@ def test_problems_without_a_leader(machines: str, seen: Observation, expected: l
     assert [finding.type.id for finding in redundancy.findings(membership, health)] == expected
 
 
+def test_the_summary_admits_that_a_bucket_has_lost_its_majority() -> None:
+    health = NatsHealth(servers=5, replicas=(("a", "b", "c"),), down=("b", "c"))
+    assert redundancy.summary(members("a b c d e"), health).startswith("Changes are rejected")
+
+
 def test_a_lost_quorum_explains_why_the_state_is_unavailable() -> None:
     membership = members("a b")
     local = membership.machines[0]

@@ -217,6 +217,23 @@ def test_a_report_with_an_impossible_count_is_rejected(count: int) -> None:
         GatewayReport.model_validate_json(json.dumps(report))
 
 
+@pytest.mark.parametrize(("reason", "problems"), [("no_hosts", 0), ("app_unreachable", 1)])
+async def test_a_temporary_app_is_no_problem_once_its_host_is_gone(
+    reason: Any, problems: int
+) -> None:
+    """Visitors keep requesting the app."""
+    apps = SimpleNamespace(
+        is_temporary=lambda _: True, owner=lambda _: None, is_catalog_only=lambda _: False
+    )
+    context: Any = SimpleNamespace(apps=apps, view=SimpleNamespace(peers=()))
+    hosts: Any = SimpleNamespace(
+        registrar=SimpleNamespace(all_refusals=dict),
+        monitor=SimpleNamespace(restart_advice=lambda _: None),
+    )
+    down = {"share": fault(reason, "share", where="", option="")}
+    assert len(await app_findings(context, hosts, down, down, now=END)) == problems
+
+
 async def test_failing_apps_leave_room_for_other_problems() -> None:
     failing = {
         app_id: fault(REQUESTS_FAILING, app_id, detail="", example="id")

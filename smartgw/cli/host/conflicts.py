@@ -1,0 +1,77 @@
+"""Keeps a new host from exposing a private app, or from replacing an app, by mistake."""
+
+import argparse
+import asyncio
+import sys
+from contextlib import suppress
+
+from smartgw.cli.host import neighbors, service
+from smartgw.cli.host.access import CLOSED_LEVELS, UNKNOWN, access_levels
+from smartgw.client import terminal
+from smartgw.client.errors import CommandError
+from smartgw_hosts.files import write_atomic
+from smartgw_hosts.joining.identity import beside
+
+
+def check(args: argparse.Namespace) -> None:
+    """Raise CommandError unless a host with a join token may start. Nothing is served yet."""
+    if not args.force:
+        # Installing again is how a service moves to another port, and `service.install` says so.
+        if not (args.install and service.Service(args.id).unit.exists()):
+            _refuse_to_displace(args)
+        _confirm_exposure(args)
+    _report_new_address(args)
+
+
+def _refuse_to_displace(args: argparse.Namespace) -> None:
+    for other in neighbors.displaced(args):
+        raise CommandError(
+            f"this token's host is already running and serves {other.address}. To publish "
+            f"{args.to} as another app, get a new command from `smartgw invite host --app NAME`. "
+            "To move this app instead, add --force"
+        )
+
+
+def _confirm_exposure(args: argparse.Namespace) -> None:
+    running = neighbors.at_same_address(args)
+    running_ids = {other.host_id for other in running}
+    stopped = [other for other in service.installed_at(args) if other.host_id not in running_ids]
+    guarded = [
+        (app, level)
+        for other in (*running, *stopped)
+        for app, level in other.levels.items()
+        if level != "public" and not (app in args.app and level not in CLOSED_LEVELS)
+    ]
+    if not guarded:
+        return
+    levels = asyncio.run(access_levels(args, args.app))
+    exposed = [app for app, level in levels.items() if level not in CLOSED_LEVELS]
+    # Another host of the same app exposes nothing new, even if no gateway can confirm that now.
+    guarded = [(app, level) for app, level in guarded if levels.get(app) != UNKNOWN]
+    if not (exposed and guarded):
+        return
+    app, level = guarded[0]
+    state = "may be private" if level == UNKNOWN else f"is {level.replace('_', ' ')}"
+    verb = "might" if levels[exposed[0]] == UNKNOWN else "would"
+    warning = (
+        f'{args.to} is already served as the app "{app}", which {state}. '
+        f'The app "{exposed[0]}" {verb} open it to anyone'
+    )
+    answer = None if args.json else terminal.ask(f"{warning}.\nPublish it anyway? [y/N] ")
+    if (answer or "").lower() not in ("y", "yes"):
+        raise CommandError(
+            f"{warning}, so nothing was published. Run the command again with the port of "
+            f'"{exposed[0]}", or add --force if this is intended'
+        )
+
+
+def _report_new_address(args: argparse.Namespace) -> None:
+    """Say if the host has moved, because not every system can tell whether it is still running."""
+    record = beside(args.key, "address")
+    if args.key.is_relative_to(service.STATE):
+        return  # the unit has the address, and `service.install` reports a change
+    with suppress(OSError):  # the key's directory may be read-only
+        earlier = record.read_text(errors="replace") if record.exists() else None
+        if earlier not in (None, str(args.to)) and not args.json:
+            print(f"Host {args.id} moves from {earlier} to {args.to}.", file=sys.stderr)
+        write_atomic(record, str(args.to))

@@ -1,0 +1,151 @@
+"""Lets the hosts that run on one machine find each other.
+
+Each host listens on a Unix socket, whose name identifies its key and its app's address, and tells
+whoever connects what it serves. On Linux the socket is abstract, so it is visible to all users and
+disappears with its process. On macOS it is in the user's state directory. Windows has none.
+
+Any local user can pose as a host, so an answer may only lead to a question or a refusal.
+"""
+
+import argparse
+import asyncio
+import json
+import os
+import secrets
+import socket
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import asdict, dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from smartgw.cli.host.access import LOOKUP_SECONDS, access_levels
+from smartgw_hosts import keyfile, system
+from smartgw_hosts.joining.identity import short_digest
+from smartgw_hosts.sidecar.options import AppAddress
+from smartgw_hosts.tasks import cancel_and_wait
+
+_PREFIX: Final = "smartgw-host."
+_THIS_MACHINE: Final = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::")
+_MAX_NEIGHBORS: Final = 16
+_MAX_ANSWER_BYTES: Final = 65_536
+_SECONDS_PER_LOOKUP: Final = 2.0
+"""Limits the check-ins that local users can cause, because gateways limit them for each host."""
+
+
+@dataclass(frozen=True, slots=True)
+class Neighbor:
+    """Another host on this machine.
+
+    Attributes:
+        levels: The access level of each of its apps.
+    """
+
+    host_id: str
+    address: str
+    levels: dict[str, str]
+
+
+def address_tag(address: AppAddress) -> str:
+    """Return a short text that is the same for the usual spellings of one server's address."""
+    if address.socket:
+        return short_digest(os.path.realpath(address.socket))
+    host = "localhost" if address.host in _THIS_MACHINE else address.host
+    return short_digest(host, address.port)
+
+
+def _key_tag(args: argparse.Namespace) -> str:
+    return keyfile.load(args.key).public_key.key_id[:12]
+
+
+def at_same_address(args: argparse.Namespace) -> list[Neighbor]:
+    """Return the running hosts that serve this host's address."""
+    tag = f".{address_tag(args.to)}."
+    return _ask_all(name for name in _socket_names() if tag in name)
+
+
+def displaced(args: argparse.Namespace) -> list[Neighbor]:
+    """Return the processes of this host that serve another address, and that it would replace."""
+    key, address = f".{_key_tag(args)}.", f".{address_tag(args.to)}."
+    return _ask_all(name for name in _socket_names() if key in name and address not in name)
+
+
+def _socket_names() -> list[str]:
+    with suppress(OSError):
+        if not system.IS_LINUX:
+            return [str(path) for path in system.state_directory().glob(f"{_PREFIX}*")]
+        words = Path("/proc/net/unix").read_text(errors="replace").split()
+        return sorted({f"\0{word[1:]}" for word in words if word.startswith(f"@{_PREFIX}")})
+    return []
+
+
+def _ask_all(names: Iterator[str]) -> list[Neighbor]:
+    return list(islice(filter(None, map(_ask, names)), _MAX_NEIGHBORS))
+
+
+def _ask(name: str) -> Neighbor | None:
+    """Return a host's answer, or None if it has stopped."""
+    if sys.platform == "win32":
+        return None
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(2 * LOOKUP_SECONDS)
+        try:
+            connection.connect(name)
+            with connection.makefile("rb") as stream:
+                answer = json.loads(stream.read(_MAX_ANSWER_BYTES))
+            levels = {_escape(app): _escape(level) for app, level in answer["levels"].items()}
+            return Neighbor(_escape(answer["host_id"]), _escape(answer["address"]), levels)
+        except (TimeoutError, BlockingIOError):  # it is suspended, or busy
+            return Neighbor("(not responding)", "an unknown address", {"(unknown)": ""})
+        except (OSError, ValueError, LookupError, TypeError, AttributeError):
+            return None
+
+
+def _escape(value: object) -> str:
+    return ascii(str(value))[1:-1]
+
+
+@asynccontextmanager
+async def discoverable(args: argparse.Namespace) -> AsyncIterator[None]:
+    """Answer the other hosts on this machine for the duration of the block, where possible."""
+    tasks: list[asyncio.Task[None]] = []
+    with ExitStack() as stack:
+        if sys.platform != "win32" and args.to is not None:
+            with suppress(OSError, keyfile.KeyFileError):
+                name = f"{_PREFIX}{_key_tag(args)}.{address_tag(args.to)}.{secrets.token_hex(3)}"
+                listener = stack.enter_context(socket.socket(socket.AF_UNIX))
+                if system.IS_LINUX:
+                    listener.bind(f"\0{name}")
+                else:
+                    path = system.state_directory() / name
+                    listener.bind(str(path))
+                    stack.callback(path.unlink, missing_ok=True)
+                listener.listen()
+                listener.setblocking(False)
+                tasks.append(asyncio.create_task(_answer(listener, args), name="smartgw-neighbors"))
+        try:
+            yield
+        finally:
+            await cancel_and_wait(*tasks)
+
+
+async def _answer(listener: socket.socket, args: argparse.Namespace) -> None:
+    loop = asyncio.get_running_loop()
+    answer, expires_at = b"", float("-inf")
+    while True:
+        try:
+            connection, _ = await loop.sock_accept(listener)
+        except OSError:  # out of file descriptors
+            await asyncio.sleep(1)
+            continue
+        with connection, suppress(OSError):
+            if time.monotonic() >= expires_at:
+                # The gateway is asked again, because the app may have become private since.
+                levels = await access_levels(args, args.app)
+                answer = json.dumps(asdict(Neighbor(args.id, str(args.to), levels))).encode()
+                expires_at = time.monotonic() + _SECONDS_PER_LOOKUP * len(levels)
+            connection.send(answer)
+        await asyncio.sleep(0)  # a stream of connections must not starve the app's requests
