@@ -19,6 +19,18 @@ MAX_RETRY_DELAY: Final = 7 * DAY
 """The longest Retry-After from a CA that is honored."""
 FIRST_PREFLIGHT_DELAY: Final = 5
 """Seconds until the first preflight retry. Short, because DNS may still be propagating."""
+MAX_PREFLIGHT_DELAY: Final = 240 * MINUTE
+REPAIR_CHECK_DELAY: Final = 2 * MINUTE
+"""The longest time between preflight checks while a few names have no valid certificate."""
+SECONDS_PER_REPAIR_CHECK: Final = 2
+"""With many such names, their checks are spread out to this average distance."""
+REPAIR_ORDER_DELAY: Final = 20 * MINUTE
+"""The longest time between such a name's orders. It leaves one failure per hour to the operator."""
+MAX_REPAIR_ORDERS: Final = 500
+"""A week of such orders. Let's Encrypt suspends a name after 1,152 consecutive failures."""
+_ORDERS_PER_SLOWDOWN: Final = 60
+_REPAIRABLE_ERRORS: Final = frozenset(("connection", "dns", "unauthorized"))
+"""The ACME errors that a change to DNS or to a firewall can end."""
 ATTEMPTS_PER_CA: Final = 3
 """The number of consecutive failures after which the next CA is tried."""
 MAX_FAILURES_PER_HOUR: Final = 4
@@ -47,11 +59,17 @@ class IssuedCertificate:
 
 @dataclass(frozen=True, slots=True)
 class Failures:
-    """Consecutive order failures. `retry_after` is the delay the CA requested, in seconds."""
+    """Consecutive order failures.
+
+    Attributes:
+        retry_after: The delay that the CA requested, in seconds.
+        max_delay: A limit on the backoff in seconds, or 0 for none.
+    """
 
     count: int = 0
     last: int = 0
     retry_after: int = 0
+    max_delay: int = 0
 
 
 def next_attempt(
@@ -66,11 +84,33 @@ def next_attempt(
     due = now if issued is None else renewal_time(issued, window)
     if failures.count:
         wait = RETRY_DELAYS[min(failures.count, len(RETRY_DELAYS)) - 1]
+        wait = min(wait, failures.max_delay or wait)
         if issued is not None:
             remaining = issued.validity.end - failures.last
             wait = min(wait, max(MIN_RETRY_DELAY, remaining // 10))
         due = max(due, failures.last + max(wait, min(failures.retry_after, MAX_RETRY_DELAY)))
     return max(due, now)
+
+
+def repair_order_delay(error_type: str, failures: int, account_orders: int) -> int:
+    """Return the limit on the order backoff of a name without a valid certificate, or 0 for none.
+
+    Only the CA can tell that a firewall has been opened, so the order is repeated often. The limit
+    grows as the account's allowance is used up, so that failing names leave room for the others.
+
+    Args:
+        failures: The name's consecutive failures so far.
+        account_orders: The orders that currently count toward the account's rate limit.
+    """
+    if error_type not in _REPAIRABLE_ERRORS or failures >= MAX_REPAIR_ORDERS:
+        return 0
+    return min(DAY, REPAIR_ORDER_DELAY << 2 * (account_orders // _ORDERS_PER_SLOWDOWN))
+
+
+def repair_check_delay(waiting_names: int) -> int:
+    """Return the limit on the preflight backoff, given how many names lack a valid certificate."""
+    spread = waiting_names * SECONDS_PER_REPAIR_CHECK
+    return min(max(REPAIR_CHECK_DELAY, spread), MAX_PREFLIGHT_DELAY)
 
 
 def earliest_retry(failure_times: Sequence[int]) -> int:
@@ -94,13 +134,12 @@ def earliest_reissue(issue_times: Sequence[int], validity: Period) -> int:
     )
 
 
-def next_preflight(failed_checks: int, last: int) -> int:
+def next_preflight(failed_checks: int, last: int, max_delay: int = 0) -> int:
     """Return the time of the next preflight check, backing off exponentially after failures."""
-    return (
-        last + min(4 * HOUR, FIRST_PREFLIGHT_DELAY << min(failed_checks - 1, 20))
-        if failed_checks
-        else 0
-    )
+    if not failed_checks:
+        return 0
+    backoff = FIRST_PREFLIGHT_DELAY << min(failed_checks - 1, 20)
+    return last + min(backoff, max_delay or MAX_PREFLIGHT_DELAY)
 
 
 def renewal_time(issued: IssuedCertificate, window: Period | None) -> int:

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from smartgw.base.build import native
 from smartgw.base.build.extras import install_command
+from smartgw.base.os.resources import has_memory_to_compile
 
 _MYPYC_SCRIPT = """
 import gc, json, sys
@@ -113,8 +114,8 @@ def missing_prerequisite() -> str | None:
 
 
 def installation_note() -> str:
-    """Return what the installer says about compiling, or "" if the package is compiled."""
-    if native.build_dir().is_dir():
+    """Return what the installer says about compiling, or "" if no build is needed or would fit."""
+    if native.build_dir().is_dir() or not has_memory_to_compile():
         return ""
     if problem := missing_prerequisite():
         return (

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+_COMPILE_BYTES: Final = 850 << 20
+"""The build needs about 450 MiB. The kernel of a 1 GB machine leaves a little more than this."""
 _NO_LIMIT: Final = 1 << 50
 """Without a memory limit, cgroup v1 reports a number above this."""
 
@@ -26,6 +28,11 @@ def memory(root: Path = Path("/")) -> int:
     """Return the usable memory in bytes, including what is in use."""
     installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return min([installed, *memory_limits(root)])
+
+
+def has_memory_to_compile() -> bool:
+    """Return whether compiling the data path fits in memory next to a running gateway."""
+    return memory() >= _COMPILE_BYTES
 
 
 def memory_limits(root: Path = Path("/")) -> list[int]:

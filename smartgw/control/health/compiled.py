@@ -10,7 +10,13 @@ from smartgw.telemetry.problem import Finding
 
 
 def compilation_findings(
-    listen: ListenConfig, *, compiled: bool, disabled: bool, checkout: bool, platform: str
+    listen: ListenConfig,
+    *,
+    compiled: bool,
+    disabled: bool,
+    checkout: bool,
+    has_memory: bool,
+    platform: str,
 ) -> Iterator[Finding]:
     """Yield a finding if the gateway is not compiled, unless it is only used for development.
 
@@ -20,9 +26,10 @@ def compilation_findings(
         compiled: Whether the gateway uses compiled modules.
         disabled: Whether the environment turns compiled modules off.
         checkout: Whether the gateway runs from a source checkout.
+        has_memory: Whether the machine has enough memory for the build.
         platform: The value of `sys.platform`. Only Linux is supported in production.
     """
-    if compiled or platform != "linux":
+    if compiled or not has_memory or platform != "linux":
         return
     addresses = (*listen.http, *listen.https, *listen.edge, *listen.private)
     if checkout and all(map(_is_loopback, addresses)):

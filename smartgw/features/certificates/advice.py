@@ -4,6 +4,7 @@ A failure's reason is a code, optionally followed by a colon and what the CA, th
 gateway observed. A fix may ask for a DNS change only if the gateway has looked up that record.
 """
 
+import shlex
 from typing import Final, NamedTuple
 
 from smartgw.features.certificates.probes.findings import CDN_FIXES
@@ -28,8 +29,8 @@ _ABOUT_DOMAIN: Final[dict[str, str]] = {
         "DNS; if only the gateways cannot reach it, run `smartgw certs renew`"
     ),
     "http_answer": (
-        "a different server answers at this address; remove the address from DNS, or, if it "
-        "is a CDN, make it forward /.well-known/ to the gateways"
+        "a different server answers at this address; if it is a CDN or shares a gateway's machine, "
+        "make it forward /.well-known/ to the gateways, and otherwise remove the address from DNS"
     ),
     "address_refused": "replace this private address in DNS with a public one",
     "no_answer": _CHECK_NAME_SERVERS,
@@ -69,11 +70,17 @@ FIXES: Final[dict[str, str | None]] = {
     **_ABOUT_DOMAIN,
     **_CODE_ONLY,
     # Only the operator can act on these.
+    "port_taken": (
+        "another server on this gateway's machine has port 80; make it forward /.well-known/ to "
+        "the gateway's HTTP port, or stop it and run `smartgw gateways set-address --port "
+        "http=80`, or validate through DNS with `smartgw certs dns-provider`"
+    ),
     "dns_update": "allow the key in acme.dns_updates to change TXT records on this server",
     "dns_provider": "check the credentials, and store them with `smartgw certs dns-provider`",
     "dns_wildcard": "create this record, so that the challenge does not hide CNAME targets",
     "the CA refused the request": "check the ACME account with the CA, or configure another CA",
 }
+_NOT_RETRIED: Final = ("off", "covered", "busy", "retired", "limits", "rateLimited")
 
 
 class Advice(NamedTuple):
@@ -94,6 +101,13 @@ def advise(reason: str, *, for_operator: bool = True) -> Advice:
     if not for_operator and _code(reason) not in _ABOUT_DOMAIN:
         reason = failure_code(reason)
     return Advice(reason, FIXES.get(_code(reason)))
+
+
+def retry_command(name: str, reason: str) -> str | None:
+    """Return the command that repeats a failed attempt now, or None if that cannot help."""
+    if not reason or _code(reason) in _NOT_RETRIED:
+        return None
+    return f"smartgw certs renew {shlex.quote(name)}"
 
 
 def _code(reason: str) -> str:

@@ -188,6 +188,15 @@ class DnsProviderWrite(Model):
     )
 
 
+class RenewalQuery(Model):
+    """Chooses between a renewal and a retry."""
+
+    retry_only: bool = Field(
+        default=False,
+        description="Only repeat a failed attempt, and do not override a failed check.",
+    )
+
+
 class CertificatesQuery(Model):
     """Selects certificates, and the private root certificate to return."""
 
@@ -413,7 +422,7 @@ class CertificateControl(Endpoints, tag="certificates"):
         scope=OperationScope.TENANTS,
         for_domains=True,
     )
-    async def renew_certificate(self, call: ApiRequest) -> Reply:
+    async def renew_certificate(self, call: ApiRequest, query: RenewalQuery) -> Reply:
         """Renew a certificate now.
 
         The new certificate gets a new private key. The current certificate is served until the new
@@ -425,6 +434,12 @@ class CertificateControl(Endpoints, tag="certificates"):
         orders = self._orders(call)
         app_id = self._authorize_write(call, name)
         is_platform = call.can_access(None)
+        if query.retry_only:
+            if orders.view.find(name) != name:
+                raise _unknown(name)
+            await orders.runner.recheck(name, by_operator=is_platform)
+            await self._audit_change(call, "certificate.renew", name, app_id=app_id)
+            return Reply(None, 204)
         issues = orders.view.issues_since(name, time.time() - _WEEK_SECONDS)
         if not is_platform and issues >= MAX_WEEKLY_ISSUES:
             raise rate_limited(

@@ -12,6 +12,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
+from smartgw.features.certificates.advice import retry_command
 
 EXAMPLES = """\
 Gateways order and renew certificates automatically from the CAs listed in acme.directories.
@@ -165,6 +166,7 @@ def _detail_lines(certificate: Mapping[str, Any]) -> Iterator[str]:
         ("reason", certificate["reason"]),
         ("since", certificate["since"]),
         ("fix", certificate["hint"]),
+        ("retry now", retry_command(certificate["name"], certificate["reason"] or "")),
     ):
         if value:
             yield f"{label:<12}{value}"

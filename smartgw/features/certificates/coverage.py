@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from smartgw.features.certificates.advice import advise
+from smartgw.features.certificates.advice import advise, retry_command
 from smartgw.features.certificates.data.validity import Validity, format_time
 
 
@@ -13,12 +13,14 @@ class Coverage(Validity):
     Attributes:
         issued_at: When the gateways obtained it from a CA, or 0 if they did not.
         managed: Whether the gateways order certificates for the hostname.
+        order_name: The name of the certificate that they order for it.
         error: Why the last order failed. `advice` removes what only the operator may read.
         failing_since, next_attempt: When the failures began, and when the order is repeated.
     """
 
     issued_at: float = 0.0
     managed: bool = False
+    order_name: str = ""
     error: str = ""
     failing_since: float = 0.0
     next_attempt: float = 0.0
@@ -34,7 +36,10 @@ class Coverage(Validity):
         detail = f" (last order: {reason})" if reason else ""
         if reason and self.next_attempt > now:
             detail += f"; next attempt at {format_time(self.next_attempt)}"
-        return detail, sentence(fix or "to follow the order, run `smartgw certs`")
+        step = sentence(fix or "to follow the order, run `smartgw certs`")
+        if self.order_name and (command := retry_command(self.order_name, self.error)):
+            step += f" To retry now, run `{command}`."
+        return detail, step
 
 
 def sentence(text: str) -> str:

@@ -210,6 +210,18 @@ def _next_steps(
         yield f"\nReplace {former} in your DNS records, including custom domains:"
         for name, kind, value in dns_records(membership.installation.domain, new):
             yield f"  {name}.  {kind}  {value}"
+        yield (
+            f"If the gateways host the zone, ns.{membership.installation.domain} does not follow. "
+            "Change it with `smartgw zones set`, and change its glue record at your DNS provider."
+        )
+    if new.ports != old.ports:
+        ports = f"{new.ports.http} for HTTP and {new.ports.https} for HTTPS"
+        yield f"\nThe ports are {ports}. Check that your firewall allows them."
+    if new.ports.https != old.ports.https:
+        yield (
+            f"Hosts on other machines learn the new port through port {new.ports.peers}, or from "
+            "another gateway.\nA host that can reach neither needs a new invitation."
+        )
     if applied:
         text = directory.config.read_text(encoding="utf-8")
         for address in {old.address, old.public_address} - {new.address, new.public_address}:

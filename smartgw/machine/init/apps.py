@@ -6,19 +6,22 @@ import shlex
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
-from typing import Final, Self
+from datetime import datetime
+from typing import Any, Final, Self
 
 from smartgw.base.hostnames import canonical_hostname
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import Reserved, default_label
-from smartgw.client.client import ApiClient
+from smartgw.client.client import ApiClient, segment
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
 from smartgw.client.parser import app_address
 from smartgw.features.apps.cli.access import access_lines, attach_policy, prepared_policy
+from smartgw.features.certificates.advice import retry_command
+from smartgw.features.certificates.data.validity import format_time
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.records import Machine
@@ -34,6 +37,9 @@ from smartgw_hosts.protocol.identity import SEED_BYTES
 from smartgw_hosts.resolver import app_lookup
 from smartgw_hosts.sidecar.options import expand_port
 
+_CERTIFICATES: Final = "/api/v3/certificates"
+_MAX_RETRIES: Final = 20
+"""The certificates that one query retries, so that `init` cannot use up the CA's rate limits."""
 _WAIT_SECONDS: Final = 60.0
 _POLL_SECONDS: Final = 0.25
 _SLOW_POLL_SECONDS: Final = 2.0
@@ -213,6 +219,27 @@ def _is_in_foreground(directory: MachineDirectory) -> bool:
     return status is not None and status.pid == os.getppid()
 
 
+def retry_certificates(api: ApiClient, domain: str, app_ids: Iterable[str]) -> None:
+    """Retry the missing certificates under a base domain, and those of some apps.
+
+    People repeat `init` after they have corrected DNS or a firewall.
+    """
+    # The gateways retry on their own too, so a failed request must not stop `init`.
+    with suppress(CommandError):
+        for query in (*({"app": app_id} for app_id in app_ids), {"match": domain}):
+            listed = api.list_all(_CERTIFICATES, "certificates", {"renew": "true", **query})
+            failing = [
+                item
+                for item in listed["certificates"]
+                if item["state"] == "missing" and item["since"]
+            ]
+            failing.sort(key=lambda item: item["app_id"] is not None)
+            for item in failing[:_MAX_RETRIES]:
+                api.request(
+                    "POST", f"{_CERTIFICATES}/{segment(item['name'])}/renew?retry_only=true"
+                )
+
+
 def watch(
     api: ApiClient, directory: MachineDirectory, sites: Sequence[Site], *, print_urls: bool
 ) -> None:
@@ -236,9 +263,11 @@ def watch(
                 if print_urls:
                     print(f"Serving {site.app.name} at {site.url}", flush=True)
             elif problem:
-                if problem not in pending.values():
+                # Later lines give the time of the next attempt, which keeps changing.
+                cause = problem.partition("\n")[0]
+                if cause not in pending.values():
                     _warn(problem)
-                pending[site] = problem
+                pending[site] = cause
         needs_operator = all(pending.values())
         if needs_operator and not in_foreground:
             return
@@ -251,18 +280,28 @@ def _diagnose(api: ApiClient, site: Site) -> str | None:
     if not _is_listening(address):
         return f"nothing is listening at {address}: start your app"
     names = {site.hostname, f"*.{site.hostname.partition('.')[2]}"}
-    listed = api.list_all("/api/v3/certificates", "certificates", {"renew": "true"})["certificates"]
+    listed = api.list_all(_CERTIFICATES, "certificates", {"renew": "true"})["certificates"]
     certificates = [item for item in listed if names.intersection(item["hostnames"])]
     if all(item["state"] in ("missing", "ordering") for item in certificates):
         for item in certificates:
             if item["name"] == site.hostname and item["reason"]:
-                details = "; ".join(filter(None, (item["reason"], item["hint"])))
-                if item["reason"].startswith("rateLimited"):
-                    details += f" ({item['next_order_at']})"
-                return f"{site.hostname} has no certificate: {details}"
+                return describe_failure(item, time.time())
         return ""
     is_healthy = api.get(f"/api/v3/hosts/{site.host_id}")["state"] == "healthy"
     return None if is_healthy and api.request("GET", "/readyz").status == 200 else ""
+
+
+def describe_failure(certificate: Mapping[str, Any], now: float) -> str:
+    """Return why a certificate is missing, or "" while a new attempt may change the answer."""
+    name, reason, planned = certificate["name"], certificate["reason"], certificate["next_order_at"]
+    next_attempt = datetime.fromisoformat(planned).timestamp() if planned else 0.0
+    if certificate["state"] == "ordering" or next_attempt <= now:
+        return ""
+    details = "; ".join(filter(None, (reason, certificate["hint"])))
+    retry = f"The next attempt is at {format_time(next_attempt)}."
+    if command := retry_command(name, reason):
+        retry += f" To retry now, run: {command}"
+    return f"{name} has no certificate: {details}\n{retry}"
 
 
 def _is_listening(address: Address) -> bool:

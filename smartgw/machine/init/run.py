@@ -141,6 +141,8 @@ def initialize(args: argparse.Namespace) -> int:
                     write_atomic(directory.domain_option, domain)
             if provider is not None:
                 _store_dns_provider(api, domain, provider)
+            if not is_new:
+                apps.retry_certificates(client, domain, (app.name for app in args.app or ()))
             for app in args.app or ():
                 sites += apps.connect_app(
                     client, directory, machine, app, policy=args.policy, read_hash=read_hash
@@ -354,7 +356,7 @@ def _dns_lines(
     if _uses_local_ca(installation, settings):
         yield f"Create {what}:"
     else:
-        yield f"Create {what}. Certificates are ordered once {when}:"
+        yield f"Create {what}. Certificates are ordered within minutes once {when}:"
     yield from (f"  {name}.  {kind}  {value}" for name, kind, value in missing)
     if resolved:
         yield f"The name currently points to {', '.join(sorted(resolved))}."

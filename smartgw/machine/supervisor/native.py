@@ -7,6 +7,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from smartgw.base.build import native
+from smartgw.base.os.resources import has_memory_to_compile
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.supervisor.processes import Process
 
@@ -28,6 +29,8 @@ def should_compile(directory: MachineDirectory) -> bool:
     """
     location = native_environment(directory)[native.VARIABLE]
     if location == "off" or native.is_checkout() or native.build_dir(location).is_dir():
+        return False
+    if not has_memory_to_compile():
         return False
     if not (find_spec("mypyc") and find_spec("setuptools")):
         return False

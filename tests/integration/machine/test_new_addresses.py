@@ -203,7 +203,9 @@ def test_a_repeated_command_still_names_the_dns_record(
 ) -> None:
     rig.set_address(NEW)
     rig.run_command(address=NEW)
-    assert f"Replace {OLD} in your DNS" in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert f"Replace {OLD} in your DNS" in output
+    assert f"ns.{rig.membership.installation.domain} does not follow" in output
 
 
 def test_a_peers_own_report_ends_the_use_of_its_given_address(rig: Rig) -> None:

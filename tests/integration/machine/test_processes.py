@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from smartgw.base.build.compiler import installation_note
 from smartgw.client.errors import CommandError
 from smartgw.client.operator_proof import FILE_NAME
 from smartgw.features.gateways.local.directory import MachineDirectory
@@ -200,6 +201,19 @@ def test_settings_that_the_supervisor_needs_are_required(tmp_path: Path, missing
     directory.config.write_text("\n".join(line for line in lines if missing not in line))
     with pytest.raises(CommandError, match=f"the supervisor needs {missing}"):
         check_config(directory)
+
+
+@pytest.mark.parametrize(("mebibytes", "compiles"), [(512, False), (950, True)])
+def test_the_build_is_skipped_where_it_would_not_fit_in_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mebibytes: int, compiles: bool
+) -> None:
+    monkeypatch.delenv("SMARTGW_NATIVE", raising=False)
+    monkeypatch.setattr("smartgw.base.build.native.is_checkout", lambda: False)
+    monkeypatch.setattr("smartgw.base.build.native.build_dir", lambda *_: tmp_path / "absent")
+    monkeypatch.setattr("smartgw.base.build.compiler.missing_prerequisite", lambda: None)
+    monkeypatch.setattr("smartgw.base.os.resources.memory", lambda: mebibytes << 20)
+    assert native.should_compile(MachineDirectory(tmp_path)) is compiles
+    assert bool(installation_note()) is compiles
 
 
 def test_a_checkout_is_never_compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,6 +17,7 @@ from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublish
 from smartgw.features.certificates.acme.inventory import CertificateInventory
 from smartgw.features.certificates.acme.order_lease import OrderLease, PreflightFailed, in_thread
 from smartgw.features.certificates.acme.propagation import PropagationTracker
+from smartgw.features.certificates.advice import failure_code
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.probes.findings import ORIGIN_CERTIFICATE_REJECTED
 from smartgw.features.certificates.settings import AcmeConfig
@@ -32,7 +33,14 @@ from smartgw_certs.admission import ChallengeType, Obstacle, OrderCandidate, Rat
 from smartgw_certs.caa import Caa, CaaIssuer, CaaLookup, CaaVerdict, is_persistent_proof
 from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.identifier import identifier
-from smartgw_certs.schedule import CLOCK_TOLERANCE, DAY, NextAction, RetryDecision
+from smartgw_certs.schedule import (
+    CLOCK_TOLERANCE,
+    DAY,
+    NextAction,
+    RetryDecision,
+    repair_check_delay,
+    repair_order_delay,
+)
 from smartgw_dns.authority import NameServerClient
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -48,7 +56,8 @@ class PreflightChecks:
     """Runs the preflight checks for an order.
 
     `check_address` rejects addresses that must not be dialed. `port` returns the port that CAs use
-    for HTTP validation. `own_addresses` are this gateway's public addresses.
+    for HTTP validation. `own_addresses` are this gateway's public addresses, and `own_ports` are
+    its HTTP ports.
     """
 
     def __init__(
@@ -57,11 +66,13 @@ class PreflightChecks:
         check_address: AddressCheck,
         port: Callable[[], int],
         own_addresses: Collection[str] = (),
+        own_ports: Collection[int] = (),
     ) -> None:
         self._resolver = resolver
         self._check_address = check_address
         self._port = port
         self._own_addresses = own_addresses
+        self._own_ports = own_ports
 
     async def check_http(self, name: str, token: str, answer: str) -> str:
         """Fetch the challenge from each address of a hostname. Return an error, or "" on success.
@@ -85,6 +96,9 @@ class PreflightChecks:
             result = await fetch(check, resolve_to_ip, self._check_address)
             if result.reason is ProofFailure.HTTP_UNREACHABLE and not check.status:
                 silent.add(ip)
+            is_shared = ip in self._own_addresses and self._port() not in self._own_ports
+            if is_shared and check.status and result != PROVEN:
+                return f"port_taken: {ip}: {result.seen}"
             if check.url.startswith("https:") and check.status >= 502:
                 reason = _CDN_STRICT if check.status in _TLS_ERRORS else "cdn_origin_error"
                 return (
@@ -166,7 +180,9 @@ class Orderer:
                 lease_task.result()
             updated = self._issued_record(order.record, ca, *await order_task)
         except PreflightFailed as rejection:
-            updated = order.record.preflight_failed(str(rejection), int(self._clock()))
+            updated = order.record.preflight_failed(
+                str(rejection), int(self._clock()), max_delay=self._max_check_delay(order, site)
+            )
         except (OrderFailed, CertificateRefused, DecryptionError) as error:
             decision = RetryDecision(
                 NextAction.OPERATOR
@@ -178,7 +194,12 @@ class Orderer:
                 decision = error.consequence
                 full_reason = reason
                 reason = error.summary(for_tenant=bool(order.record.tenant))
-            updated = order.record.failed(reason, decision, int(self._clock()))
+            now, max_delay = int(self._clock()), 0
+            if order.record.not_after <= now:
+                max_delay = repair_order_delay(
+                    failure_code(reason), order.record.failures, usage.orders
+                )
+            updated = order.record.failed(reason, decision, now, max_delay=max_delay)
         finally:
             await cancel_and_wait(lease_task, order_task)
         await order.write(updated)
@@ -191,6 +212,15 @@ class Orderer:
         else:
             _log.info("certificates: the new certificate for %s is active", site.names[0])
         return decision
+
+    def _max_check_delay(self, order: OrderLease, site: Site) -> int:
+        """Return the limit on the backoff after a failed check, or 0 for the default."""
+        # A DNS challenge is published only after the CA has accepted, and counted, an order.
+        has_ordered = order.txt_name is not None
+        if has_ordered or order.record.not_after > self._clock():
+            return 0
+        # Abandoned custom domains must not delay the gateways' own hostnames.
+        return repair_check_delay(0 if site.app_id is None else len(self._inventory.waiting))
 
     async def _sign(
         self, order: OrderLease, site: Site, ca: str, usage: RateLimitUsage

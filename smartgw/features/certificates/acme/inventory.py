@@ -53,6 +53,7 @@ class CertificateInventory:
         tenants: The certificates for apps.
         planned: The Unix time of each name's next check.
         obstacles: Why the last check of a name did not start an order.
+        waiting: The required names whose attempts fail, and that have no valid certificate.
         newer: The keys of records from a later gateway version, which must not be overwritten.
         challenge_locks: The keys of the locks on DNS challenge records that may still exist.
     """
@@ -64,6 +65,7 @@ class CertificateInventory:
         self.tenants = TenantSites()
         self.planned: dict[str, float] = {}
         self.obstacles: dict[str, Obstacle] = {}
+        self.waiting: set[str] = set()
         self.newer: set[str] = set()
         self.challenge_locks: set[str] = set()
         # The health check reads the records of `own` every second.

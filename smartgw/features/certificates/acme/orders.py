@@ -335,14 +335,18 @@ class OrderRunner:
         if self._inventory.get(name).record.reason:
             await self.renew(name)
 
-    async def recheck(self, name: str) -> None:
+    async def recheck(self, name: str, *, by_operator: bool = False) -> None:
         """Retry a failing certificate as early as the CA's limits allow.
 
         Unlike `renew`, this never skips the preflight checks or replaces a good certificate.
-        Raises StateUnavailable.
+        The operator's request also ends a pause in ordering. Raises StateUnavailable.
         """
         record = self._inventory.get(name).record
-        updated = record.rechecked(int(time.time()))
+        if not record.reason:
+            return
+        if by_operator:
+            self._resume(self._inventory.tenant(self._inventory.site(name)))
+        updated = record.rechecked(int(time.time()), by_operator=by_operator)
         if updated != record and not record.holder:
             with suppress(Conflict):  # another gateway has just started an attempt
                 await self._inventory.write(name, updated)

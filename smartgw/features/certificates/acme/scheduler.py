@@ -358,6 +358,7 @@ class OrderScheduler:
             self._tenant_uploads.add(name)
         else:
             self._tenant_uploads.discard(name)
+        inventory.waiting.discard(name)
         if site is None or certificate_key(name) in inventory.newer:
             inventory.obstacles.pop(name, None)
             self.overview.update(name, None, now)
@@ -372,6 +373,8 @@ class OrderScheduler:
                 self._check_wildcard(name, stored.record, now)
                 is_optional = is_optional or obstacle is Obstacle.NO_CHALLENGE
             self.overview.update(name, None if is_optional else stored.record, now)
+            if stored.record.reason and stored.record.not_after <= now and not is_optional:
+                inventory.waiting.add(name)
             due = stored.record.next_at(int(now))
             if not stored.exists and not site.under_base:
                 # The DNS record of a new name may not have reached every gateway yet.

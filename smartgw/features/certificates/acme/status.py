@@ -166,6 +166,7 @@ class CertificateStatus:
             key_error=self._cache.key_error(own if own.chain else order),
             issued_at=max(own.issued_at, default=0),
             managed=self._inventory.site(name) is not None,
+            order_name=name,
             error=error or self._inventory.bucket.fault,
             failing_since=order.since if order.reason else 0,
             next_attempt=max(self._inventory.planned.get(name, 0.0), pause.until),

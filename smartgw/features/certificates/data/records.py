@@ -36,6 +36,7 @@ CHALLENGES: Final = "challenges"
 MAX_BYTES: Final = 60_000
 ORDER_WINDOW_SECONDS: Final = 3 * HOUR
 """How long an order counts toward the limit of a CA account."""
+_MAX_RECENT_FAILURES: Final = MAX_FAILURES_PER_HOUR * ORDER_WINDOW_SECONDS // HOUR
 _MAX_VALUES: Final = 1_000
 _MAX_KEY_CHARS: Final = 5_000
 """The maximum length of an encrypted key in characters, enough for 4,096-bit RSA."""
@@ -92,6 +93,8 @@ class CertificateRecord:
         failures, failed_at, retry_after: The failed orders since the last success.
         recent_failures: The times of recent failed orders, including those before a success.
         preflight_failures, preflight_failed_at: The failed preflight checks since the last success.
+        max_order_delay, max_check_delay: Limits on the backoff after those two kinds of failure in
+            seconds, or 0 for the defaults. They are stored so that all gateways agree.
         reason, since: Why the last attempt failed, and when the failures began.
         uploaded: Whether it was uploaded. It is replaced when 1/6 of its lifetime is left.
         issued_at: The issuance times in the last 7 days.
@@ -128,6 +131,8 @@ class CertificateRecord:
     skip_preflight: bool = False
     tenant: Annotated[str, OPTIONAL] = ""
     uploader: Annotated[str, OPTIONAL] = ""
+    max_order_delay: Annotated[_Count, OPTIONAL] = 0
+    max_check_delay: Annotated[_Count, OPTIONAL] = 0
 
     @property
     def issued(self) -> IssuedCertificate | None:
@@ -158,7 +163,7 @@ class CertificateRecord:
         if self.is_premature(now):
             # The issuance times come from the same wrong clock. Only failures delay the order.
             return replace(self, chain="", not_before=0, issued_at=()).next_at(now)
-        failures = Failures(self.failures, self.failed_at, self.retry_after)
+        failures = Failures(self.failures, self.failed_at, self.retry_after, self.max_order_delay)
         last = self.not_after - (self.not_after - self.not_before) // 6
         return max(
             last if self.uploaded and not self.renewal_requested else 0,
@@ -167,48 +172,53 @@ class CertificateRecord:
             0
             if self.renewal_requested
             else earliest_reissue(self.issued_at, Period(self.not_before, self.not_after)),
-            next_preflight(self.preflight_failures, self.preflight_failed_at),
+            next_preflight(self.preflight_failures, self.preflight_failed_at, self.max_check_delay),
         )
 
-    def preflight_failed(self, reason: str, now: int) -> Self:
+    def preflight_failed(self, reason: str, now: int, *, max_delay: int = 0) -> Self:
         """Return the updated record after a failed preflight check."""
         return replace(
             self._without_lease(reason, now),
             preflight_failures=self.preflight_failures + 1,
             preflight_failed_at=now,
+            max_check_delay=max_delay,
         )
 
-    def failed(self, reason: str, decision: RetryDecision, now: int) -> Self:
+    def failed(self, reason: str, decision: RetryDecision, now: int, *, max_delay: int = 0) -> Self:
         """Return the updated record after a failed order."""
         ended = self._without_lease(reason, now)
         if not decision.failed:
             return ended
+        counted = (at for at in self.recent_failures if at > now - ORDER_WINDOW_SECONDS)
         return replace(
             ended,
             renewal_requested=False,
             failures=self.failures + 1,
             failed_at=now,
             retry_after=decision.wait,
-            recent_failures=(*self.recent_failures, now)[-MAX_FAILURES_PER_HOUR:],
+            recent_failures=(*counted, now)[-_MAX_RECENT_FAILURES:],
+            max_order_delay=max_delay,
             preflight_failures=0,
         )
 
-    def rechecked(self, now: int) -> Self:
+    def rechecked(self, now: int, *, by_operator: bool = False) -> Self:
         """Return the record without its backoff, after the owner has corrected the domain.
 
         Preflight checks cost nothing at the CA, so their backoff always restarts. A failed order
-        is repeated early only if the CA has not asked us to wait, and if `recent_failures` can hold
-        another failure without dropping one that still counts toward the tenant's share.
+        is repeated early only if the CA has not asked us to wait. Anyone but the operator must
+        also wait a minute, and gets no early order after several recent failures.
         """
         counted = sum(at > now - ORDER_WINDOW_SECONDS for at in self.recent_failures)
+        is_modest = counted < MAX_FAILURES_PER_HOUR and now >= self.failed_at + RETRY_DELAYS[0]
         may_order = (
-            counted < MAX_FAILURES_PER_HOUR
-            and now >= self.failed_at + max(self.retry_after, RETRY_DELAYS[0])
+            (by_operator or is_modest)
+            and now >= self.failed_at + self.retry_after
             and not self.reason.startswith("rateLimited")
         )
         return replace(
             self,
             preflight_failures=min(self.preflight_failures, 1),
+            preflight_failed_at=0 if by_operator else self.preflight_failed_at,
             failed_at=0 if may_order else self.failed_at,
         )
 

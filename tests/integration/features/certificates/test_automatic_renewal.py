@@ -492,6 +492,18 @@ async def test_the_second_ca_is_used_after_three_failures(
     )
 
 
+async def test_a_first_order_that_the_ca_cannot_validate_skips_the_long_backoff(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schedule, "RETRY_DELAYS", (86_400,))
+    monkeypatch.setattr(schedule, "REPAIR_ORDER_DELAY", 1)
+    blocked = Pebble(dns_port=fleet.resolver.address[1])
+    blocked.set_http01_port(free_port())  # nothing answers the challenge there
+    async with blocked:
+        gateway = await fleet.start(blocked)
+        await until(lambda: gateway.record().failures >= 2)
+
+
 async def test_orders_pause_while_the_ca_is_down_and_then_resume(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,7 @@ def problems(listen: dict[str, list[str]], **overrides: Any) -> list[Problem]:
         "compiled": False,
         "disabled": False,
         "checkout": True,
+        "has_memory": True,
         "platform": "linux",
     }
     findings = compilation_findings(ListenConfig.model_validate(listen), **state | overrides)
@@ -33,6 +34,7 @@ def problems(listen: dict[str, list[str]], **overrides: Any) -> list[Problem]:
         (LOCAL, {"checkout": False}, True),
         (LOCAL, {}, False),
         (PUBLIC, {"compiled": True}, False),
+        (PUBLIC, {"has_memory": False}, False),
         (PUBLIC, {"platform": "darwin"}, False),
     ],
 )

@@ -54,3 +54,10 @@ def test_the_owner_reads_what_was_observed_at_the_domain(reason: str) -> None:
 def test_no_record_is_blamed_without_evidence(reason: str, for_operator: bool) -> None:
     fix = advice(reason, for_operator=for_operator).partition(" UTC. ")[2].lower()
     assert not any(word in fix for word in ("remove", "record", "7 days", "address"))
+
+
+@pytest.mark.parametrize(("reason", "helps"), [("connection: x", True), ("rateLimited: x", False)])
+def test_the_retry_command_is_given_where_it_can_help(reason: str, helps: bool) -> None:
+    coverage = Coverage(managed=True, order_name="*.example.com", error=reason, next_attempt=3_600)
+    _, step = coverage.advice(1, for_operator=True)
+    assert ("`smartgw certs renew '*.example.com'`" in step) is helps

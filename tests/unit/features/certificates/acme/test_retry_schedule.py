@@ -5,7 +5,16 @@ from dataclasses import replace
 import pytest
 
 from smartgw.features.certificates.data.records import CertificateRecord
-from smartgw_certs.schedule import DAY, HOUR, MINUTE, NextAction, RetryDecision
+from smartgw_certs.admission import RateLimitUsage, limits_exhausted
+from smartgw_certs.schedule import (
+    DAY,
+    HOUR,
+    MINUTE,
+    NextAction,
+    RetryDecision,
+    repair_check_delay,
+    repair_order_delay,
+)
 
 NOW = 1_800_000_000
 MISSING = CertificateRecord(("shop.example.com",))
@@ -29,6 +38,54 @@ def test_failed_orders_back_off_from_one_minute_to_a_day() -> None:
         record = record.failed("unauthorized", RetryDecision(NextAction.RETRY_LATER), NOW)
         delays.append(record.next_at(NOW) - NOW)
     assert delays == [MINUTE, 10 * MINUTE, 100 * MINUTE, DAY, DAY]
+
+
+def fail_validation(record: CertificateRecord, now: int, orders: int = 0) -> CertificateRecord:
+    max_delay = repair_order_delay("connection", record.failures, orders)
+    decision = RetryDecision(NextAction.RETRY_LATER)
+    return record.failed("connection", decision, now, max_delay=max_delay)
+
+
+def test_a_blocked_name_is_retried_often_but_within_the_limits_of_the_ca() -> None:
+    record, times = MISSING, [NOW]
+    while times[-1] < NOW + 365 * DAY:
+        record = fail_validation(record, times[-1])
+        times.append(record.next_at(times[-1]))
+    assert {times[n + 1] - times[n] for n in range(5, 490)} == {20 * MINUTE}
+    assert all(times[n + 4] - times[n] >= HOUR for n in range(len(times) - 4))
+    assert len(times) < 1_152
+
+
+def test_many_blocked_names_leave_room_in_the_account() -> None:
+    records, orders = [MISSING] * 100, list[int]()
+    for now in range(NOW, NOW + 3 * DAY, 5 * MINUTE):
+        orders = [at for at in orders if at > now - 3 * HOUR]
+        for index, record in enumerate(records):
+            if record.next_at(now) <= now:
+                records[index] = fail_validation(record, now, len(orders))
+                orders.append(now)
+        # At first, only the admission check limits the orders.
+        assert now < NOW + 2 * DAY or not limits_exhausted(RateLimitUsage(len(orders)))
+
+
+def test_only_the_operator_can_retry_a_long_failure_at_once() -> None:
+    record, now = MISSING, NOW
+    for _ in range(20):
+        now = record.next_at(now)
+        record = fail_validation(record, now)
+    assert record.rechecked(now, by_operator=True).next_at(now) == now
+    assert record.rechecked(now + MINUTE).next_at(now) == now + 20 * MINUTE
+    again = fail_validation(record, now)
+    assert again.rechecked(now, by_operator=True).next_at(now) > now
+
+
+@pytest.mark.parametrize(("names", "delay"), [(1, 2 * MINUTE), (3_000, 6_000), (10**5, 4 * HOUR)])
+def test_checks_are_frequent_unless_many_names_are_waiting(names: int, delay: int) -> None:
+    record = replace(MISSING, preflight_failures=1_000)
+    record = record.preflight_failed("no_address", NOW, max_delay=repair_check_delay(names))
+    assert record.next_at(NOW) == NOW + delay
+    retried = record.rechecked(NOW, by_operator=True)
+    assert (retried.next_at(NOW), retried.skip_preflight) == (NOW, False)
 
 
 def test_an_uploaded_certificate_is_due_with_a_sixth_of_its_lifetime_left() -> None:
