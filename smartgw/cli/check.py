@@ -22,6 +22,8 @@ from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.gateways.clusters.problems import directory_findings
+from smartgw.features.gateways.local.directory import MachineDirectory
+from smartgw.machine.ports import port_problems
 from smartgw.proxy.plugins.python.process import command
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.settings.core import Settings
@@ -56,6 +58,7 @@ def run(args: argparse.Namespace) -> int:
         plugins, findings = _check_plugins(settings, args.config)
         problems = cluster_problems + findings
         summary = [*_summary(settings), *clusters, *plugins]
+    problems += _check_ports(args.config)
     if args.json:
         settings_json = None
         if settings and not problems:
@@ -107,6 +110,15 @@ def _check_clusters(settings: Settings) -> tuple[list[str], tuple[ConfigProblem,
     findings = directory_findings(view, key, str(peers.file), "")
     lines += [f"  WARNING    {render_finding(finding, subject).message}" for finding in findings]
     return lines, ()
+
+
+def _check_ports(config: Path | None) -> tuple[ConfigProblem, ...]:
+    """Compare the file with the machine's ports, if it is the one in a machine's directory."""
+    if not (path := config or os.environ.get(CONFIG_VARIABLE)):
+        return ()
+    file = Path(path).absolute()
+    directory = MachineDirectory(file.parent)
+    return tuple(port_problems(directory)) if file == directory.config else ()
 
 
 def _is_controlled_by_another_user(config: Path) -> bool:

@@ -285,7 +285,7 @@ SUBCOMMANDS: dict[str, Subcommand] = {
     ),
     "gateways set-address": Subcommand(
         "smartgw.machine.cli.set_address",
-        "Change this machine's private or public address",
+        "Change this machine's addresses or ports",
         extras="gateway",
     ),
     "gateways rotate": Subcommand("smartgw.machine.cli.rotate", "Replace the installation's keys"),

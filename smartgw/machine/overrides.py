@@ -7,12 +7,12 @@ from typing import Any
 
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.records import Machine
+from smartgw.features.gateways.records import CHANGEABLE_PORTS, Machine
 from smartgw_hosts.files import remove_file
 
 
 class MembershipOverrides:
-    """New addresses and removals, which commands leave in files for the supervisor."""
+    """New addresses, ports and removals, which commands leave in files for the supervisor."""
 
     def __init__(self, directory: MachineDirectory) -> None:
         self._directory = directory
@@ -25,17 +25,18 @@ class MembershipOverrides:
             "public_address": machine.public_address,
             "public_ipv6": machine.public_ipv6,
         }
-        self._directory.deliver(
-            self._address_file(machine), json.dumps({"old": recorded, "new": addresses})
-        )
+        ports = {name: getattr(machine.ports, name) for name in CHANGEABLE_PORTS}
+        change = {"old": recorded, "new": addresses, "ports": ports}
+        self._directory.deliver(self._address_file(machine), json.dumps(change))
 
     def with_addresses(self, membership: Membership) -> Membership:
-        """Return the membership with the addresses from `set_addresses`."""
-        machines = tuple(
-            replace(machine, **self._address_change(machine).get("new", {}))
-            for machine in membership.machines
-        )
-        return replace(membership, machines=machines)
+        """Return the membership with the addresses and ports from `set_addresses`."""
+        return replace(membership, machines=tuple(map(self._changed, membership.machines)))
+
+    def _changed(self, machine: Machine) -> Machine:
+        if not (change := self._address_change(machine)):
+            return machine
+        return replace(machine, **change["new"], ports=replace(machine.ports, **change["ports"]))
 
     def forget_peer_addresses(self, machine_id: str, membership: Membership) -> None:
         """Undo `set_addresses` for the other machines that have reported a new address since."""

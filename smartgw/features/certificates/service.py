@@ -109,6 +109,7 @@ class CertificateService:
             check_address,
             lambda: settings().section(AcmeConfig).http_port,
             settings().section(DnsConfig).public_addresses,
+            [split_host_port(address)[1] for address in config.listen.http],
         )
         self._propagation = PropagationTracker(
             self._bucket,

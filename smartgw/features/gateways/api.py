@@ -67,6 +67,8 @@ class ProgressReport(Model):
     public_ipv6: Annotated[str, AfterValidator(check_ipv6)] | None = Field(
         default=None, examples=["2001:db8::2"]
     )
+    http_port: int | None = Field(default=None, ge=1, le=65_535, examples=[80])
+    https_port: int | None = Field(default=None, ge=1, le=65_535, examples=[443])
     progress: dict[Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=8000)]] = (
         Field(max_length=16, examples=[{"nats": "ready"}])
     )

@@ -105,6 +105,10 @@ class Ports:
     internal: _Port = 9080
 
 
+CHANGEABLE_PORTS: Final = ("http", "https")
+"""The ports that can change after setup. Machines and hosts learn of a change through the rest."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MachineKeys:
     """The public halves of the keys that a machine generates for itself.

@@ -116,6 +116,8 @@ def with_report(
     load_balancer: str,
     public_address: str | None,
     public_ipv6: str | None,
+    http_port: int | None,
+    https_port: int | None,
 ) -> Machine:
     """Return a machine's record with the latest report of its supervisor."""
     return replace(
@@ -126,6 +128,11 @@ def with_report(
         load_balancer=load_balancer,
         public_address=public_address or machine.public_address,
         public_ipv6=machine.public_ipv6 if public_ipv6 is None else public_ipv6,
+        ports=replace(
+            machine.ports,
+            http=http_port or machine.ports.http,
+            https=https_port or machine.ports.https,
+        ),
     )
 
 

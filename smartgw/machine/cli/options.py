@@ -1,6 +1,7 @@
 """The options that several installation commands share."""
 
 import argparse
+from collections.abc import Collection
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final
@@ -26,11 +27,11 @@ def _acme_directory(text: str) -> str:
     return text
 
 
-def _port(text: str) -> tuple[str, int]:
-    """Parse NAME=N, where NAME is a field of `Ports`."""
+def parse_port(text: str, names: Collection[str]) -> tuple[str, int]:
+    """Parse NAME=N, where NAME is one of `names`. Raises ValueError."""
     name, _, number = text.partition("=")
-    if name not in DEFAULT_PORTS:
-        raise ValueError(f"expected NAME=N, where NAME is one of {', '.join(DEFAULT_PORTS)}")
+    if name not in names:
+        raise ValueError(f"expected NAME=N, where NAME is one of {', '.join(names)}")
     return name, int_in_range(1, 65_535)(number)
 
 
@@ -80,7 +81,7 @@ MACHINE_OPTIONS: Final = (
         "--port",
         metavar="NAME=N",
         action="append",
-        type=argument_type(_port),
+        type=argument_type(lambda text: parse_port(text, DEFAULT_PORTS)),
         help="change a port (repeatable); the defaults are "
         + ", ".join(f"{name}={port}" for name, port in DEFAULT_PORTS.items()),
     ),

@@ -40,6 +40,7 @@ def run(args: argparse.Namespace) -> int:
 
     from smartgw.client.process import log_to_stderr
     from smartgw.features.gateways.local.status import explain_departure
+    from smartgw.machine.ports import check_listen_ports
     from smartgw.machine.supervisor.main import STEPS, Supervisor, load_machine
     from smartgw.machine.supervisor.privileges import drop_privileges
     from smartgw.machine.supervisor.start import check_config, check_servers
@@ -59,6 +60,7 @@ def run(args: argparse.Namespace) -> int:
         log_to_stderr("warning", as_json=False)
         return asyncio.run(_supervise_with_setup(Supervisor(directory), args.setup_pid))
     if not directory.left.exists():
+        check_listen_ports(directory)
         if args.action == "install":
             install(directory)
             return print_result(args, {"installed": UNIT}, f"Installed and started {UNIT}.")

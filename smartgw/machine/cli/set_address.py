@@ -1,10 +1,10 @@
-"""`smartgw gateways set-address`: checks new addresses and hands them to the supervisor."""
+"""`smartgw gateways set-address`: hands new addresses and ports to the supervisor."""
 
 import argparse
 import re
 import socket
 from collections.abc import Iterator
-from dataclasses import astuple, replace
+from dataclasses import asdict, astuple, replace
 from ipaddress import ip_address
 from typing import Final
 
@@ -22,21 +22,28 @@ from smartgw.features.gateways.addresses import (
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.records import Machine
-from smartgw.machine.cli.options import DIR, directory_from
+from smartgw.features.gateways.records import CHANGEABLE_PORTS, Machine
+from smartgw.machine.cli.options import DIR, directory_from, parse_port
 from smartgw.machine.cli.setup import dns_records
 from smartgw.machine.cli.waiting import wait_until
 from smartgw.machine.overrides import MembershipOverrides
+from smartgw.machine.supervisor.config import listen_addresses
 from smartgw.machine.supervisor.main import load_machine
 from smartgw.machine.supervisor.nat import answers_at
 from smartgw.machine.supervisor.pinned import CONNECT_TIMEOUT, PinnedGateway
-from smartgw.machine.supervisor.preflight import resolve, resolve_wildcard
+from smartgw.machine.supervisor.preflight import (
+    check_distinct,
+    check_port,
+    resolve,
+    resolve_wildcard,
+)
 from smartgw.machine.supervisor.start import check_config
 
 
 def set_address(args: argparse.Namespace) -> int:
-    if not (args.address or args.public_address or args.peer) and args.public_ipv6 is None:
-        args.usage_error("pass --address, --public-address, --public-ipv6 or --peer")
+    options = (args.address, args.public_address, args.public_ipv6, args.port, args.peer)
+    if all(option is None for option in options):
+        args.usage_error("pass --address, --public-address, --public-ipv6, --port or --peer")
     directory = directory_from(args)
     machine_id, saved = load_machine(directory)
     membership = MembershipOverrides(directory).with_addresses(saved)
@@ -44,6 +51,7 @@ def set_address(args: argparse.Namespace) -> int:
     new = with_new_addresses(old, args.address, args.public_address)
     if args.public_ipv6 is not None:
         new = replace(new, public_ipv6=args.public_ipv6)
+    new = replace(new, ports=replace(old.ports, **dict(args.port or ())))
     # Ignoring this machine's entry lets every machine get the same --peer options.
     peers = [
         replace(_find(saved, peer_id), address=address)
@@ -64,8 +72,9 @@ def set_address(args: argparse.Namespace) -> int:
     if not args.force and (doubt := next(_doubts(membership, old, new, peers), None)):
         raise CommandError(f"{doubt}, so nothing was changed; if the address is right, add --force")
     # Once NATS has moved, only a new gateway process can connect to it.
-    check_config(directory)
+    check_config(directory, new.ports)
     recorded = _find(saved, machine_id)
+    _check_new_ports(directory, recorded, old, new)
     try:
         for machine in changed.values():
             MembershipOverrides(directory).set_addresses(
@@ -85,6 +94,7 @@ def set_address(args: argparse.Namespace) -> int:
         "machine": new.id,
         "address": new.address,
         "public_address": new.public_address,
+        "ports": asdict(new.ports),
         "applied": obstacle is None,
     }
     return print_result(args, result, "\n".join(lines))
@@ -113,6 +123,21 @@ def check_conflicts(membership: Membership, machine: Machine) -> None:
                 f"{machine.address} is the address of {other.id}; if that machine has a new "
                 f"address too, add --peer {other.id}=ADDRESS"
             )
+
+
+def _check_new_ports(
+    directory: MachineDirectory, recorded: Machine, old: Machine, new: Machine
+) -> None:
+    """Raise CommandError unless the gateway can listen on the ports that have changed."""
+    check_distinct(new.ports)
+    is_running = read_status(directory) is not None
+    # A running gateway releases its own ports before it binds the new ones.
+    own = {*astuple(recorded.ports), *astuple(old.ports)} if is_running else set()
+    for name in CHANGEABLE_PORTS:
+        port = getattr(new.ports, name)
+        if port != getattr(old.ports, name) and port not in own:
+            for address in listen_addresses(new.public_address, port):
+                check_port(address, f"--port {name}=N")
 
 
 def _is_loopback(address: str) -> bool:
@@ -146,7 +171,7 @@ def _doubts(
             if other.id != new.id and public in (other.address, other.public_address):
                 yield f"{public} is an address of {other.id}"
         is_known = has_address(public) or public in resolve_wildcard(domain)
-        if not is_known and not answers_at(membership, new, public):
+        if not is_known and not answers_at(membership, old, public):
             yield f"this gateway does not answer at {public}, and *.{domain} does not point there"
     for peer in peers:
         if not PinnedGateway.of(membership, peer, new.cluster).is_up():
@@ -187,7 +212,8 @@ def _is_applied(directory: MachineDirectory, new: Machine) -> bool:
     status = read_status(directory)
     if status is None:
         raise CommandError("this machine has stopped; the addresses take effect when it starts")
-    if (stored.address, stored.public_addresses) == (new.address, new.public_addresses):
+    has_addresses = (stored.address, stored.public_addresses) == (new.address, new.public_addresses)
+    if has_addresses and stored.ports == new.ports:
         return status.ready
     if status.errors:
         raise CommandError(
@@ -244,6 +270,7 @@ already be gone. To correct a mistake, run the command again.
 examples:
   smartgw gateways set-address --address 10.0.0.6
   smartgw gateways set-address --public-address 203.0.113.7
+  smartgw gateways set-address --port http=80 --port https=443
   smartgw gateways set-address --address 10.1.0.6 --peer gw-1=10.1.0.5
 """
 COMMAND: Final = Command(
@@ -267,6 +294,13 @@ COMMAND: Final = Command(
             metavar="IP",
             type=argument_type(check_ipv6),
             help="IPv6 address at which clients and hosts also reach this machine, or `none`",
+        ),
+        argument(
+            "--port",
+            metavar="NAME=N",
+            type=argument_type(lambda text: parse_port(text, CHANGEABLE_PORTS)),
+            action="append",
+            help="new `http` or `https` port (repeatable); changing it restarts the gateway",
         ),
         argument(
             "--peer",

@@ -13,7 +13,7 @@ from smartgw.client.output import print_error, table
 from smartgw.features.gateways.addresses import is_name
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import generate_keys
-from smartgw.features.gateways.records import Machine, MachineState, Ports
+from smartgw.features.gateways.records import CHANGEABLE_PORTS, Machine, MachineState, Ports
 from smartgw.machine.supervisor import nat
 from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.workers import configured_workers
@@ -137,24 +137,28 @@ def reject_changes(directory: MachineDirectory, arguments: Arguments) -> None:
         for flag, (given, current) in arguments.items()
         if given not in (None, current)
     ]
+    # The options of `gateways set-address`, each with the text that precedes its value.
+    settable = {flag: f"{flag} " for flag in ("--address", "--public-address", "--public-ipv6")}
+    settable |= {f"--port {name}": f"--port {name}=" for name in CHANGEABLE_PORTS}
     addresses = [
-        f"{flag} {given}"
+        f"{settable[flag]}{given}"
         for flag, (given, current) in arguments.items()
-        if flag in ("--address", "--public-address", "--public-ipv6")
-        and given not in (None, current)
+        if flag in settable and given not in (None, current)
     ]
     if addresses:
         command = " ".join(("smartgw gateways set-address", *addresses))
         raise CommandError(
             f"this machine is already set up with {' and '.join(changes)}, so nothing was changed; "
-            f"to change its address, run: {command}"
+            f"to change that, run: {command}"
         )
     if changes:
+        advice = f"to change a setting, use `smartgw config set` or edit {directory.config}"
+        if any(change.startswith("--port ") for change in changes):
+            advice = f"only the {' and '.join(CHANGEABLE_PORTS)} ports can be changed"
         raise CommandError(
             f"this machine is already set up with {' and '.join(changes)}, so nothing was changed; "
-            f"to change a setting, use `smartgw config set` or edit {directory.config}; "
-            f"to start over and lose this "
-            f"machine's data, stop it and delete {directory.root}"
+            f"{advice}; to start over and lose this machine's data, stop it and delete "
+            f"{directory.root}"
         )
 
 

@@ -1,4 +1,4 @@
-"""Notices that a machine's addresses have changed, and applies new ones.
+"""Notices that a machine's addresses have changed, and applies new addresses and ports.
 
 A machine decides its own addresses, and its supervisor reports them like any other progress. That
 works before the other machines know where it is, because a NATS route carries traffic in both
@@ -11,7 +11,7 @@ import math
 import time
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
-from typing import Final
+from typing import Final, NamedTuple, Self
 
 from smartgw.base.os.network import default_address, has_address
 from smartgw.client.errors import CommandError
@@ -31,6 +31,33 @@ GRACE_SECONDS: Final = 10.0
 """How long an address may be missing, as while a link restarts, before NATS moves to loopback."""
 _HANDOVER_RETRY_SECONDS: Final = 10.0
 _NAT_CHECK_SECONDS: Final = 60.0
+
+
+class _Binding(NamedTuple):
+    """The changeable facts about a machine from which its settings are generated."""
+
+    address: str
+    public_address: str
+    public_ipv6: str
+    lost: bool
+    http_port: int
+    https_port: int
+
+    @classmethod
+    def of(cls, record: Machine, *, lost: bool) -> Self:
+        ports = record.ports
+        return cls(
+            record.address, record.public_address, record.public_ipv6, lost, ports.http, ports.https
+        )
+
+    def apply_to(self, record: Machine) -> Machine:
+        return replace(
+            record,
+            address=self.address,
+            public_address=self.public_address,
+            public_ipv6=self.public_ipv6,
+            ports=replace(record.ports, http=self.http_port, https=self.https_port),
+        )
 
 
 class AddressFollower:
@@ -123,33 +150,24 @@ class AddressFollower:
         """Bring smartgw.toml up to date, and return the generated settings."""
         directory = machine.directory
 
-        def generate(address: str, public_address: str, ipv6: str, lost: bool) -> config.Tables:
-            record = replace(
-                machine.record, address=address, public_address=public_address, public_ipv6=ipv6
-            )
+        def generate(binding: _Binding) -> config.Tables:
+            record = binding.apply_to(machine.record)
             installation = machine.membership.installation
-            return config.settings(directory, installation, record, address_lost=lost)
+            return config.settings(directory, installation, record, address_lost=binding.lost)
 
-        wanted = (
-            machine.record.address,
-            machine.record.public_address,
-            machine.record.public_ipv6,
-            machine.address_lost,
-        )
+        wanted = _Binding.of(machine.record, lost=machine.address_lost)
         journal = directory.configured_addresses
         try:
-            written = [tuple(entry) for entry in json.loads(journal.read_bytes())]
+            written = [_Binding(*entry) for entry in json.loads(journal.read_bytes())]
         except FileNotFoundError:
-            written = [
-                (self.in_use.address, self.in_use.public_address, self.in_use.public_ipv6, False)
-            ]
+            written = [_Binding.of(self.in_use, lost=False)]
         outdated = [entry for entry in written if entry != wanted]
         # After an interruption, the file may have the values for any of these addresses.
         write_if_changed(journal, json.dumps([*outdated, wanted]))
         for entry in outdated:
-            config.update_config(directory, generate(*entry), generate(*wanted))
+            config.update_config(directory, generate(entry), generate(wanted))
         write_if_changed(journal, json.dumps([wanted]))
-        return generate(*wanted)
+        return generate(wanted)
 
     async def _hand_over(self, machine: LocalMachine) -> bool:
         if time.monotonic() < self._next_handover:

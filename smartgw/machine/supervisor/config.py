@@ -1,10 +1,11 @@
 """Generates a machine's smartgw.toml, and the first shared settings of an installation.
 
-The file belongs to the operator, and is only edited again when the machine's addresses change. It
+The file belongs to the operator, and is only edited again when an address or port changes. It
 never mentions another machine: what changes with the membership is in managed files.
 """
 
 import json
+import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from functools import partial
@@ -20,10 +21,11 @@ from smartgw.base.os.network import has_ipv6
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.addresses import bind_address, is_name, local_address
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.features.gateways.records import Installation, Machine
+from smartgw.features.gateways.records import CHANGEABLE_PORTS, Installation, Machine
 from smartgw.settings.load import ConfigError, combine
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import setting_scopes
+from smartgw.settings.values import split_host_port
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.addresses import check_public_ip, format_authority
 
@@ -35,7 +37,7 @@ _SHARED_ADDRESS_SPACE: Final = IPv4Network("100.64.0.0/10")
 _ALIBABA_METADATA: Final = IPv4Network("100.100.0.0/16")
 _HEADER: Final = """\
 # This machine's settings. After editing this file, run `smartgw config check --config FILE`.
-# To change the machine's addresses, run `smartgw gateways set-address`, which keeps your edits.
+# To change its addresses or ports, run `smartgw gateways set-address`, which keeps your edits.
 # For the settings that all gateways share, run `smartgw config show`.
 """
 _COMMENTS: Final = {
@@ -210,7 +212,12 @@ def update_config(directory: MachineDirectory, old: Tables, new: Tables) -> None
             if value == old[table][name]:
                 continue
             section = document.setdefault(table, {}) if table else document
-            merged = _merge(section.unwrap().get(name), old[table][name], value)
+            current, previous = section.unwrap().get(name), old[table][name]
+            if current and table == "listen" and name in CHANGEABLE_PORTS:
+                # The addresses that the operator has chosen move to the new port too.
+                ports = split_host_port(previous[0])[1], split_host_port(value[0])[1]
+                current, previous = _moved(current, *ports), _moved(previous, *ports)
+            merged = _merge(current, previous, value)
             if merged is None:
                 section.pop(name, None)
             else:
@@ -226,6 +233,15 @@ def _merge(current: Any, old: Any, new: Any) -> Any:
         return current
     generated = (item for item in new or () if item in current or item not in old)
     return _unique(*generated, *(item for item in current if item not in old))
+
+
+def _moved(addresses: str | list[str], old_port: int, new_port: int) -> list[str]:
+    """Return the listen addresses with one port replaced by another."""
+    moved = (
+        re.sub(rf":{old_port}$", f":{new_port}", address)
+        for address in ([addresses] if isinstance(addresses, str) else addresses)
+    )
+    return _unique(*moved)
 
 
 def listen_addresses(address: str, port: int) -> list[str]:

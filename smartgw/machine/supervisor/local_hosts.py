@@ -72,7 +72,7 @@ class LocalHostsStep:
         self._hosts: dict[str, LocalHost] = {}
         self._revoked: set[str] = set()
         self._next_check = 0.0
-        self._address = ""
+        self._gateway_url = ""
 
     async def reconcile(self, machine: LocalMachine) -> None:
         if machine.api.token is None:
@@ -84,8 +84,8 @@ class LocalHostsStep:
                 valid = await asyncio.to_thread(join_token_ids, api)
                 self._revoked = {host.token_id for host in hosts.values()} - valid
             self._next_check = time.monotonic() + _CHECK_SECONDS
-        moved = self._address != machine.local_address
-        self._address = machine.local_address
+        moved = self._gateway_url != _gateway_url(machine)
+        self._gateway_url = _gateway_url(machine)
         for app, host in self._hosts.items():
             if moved or hosts.get(app) != host or host.token_id in self._revoked:
                 await machine.services.stop(HOST_PREFIX + app)
@@ -98,6 +98,10 @@ class LocalHostsStep:
         """Do nothing, because the supervisor stops all services."""
 
 
+def _gateway_url(machine: LocalMachine) -> str:
+    return machine.record.host_url(machine.local_address)
+
+
 def _command(machine: LocalMachine, host: LocalHost) -> list[str]:
     return smartgw_command(
         sys.executable,
@@ -107,6 +111,6 @@ def _command(machine: LocalMachine, host: LocalHost) -> list[str]:
         f"--id={host.id}",
         f"--key={machine.directory.host_key(host.id)}",
         f"--token-file={machine.directory.host_token(host.id)}",
-        f"--tunnel={machine.record.host_url(machine.local_address)}",
+        f"--tunnel={_gateway_url(machine)}",
         f"--pin={keyfile.load(machine.directory.cluster_key).public_key.text}",
     )

@@ -18,6 +18,7 @@ from typing import Final
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.addresses import bind_address
 from smartgw.features.gateways.local.directory import MachineDirectory
+from smartgw.features.gateways.records import Ports
 from smartgw.machine.supervisor import systemd
 from smartgw.machine.supervisor.config import listen_addresses, peer_listen_address
 from smartgw.machine.supervisor.plan import MachinePlan
@@ -35,6 +36,10 @@ _EARLIEST_TIME: Final = 1_735_689_600
 _TIME_ERROR: Final = 5
 """The result of adjtimex(2) while the clock is not synchronized."""
 _DNS_TIMEOUT: Final = 2.0
+_SHARING_PORT_80: Final = (
+    ". Certificates are validated on port 80, so that program must then forward /.well-known/ to "
+    "port N, unless you use --dns-provider; see docs/guides/migrate-from-nginx.md#share-a-machine"
+)
 _SET_CLOCK: Final = "enable time synchronization with `sudo timedatectl set-ntp true`"
 
 
@@ -128,12 +133,17 @@ def _check_open_files() -> Iterator[str]:
         )
 
 
-def _check_ports(plan: MachinePlan) -> None:
-    ports = plan.ports
+def check_distinct(ports: Ports) -> None:
+    """Raise CommandError if two of a machine's ports are the same."""
     users: dict[int, str] = {}
     for name, port in asdict(ports).items():
         if (other := users.setdefault(port, name)) != name:
             raise CommandError(f"ports {other} and {name} are both {port}; change one with --port")
+
+
+def _check_ports(plan: MachinePlan) -> None:
+    ports = plan.ports
+    check_distinct(ports)
     bound = bind_address(plan.address)
     addresses = {
         "nats": [format_authority(bound, ports.nats)],
@@ -165,6 +175,7 @@ def check_port(address: str, option: str) -> None:
             raise CommandError(
                 f"port {port} is already in use; find the program with `sudo ss -ltnp` and "
                 f"stop it, or choose another port with {option}"
+                + (_SHARING_PORT_80 if port == 80 else "")
             ) from None
         if error.errno == errno.EADDRNOTAVAIL:
             raise CommandError(

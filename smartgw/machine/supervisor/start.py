@@ -14,6 +14,8 @@ from smartgw.client.client import ApiEndpoint, Unreachable, send_api_request
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import explain_departure, read_status
+from smartgw.features.gateways.records import Ports
+from smartgw.machine.ports import check_listen_ports
 from smartgw.machine.supervisor import systemd, upgrade
 from smartgw.machine.supervisor.privileges import drop_privileges
 from smartgw.machine.supervisor.services import smartgw_command
@@ -46,6 +48,7 @@ def start(
     if directory.left.exists():
         raise CommandError(explain_departure(directory))
     if read_status(directory) is None:
+        check_listen_ports(directory)
         if systemd.is_available() and not foreground:
             systemd.install(directory)
         else:
@@ -72,8 +75,12 @@ def wait_until_ready(directory: MachineDirectory, timeout: float = START_SECONDS
     return ApiEndpoint(status.api)
 
 
-def check_config(directory: MachineDirectory) -> None:
-    """Raise CommandError if the gateway or the supervisor cannot use smartgw.toml."""
+def check_config(directory: MachineDirectory, requested: Ports | None = None) -> None:
+    """Raise CommandError if the gateway or the supervisor cannot use smartgw.toml.
+
+    Args:
+        requested: The ports that the machine is about to get.
+    """
     # Imported lazily, because the supervisor's own process does not need every feature's settings.
     from smartgw.settings.load import ConfigError, load
     from smartgw.settings.model import settings_model
@@ -84,6 +91,7 @@ def check_config(directory: MachineDirectory) -> None:
         settings = load(settings_model(), directory.config, os.environ, check_files=is_running)
     except ConfigError as error:
         raise CommandError(f"the configuration is invalid:\n{error}") from None
+    check_listen_ports(directory, requested)
     required = {
         "state.dir": (settings.state.dir, directory.data / "gateway"),
         "processes.handover_socket": (

@@ -226,11 +226,13 @@ class MembershipSync:
         self, api: ApiEndpoint | None, progress: Mapping[str, str], version: str, in_use: Machine
     ) -> None:
         """Publish changes of the progress and of the addresses in use. Raises CommandError."""
-        addresses = {
+        addresses: dict[str, Any] = {
             "address": in_use.address,
             "load_balancer": in_use.load_balancer,
             "public_address": in_use.public_address,
             "public_ipv6": in_use.public_ipv6,
+            "http_port": in_use.ports.http,
+            "https_port": in_use.ports.https,
         }
         if self.live and with_report(self.record, progress, version, **addresses) != self.record:
             body = {"progress": progress, "version": version, **addresses}

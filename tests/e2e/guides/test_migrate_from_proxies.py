@@ -6,9 +6,13 @@ from urllib.parse import urljoin
 
 import pytest
 
+from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.protocol.addresses import parse_address
 from tests.support import echo_backend
 from tests.support.gateway import wait_until
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.guide_shell import run_failing
+from tests.support.guides import MARKS, Command, Guide, Operator, documented_commands, follow
+from tests.support.internet import Job
 from tests.support.servers import find_binary
 
 pytestmark = MARKS
@@ -145,6 +149,11 @@ class Migration:
         assert " 308 " in self.operator["laptop"].run(f"curl -si http://{HOSTNAME}/")
 
 
+def first_sharing_command(guide: Guide) -> int:
+    """Return the number of commands that precede the nginx guide's section on sharing a machine."""
+    return len(list(documented_commands(guide.text.partition("## Share a machine")[0])))
+
+
 @pytest.mark.needs("nginx")
 def test_migrate_from_nginx(operator: Operator) -> None:
     chain, key = operator.internet.issue_certificate(HOSTNAME)
@@ -153,6 +162,7 @@ def test_migrate_from_nginx(operator: Operator) -> None:
         operator.save(machine, "privkey.pem", key)
 
     with follow("guides/migrate-from-nginx.md") as guide:
+        del guide.remaining[first_sharing_command(guide) :]
         migration = Migration(operator, guide)
         migration.save("old", "shop.conf")
         operator.save("old", "nginx.conf", NGINX_CONF)
@@ -173,6 +183,74 @@ def test_migrate_from_nginx(operator: Operator) -> None:
         assert migration.statuses("//admin/users") == [403, 400]
 
         migration.switch_dns()
+
+
+@pytest.mark.needs("nginx")
+def test_share_a_machine_with_nginx_and_then_switch(operator: Operator) -> None:
+    gateway = operator["gw-1"]
+    nginx = f'{find_binary("nginx")} -p "$HOME" -c nginx.conf -e stderr'
+    # Only a master process can reload.
+    main_file = NGINX_CONF.replace("master_process off", "user root").replace("shop", "sites/*")
+    operator.save("gw-1", "nginx.conf", main_file)
+    operator.save("gw-1", "sites/old.conf", "server { listen 80; listen 443; return 200 nginx; }")
+    operator.internet.add_record("*.apps.example.com", "A", gateway.address)
+    operator.start_app("gw-1")
+
+    def start_nginx() -> Job:
+        job = gateway.start(nginx)
+        operator.repeat(Command(f"curl -sS http://{gateway.address}/", "laptop"), "nginx")
+        return job
+
+    def signal_nginx(command: Command) -> None:
+        operator.run(replace(command, line=command.line.replace("nginx", nginx)))
+
+    def wait_for_apps(port: int) -> None:
+        for app, page in (("trial", "gw-1"), ("remote", "home")):
+            curl = f"curl -fsS -m 5 https://{app}.apps.example.com:{port}/"
+            operator.repeat(Command(curl, "laptop"), page)
+
+    old_proxy = start_nginx()
+    init = Command("smartgw init --domain apps.example.com", "gw-1")
+    assert "/.well-known/" in run_failing(operator, init)
+
+    with follow("guides/migrate-from-nginx.md") as guide:
+        del guide.remaining[: first_sharing_command(guide)]
+        reload = guide.next("reload")
+        # The reader has skipped the nginx file, so `init` must say what is missing.
+        operator.start(guide.next("smartgw init")).wait_for("port_taken")
+        operator.save("gw-1", "sites/smartgw.conf", guide.file("smartgw.conf"))
+        signal_nginx(reload)
+        challenge = "http://trial.apps.example.com/.well-known/acme-challenge/none"
+        operator.repeat(Command(f"curl -si {challenge}", "laptop"), " 404 ")
+        operator.type("gw-1", "smartgw certs renew trial.apps.example.com")
+        operator.repeat(guide.next("curl"), "gw-1")
+        operator.start_app("home")
+        operator.type("gw-1", "smartgw invite host --app remote")
+        operator.type("home", "smartgw host http://127.0.0.1:3000 --join TOKEN")
+        wait_for_apps(4443)
+
+        stop, switch = guide.next("stop"), guide.next("set-address")
+        assert "already in use" in run_failing(operator, switch)
+        repeated = replace(init, line=f"{init.line} --port http=80 --port https=443")
+        assert switch.line in " ".join(run_failing(operator, repeated).split())
+        signal_nginx(stop)
+        old_proxy.finish()
+        operator.run(switch)
+        operator.repeat(guide.next("curl"), "gw-1")
+        wait_for_apps(443)
+
+        gateway.power_off()
+        gateway.power_on()
+        operator.start_app("gw-1")
+        gateway.start("smartgw run")
+        wait_for_apps(443)
+        invitation = json.loads(gateway.run("smartgw invite host --app new --json 2>/dev/null"))
+        urls = JoinToken.parse(invitation["join"]).urls
+        assert {parse_address(url).port for url in urls} == {443, 8443}
+
+        operator.run(guide.next("set-address"))
+        start_nginx()
+        wait_for_apps(4443)
 
 
 @pytest.mark.needs("traefik", "jq")

@@ -1,6 +1,7 @@
 """The files and decisions behind a change of address."""
 
 import argparse
+import socket
 import tomllib
 from dataclasses import replace
 from pathlib import Path
@@ -18,6 +19,7 @@ from smartgw.machine.cli.create import create_first_machine, new_installation
 from smartgw.machine.cli.set_address import check_conflicts, with_new_addresses
 from smartgw.machine.cli.setup import reject_changes
 from smartgw.machine.overrides import MembershipOverrides
+from smartgw.machine.ports import check_listen_ports
 from smartgw.machine.supervisor import address_change, config, nat
 from smartgw.machine.supervisor.address_change import GRACE_SECONDS, AddressFollower
 from smartgw.machine.supervisor.plan import MachinePlan
@@ -47,8 +49,16 @@ class Rig:
             with_new_addresses(self.record, address, None), recorded=OLD
         )
 
+    def set_ports(self, http: int, https: int) -> None:
+        changed = replace(self.record, ports=replace(self.record.ports, http=http, https=https))
+        MembershipOverrides(self.directory).set_addresses(changed, recorded=OLD)
+
+    def edit_config(self, old: str, new: str) -> None:
+        self.directory.config.write_text(self.directory.config.read_text().replace(old, new))
+
     def run_command(self, **options: object) -> None:
-        unset = dict.fromkeys(("address", "public_address", "public_ipv6", "peer", "force", "json"))
+        names = ("address", "public_address", "public_ipv6", "port", "peer", "force", "json")
+        unset = dict.fromkeys(names)
         set_address.set_address(argparse.Namespace(dir=self.directory.root, **unset | options))
 
     def with_peer(self, address: str) -> Membership:
@@ -99,6 +109,50 @@ async def test_the_operators_edits_are_kept(rig: Rig) -> None:
     tunnels = (await rig.run_round())["tunnels"]
     assert tunnels == {"url": "https://lb.example", "server_names": [NEW, "lb.example"]}
     assert "# mine" in path.read_text()
+
+
+async def test_new_ports_reach_the_settings_and_can_return(rig: Rig) -> None:
+    rig.edit_config("0.0.0.0:443", f"{OLD}:443")
+    before = await rig.run_round()
+    rig.set_ports(8080, 4443)
+    check_listen_ports(rig.directory)  # the change is pending
+    after = await rig.run_round()
+    assert after["listen"]["http"][0] == "0.0.0.0:8080"
+    assert f"{OLD}:4443" in after["listen"]["https"]
+    assert ":443'" not in str(after)
+    assert after["tunnels"]["url"] == f"https://{OLD}:4443"
+    assert rig.follower.in_use.ports.https == 4443
+    rig.services.stop.assert_awaited_once()
+    rig.set_ports(80, 443)
+    returned = await rig.run_round()
+    for settings in (before, returned):
+        settings["listen"]["https"].sort()
+    assert returned == before
+
+
+def test_a_port_that_was_edited_in_the_file_is_rejected_until_the_fix_is_run(rig: Rig) -> None:
+    with socket.create_server(("0.0.0.0", 0)) as other_program:
+        port = other_program.getsockname()[1]
+        rig.edit_config(':443"', f':{port}"')
+        with pytest.raises(CommandError, match="already in use"):
+            rig.run_command(port=[("https", port)])
+    for command in (
+        ("config", "check", "--config", str(rig.directory.config)),
+        ("run", "--dir", str(rig.directory.root)),
+    ):
+        code, output, errors = run(*command)
+        assert code == 1
+        assert f"set-address --port https={port}" in " ".join((output + errors).split())
+    rig.run_command(port=[("https", port)])
+    check_listen_ports(rig.directory)
+
+
+def test_the_peer_port_cannot_be_edited_or_reused(rig: Rig) -> None:
+    with pytest.raises(CommandError, match="https and peers are both 8443"):
+        rig.run_command(port=[("https", 8443)])
+    rig.edit_config(":8443", ":8444")
+    with pytest.raises(CommandError, match="change it back to 8443"):
+        check_listen_ports(rig.directory)
 
 
 async def test_a_lost_address_is_replaced_by_loopback_until_it_returns(rig: Rig) -> None:
