@@ -19,6 +19,10 @@ PLACES_PER_SECOND: Final = 20_000
 """Very large pools are reviewed less often, so that a review's cost stays small."""
 MIN_STALL_SECONDS: Final = 0.5
 """A request is evicted only after it has kept the gateway waiting for this long."""
+PROGRESS_BYTES: Final = 65_536
+"""A request that has sent or read this much more is no longer stalled. Holding a place with it
+takes 1 Mbit/s.
+"""
 _PATIENCE_SECONDS: Final = 0.25
 """Time for a place to become free by itself, before a waiting request causes an eviction."""
 _CONTINUE_SECONDS: Final = 5.0
@@ -56,6 +60,13 @@ class Holder(NamedTuple):
     app_id: str
     address: str
     stalled: float = 0.0
+
+
+class _Stall(NamedTuple):
+    """When a request began to wait for its client, and the body bytes that had passed by then."""
+
+    since: float
+    transferred: int
 
 
 def choose_victim(holders: list[Holder], claimant: Holder) -> int | None:
@@ -105,12 +116,11 @@ class ClientShares:
         dominant: the address that held more than half of the places at the last review, or empty.
     """
 
-    __slots__ = ("_stalled_since", "dominant")
+    __slots__ = ("_stalls", "dominant")
 
     def __init__(self) -> None:
         self.dominant = ""
-        # Single bytes do not restart these clocks. Only having to wait for the app does.
-        self._stalled_since: dict[Exchange, float] = {}
+        self._stalls: dict[Exchange, _Stall] = {}
 
     def review(
         self, places: list[Place], waiting: FairQueue[Exchange], opening: int, now: float
@@ -122,7 +132,7 @@ class ClientShares:
         """
         exchanges: list[Exchange] = []
         holders: list[Holder] = []
-        stalled_since: dict[Exchange, float] = {}
+        stalls: dict[Exchange, _Stall] = {}
         for place in places:
             exchange = place.exchange
             # The callers of the gateway's own API have allowances instead.
@@ -130,22 +140,34 @@ class ClientShares:
                 continue
             since = now
             if waits_for_client(exchange, place.paused, now):
-                since = self._stalled_since.get(exchange, now)
-                stalled_since[exchange] = since
+                stall = self._current_stall(exchange, now)
+                stalls[exchange] = stall
+                since = stall.since
             address = address_of(exchange.client)
             exchanges.append(exchange)
             holders.append(Holder(exchange.tenant, exchange.app_id, address, now - since))
-        self._stalled_since = stalled_since
+        self._stalls = stalls
         held = Counter([holder.address for holder in holders])
         self.dominant = ""
         for address, count in held.most_common(1):
             if count > 1 and 2 * count > len(holders):
                 self.dominant = address
         waiting.rank_addresses(held, self.dominant)
-        if not stalled_since:
+        if not stalls:
             return []
         victims = _choose_victims(holders, waiting, opening, now)
         return [exchanges[index] for index in victims]
+
+    def _current_stall(self, exchange: Exchange, now: float) -> _Stall:
+        """Continue a request's stall, or begin a new one if it has made real progress.
+
+        A fast transfer can be waiting for its next bytes at every review, just like a slow one.
+        """
+        transferred = exchange.received + exchange.sent_bytes
+        stall = self._stalls.get(exchange)
+        if stall is None or transferred >= stall.transferred + PROGRESS_BYTES:
+            return _Stall(now, transferred)
+        return stall
 
 
 def _choose_victims(

@@ -10,6 +10,7 @@ from smartgw.control.health.capacity import CapacityWatch
 from smartgw.transport.exchange import Exchange, placeholder_request
 from smartgw.transport.timeouts import TimedDownstream
 from smartgw.transport.upstream.client_shares import (
+    PROGRESS_BYTES,
     AddressShares,
     ClientShares,
     Holder,
@@ -119,6 +120,21 @@ def test_review_evicts_once_for_each_waiting_request() -> None:
         assert waiting.peek() is visitor
         waiting.take(visitor)
     assert waiting.peek().client == "2001:db8::2"
+
+
+@pytest.mark.parametrize("counter", ["received", "sent_bytes"])
+@pytest.mark.parametrize(("step", "evicts"), [(100, True), (PROGRESS_BYTES // 2, False)])
+def test_only_slow_transfers_are_evicted(counter: str, step: int, evicts: bool) -> None:
+    """Every review finds these requests waiting for their clients, however fast those are."""
+    places: list[Place] = [Connection(upload("192.0.2.2")) for _ in range(20)]
+    waiting: FairQueue[Exchange] = FairQueue()
+    waiting.add(upload(), "192.0.2.1")
+    shares, victims = ClientShares(), []
+    for review in range(20):
+        for place in places:
+            setattr(place.exchange, counter, review * step)
+        victims += shares.review(places, waiting, 0, 1 + review / 10)
+    assert bool(victims) is evicts
 
 
 def test_addresses_take_turns() -> None:
