@@ -26,7 +26,7 @@ from tests.support.internet import (
 )
 from tests.support.walkthroughs import read
 
-TOKEN = re.compile(r"smartgw-(?:gateway|join):[\w-]+|sgw_servicetoken_[\w-]+")
+TOKEN = re.compile(r"smartgw-(?:gateway|join):[\w.-]+|sgw_servicetoken_[\w-]+")
 MARKS = [
     pytest.mark.slow,
     pytest.mark.timeout(900),

@@ -1,14 +1,12 @@
 """The token that `smartgw invite host` prints."""
 
-import json
 from dataclasses import dataclass, field
 from typing import Final
 
+from smartgw_hosts.joining.token_text import encode_token, expand_url, find_token, shorten_url
 from smartgw_hosts.protocol.addresses import parse_address
-from smartgw_hosts.protocol.identity import PublicKey, decode64, encode64
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_id
-from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.tunnel.handshake import parse_keys
 
 MAX_URLS: Final = 128
 """The maximum number of gateway URLs in a token or a check-in response."""
@@ -50,52 +48,46 @@ class JoinToken:
 
     def encode(self) -> str:
         """Return the text that `parse` reads."""
-        fields = {
-            "v": _VERSION,
-            "cluster": self.cluster,
-            "urls": self.urls,
-            "pins": [key.text for key in self.pins],
-            "token": self.secret,
-            "apps": self.apps,
-            "prefix": self.prefix,
-            "single_use": self.single_use,
-        }
-        return _PREFIX + encode64(json.dumps(fields, separators=(",", ":")).encode())
+        urls = [shorten_url(url) for url in self.urls]
+        details = (_VERSION, self.cluster, urls, self.apps, self.prefix, int(self.single_use))
+        return encode_token(_PREFIX, self.secret, self.pins, details)
 
     @classmethod
     def parse(cls, text: str) -> "JoinToken":
-        """Parse a token. Raises ValueError with a message that never quotes the input."""
-        text = text.strip()
-        if text.startswith(_GATEWAY_PREFIX):
+        """Parse the token in a text, such as the whole output of `smartgw invite host`.
+
+        Raises:
+            ValueError: There is no valid token. The message never quotes the text.
+        """
+        if _GATEWAY_PREFIX in text and _PREFIX not in text:
             raise ValueError(
                 "this token is for adding a gateway with `smartgw join`; create a token for a host "
                 "with `smartgw invite host --app APP`"
             )
         message = "invalid join token; copy the complete token printed by `smartgw invite host`"
         try:
-            fields = parse_object(decode64(text.removeprefix(_PREFIX)))
-            secret, apps, prefix = fields["token"], fields["apps"], fields["prefix"]
-            if fields.get("v") != _VERSION:
+            secret, pins, (version, *details) = find_token(_PREFIX, text)
+            if version != _VERSION:
                 message = (
                     "this join token is from an incompatible version of smartgw; run the same "
                     "version as the gateways, and create a new token with `smartgw invite host`"
                 )
                 raise ValueError
-            urls = parse_urls(fields["urls"])
-            if not (urls and isinstance(secret, str) and isinstance(apps, list)):
+            cluster, urls, apps, prefix, single_use = details
+            if not (urls and isinstance(urls, list) and isinstance(apps, list)):
                 raise ValueError
             # The ID becomes part of a file name.
             check_id("token id", secret.partition(".")[0])
             return cls(
-                cluster=check_id("cluster id", fields["cluster"]),
-                urls=urls,
-                pins=parse_keys(fields["pins"]),
+                cluster=check_id("cluster id", cluster),
+                urls=parse_urls([expand_url(str(url)) for url in urls]),
+                pins=pins,
                 secret=secret,
                 apps=tuple(map(check_app_id, apps)),
                 prefix=check_id("prefix", prefix) if prefix else "",
-                single_use=bool(fields["single_use"]),
+                single_use=bool(single_use),
             )
-        except (KeyError, ValueError):
+        except ValueError:
             pass
         raise ValueError(message)
 

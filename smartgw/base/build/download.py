@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import subprocess
 import sys
 import types
@@ -65,7 +66,10 @@ class Downloader:
             return json.dumps(self._manifest, indent=1, sort_keys=True).encode()
         if name in self._fetched:
             return self._fetched[name]
-        digest = self._manifest["files"][name]
+        return self.fetch_digest(name, self._manifest["files"][name])
+
+    def fetch_digest(self, name: str, digest: str) -> bytes:
+        """Return the file that has a digest. Raises OSError, which mentions `name`."""
         # curl's retries wait for a rate limit, so first see whether another gateway can answer.
         with suppress(OSError):
             return self._from_any(name, digest, retries=0)
@@ -111,6 +115,15 @@ def main(manifest: str) -> None:
     installer = types.ModuleType("installer")
     sys.modules[installer.__name__] = installer
     exec(compile(source, "installer.py", "exec"), vars(installer))
-    if builds := checksum.partition("_")[2]:
+    digest, _, builds = checksum.partition("_")
+    is_too_old = sys.version_info < (3, 11)
+    if is_too_old and (python := installer.newer_python()):
+        # Python does not keep the text of `-c`, so this script has to be downloaded again.
+        try:
+            script = downloader.fetch_digest("the script", digest)
+        except OSError as error:
+            sys.exit(f"install: {error}")
+        os.execv(python, [python, "-Ic", script.decode(), *sys.argv[1:]])
+    if builds and not is_too_old:
         downloader.add_build(builds, installer.wheel_for_this_machine)
     sys.exit(installer.main(arguments, downloader.fetch))

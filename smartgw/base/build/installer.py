@@ -7,7 +7,7 @@ Services refer to their environment by its full path, so a new version cannot di
 environment keeps its bundle, from which it is built again if its interpreter is removed.
 
 This file runs before anything is installed, so it uses only the standard library. Its syntax is
-that of Python 3.8, so that an old Python can print the version error.
+that of Python 3.8, so that an old Python can start a newer one.
 """
 
 from __future__ import annotations
@@ -145,6 +145,16 @@ def is_older(version: str, other: str) -> bool:
 
 def _numbers(text: str) -> list[int]:
     return [int(digits) for digits in re.findall(r"\d+", text)]
+
+
+def newer_python() -> str | None:
+    """Return the oldest supported `python3.N` on the path that works, if there is one."""
+    for minor in range(11, 30):
+        python = shutil.which(f"python3.{minor}")
+        # A version manager's shim is on the path even if its version is not selected.
+        if python and subprocess.run([python, "-V"], capture_output=True).returncode == 0:
+            return python
+    return None
 
 
 def _interpreter() -> str:
@@ -967,7 +977,14 @@ def main(argv: Sequence[str], fetch: Callable[[str], bytes] | None = None) -> in
             authenticate the manifest. The default is the release or clone that has this script.
     """
     if sys.version_info < (3, 11):  # noqa: UP036 - must also run on older versions
+        if fetch is None and (python := newer_python()):
+            os.execv(python, [python, "-I", __file__, *argv])
         _say(f"install: needs Python 3.11 or newer, but this is {platform.python_version()}")
+        _say(
+            "Install one next to it, and run this again:\n"
+            "  Ubuntu 22.04: apt-get install python3.11-venv\n"
+            "  RHEL 9:       dnf install python3.11"
+        )
         return 1
     args = _parse(argv)
     installation = _Installation()

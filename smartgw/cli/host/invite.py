@@ -1,9 +1,9 @@
 """`smartgw invite`: prints the command with which a gateway or a host joins."""
 
 import argparse
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from itertools import chain
 from typing import Any, Final
 
 from smartgw.cli.host.enroll import APPS_OPTION, CLUSTER_OPTION, gateway_cluster, print_notes
@@ -35,6 +35,10 @@ EXAMPLES = """\
 Creates a join token, and prints the command to run on the new machine. The token is shown only
 once. Use `smartgw tokens` to list and revoke tokens.
 
+The new machine needs curl, and Python 3.11 or newer with venv. Append the app's port or URL to a
+host's command. Other users of that machine can see the token in the process list, unless you save
+the command in a file and pass that with --join-file (hosts) or --token-file (gateways).
+
 An app is public unless you restrict it. --policy user:anna prompts for a password or reads it from
 stdin, and saves it in a new policy with the app's name.
 
@@ -53,46 +57,76 @@ examples:
   smartgw invite upgrade
 """
 
-_REQUIREMENTS = (
-    "The command needs Python 3.11 or newer with venv, and curl. "
-    "On Windows, replace python3 with py."
-)
 _INSTRUCTIONS = {
     None: (
-        "Run this on the host, with its app's port or URL in place of 3000. It is shown only once.",
-        "To run the host as a systemd service, put sudo in front and add --install.",
+        "Run this on the host, with your app's port or URL at the end. For a systemd service, put "
+        "sudo in front and add --install."
     ),
     "docker": (
-        "Run this on the Docker machine. It is shown only once.",
-        "Then add the label smartgw.app=NAME to each container that should be served.",
-        "To run the agent as a systemd service, put sudo in front and add --install.",
-        "You can also run the agent as a container with the same token",
-        "(see docs/guides/docker.md).",
+        "Run this on the Docker machine, or as a container (see docs/guides/docker.md), and label "
+        "your containers smartgw.app=NAME. For a systemd service, put sudo in front and add "
+        "--install."
     ),
     "kubernetes": (
-        "Run this in a DaemonSet (see docs/features/kubernetes.md). It is shown only once.",
-        "Then add the label smartgw.app=NAME to each Service that should be served.",
-        "New pods enroll with this token, so keep it in a Secret.",
+        "Run this in a DaemonSet with the token in a Secret (see docs/features/kubernetes.md), and "
+        "label your Services smartgw.app=NAME."
     ),
 }
+_CHECKSUM_OPTION: Final = argument(
+    "--checksum",
+    action="store_const",
+    const="checksum_installer",
+    dest="form",
+    one_of="form",
+    help="print the longer command that needs neither DNS nor a certificate",
+)
+_WINDOWS_OPTION: Final = argument(
+    "--windows",
+    action="store_const",
+    const="windows_installer",
+    dest="form",
+    one_of="form",
+    help="print the command for PowerShell",
+)
+
+
+def _command(args: argparse.Namespace, result: Mapping[str, Any]) -> str:
+    """Return a new token's command in the requested form."""
+    command: str = result["command"]
+    if not (args.form and result["installer"]):
+        return command
+    # The token in a short command lacks some addresses, which a host without DNS may need.
+    arguments = command.removeprefix(result["installer"]).rpartition(" ")[0]
+    return f"{result[args.form]}{arguments} {result['join']}"
+
+
+def _dns_hint(result: Mapping[str, Any], command: str) -> str:
+    needs_dns = result["installer"] != result["checksum_installer"] and command.startswith(
+        result["installer"]
+    )
+    return " For a machine without DNS, invite it with --checksum." if needs_dns else ""
+
+
+def _print_line(args: argparse.Namespace, result: Any, line: str, notes: Sequence[str]) -> int:
+    """Print a command between blank lines, followed by its notes."""
+    if sys.stdout.isatty() and not args.json:
+        print()
+    return print_secret(args, result, line, ["", *filter(None, notes)])
 
 
 def _invite_gateway(args: argparse.Namespace) -> int:
     body = {"role": "gateway", "uses": args.uses, "ttl_seconds": args.expires.seconds}
     result = connect(args).post(JOIN_TOKENS_PATH, body)
-    cluster = result["cluster"]
-    lines = [
-        "",
-        f"Run this as root on the new machine, which joins cluster {cluster}. To join or create "
-        "another cluster, add --cluster NAME to that line.",
-        "Keep the token secret, because it is as powerful as root on every gateway. It admits "
-        f"{plural(args.uses, 'machines')} until {result['expires']}, or until the cluster key is "
-        "rotated. To revoke it, run:",
-        f"  smartgw tokens revoke {result['token_id']}",
-        "Other users of the new machine can see the token in the process list during the "
-        "installation. To prevent that, replace the token with --token-file FILE.",
+    command = _command(args, result)
+    notes = [
+        f"Run this as root on the new machine, which joins cluster {result['cluster']} unless you "
+        "add --cluster NAME.",
+        f"It admits {plural(args.uses, 'machines')} until {result['expires']}."
+        + _dns_hint(result, command),
+        "Keep it secret: it is as powerful as root on every gateway. To revoke it, run: "
+        f"smartgw tokens revoke {result['token_id']}",
     ]
-    return print_secret(args, result, result["command"], lines)
+    return _print_line(args, result, command, notes)
 
 
 _INVITE_GATEWAY: Final = action(
@@ -105,6 +139,7 @@ _INVITE_GATEWAY: Final = action(
         help="number of machines that can join with the token (default: 1)",
     ),
     expires_option("1h", f"{MAX_GATEWAY_TTL // 86_400:.0f}d", default="1h"),
+    _CHECKSUM_OPTION,
     run=_invite_gateway,
 )
 
@@ -156,23 +191,23 @@ def _token(args: argparse.Namespace) -> int:
     """Create a join token and print the command that uses it."""
     api = connect(args, exact=not args.cluster)
     result = _create(api, args)
-    # A pod's image already has the program.
-    installer = None if args.agent == "kubernetes" else result["installer"]
-    agent_command = f"{installer or 'smartgw'} host {args.agent} --join {result['join']}"
-    command = agent_command if args.agent else result["command"]
-    lines = [
-        "",
-        *_INSTRUCTIONS[args.agent],
-        *([_REQUIREMENTS] if installer else []),
-        f"The token expires at {result['expires']}.",
-        "New hosts also cannot use it after the cluster key has been rotated.",
-        f"The host will join cluster {result['cluster']}.",
-    ]
-    if args.policy:
-        lines.append(f"Policy {args.policy} guards every app of the host.")
+    command = _command(args, result)
+    if args.agent == "kubernetes":  # a pod's image already has the program
+        command = f"smartgw host kubernetes --join {result['join']}"
+    elif args.agent:
+        program = command.rpartition(" host ")[0]
+        command = f"{program} host {args.agent} --join {command.rpartition(' ')[2]}"
     # A container's labels can still attach a policy.
-    access = access_notes(api, args.apps) if args.policy or not args.agent else ()
-    return print_secret(args, result, command, chain(lines, access))
+    access = list(access_notes(api, args.apps)) if args.policy or not args.agent else []
+    if args.policy and any("*" in app for app in args.apps):
+        access.insert(0, f"Policy {args.policy} guards every app of the host.")
+    notes = [
+        _INSTRUCTIONS[args.agent],
+        f"It is shown only once, and can join cluster {result['cluster']} until "
+        f"{result['expires']}.{_dns_hint(result, command)}",
+        " ".join(line.strip() for line in access),
+    ]
+    return _print_line(args, result, command, notes)
 
 
 def access_notes(api: ApiClient, apps: Sequence[str]) -> Iterator[str]:
@@ -209,8 +244,11 @@ def _upgrade(args: argparse.Namespace) -> int:
             "run ./install on that machine, in a clone or release of the gateway's version"
         )
     role = "gateway" if args.for_gateway else "host"
+    # During an upgrade, the API hostname also leads to gateways that have the old version.
+    form = args.form or ("checksum_installer" if args.for_gateway else "installer")
+    command = f"{result[form]} --role {role}"
     note = f"Run this on each {role} in turn, with sudo if the {role} is a systemd service."
-    return print_secret(args, result, f"{result['installer']} --role {role}", [note])
+    return _print_line(args, result, command, [note + _dns_hint(result, command)])
 
 
 def _create_host_token(api: ApiClient, args: argparse.Namespace, body: Mapping[str, Any]) -> Any:
@@ -329,6 +367,8 @@ _INVITE_HOST = action(
         help="gateway URL for hosts to connect to (repeatable; default: all known URLs)",
     ),
     CLUSTER_OPTION,
+    _CHECKSUM_OPTION,
+    _WINDOWS_OPTION,
     run=_token,
 )
 COMMAND = Command(
@@ -344,6 +384,8 @@ COMMAND = Command(
                 dest="for_gateway",
                 help="print the command for another gateway instead",
             ),
+            _CHECKSUM_OPTION,
+            _WINDOWS_OPTION,
             run=_upgrade,
         ),
     },

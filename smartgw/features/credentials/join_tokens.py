@@ -46,6 +46,7 @@ from smartgw.control.tenants.refusals import QuotaExceeded, TenantSuspended, enf
 from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
 from smartgw.features.apps.records import PolicyName
 from smartgw.features.distribution.api import DistributionApi, InstallerCommand
+from smartgw.features.distribution.commands import shorten_token
 from smartgw.features.hosts.records import (
     TOKENS,
     HostnamePatterns,
@@ -189,12 +190,12 @@ class JoinTokenResource(CredentialFields):
 class CreatedJoinToken(InstallerCommand, JoinTokenResource):
     """A new join token, including its secret, which cannot be retrieved later."""
 
-    join: str = Field(examples=["smartgw-join:eyJ9..."], description="The token's text.")
+    join: str = Field(examples=["smartgw-join:join-4f1c..."], description="The token's text.")
     command: str = Field(
-        examples=["smartgw host 3000 --join smartgw-join:eyJ9..."],
+        examples=["smartgw host --join smartgw-join:join-4f1c..."],
         description=(
-            "The command that uses the token, with an example port for the app. It starts with "
-            "`installer`, or with `smartgw` if that is null."
+            "The command that uses the token. For a host, append the app's port or URL. It starts "
+            "with `installer`, or with `smartgw` if that is null."
         ),
     )
     local_only: bool = Field(
@@ -380,12 +381,10 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             if (access := self._context.host_access) is None:
                 raise unavailable("gateways cannot be invited without the gateways feature")
             text = access.gateway_invitation(secret)
-            own_urls = access.own_urls()
-            installer = await self._distribution.command(own_urls)
-            return {
+            forms = await self._distribution.command(access.own_urls())
+            return forms.model_dump() | {
                 "join": text,
-                "installer": installer,
-                "command": f"{installer or 'smartgw'} join {text}",
+                "command": f"{forms.installer or 'smartgw'} join {text}",
                 "local_only": False,
             }
         known_urls, pins = self._tunnels.addresses.address_of(token.cluster)
@@ -401,12 +400,13 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         if not join.urls:
             raise _no_address(call, token.cluster)
         app = "" if join.default_apps else " --app APP"
-        installer = await self._distribution.command(join.urls)
-        # Names that a tenant chooses appear only inside the token, which is base64url.
-        return {
+        forms = await self._distribution.command(join.urls, by_name=not urls)
+        program = forms.installer or "smartgw"
+        pasted = shorten_token(join, program) if forms.is_short else join
+        # Names that a tenant chooses appear only inside the token, in base64url.
+        return forms.model_dump() | {
             "join": join.encode(),
-            "installer": installer,
-            "command": f"{installer or 'smartgw'} host 3000{app} --join {join.encode()}",
+            "command": f"{program} host{app} --join {pasted.encode()}",
             "local_only": all(map(is_local_only, join.urls)),
         }
 

@@ -8,6 +8,7 @@ from smartgw.control.api.operations import AccessGuard, BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.distribution.api import DistributionApi
+from smartgw.features.distribution.commands import SCRIPT_PATH
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.routing.wellknown import DOWNLOAD_PATH
 
@@ -24,4 +25,5 @@ class DistributionFeature(Feature):
 
     def mount(self, application: web.Application, guard: AccessGuard) -> None:
         if not guard.internal:
+            application.router.add_get(SCRIPT_PATH, self.api.serve_script)
             application.router.add_get(DOWNLOAD_PATH + "{digest}", self.api.serve_file)

@@ -1,14 +1,11 @@
 """The text of a gateway token, which `smartgw invite gateway` prints and `smartgw join` reads."""
 
-import json
-import re
 from dataclasses import dataclass, field
 from typing import Final
 
+from smartgw_hosts.joining.token_text import encode_token, expand_url, find_token, shorten_url
 from smartgw_hosts.protocol.addresses import Address, parse_address
-from smartgw_hosts.protocol.identity import PublicKey, decode64, encode64
-from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.tunnel.handshake import parse_keys
+from smartgw_hosts.protocol.identity import PublicKey
 
 PREFIX: Final = "smartgw-gateway:"
 
@@ -30,13 +27,8 @@ class Invitation:
     token: str = field(repr=False)
 
     def encode(self) -> str:
-        fields = {
-            "url": str(self.url),
-            "pins": [pin.text for pin in self.pins],
-            "hostname": self.hostname,
-            "token": self.token,
-        }
-        return PREFIX + encode64(json.dumps(fields, separators=(",", ":")).encode())
+        details = (shorten_url(str(self.url)), self.hostname)
+        return encode_token(PREFIX, self.token, self.pins, details)
 
     @classmethod
     def find(cls, text: str) -> "Invitation":
@@ -45,21 +37,17 @@ class Invitation:
         Raises:
             ValueError: There is no valid token. The message never quotes the text.
         """
-        match = re.search(rf"{PREFIX}([\w-]+)", text)
-        if match is None and "smartgw-join:" in text:
+        if PREFIX not in text and "smartgw-join:" in text:
             raise ValueError(
                 "this is a host token, which is for `smartgw host --join`. To add a gateway, "
                 "create a token with `smartgw invite gateway`."
             )
         try:
-            fields = parse_object(decode64(match[1] if match else ""))
-            url = fields["url"]
-            hostname = fields["hostname"]
-            token = fields["token"]
-            pins = parse_keys(fields["pins"])
-            if isinstance(url, str) and isinstance(hostname, str) and isinstance(token, str):
-                return cls(url=parse_address(url), pins=pins, hostname=hostname, token=token)
-        except (KeyError, ValueError):
+            token, pins, (url, hostname) = find_token(PREFIX, text)
+            if isinstance(url, str) and isinstance(hostname, str):
+                address = parse_address(expand_url(url))
+                return cls(url=address, pins=pins, hostname=hostname, token=token)
+        except ValueError:
             pass
         raise ValueError(
             "invalid token; copy the complete token that `smartgw invite gateway` printed"

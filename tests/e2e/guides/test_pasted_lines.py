@@ -76,12 +76,15 @@ def test_three_gateways_and_two_restricted_hosts(operator: Operator, packages: P
 
     block(shop, "tcp dport != 443")
     block(shop, "meta l4proto udp")
-    shop.start(f"{invite(first, 'host --app shop')} --install").finish(INSTALL_TIMEOUT)
+    shop.start(f"{invite(first, 'host --app shop --checksum')} --install 3000").finish(
+        INSTALL_TIMEOUT
+    )
 
     wiki.run("ip -4 address flush dev eth0")
     wiki.run("install -d -o nobody /home/user")
     as_user = "cd / && HOME=/home/user setpriv --reuid=nobody --regid=nogroup --clear-groups"
-    wiki.start(f"{as_user} {invite(third, 'host --app wiki')}").wait_for("https://wiki.")
+    line = invite(third, "host --app wiki --checksum")
+    wiki.start(f"{as_user} {line} 3000").wait_for("https://wiki.")
     operator.wait_until_served(PAGES, GATEWAYS)
 
     block(shop, f"ip daddr {second.address}")
@@ -91,7 +94,7 @@ def test_three_gateways_and_two_restricted_hosts(operator: Operator, packages: P
     for name in GATEWAYS * 5:
         assert {hostname: operator.get(hostname, name) for hostname in PAGES} == PAGES
 
-    assert "Installed" in shop.run(invite(second, "upgrade"))
+    assert "Installed" in shop.run(invite(second, "upgrade --checksum"))
 
 
 @pytest.mark.timeout(1800)

@@ -15,9 +15,9 @@ from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.join_api import MAX_FAILURES
 from smartgw.features.gateways.records import MACHINE_CODEC
 from smartgw.machine.supervisor.pinned import PinnedGateway
+from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol.addresses import parse_address
-from smartgw_hosts.protocol.identity import decode64
 from tests.support.gateway import identity_of, wait_until
 from tests.support.installation import InstalledMachine
 from tests.support.programs import run
@@ -103,8 +103,7 @@ def test_host_and_gateway_tokens_are_not_interchangeable(
 ) -> None:
     host_token = json.loads(first.run("invite", "host", "--app", "shop", "--json")[1])["join"]
     assert "this is a host token" in refusal(second, host_token)
-    fields = json.loads(decode64(host_token.partition(":")[2]))
-    disguised = replace(Invitation.find(token), token=fields["token"])
+    disguised = replace(Invitation.find(token), token=JoinToken.parse(host_token).secret)
     assert "token is invalid" in refusal(second, disguised.encode())
     code, _, errors = run("host", "http://127.0.0.1:1", "--join", token)
     assert code != 0

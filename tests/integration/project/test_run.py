@@ -250,14 +250,25 @@ def test_help_needs_no_environment(tmp_path: Path) -> None:
     assert not (tmp_path / ".venv").exists()
 
 
-def test_an_older_python_gets_a_version_error() -> None:
-    """Layout: an older Python can parse `run` far enough to say that 3.11 is required."""
+@pytest.mark.parametrize("script", ["run", "install"])
+def test_an_older_python_starts_a_newer_one_or_says_how(script: str, tmp_path: Path) -> None:
     program = (
         "import runpy, sys\nsys.version_info = (3, 9, 2); sys.version = '3.9.2 (main)'\n"
-        "runpy.run_path('run', run_name='__main__')"
+        f"runpy.run_path('{script}', run_name='__main__')"
     )
-    result = subprocess.run(
-        [sys.executable, "-c", program], cwd=REPO, capture_output=True, text=True, timeout=30
-    )
+
+    def start() -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-c", program, "--help"]
+        env = {"PATH": str(tmp_path)}
+        return subprocess.run(
+            command, cwd=REPO, env=env, capture_output=True, text=True, timeout=30
+        )
+
+    (tmp_path / "python3.11").symlink_to("/bin/false")
+    result = start()
     assert result.returncode == 1
-    assert "needs Python 3.11 or newer, this is 3.9.2" in result.stderr
+    assert "needs Python 3.11 or newer" in result.stderr
+    assert "apt-get install python3.11-venv" in result.stderr
+
+    (tmp_path / "python3.12").symlink_to(sys.executable)
+    assert start().stdout.startswith("usage: ")

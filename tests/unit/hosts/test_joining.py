@@ -1,6 +1,5 @@
 """Tests join tokens and the default identity of a joining host."""
 
-import json
 import socket
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +12,7 @@ from smartgw_hosts.joining import renewal
 from smartgw_hosts.joining.identity import ensure_identity
 from smartgw_hosts.joining.messages import CheckInResponse, NatsAccess
 from smartgw_hosts.joining.token import JoinToken
-from smartgw_hosts.protocol.identity import Identity, decode64, encode64
+from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.ids import check_id
 
 TOKEN = JoinToken(
@@ -133,9 +132,19 @@ def test_check_ins_back_off_only_when_an_outage_outlasts_a_restart() -> None:
     assert renewal.extra_pause(3_600, 0.5) == 2.5
 
 
-@pytest.mark.parametrize("version", [{}, {"v": 2}])
-def test_a_token_of_another_version_is_refused(version: dict[str, int]) -> None:
-    fields = json.loads(decode64(TOKEN.encode().partition(":")[2]))
-    del fields["v"]
+def test_a_token_of_another_version_is_refused() -> None:
+    start = TOKEN.encode().rpartition(".")[0]
     with pytest.raises(ValueError, match=r"incompatible version.*smartgw invite host"):
-        JoinToken.parse("smartgw-join:" + encode64(json.dumps(fields | version).encode()))
+        JoinToken.parse(f"{start}.{encode64(b'[2]')}")
+
+
+def test_a_token_is_found_in_the_saved_output() -> None:
+    output = f"\nsh -c '...' - host --join {TOKEN.encode()} 3000\n\nRun this on the host.\n"
+    assert JoinToken.parse(output) == JoinToken.parse(TOKEN.encode())
+
+
+def test_a_truncated_token_is_refused() -> None:
+    text = TOKEN.encode()
+    for length in range(len(text)):
+        with pytest.raises(ValueError, match="invalid join token"):
+            JoinToken.parse(text[:length])

@@ -145,7 +145,7 @@ def test_join_string_is_enough_to_run_a_host(
     # The printed command can be pasted into a shell as is.
     shell = f"smartgw() {{ printf '%s\\n' \"$@\"; }}; {command}"
     words = subprocess.run(["sh", "-c", shell], capture_output=True, text=True, check=True).stdout
-    assert re.fullmatch(r"host\n3000\n--join\nsmartgw-join:\S+\n", words)
+    assert re.fullmatch(r"host\n--join\nsmartgw-join:\S+\n", words)
     argv = ("--to", tunnel_setup.app.address, "--join", created["join"])
     with host(*argv, XDG_STATE_HOME=str(tmp_path / "first")):
         wait_until(lambda: tunnel_setup.serves(hostname))

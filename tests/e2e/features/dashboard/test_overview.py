@@ -138,12 +138,12 @@ async def test_a_tenant_gets_the_line_that_installs(
         installer = call(gateway, "GET", "installer")["installer"]
         async with open_as("tenant", chromium, gateway, "apps/shop/connect") as dashboard:
             await dashboard.click("Create join command")
-            await dashboard.wait_text(f"{installer} host http", ".join-command")
+            await dashboard.wait_text(f"{installer} host --join", ".join-command")
             await assert_accessible(dashboard)
             await dashboard.click("Windows")
-            await dashboard.wait_text("py -Ic", ".join-command")
+            await dashboard.wait_text("Get-FileHash", ".join-command")
             await dashboard.click("Already installed")
-            await dashboard.wait_text("smartgw host http", ".join-command")
+            await dashboard.wait_text("smartgw host --join", ".join-command")
 
 
 async def test_a_join_command_gets_the_chosen_policy(gateway: Gateway, chromium: Chromium) -> None:

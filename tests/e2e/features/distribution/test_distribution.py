@@ -1,8 +1,8 @@
 """The command of an invitation, at a gateway with neither DNS nor a certificate."""
 
 import os
+import re
 import select
-import shlex
 import shutil
 import socket
 import ssl
@@ -23,7 +23,8 @@ from smartgw.base.build.download import PATH
 from smartgw.base.build.record import ROOT
 from smartgw.client.client import segment
 from smartgw.features.distribution.api import MAX_MIB_PER_MINUTE
-from smartgw.features.distribution.downloads import install_command, load_downloads
+from smartgw.features.distribution.commands import checksum_command, install_script
+from smartgw.features.distribution.downloads import load_downloads
 from tests.support.installation import InstalledMachine
 from tests.support.installer_bundle import WHEEL, WHEEL_MIB, WHEEL_PATH, bundle_environment
 from tests.support.servers import WAIT_TIMEOUT, free_port
@@ -51,7 +52,7 @@ def paste(line: str, env: Mapping[str, str] | None = None) -> subprocess.Complet
 
 
 def script_digest(machine: InstalledMachine) -> str:
-    return shlex.split(machine.api.get("/api/v3/installer")["installer"])[3]
+    return str(re.findall(r"sum=(\w+)", machine.api.get("/api/v3/installer")["installer"])[0])
 
 
 def request(machine: InstalledMachine, path: str, source: str) -> HTTPSConnection:
@@ -88,7 +89,7 @@ def serve(handler: type[BaseHTTPRequestHandler]) -> Iterator[str]:
     ("invitation", "arguments"),
     [
         ("gateway", "join smartgw-gateway:"),
-        ("host --app shop", "host 3000 --join smartgw-join:"),
+        ("host --app shop", "host --join smartgw-join:"),
         ("host --app shop --docker", "host docker --join smartgw-join:"),
         ("upgrade", "--role host"),
         ("upgrade --gateway", "--role gateway"),
@@ -116,7 +117,7 @@ def test_an_app_id_cannot_inject_shell_text(machine: InstalledMachine) -> None:
     app = "a';$(id)`id`\"&"
     machine.api.post("/api/v3/changes", {"apps": {app: {"tenant": "acme"}}})
     created = machine.api.post(f"/api/v3/apps/{segment(app)}/join-tokens", {})
-    assert paste(created["command"]).stdout == f"{WHEEL_MIB} host 3000 --join {created['join']}\n"
+    assert paste(created["command"]).stdout == f"{WHEEL_MIB} host --join {created['join']}\n"
 
 
 def test_a_proxy_is_used_and_a_dead_gateway_is_skipped(machine: InstalledMachine) -> None:
@@ -134,17 +135,17 @@ def test_a_proxy_is_used_and_a_dead_gateway_is_skipped(machine: InstalledMachine
                         return
                     other[ready[0]].sendall(data)
 
-    line = install_command(script_digest(machine), ["https://192.0.2.1", "https://[2001:db8::2]"])
+    line = checksum_command(script_digest(machine), ["https://192.0.2.1", "https://[2001:db8::2]"])
     with serve(Proxy) as proxy:
         result = paste(line, {"HTTPS_PROXY": proxy})
     assert result.stdout == f"{WHEEL_MIB}\n", result.stderr
 
 
 def test_the_command_of_another_version_says_so(machine: InstalledMachine) -> None:
-    result = paste(install_command("0" * 64, [f"https://{machine.address}:{machine.ports.https}"]))
+    result = paste(checksum_command("0" * 64, [f"https://{machine.address}:{machine.ports.https}"]))
     assert result.returncode == 1
     assert "404" in result.stderr
-    assert result.stderr.endswith("Outdated invitation?\n")
+    assert "Outdated invitation" in result.stderr
 
 
 @pytest.mark.parametrize("name", ["script", installer.SCRIPT, WHEEL, "host.lock"])
@@ -164,7 +165,7 @@ def test_a_tampered_file_is_refused(tmp_path: Path, name: str) -> None:
                 self.wfile.write(file if isinstance(file, bytes) else file.read_bytes())
 
     with serve(Attacker) as url:
-        line = install_command(downloads.checksum, [url])
+        line = checksum_command(downloads.checksum, [url])
         result = paste(f"{line} host", {installer.DIRECTORY_VARIABLE: str(tmp_path / "target")})
     assert (result.returncode, result.stdout) == (1, "")
     assert "checksum" in result.stderr
@@ -206,10 +207,59 @@ def test_a_host_gets_the_compiled_build_if_possible(tmp_path: Path, case: str) -
             self.wfile.write(file if isinstance(file, bytes) else file.read_bytes())
 
     with serve(Gateway) as url:
-        result = paste(install_command(issuer.checksum, [url]))
+        result = paste(checksum_command(issuer.checksum, [url]))
     assert (result.returncode, result.stderr) == (0, "")
     assert (wheels.LOCAL_BUILD in result.stdout) == (case == "fits")
     assert (tmp_path / "saved" / result.stdout.strip()).exists()
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+def test_other_shells_run_the_line(machine: InstalledMachine, shell: str) -> None:
+    if shutil.which(shell) is None:
+        pytest.skip(f"needs {shell}")
+    line = machine.run("invite", "upgrade")[1].strip()
+    result = paste('$SHELL -c "$LINE"', {"SHELL": shell, "LINE": f"env {line} 'a b'"})
+    assert result.stdout == f"{WHEEL_MIB} --role host a b\n", result.stderr
+
+
+@pytest.mark.parametrize("invitation", ["gateway", "host --app shop", "host --docker --app a"])
+def test_a_line_has_at_most_three_notes(machine: InstalledMachine, invitation: str) -> None:
+    blank, *notes = machine.run("invite", *invitation.split())[2].splitlines()
+    assert not blank
+    assert 1 <= len(notes) <= 3
+
+
+def test_a_truncated_script_runs_nothing(machine: InstalledMachine) -> None:
+    url = f"https://{machine.address}:{machine.ports.https}"
+    script = install_script(script_digest(machine), [url])
+    assert paste(script).stdout == f"{WHEEL_MIB}\n"
+    for length in (*range(1, len(script), 10), len(script) - 1):
+        result = paste(script[:length])
+        assert result.returncode != 0
+        assert not result.stdout
+
+
+def test_an_old_python_hands_over_to_a_newer_one(tmp_path: Path) -> None:
+    (tmp_path / WHEEL).write_bytes(b"wheel")
+    installer.write_bundle(ROOT, [tmp_path / WHEEL], tmp_path / "bundle")
+    downloads = load_downloads(tmp_path / "bundle", None)
+    old = tmp_path / "python3"
+    old.write_text(
+        f"#!{sys.executable}\nimport sys\nsys.version_info = (3, 10, 0)\n"
+        "del sys.argv[:2]\nexec(sys.argv[0])\n"
+    )
+    old.chmod(0o755)
+
+    class Gateway(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            file = downloads.files[self.path.removeprefix(PATH)]
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(file if isinstance(file, bytes) else file.read_bytes())
+
+    with serve(Gateway) as url:
+        result = paste(f"PATH={tmp_path}:$PATH {checksum_command(downloads.checksum, [url])} -h")
+    assert result.stdout.startswith("usage: install"), result.stderr
 
 
 def test_an_endless_script_is_cut_off() -> None:
@@ -225,7 +275,7 @@ def test_an_endless_script_is_cut_off() -> None:
                 finished.set()
 
     with serve(Attacker) as url:
-        assert "checksum" in paste(install_command("0" * 64, [url])).stderr
+        assert "checksum" in paste(checksum_command("0" * 64, [url])).stderr
     assert not finished.is_set()
 
 

@@ -2,7 +2,6 @@
 
 import io
 import platform
-import shlex
 import sys
 import zipfile
 from pathlib import Path
@@ -10,7 +9,10 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.build import installer, record, wheels
-from smartgw.features.distribution.downloads import install_command, load_downloads
+from smartgw.features.distribution import commands
+from smartgw.features.distribution.downloads import load_downloads
+from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.protocol.identity import Identity
 
 
 @pytest.fixture
@@ -68,11 +70,27 @@ def test_a_damaged_bundle_is_not_offered(tmp_path: Path, pure: Path) -> None:
 def test_a_large_cluster_keeps_each_kind_of_address() -> None:
     private = [f"https://10.0.0.{number}" for number in range(1, 50)]
     others = ["https://[fd00::1]", "https://api.example.com:8443"]
-    urls = shlex.split(install_command("0", [*private, *others]))[-1]
-    assert urls.split() == [*private[:2], *others]
+    urls = " ".join([*private[:2], *others])
+    assert f'urls="{urls}";' in commands.checksum_command("0", [*private, *others])
+
+
+def test_a_large_cluster_has_a_short_token() -> None:
+    name = "https://api.apps.example.com:443"
+    token = JoinToken(
+        cluster="main",
+        urls=(*(f"https://10.0.0.{number}:443" for number in range(1, 50)), name),
+        pins=(Identity.from_seed(bytes(32)).public_key,),
+        secret=f"join-0123456789ab.{'a' * 43}",
+        apps=("shop",),
+    )
+    command = commands.short_command(name)
+    text = commands.shorten_token(token, command).encode()
+    assert len(f"{command} host --join {text}") <= commands.MAX_SHORT_LINE
+    short = JoinToken.parse(text)
+    assert (short.urls[0], short.urls[-1], short.pins) == (token.urls[0], name, token.pins)
 
 
 @pytest.mark.parametrize("url", ['https://a"b', "https://$(id)", "https://a/;id", "https://a b"])
 def test_a_url_cannot_inject_shell_text(url: str) -> None:
     with pytest.raises(ValueError, match=r"must|has|contains"):
-        install_command("0", [url])
+        commands.checksum_command("0", [url])

@@ -27,13 +27,14 @@ import { createJoinToken, invitations, joinTokensCard } from "./join-tokens.js";
 
 const EXAMPLE_ADDRESS = "http://localhost:3000";
 const PROGRAMS = [
-  { value: "python3", label: "Linux or macOS" },
-  { value: "py", label: "Windows" },
+  { value: "installer", label: "Linux or macOS" },
+  { value: "checksum_installer", label: "Without DNS" },
+  { value: "windows_installer", label: "Windows" },
   { value: "smartgw", label: "Already installed" },
 ];
 
-let address = EXAMPLE_ADDRESS;
-let program = "python3";
+let address = "";
+let program = "installer";
 /**
  * The policy for the next join token, by app.
  * @type {Map<string, string>}
@@ -42,7 +43,7 @@ const chosenPolicies = new Map();
 
 /** @param {string} text A URL, a host and port, or only a port. */
 function appUrl(text) {
-  const value = text.trim() || EXAMPLE_ADDRESS;
+  const value = text.trim();
   if (/^\d+$/.test(value)) return `http://localhost:${value}`;
   return value.includes("://") ? value : `http://${value}`;
 }
@@ -91,13 +92,19 @@ function policyField(app, policies) {
   });
 }
 
-/** @param {{join: string, installer: string | null}} token */
-function joinCommand({ join, installer }) {
-  const plain = command("host", appUrl(address), "--join", join);
+/** @param {NonNullable<Invitation["token"]>} token */
+function joinCommand(token) {
+  const { join, installer } = token;
+  /** @type {Record<string, string | null>} */
+  const commands = {
+    installer: token.command,
+    checksum_installer: `${token.checksum_installer} host --join ${join}`,
+    windows_installer: `${token.windows_installer} host --join ${join}`,
+  };
   const installs = installer && program !== "smartgw";
-  const line = installs
-    ? installer.replace("python3", program) + plain.slice("smartgw".length)
-    : plain;
+  const start = installs ? commands[program] : `smartgw host --join ${join}`;
+  const end = address.trim() ? command(appUrl(address)).slice("smartgw".length) : "";
+  const line = `${start}${end}`;
   /** @param {string} value */
   const onChange = (value) => {
     program = value;
@@ -136,7 +143,7 @@ function commandStep(appId, { token, error }) {
     name: "address",
     label: "Address of your app",
     value: address,
-    help: "Where the app listens, as seen from its own machine.",
+    help: `Where the app listens, as seen from its own machine, such as ${EXAMPLE_ADDRESS}.`,
     onInput,
   })}
     ${joinCommand(token)}

@@ -17,7 +17,7 @@ import { warningNotices } from "../../ui/warnings.js";
  * @property {string[]} hosts The hosts that have joined.
  */
 
-/** @typedef {{token?: JoinToken & {join: string, installer: string | null, local_only: boolean}, error?: string}} Invitation */
+/** @typedef {{token?: JoinToken & {join: string, command: string, installer: string | null, checksum_installer: string | null, windows_installer: string | null, local_only: boolean}, error?: string}} Invitation */
 
 /**
  * The latest attempt to create a token, by app. The API reveals a token's secret only once, and it
