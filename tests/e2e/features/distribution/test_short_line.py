@@ -57,7 +57,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         code, _, errors = machine.run(
             "certs",
             "upload",
-            "--no-renew",
             f"api.{DOMAIN}",
             f"--certificate={certificate}",
             f"--key={key}",
