@@ -27,7 +27,7 @@ class Site:
 
     def paste(self, line: str, *, trusts: bool = True) -> subprocess.CompletedProcess[str]:
         """Run a line on a machine that resolves every name to the gateway."""
-        options = [f"connect-to ::{self.machine.address}:"]
+        options = [f"--connect-to ::{self.machine.address}:"]
         if trusts:
             options.append(f"cacert {self.folder / 'cert.pem'}")
         (self.folder / ".curlrc").write_text("\n".join(options) + "\n")
