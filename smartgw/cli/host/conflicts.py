@@ -35,7 +35,12 @@ def _refuse_to_displace(args: argparse.Namespace) -> None:
 def _confirm_exposure(args: argparse.Namespace) -> None:
     running = neighbors.at_same_address(args)
     running_ids = {other.host_id for other in running}
-    stopped = [other for other in service.installed_at(args) if other.host_id not in running_ids]
+    # Anyone can answer with the ID of a stopped service, so systemd has to confirm that it runs.
+    stopped = [
+        other
+        for other in service.installed_at(args)
+        if not (other.host_id in running_ids and service.is_running(other.host_id))
+    ]
     guarded = [
         (app, level)
         for other in (*running, *stopped)

@@ -18,11 +18,11 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import asdict, dataclass
-from itertools import islice
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from smartgw.cli.host.access import LOOKUP_SECONDS, access_levels
+from smartgw.cli.host.access import LOOKUP_SECONDS, UNKNOWN, access_levels
 from smartgw_hosts import keyfile, system
 from smartgw_hosts.joining.identity import short_digest
 from smartgw_hosts.sidecar.options import AppAddress
@@ -32,6 +32,8 @@ _PREFIX: Final = "smartgw-host."
 _THIS_MACHINE: Final = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::")
 _MAX_NEIGHBORS: Final = 16
 _MAX_ANSWER_BYTES: Final = 65_536
+_ANSWER_SECONDS: Final = 2 * LOOKUP_SECONDS
+"""The time for all answers together."""
 _SECONDS_PER_LOOKUP: Final = 2.0
 """Limits the check-ins that local users can cause, because gateways limit them for each host."""
 
@@ -49,12 +51,28 @@ class Neighbor:
     levels: dict[str, str]
 
 
+_SILENT: Final = Neighbor("(not responding)", "an unknown address", {"(unknown)": UNKNOWN})
+
+
 def address_tag(address: AppAddress) -> str:
     """Return a short text that is the same for the usual spellings of one server's address."""
     if address.socket:
         return short_digest(os.path.realpath(address.socket))
-    host = "localhost" if address.host in _THIS_MACHINE else address.host
+    host = "localhost" if _is_this_machine(address.host) else address.host
     return short_digest(host, address.port)
+
+
+def _is_this_machine(host: str) -> bool:
+    """Return whether a server that listens on all interfaces is also reached at `host`."""
+    if host in (*_THIS_MACHINE, socket.gethostname().lower()) or host.endswith(".localhost"):
+        return True
+    with suppress(ValueError, OSError):
+        ip = ip_address(host)
+        with socket.socket(socket.AF_INET if ip.version == 4 else socket.AF_INET6) as probe:
+            probe.bind((host, 0))
+        # Other loopback addresses are used to keep servers with the same port apart.
+        return not ip.is_loopback
+    return False
 
 
 def _key_tag(args: argparse.Namespace) -> str:
@@ -83,25 +101,43 @@ def _socket_names() -> list[str]:
 
 
 def _ask_all(names: Iterator[str]) -> list[Neighbor]:
-    return list(islice(filter(None, map(_ask, names)), _MAX_NEIGHBORS))
+    """Return the answers. Impostors must neither crowd out a real host nor stall the command."""
+    deadline = time.monotonic() + _ANSWER_SECONDS
+    found: list[Neighbor] = []
+    for name in names:
+        if len(found) == _MAX_NEIGHBORS or time.monotonic() >= deadline:
+            return [*found, _SILENT]
+        if neighbor := _ask(name, deadline):
+            found.append(neighbor)
+    return found
 
 
-def _ask(name: str) -> Neighbor | None:
+def _ask(name: str, deadline: float) -> Neighbor | None:
     """Return a host's answer, or None if it has stopped."""
-    if sys.platform == "win32":
+    try:
+        answer = json.loads(_read(name, deadline))
+        levels = {_escape(app): _escape(level) for app, level in answer["levels"].items()}
+        return Neighbor(_escape(answer["host_id"]), _escape(answer["address"]), levels)
+    except (TimeoutError, BlockingIOError):  # it is suspended, or busy
+        return _SILENT
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None
+
+
+def _read(name: str, deadline: float) -> bytes:
+    if sys.platform == "win32":
+        return b""
+    answer = b""
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(2 * LOOKUP_SECONDS)
-        try:
-            connection.connect(name)
-            with connection.makefile("rb") as stream:
-                answer = json.loads(stream.read(_MAX_ANSWER_BYTES))
-            levels = {_escape(app): _escape(level) for app, level in answer["levels"].items()}
-            return Neighbor(_escape(answer["host_id"]), _escape(answer["address"]), levels)
-        except (TimeoutError, BlockingIOError):  # it is suspended, or busy
-            return Neighbor("(not responding)", "an unknown address", {"(unknown)": ""})
-        except (OSError, ValueError, LookupError, TypeError, AttributeError):
-            return None
+        connection.setblocking(False)
+        connection.connect(name)
+        while (seconds := deadline - time.monotonic()) > 0:
+            connection.settimeout(seconds)
+            chunk = connection.recv(_MAX_ANSWER_BYTES)
+            answer += chunk
+            if not chunk or len(answer) >= _MAX_ANSWER_BYTES:
+                return answer
+    raise TimeoutError
 
 
 def _escape(value: object) -> str:

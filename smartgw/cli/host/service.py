@@ -190,6 +190,15 @@ def installed_at(args: argparse.Namespace) -> Iterator[Neighbor]:
             yield Neighbor(host_id, role.address, dict.fromkeys(role.apps, access.UNKNOWN))
 
 
+def is_running(host_id: str) -> bool:
+    """Return whether systemd reports a host's service as active."""
+    try:
+        systemd.run("systemctl", "is-active", "--quiet", Service(host_id).name)
+    except CommandError:
+        return False
+    return True
+
+
 def _describe(host_id: str) -> str:
     """Return an installed host's ID, with what it serves."""
     role = _installed_roles().get(host_id)

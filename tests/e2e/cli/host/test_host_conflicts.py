@@ -3,16 +3,19 @@
 import json
 import os
 import pty
+import socket
+import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from smartgw.cli.host import service
+from smartgw.cli.host import neighbors, service
 from smartgw.cli.main import main
 from smartgw.client import terminal
+from smartgw_hosts.sidecar.options import read_app_address
 from tests.e2e.cli.host.test_host_service import calls
 from tests.e2e.cli.host.test_host_tunnel import TunnelSetup, join_string, smartgw, tunnel_setup
 from tests.support.cli.host import host
@@ -44,6 +47,37 @@ def typing(text: str) -> Iterator[None]:
     with open(keyboard), open(device), pytest.MonkeyPatch.context() as patch:
         patch.setattr(terminal, "DEVICE", os.ttyname(device))
         yield
+
+
+@contextmanager
+def impostor(port: str, host_id: str, *, drips: bool = False) -> Iterator[None]:
+    """Pose as the host of a public app, under a name that sorts before those of real hosts."""
+    answer = json.dumps({"host_id": host_id, "address": port, "levels": {"fake": "public"}})
+
+    def answer_all() -> None:
+        with suppress(OSError):
+            while True:
+                with listener.accept()[0] as connection:
+                    while drips and not finished.wait(0.01):
+                        connection.sendall(b" ")
+                    connection.sendall(answer.encode())
+
+    finished = threading.Event()
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f"\0smartgw-host.-.{tag(f'localhost:{port}')}.{host_id}")
+        listener.listen()
+        thread = threading.Thread(target=answer_all)
+        thread.start()
+        try:
+            yield
+        finally:
+            finished.set()
+            listener.shutdown(socket.SHUT_RDWR)
+            thread.join()
+
+
+def tag(authority: str) -> str:
+    return neighbors.address_tag(read_app_address(f"http://{authority}"))
 
 
 def errors(capsys: Capture) -> str:
@@ -102,6 +136,52 @@ def test_a_stopped_service_may_be_private_but_a_public_app_needs_no_confirmation
     assert main(argv) == 1
     assert 'the app "two", which may be private' in errors(capsys)
     assert main([*argv, "--force"]) == 0
+
+
+def test_impostors_cannot_hide_a_private_app(
+    tunnel_setup: TunnelSetup, port: str, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hidden, shown = (join_string(tunnel_setup, capsys, "--app", app) for app in ("hidden", "shown"))
+    argv = ["host", "--join", shown, "--install", port]
+    with started("--join", hidden, port), ExitStack() as crowd:
+        smartgw(tunnel_setup, capsys, "apps", "set", "hidden", "--callers", "keys")
+        for number in range(20):
+            crowd.enter_context(impostor(port, f"fake-{number}"))
+        assert main(argv) == 1
+        assert "may be private" in errors(capsys)
+    monkeypatch.setattr(neighbors, "_ANSWER_SECONDS", 0.2)
+    with impostor(port, "slow", drips=True):
+        assert main(argv) == 1
+        assert "may be private" in errors(capsys)
+
+
+def test_an_impostor_cannot_speak_for_a_stopped_service(
+    tunnel_setup: TunnelSetup, port: str, tmp_path: Path, capsys: Capture
+) -> None:
+    idle, later = (join_string(tunnel_setup, capsys, "--app", app) for app in ("idle", "later"))
+    assert main(["host", "--join", idle, "--id", "idle-1", "--install", port]) == 0
+    argv = ["host", "--join", later, "--install", port]
+    systemctl = tmp_path / "bin/systemctl"
+    with impostor(port, "idle-1"):
+        systemctl.write_text('#!/bin/sh\ntest "$1" != is-active\n')
+        assert main(argv) == 1
+        assert 'the app "idle", which may be private' in errors(capsys)
+        systemctl.write_text("#!/bin/sh\n")  # a service that runs answers for itself
+        assert main(argv) == 0
+
+
+def test_the_names_of_this_machine_are_one_address() -> None:
+    for name in (socket.gethostname(), "shop.localhost"):
+        assert tag(f"{name}:3000") == tag("localhost:3000")
+    for name in ("203.0.113.9", "127.0.0.2", "example.com"):
+        assert tag(f"{name}:3000") != tag("localhost:3000")
+
+
+def test_the_network_address_of_this_machine_is_localhost() -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        if probe.connect_ex(("203.0.113.9", 9)):  # only chooses a route
+            pytest.skip("needs a network interface")
+        assert tag(f"{probe.getsockname()[0]}:3000") == tag("localhost:3000")
 
 
 def test_a_host_without_a_token_also_knows_its_access_level(
