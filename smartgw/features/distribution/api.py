@@ -44,7 +44,7 @@ class InstallerCommand(Model):
     """How a machine installs the version that this gateway runs."""
 
     installer: str | None = Field(
-        examples=['sh -c "$(curl -fsS https://api.example.com/install)" -'],
+        examples=['sh -c "{ $(curl -fsS https://api.example.com/install) }" -'],
         description=(
             "A command that installs or upgrades `smartgw`, and then runs it with any arguments "
             "that you append. It equals `checksum_installer` unless the API hostname has a "

@@ -30,7 +30,9 @@ _NO_INSTALLER: Final = (
 
 def short_command(api_url: str) -> str:
     """Return the command for an API hostname whose certificate curl can verify."""
-    return f'sh -c "$(curl -fsS {_without_default_port(parse_address(api_url))}{SCRIPT_PATH})" -'
+    url = _without_default_port(parse_address(api_url)) + SCRIPT_PATH
+    # An empty script would succeed, but empty braces are an error. `|| echo exit 1` is too long.
+    return f'sh -c "{{ $(curl -fsS {url}) }}" -'
 
 
 def install_script(checksum: str, urls: Iterable[str]) -> str:

@@ -23,7 +23,7 @@ from smartgw.base.build.download import PATH
 from smartgw.base.build.record import ROOT
 from smartgw.client.client import segment
 from smartgw.features.distribution.api import MAX_MIB_PER_MINUTE
-from smartgw.features.distribution.commands import checksum_command, install_script
+from smartgw.features.distribution.commands import checksum_command, install_script, short_command
 from smartgw.features.distribution.downloads import load_downloads
 from tests.support.installation import InstalledMachine
 from tests.support.installer_bundle import WHEEL, WHEEL_MIB, WHEEL_PATH, bundle_environment
@@ -237,6 +237,20 @@ def test_a_truncated_script_runs_nothing(machine: InstalledMachine) -> None:
         result = paste(script[:length])
         assert result.returncode != 0
         assert not result.stdout
+
+
+def test_the_short_command_fails_unless_the_whole_script_arrives(tmp_path: Path) -> None:
+    curl = tmp_path / "curl"
+    curl.write_text('#!/bin/sh\nprintf %s "$RESPONSE"\n')
+    curl.chmod(0o755)
+    url = "https://api.example.com"
+    line = f"PATH={tmp_path}:$PATH; {short_command(url)}"
+    script = install_script("0" * 64 + "_1", [url])
+    assert "Outdated invitation" in paste(line, {"RESPONSE": script}).stderr
+    for length in (0, 1, script.index("${sum") + 5, *range(len(script) - 3, len(script))):
+        result = paste(line, {"RESPONSE": script[:length]})
+        assert result.returncode != 0
+        assert "syntax error" in result.stderr.lower()
 
 
 def test_an_old_python_hands_over_to_a_newer_one(tmp_path: Path) -> None:

@@ -62,7 +62,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             f"--key={key}",
         )
         assert code == 0, errors
-        wait_until(lambda: site.invite("upgrade").startswith('sh -c "$(curl -fsS https://'))
+        wait_until(lambda: site.invite("upgrade").startswith('sh -c "{ $(curl -fsS https://'))
         yield site
 
 
@@ -89,6 +89,7 @@ def test_the_short_token_pins_the_cluster(site: Site) -> None:
 
 def test_another_server_is_refused(site: Site) -> None:
     result = site.paste(site.invite("host --app shop"), trusts=False)
+    assert result.returncode != 0
     assert not result.stdout
     assert "certificate" in result.stderr
 
