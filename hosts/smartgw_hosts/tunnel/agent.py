@@ -579,7 +579,7 @@ class TunnelClient(ABC):
             self._plan.backed_up.discard(tunnel.replica)
         for other in self._open:
             if other.replica == tunnel.replica and other.version < tunnel.version:
-                other.leave()
+                other.give_way()
                 # The outdated tunnel may carry a stream for hours, but its gateway can no longer
                 # send key updates over it.
                 self._proven_keys.pop(other, None)

@@ -74,6 +74,11 @@ _RESERVE_FILES: Final = 64
 PING_SECONDS: Final = 10.0
 """Silence after which the host sends a PING. The gateway's own PING normally comes sooner."""
 REPLY_SECONDS: Final = 5.0
+"""Further silence after which the host opens another tunnel."""
+LINGER_SECONDS: Final = 16.0
+"""Further silence after which the host closes the tunnel. Until then, TCP may still deliver
+requests that the gateway sent during a gap in the network, and cannot send again.
+"""
 _BACKLOG_CHECK_SECONDS: Final = 0.25
 _BACKLOG_CHECKS: Final = 4
 """Consecutive checks that must find the socket full before a tunnel counts as backed up."""
@@ -137,7 +142,7 @@ class TunnelOwner(Protocol):
         """Handle a tunnel that lost packets have slowed down. Repeated while that lasts."""
 
     def draining(self, tunnel: "TunnelConnection") -> None:
-        """Open a successor for a tunnel on which the gateway starts no more requests."""
+        """Open a successor for a tunnel that is silent, or gets no more requests."""
 
     def lost(self, tunnel: "TunnelConnection") -> None:
         """Forget a tunnel that has ended."""
@@ -154,12 +159,14 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
     """
 
     __slots__ = (
+        "_awaits_reply",
         "_full_checks",
         "_last_received",
+        "_leaves_on_reply",
         "_meter",
         "_owner",
-        "_pinged",
         "_poll_stream",
+        "_silent_ticks",
         "_timer",
         "poll",
         "ready",
@@ -185,7 +192,9 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         self._full_checks = 0  # 0 while no check of the backlog is scheduled
         self._last_received = 0.0
         self._meter = SendMeter()
-        self._pinged = False
+        self._silent_ticks = 0
+        self._awaits_reply = False
+        self._leaves_on_reply = False
         self._owner = owner
         self._timer: asyncio.TimerHandle | None = None
 
@@ -203,7 +212,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
 
     def data_received(self, data: bytes) -> None:
         self._last_received = self.loop.time()
-        self._pinged = False
+        self._silent_ticks = 0
         super().data_received(data)
         # Waking the app is the most expensive part of a write. When requests follow each other
         # closely, the app is still awake.
@@ -221,18 +230,29 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         self._owner.lost(self)
 
     def _tick(self) -> None:
-        """Ping a silent gateway, or close the tunnel if that had no effect."""
-        if self._pinged or self._closing:
+        """Ping a silent gateway, then replace the tunnel, and finally close it."""
+        if self._silent_ticks > 1 or self._closing:
             self.transport.abort()
+            return
+        if self._silent_ticks:
+            self._silent_ticks += 1
+            self._timer = self.loop.call_later(LINGER_SECONDS, self._tick)
+            self._owner.draining(self)
             return
         delay = self._last_received + PING_SECONDS - self.loop.time()
         if delay <= 0:
             delay = REPLY_SECONDS
-            self._pinged = True
+            self._silent_ticks = 1
+            self._awaits_reply = True
             self._h2.ping()
             self.flush_soon()
         self._report_sending()
         self._timer = self.loop.call_later(delay, self._tick)
+
+    def on_ping_ack(self) -> None:
+        self._awaits_reply = False
+        if self._leaves_on_reply:
+            self.leave()
 
     def _report_sending(self) -> None:
         """Tell the gateway how this end sends, if that has changed."""
@@ -269,6 +289,13 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
     def leave(self) -> None:
         super().leave()
         self.answer_poll(b"")
+
+    def give_way(self) -> None:
+        """Leave in favor of a newer tunnel, but not while requests may be stuck in the network."""
+        if self._awaits_reply:
+            self._leaves_on_reply = True
+        else:
+            self.leave()
 
     def abort(self) -> None:
         """End the tunnel and all requests on it."""

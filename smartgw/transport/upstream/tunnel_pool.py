@@ -41,8 +41,12 @@ from smartgw_hosts.tunnel.windows import (
 _REPLY_SECONDS: Final = 4.0
 """Seconds after which an unanswered PING is repeated."""
 _MAX_MISSED_PINGS: Final = 2
-"""Consecutive unanswered PINGs after which a tunnel is closed. PINGs are counted instead of
+"""Consecutive unanswered PINGs after which a tunnel is abandoned. PINGs are counted instead of
 seconds, because a stalled process could not have received the replies.
+"""
+_MAX_MISSED_PINGS_WITH_REQUESTS: Final = 6
+"""Consecutive unanswered PINGs after which even a tunnel with requests is closed. TCP's backoff can
+turn a ten-second gap in the network into 20 seconds of silence after the first PING.
 """
 _SILENT_SECONDS: Final = PING_SECONDS + _REPLY_SECONDS + 1
 """The age of `TunnelClient.heard_at` at which a host has certainly missed a PING."""
@@ -79,6 +83,7 @@ class TunnelClient(Http2Client):
         end: why the tunnel has ended or is ending.
         max_requests: maximum number of requests of the host, or of each of its containers.
             Long-lived streams do not count.
+        on_abandoned: called once if the tunnel counts as lost, but stays open for its requests.
         on_draining: called once if the tunnel stays open only to finish its requests.
         on_polled: receives the result of each poll, and None when the tunnel becomes ready.
         failed_check: when the last unanswered liveness check began, or 0 if data has arrived since.
@@ -108,6 +113,7 @@ class TunnelClient(Http2Client):
         "failed_check",
         "heard_at",
         "max_requests",
+        "on_abandoned",
         "on_draining",
         "on_polled",
         "round_trip",
@@ -131,6 +137,7 @@ class TunnelClient(Http2Client):
         self.agent = admitted.agent
         self.max_requests = max_requests
         self.on_polled: Callable[[bytes | None], None] | None = None
+        self.on_abandoned: Callable[[], None] | None = None
         self.on_draining: Callable[[], None] | None = None
         self.takeover = admitted.takeover
         self.end = TunnelEnd.LOST
@@ -341,10 +348,14 @@ class TunnelClient(Http2Client):
             # During a download, only the host would notice silence.
             self._next_ping = min(self.last_received, self._last_sent) + PING_SECONDS
         due = now + _TIMER_SLACK >= self._next_ping
-        if self._closing or not self.ready or (due and self._missed >= _MAX_MISSED_PINGS):
+        has_requests = len(self.streams) > self.own_streams
+        max_missed = _MAX_MISSED_PINGS_WITH_REQUESTS if has_requests else _MAX_MISSED_PINGS
+        if self._closing or not self.ready or (due and self._missed >= max_missed):
             self.transport.abort()
             return
         if due:
+            if self._missed == _MAX_MISSED_PINGS:
+                self._abandon()
             self._missed += 1
             self._next_ping = max(now, self.last_received + PING_SECONDS) + _REPLY_SECONDS
             self._ping(now)
@@ -352,6 +363,15 @@ class TunnelClient(Http2Client):
         # Data that arrives in the meantime brings the next PING forward.
         self.deadline = min(self.deadline, self._next_ping, now + PING_SECONDS)
         self.checker.schedule_if_near(self)
+
+    def _abandon(self) -> None:
+        """Treat the tunnel as lost, except that the requests on it may still be answered."""
+        self.on_polled = None
+        on_abandoned, self.on_abandoned = self.on_abandoned, None
+        if on_abandoned is not None:
+            on_abandoned()
+        self._h2.send_goaway()  # the host may still hear this end, and must dial again
+        self.leave()
 
     def _ping(self, now: float) -> None:
         self._pinged = self._last_sent = now

@@ -82,6 +82,7 @@ def test_a_host_replaces_a_tunnel_whose_pings_go_unanswered(
     with closing(Upstream(serve)) as app, run_tunnel_host(gateway, app.port):
         monkeypatch.setattr(connection, "PING_SECONDS", 1.0)
         monkeypatch.setattr(connection, "REPLY_SECONDS", 1.0)
+        monkeypatch.setattr(connection, "LINGER_SECONDS", 0.1)
         with gateway.tunnel():
             gateway.downstream().read_to_end()  # returns when the host closes the connection
             monkeypatch.undo()

@@ -370,6 +370,7 @@ class Tunnels(Extension):
             max_requests=self._max_streams,
         )
         accepted.tunnel = self._tunnels[number] = tunnel
+        tunnel.on_abandoned = partial(self._report_end, number, TunnelEnd.LOST)
         tunnel.on_draining = partial(self._control.notify, DRAINING, (self._replica_id, number))
         if admitted.agent:
             tunnel.on_polled = partial(self._on_polled, admitted.host_id, number)
@@ -398,9 +399,13 @@ class Tunnels(Extension):
         """Forget a tunnel that has closed."""
         self._tunnels.pop(number, None)
         self._notices.pop(number, None)
+        self._report_end(number, reason)
+        self.pools.assign_free_slots()
+
+    def _report_end(self, number: int, reason: TunnelEnd) -> None:
+        """Report that a tunnel no longer counts. The control process ignores a second report."""
         self._poll_results.pop(number, None)
         self._control.notify(ENDED, EndedTunnel(self._replica_id, number, reason))
-        self.pools.assign_free_slots()
 
     # ---- responses ----
 

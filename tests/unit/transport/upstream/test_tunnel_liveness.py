@@ -13,7 +13,8 @@ from tests.unit.transport.upstream.test_http2_resets import Wire, start_request
 
 
 @pytest.mark.parametrize("has_stream", [False, True])
-def test_a_tunnel_is_closed_15_seconds_after_its_last_data(has_stream: bool) -> None:
+def test_a_tunnel_is_given_up_15_seconds_after_its_last_data(has_stream: bool) -> None:
+    """It stays open for longer only if it carries a request."""
     for last_data in range(2, 30):
         wire = Wire()
         wire.now = 1.0
@@ -23,13 +24,17 @@ def test_a_tunnel_is_closed_15_seconds_after_its_last_data(has_stream: bool) -> 
         wire.exchange_data()
         if has_stream:
             start_request(tunnel)
+        tunnel.on_abandoned = abandoned = Mock()
         while not wire.transport.abort.called:
             wire.now += 1
             if wire.now >= tunnel.deadline:
                 tunnel.expire(wire.now)
             if wire.now <= last_data:
                 wire.exchange_data()
-        assert wire.now == last_data + 15
+            is_abandoned = has_stream and wire.now >= last_data + 15
+            assert abandoned.call_count == is_abandoned
+            assert tunnel.accepts_requests != is_abandoned
+        assert wire.now == last_data + (31 if has_stream else 15)
 
 
 @pytest.mark.parametrize("frozen_seconds", [0, 9])
