@@ -9,7 +9,7 @@ import pytest
 from smartgw.base.build.record import ROOT
 from tests.support.gateway import wait_until
 from tests.support.guide_packages import add_clone, add_package_index, download_dependencies
-from tests.support.guides import MARKS, Operator
+from tests.support.guides import MARKS, Command, Operator
 from tests.support.internet import SystemdMachine
 
 pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze", "git")]
@@ -17,6 +17,7 @@ pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze", "git")]
 GATEWAYS = ("gw-1", "gw-2", "gw-3")
 PAGES = {"shop.apps.example.com": "shop-1", "wiki.apps.example.com": "wiki-1"}
 INSTALL_TIMEOUT = 600
+AS_USER = "cd / && HOME=/home/user setpriv --reuid=nobody --regid=nogroup --clear-groups"
 
 
 @pytest.fixture(scope="module")
@@ -82,9 +83,8 @@ def test_three_gateways_and_two_restricted_hosts(operator: Operator, packages: P
 
     wiki.run("ip -4 address flush dev eth0")
     wiki.run("install -d -o nobody /home/user")
-    as_user = "cd / && HOME=/home/user setpriv --reuid=nobody --regid=nogroup --clear-groups"
     line = invite(third, "host --app wiki --checksum")
-    wiki.start(f"{as_user} {line} 3000").wait_for("https://wiki.")
+    wiki.start(f"{AS_USER} {line} 3000").wait_for("https://wiki.")
     operator.wait_until_served(PAGES, GATEWAYS)
 
     block(shop, f"ip daddr {second.address}")
@@ -108,3 +108,45 @@ def test_a_further_gateway_needs_no_compiler(operator: Operator, packages: Path)
     second = new_machine(operator, "gw-2", packages)
     second.start(invite(first, "gateway")).finish(INSTALL_TIMEOUT)
     assert json.loads(second.run("smartgw compile --check --json"))["compiled"]
+
+
+@pytest.mark.timeout(1800)
+def test_a_private_and_a_public_app_share_a_machine(operator: Operator, packages: Path) -> None:
+    gateway, host = (new_machine(operator, name, packages) for name in ("gw-1", "shop-1"))
+    operator.internet.add_record("*.apps.example.com", "A", gateway.address)
+    init = Command("./install init --domain apps.example.com", "gw-1")
+    operator.start(init).finish(INSTALL_TIMEOUT)
+    host.run("install -d -o nobody /home/user")
+    for text, port in (("secret", 3000), ("news", 4000)):
+        server = f"python3 -m http.server {port} --bind 127.0.0.1 --directory {text}"
+        job = host.start(f"mkdir {text} && echo {text} > {text}/index.html && exec {server}")
+        job.wait_for("Serving HTTP")
+
+    def refused(line: str) -> str:
+        job = host.start(line)
+        assert job.process.wait(INSTALL_TIMEOUT) != 0, job.output
+        return job.output
+
+    operator.repeat(Command("smartgw invite upgrade", "gw-1"), "/install)")
+    invitation = "smartgw invite host --app shop --policy user:anna 2> /dev/null"
+    shop = gateway.start(invitation, "sesame\n").finish().strip()
+    assert shop.startswith('sh -c "{ $(curl -fsS https://api.apps.example.com/install) }" - host ')
+    assert "add its port or URL" in refused(f"{AS_USER} {shop}")
+    output = host.start(f"{shop} --install 3000").finish(INSTALL_TIMEOUT)
+    assert "localhost:3000 and is private" in output
+    assert "https://shop.apps.example.com" in output
+
+    blog = invite(gateway, "host --app blog")
+    assert "add its port or URL" in refused(f"{AS_USER} {blog}")
+    assert "nothing was published" in refused(f"{blog} --install 3000")
+    assert "secret" not in operator.get("blog.apps.example.com")
+    for _ in range(2):
+        assert "localhost:4000 and is public" in host.run(f"{blog} --install 4000")
+        operator.wait_until_served({"blog.apps.example.com": "news"})
+    assert "nothing was published" in refused(f"{blog} --install 3000")
+    assert operator.get("blog.apps.example.com") == "news"
+
+    host.run(f"{shop} --install 3000")
+    curl = "curl -si https://shop.apps.example.com/"
+    operator.repeat(Command(f"{curl} -u anna:sesame", "laptop"), "secret")
+    assert "HTTP/2 401" in operator.type("laptop", curl)
