@@ -30,6 +30,14 @@ from smartgw.client.tables import (
     status_cell,
 )
 
+EXAMPLES = """\
+Exits with 1 if a problem is critical or a gateway is not ready, and otherwise with 0. With --json,
+the same verdict is in `healthy`.
+
+examples:
+  smartgw status --apps
+  until smartgw status; do sleep 5; done
+"""
 WATCH_INTERVAL = 2.0
 
 
@@ -61,7 +69,29 @@ def _show_for_tenant(endpoint: ApiEndpoint, args: argparse.Namespace) -> int:
     """Show the problems of a tenant's apps, which is all that its token may know."""
     listed = ApiClient(endpoint).get("/api/v3/problems")
     apps = _apps_table(endpoint) if args.apps else ()
-    return print_result(args, listed, (*problem_lines(listed["problems"]), *apps))
+    is_healthy = not _has_critical(listed["problems"])
+    lines = (*problem_lines(listed["problems"]), *apps)
+    print_result(args, {"healthy": is_healthy, **listed}, lines)
+    return 0 if is_healthy else 1
+
+
+def _has_critical(problems: Iterable[Mapping[str, Any]]) -> bool:
+    return any(
+        problem["severity"] == "critical" and problem["resolved_at"] is None for problem in problems
+    )
+
+
+def _is_healthy(results: Sequence[Mapping[str, Any]], overview: installation.Overview) -> bool:
+    """Return whether every gateway is ready and no problem is critical."""
+    if any("error" in gateway for gateway in results) or installation.lacks_gateways(overview):
+        return False
+    # The selected gateway's report has the problems and the machines of the whole installation.
+    status, problems = results[0]["status"], results[0]["problems"]
+    machines = status.get("machines") or {"total": 0, "down": ()}
+    ready = sum(item["state"] == "ready" and not item["remote"] for item in overview["gateways"])
+    # A machine counts as up once its NATS server runs, which is before its gateway is ready.
+    lacks_machines = bool(machines["down"]) or ready < machines["total"]
+    return status["readiness"]["ready"] and not lacks_machines and not _has_critical(problems)
 
 
 def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
@@ -86,8 +116,10 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
     if overview["gateways"] and (args.gateways or args.hosts or args.json):
         relayed, _ = installation.relayed_endpoints(selected, overview, every_gateway=args.gateways)
         results += client.query_gateways(relayed, details)
+    is_healthy = _is_healthy(results, overview)
     if args.json:
-        print(json.dumps({"gateways": results, "installation": overview}), flush=True)
+        document = {"healthy": is_healthy, "gateways": results, "installation": overview}
+        print(json.dumps(document), flush=True)
     else:
         reports = [gateway for gateway in results if "error" not in gateway]
         failed_count = len(results) - len(reports)
@@ -100,7 +132,8 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
         else:
             print_lines(lines)
         sys.stdout.flush()
-    return client.report_failed_gateways("status", results)
+    client.report_failed_gateways("status", results)
+    return 0 if is_healthy else 1
 
 
 def _lines(
@@ -267,6 +300,7 @@ def _labeled_line(name: str, values: Iterable[object]) -> Iterable[str]:
 
 
 COMMAND = Command(
+    EXAMPLES,
     arguments=(
         argument(
             "--gateways",

@@ -134,6 +134,7 @@ def status_output(gateway: Gateway) -> str:
         capture_output=True,
         text=True,
         timeout=WAIT_TIMEOUT,
-        check=True,
+        check=False,  # a critical problem makes it exit with 1
     )
+    assert result.stdout, result.stderr
     return " ".join(result.stdout.split())

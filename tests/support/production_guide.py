@@ -40,6 +40,7 @@ def fail_a_gateway(operator: Operator, guide: Guide) -> None:
     if not isinstance(operator["gw-3"], SystemdMachine):
         operator["gw-3"].start("smartgw run")
     retry(operator[status.machine], status.line, "changes survive the loss of one machine")
+    retry(operator[status.machine], status.line)
 
 
 def retry(machine: LinuxMachine, line: str, expected: str = "") -> None:

@@ -1,11 +1,10 @@
 """Connects the status feature to the gateway."""
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.control.handover import Takeover
 from smartgw.control.live_status import Status, Statuses, Transition
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.certificates.probes.feature import ProbesFeature
@@ -51,7 +50,7 @@ class StatusFeature(Feature, Statuses):
         context.statuses = self
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        self.apps.apply(changed)
+        self.apps.apply(state, changed)
         self.hostnames.apply(changed)
 
     async def load(self) -> None:
@@ -63,12 +62,6 @@ class StatusFeature(Feature, Statuses):
     async def stop(self) -> None:
         await self.apps.stop()
         self.hostnames.stop()
-
-    def handover_state(self) -> Mapping[str, object]:
-        return {"outages": self.apps.outages()}
-
-    async def take_over(self, takeover: Takeover) -> None:
-        self.apps.inherit(takeover.state.get("outages", {}))
 
     async def check(self, now: float) -> Sequence[Finding]:
         self.hostnames.tick(time.time())

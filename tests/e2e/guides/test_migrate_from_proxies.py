@@ -144,7 +144,7 @@ class Migration:
         self.run("certs renew")
         wait_until(lambda: internet.count_certificates(HOSTNAME) > issued, timeout=120)
         assert "uploaded" not in self.operator.repeat(self.guide.next("certs show"), " valid")
-        self.run("smartgw status")
+        self.operator.repeat(self.guide.next("smartgw status"), "1 of 1 ready")
         assert '"target"' in self.operator.get(HOSTNAME)
         assert " 308 " in self.operator["laptop"].run(f"curl -si http://{HOSTNAME}/")
 

@@ -134,6 +134,7 @@ def host_credentials(operator: Operator, folder: Path) -> tuple[str, NatsCredent
 def test_the_guide_serves_every_app_over_https(operator: Operator) -> None:
     operator.wait_until_served(PAGES, (*GATEWAYS, None))
     assert operator["gw-2"].run("pgrep -cf 'smartgw [w]orker'").strip() == "2"
+    retry(operator["laptop"], "smartgw status")
     assert "gw-3" in operator["laptop"].run("smartgw status --gateways")
     assert "blog" in operator["laptop"].run("smartgw apps")
     operator["gw-1"].run("smartgw backup verify first.backup")

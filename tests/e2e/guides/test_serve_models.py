@@ -103,7 +103,8 @@ def test_calls_need_a_key_and_a_budget(operator: Operator, tmp_path: Path) -> No
             assert reason in operator.run(guide.next("curl"))
         direct_call = fill(guide.next(":8000"), "GPU_ADDRESS", operator["gpu-1"].address)
         assert "Failed to connect" in run_failing(operator, direct_call, status=7)
-    assert "catalog_bypassed" not in operator.type("gw-1", "smartgw status")
+    status = operator.repeat(Command("smartgw status", "gw-1"), "CLUSTER")
+    assert "catalog_bypassed" not in status
     check_prompt_lists(operator)
 
     operator.type("gw-1", "smartgw apps suspend qwen-gpu")

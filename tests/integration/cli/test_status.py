@@ -81,7 +81,7 @@ async def test_the_table_shows_problems_clusters_and_details(
     flags = ("--gateways", "--hosts", "--apps")
     code = await asyncio.to_thread(status.run, parse("--endpoint", endpoint, *flags))
     lines = capsys.readouterr().out.splitlines()
-    assert code == 0
+    assert code == 1
     # Problems come first, each with its cause, duration, effect and next step.
     assert lines[0] == "critical  NATS is down: no connection to a:1 (refused)."
     assert re.fullmatch(
@@ -122,11 +122,42 @@ async def test_the_table_shows_problems_clusters_and_details(
 async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixture[str]) -> None:
     """Every command supports `--json`."""
     code = await asyncio.to_thread(status.run, parse("--endpoint", endpoint, "--json"))
-    (gateway,) = json.loads(capsys.readouterr().out)["gateways"]
-    assert code == 0
+    document = json.loads(capsys.readouterr().out)
+    (gateway,) = document["gateways"]
+    assert (code, document["healthy"]) == (1, False)
     assert gateway["endpoint"] == endpoint
     assert len(gateway["hosts"]) == 1502
     assert gateway["status"]["hosts"]["total"] == 1502
+
+
+@pytest.mark.parametrize(
+    ("change", "is_healthy"),
+    [
+        ({}, True),
+        ({"severity": "critical"}, False),
+        ({"severity": "critical", "resolved_at": 1.0}, True),
+        ({"ready": False}, False),
+        ({"states": ["ready", "ready", "not_ready"]}, False),
+        ({"states": ["ready", "ready", "stopped"]}, False),  # its NATS server is already back
+        ({"down": ["gw-3"]}, False),
+    ],
+)
+def test_the_overall_verdict(change: dict[str, Any], is_healthy: bool) -> None:
+    facts: dict[str, Any] = {"severity": "warning", "resolved_at": None, "ready": True, "down": []}
+    facts |= change
+    report = {
+        "problems": [{"severity": facts["severity"], "resolved_at": facts["resolved_at"]}],
+        "status": {
+            "readiness": {"ready": facts["ready"]},
+            "machines": {"total": 3, "down": facts["down"]},
+        },
+    }
+    gateways = [
+        {"cluster": "east", "state": state, "remote": False, "stats": None}
+        for state in facts.get("states", ["ready"] * 3)
+    ]
+    overview = {"connected": True, "clusters": [], "gateways": gateways}
+    assert status._is_healthy([report], overview) == is_healthy
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,8 @@ class TunnelReadiness:
         # After a handover, requests are held until hosts reconnect, so the gateway stays ready.
         if self.is_successor or not self.is_starting:
             return ()
-        connected, expected = min(self._counts().values(), default=0), self._expected_count()
+        connected = min(self._counts().values(), default=0)
+        expected = max(self._count_before_restart(), self._count_at_siblings())
         if connected < expected:
             return (f"tunnels: {connected} of {expected} hosts have connected",)
         # An expected agent counts only once it has listed its containers.
@@ -69,7 +70,8 @@ class TunnelReadiness:
     def findings(self) -> Iterator[Finding]:
         """Yield a finding if a process has lacked the tunnels of some hosts for too long."""
         now, counts = time.monotonic(), self._counts()
-        expected = max(self._hosts.connected_count, self._expected_count())
+        # A host that is connected nowhere is an outage of its apps, which `app_down` reports.
+        expected = max(self._hosts.connected_count, self._count_at_siblings())
         replica = min(counts, key=counts.__getitem__, default="")
         if not replica or counts[replica] >= expected:
             self._complete_at = now
@@ -95,10 +97,9 @@ class TunnelReadiness:
             else self._state.tunneled_before
         )
 
-    def _expected_count(self) -> int:
-        """Return the expected host count, based on the last run and on sibling gateways."""
-        sibling_counts = (report.tunneled for report in self._siblings.reports())
-        return max(self._count_before_restart(), *sibling_counts, 0)
+    def _count_at_siblings(self) -> int:
+        """Return the most hosts that have tunnels to any sibling gateway."""
+        return max((report.tunneled for report in self._siblings.reports()), default=0)
 
     def _counts(self) -> Mapping[str, int]:
         """Return how many hosts have tunnels to each process."""

@@ -191,6 +191,7 @@ class Facts:
         unreachable: The peer clusters in which no gateway responds.
         reported: The clusters whose hosts are known.
         groups: Returns the clusters and groups that list an app ID or URL key of a tenant.
+        enrolled: The apps for which a host has enrolled, and has had time to connect.
     """
 
     state: ConfigState
@@ -198,6 +199,7 @@ class Facts:
     unreachable: Collection[str]
     reported: Collection[str]
     groups: Callable[[str, str], Iterable[tuple[str, UpstreamGroup]]]
+    enrolled: Collection[str]
 
 
 def serving_status(app: App, destinations: Sequence[Destination] | None, facts: Facts) -> Status:
@@ -279,7 +281,7 @@ def _verdict(
         # While its home page fails, nobody gets to an app's other URLs.
         if other_urls_work and not (is_silent and _HOME_PAGE in failed.paths):
             # A URL that also succeeds is in real use, and may be all that an API has.
-            matters = (rate >= _DOWN_RATE or is_same_url) and ABANDONED not in reasons
+            matters = rate >= _DOWN_RATE or is_same_url
             return (LiveState.DEGRADED, URL_FAILING) if matters else (LiveState.LIVE, None)
     if is_silent or (rate >= _DOWN_RATE and not other_urls_work):
         return LiveState.DOWN, REQUESTS_FAILING
@@ -410,10 +412,11 @@ def _in_clusters(
         return fault("hosts_unknown", app.app_id, LiveState.DEGRADED, cluster=min(unknown))
     reason: AppReason = next((reason for reason in HOST_REASONS if reason in found), "no_hosts")
     cluster = min(clusters) if facts.view.peers and len(clusters) == 1 else ""
+    should_have_hosts = bool(found or app.registered_by) or app.app_id in facts.enrolled
     return fault(
         reason,
         app.app_id,
-        LiveState.DOWN if found or app.registered_by else LiveState.PENDING,
+        LiveState.DOWN if should_have_hosts else LiveState.PENDING,
         where=cluster and f" in cluster {cluster}",
         option=cluster and f" --cluster {cluster}",
     )

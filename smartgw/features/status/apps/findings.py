@@ -19,6 +19,7 @@ from smartgw.telemetry.problem import (
     TenantText,
 )
 
+_SOME_REQUESTS_FAIL: Final = "Those clients get an error or no response."
 APP_DOWN: Final = ProblemType(
     id="app_down",
     severity=Severity.CRITICAL,
@@ -39,7 +40,7 @@ APP_FAILING: Final = ProblemType(
     next="{next}",
     tenant_text=TenantText(
         message="Some requests to {app} fail.",
-        effect="Its other requests succeed.",
+        effect=_SOME_REQUESTS_FAIL,
         next="For the cause and the fix: smartgw apps show {quoted}",
     ),
 )
@@ -94,7 +95,7 @@ async def app_findings(
     for (kind, reason), unsorted in unexplained.items():
         # Anyone can request a broken URL over and over, which must not page the operator.
         severity = Severity.WARNING if reason == URL_FAILING else None
-        effect = "The app is down." if kind is APP_DOWN else "Its other requests succeed."
+        effect = "The app is down." if kind is APP_DOWN else _SOME_REQUESTS_FAIL
         apps = await slices.sort(unsorted, key=str)
         for app_id in apps[:_MAX_SEPARATE]:
             status = statuses[app_id]

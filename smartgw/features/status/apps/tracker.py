@@ -7,12 +7,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from itertools import islice
 from typing import Final
 
 from smartgw.base import slices
 from smartgw.control.context import Context
-from smartgw.control.live_status import HOST_REASONS, LiveState, Status, Transition
+from smartgw.control.live_status import LiveState, Status, Transition
 from smartgw.features.apps.queries import (
     changed_apps,
     effective_rules,
@@ -21,6 +20,7 @@ from smartgw.features.apps.queries import (
 from smartgw.features.apps.records import POLICIES, App, rules_key
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.status.apps import decide
+from smartgw.features.status.apps.enrolled import EnrolledApps
 from smartgw.features.status.apps.findings import app_findings
 from smartgw.features.status.apps.outcomes import RecentOutcomes
 from smartgw.features.status.apps.routes import (
@@ -32,7 +32,7 @@ from smartgw.features.status.apps.routes import (
 )
 from smartgw.features.status.apps.upstreams import Upstreams
 from smartgw.routing.model_catalog import Deployment
-from smartgw.state.config_state import StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.metrics import Family, by_label
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.tasks import BackgroundService
@@ -41,7 +41,6 @@ from smartgw_hosts.ticks import repeat
 _REFRESH_SECONDS: Final = 1.0
 _MAX_INLINE_RULES_BYTES: Final = 8_192
 """Larger rules are parsed in a thread, and the app keeps its status until then."""
-_MAX_HANDOVER_APPS: Final = 10_000
 
 _log = logging.getLogger(__name__)
 
@@ -89,6 +88,7 @@ class AppStatuses(BackgroundService):
         self._context = context
         self._publish = publish
         self._upstreams = Upstreams(context, hosts, self.invalidate)
+        self._enrolled = EnrolledApps(self.invalidate)
         self._outcomes = RecentOutcomes(context)
         self._routable: dict[str, Status] = {}
         """Like `_serving`, but regardless of the outcomes of requests."""
@@ -110,8 +110,9 @@ class AppStatuses(BackgroundService):
             name="app statuses",
         )
 
-    def apply(self, diff: StateDiff) -> None:
+    def apply(self, state: ConfigState, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
+        self._enrolled.apply(state, diff)
         self._stale |= changed_apps(diff)
         for app_id in changed_apps(diff) if diff.of(POLICIES) else ():
             self._set_routing(app_id, None)
@@ -149,23 +150,6 @@ class AppStatuses(BackgroundService):
         destination = Destination("", (deployment_target(app, deployment),))
         return decide.serving_status(app, [destination], self._facts())
 
-    def outages(self) -> dict[str, float]:
-        """Return since when, in Unix seconds, each app has been down for lack of hosts."""
-        outages = (
-            (app_id, status.since)
-            for app_id, status in self._down.items()
-            if _has_had_hosts(status)
-        )
-        return dict(islice(outages, _MAX_HANDOVER_APPS))
-
-    def inherit(self, outages: Mapping[str, float]) -> None:
-        """Continue the previous generation's `outages`, whose hosts this one has never seen."""
-        self._routable |= {
-            app_id: replace(decide.fault("no_hosts", app_id, where="", option=""), since=since)
-            for app_id, since in outages.items()
-        }
-        self._stale.update(outages)
-
     def metric(self) -> Family:
         """Return the metric that counts apps by state."""
         counts = {state.value: self._counts[state] for state in LiveState}
@@ -174,6 +158,8 @@ class AppStatuses(BackgroundService):
     async def _refresh(self) -> None:
         context = self._context
         await self._upstreams.refresh(has_urls=bool(self._dependents))
+        if context.readiness.complete:
+            await self._enrolled.refresh(time.monotonic())
         clusters = context.view, set(context.heartbeat.unreachable), self._upstreams.reported
         if clusters != self._clusters:
             self._clusters = clusters
@@ -243,12 +229,7 @@ class AppStatuses(BackgroundService):
             return decide.fault("policy_rejected", app.app_id, policy=app.policy)
         routing = self._routing.get(app.app_id)
         found = destinations(app, None) if routing is None else routing.destinations
-        status = decide.serving_status(app, found, self._facts())
-        before = self._routable.get(app.app_id)
-        # The records of lost hosts expire, which must not make an outage look like a new app.
-        if status.state is LiveState.PENDING and before and _has_had_hosts(before):
-            return replace(status, state=LiveState.DOWN)
-        return status
+        return decide.serving_status(app, found, self._facts())
 
     def _facts(self) -> decide.Facts:
         return decide.Facts(
@@ -257,6 +238,7 @@ class AppStatuses(BackgroundService):
             unreachable=self._context.heartbeat.unreachable,
             reported=self._upstreams.reported,
             groups=self._upstreams.groups,
+            enrolled=self._enrolled.expected,
         )
 
     def _with_outcomes(self, app_id: str, serving: Status) -> Status | None:
@@ -290,10 +272,6 @@ class AppStatuses(BackgroundService):
             self._routing[app_id] = routing
             for name in routing.dependencies():
                 self._dependents.setdefault(name, set()).add(app_id)
-
-
-def _has_had_hosts(status: Status) -> bool:
-    return status.state is not LiveState.PENDING and status.reason in (None, *HOST_REASONS)
 
 
 def _for_hostnames(app_id: str, status: Status) -> Status:

@@ -185,7 +185,7 @@ def test_either_process_is_killed_at_each_step(
 
 
 def test_an_app_that_has_lost_its_host_stays_down(
-    cluster: Cluster, generations: list[Gateway], start_any_host: StartAnyHost
+    cluster: Cluster, generations: list[Gateway], start_any_host: StartAnyHost, host_kind: str
 ) -> None:
     """The next generation never sees the host, which must not make the app look new."""
     before = gateway_with_handover(cluster, {"processes": {"workers": 1}})
@@ -198,12 +198,15 @@ def test_an_app_that_has_lost_its_host_stays_down(
         return str(call(gateway, "GET", f"apps/{app_id}")["status"]["state"])
 
     host = start_any_host(before, app=app)
+    if host_kind == "direct":
+        cluster.enroll(host.host_id, apps=[app])  # instead of a wildcard, which names no app
     wait_until(lambda: state(before, app) == "live")
     host.stop()
     wait_until(lambda: before.state(host.host_id) == "unhealthy" and state(before, app) == "down")
     after.start()
     exit_code(before)
-    assert (state(after, app), state(after, unused)) == ("down", "pending")
+    wait_until(lambda: state(after, app) == "down")
+    assert state(after, unused) == "pending"
 
 
 def test_requests_wait_for_slow_tunnel_hosts(

@@ -417,7 +417,7 @@ def test_commands_work_with_a_tenant_token(
     wait_for_outage(world)
     code = main([*line.split(), "--endpoint", world.platform.url, "--token", ACME])
     output = capsys.readouterr()
-    assert (code, output.err) == (0, "")
+    assert (code, output.err) == (1 if line == "status" else 0, "")  # an app is down
     assert expected in output.out
     assert HIDDEN not in output.out
     assert "None" not in output.out

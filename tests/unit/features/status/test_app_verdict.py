@@ -72,6 +72,7 @@ class Case:
     clusters: ClusterList = CLUSTERS
     unreachable: Sequence[str] = ()
     reported: Sequence[str] = ("east", "west")
+    enrolled: Sequence[str] = ()
     says: str = ""
 
     def groups(self, name: str, tenant: str) -> Iterator[Report]:
@@ -82,6 +83,8 @@ CASES = {
     # The owner and its hosts.
     "host in the owner": Case("live", [WEST]),
     "no host yet": Case("pending no_hosts", says="in cluster west"),
+    "enrolled host is gone": Case("down no_hosts", enrolled=["shop"]),
+    "host of another app is gone": Case("pending no_hosts", enrolled=["backend"]),
     "last host left": Case("down no_hosts", app=replace(SHOP, labels=((REGISTERED_BY, "host-1"),))),
     "host outside the owner": Case("down no_hosts_in_owner", [EAST], says="fail over to east"),
     "host outside the owner, no failover": Case("pending no_hosts", [EAST], clusters=NO_FAILOVER),
@@ -179,6 +182,7 @@ CASES = {
 def test_status(case: Case) -> None:
     records = {app_key(app.app_id): app for app in (case.app, case.backend)}
     facts = Facts(
+        enrolled=case.enrolled,
         state=ConfigState().with_change(records)[0],
         view=ClusterView(Mode.FRESH, "east", case.clusters),
         unreachable=case.unreachable,

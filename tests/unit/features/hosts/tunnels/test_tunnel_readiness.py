@@ -47,11 +47,10 @@ def test_waiting_for_hosts_turns_into_a_problem(clock: Mock) -> None:
     assert "Only 0 of 3 tunnel hosts are connected to replica r1 " in str(finding.facts["why"])
 
 
-def test_the_hosts_of_the_last_run_are_eventually_forgotten(clock: Mock) -> None:
+def test_hosts_that_never_return_are_not_blamed_on_a_load_balancer(clock: Mock) -> None:
     tunnels = started(before_restart=2)
-    clock.return_value = UNHEALTHY_TTL - 1
-    assert list(tunnels.findings())
-    clock.return_value = UNHEALTHY_TTL
+    assert tunnels.wait_reasons() == ("tunnels: 0 of 2 hosts have connected",)
+    clock.return_value = START_SECONDS
     assert not list(tunnels.findings())
 
 

@@ -1,0 +1,43 @@
+"""The stored enrollments decide which apps should have a host."""
+
+from dataclasses import replace
+
+from smartgw.features.hosts.records import enrollment_key, token_key
+from smartgw.features.hosts.tokens import EnrollmentToken, digest_of
+from smartgw.features.status.apps.enrolled import CONNECT_SECONDS, EnrolledApps
+from smartgw.state.config_state import ConfigState
+from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.protocol.identity import PublicKey
+
+KEY = PublicKey.parse("ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo")
+UNUSED = EnrollmentToken("t1", digest_of("secret"), ("shop",), uses=2, expires=1, cluster="west")
+USED = UNUSED.enroll("h1", KEY)
+
+
+async def test_an_app_is_expected_from_the_end_of_the_wait_until_its_last_host_is_revoked() -> None:
+    changed: list[str] = []
+    apps = EnrolledApps(changed.append)
+    state = ConfigState()
+
+    def store(key: str, record: Enrollment | EnrollmentToken | None) -> None:
+        nonlocal state
+        state, diff = state.with_change({key: record})
+        apps.apply(state, diff)
+
+    store(token_key("t1"), USED)
+    store(token_key("t2"), replace(UNUSED, token_id="t2", apps=("invited",)))
+    await apps.refresh(0)
+    await apps.refresh(CONNECT_SECONDS - 1)
+    assert not apps.expected
+    await apps.refresh(CONNECT_SECONDS)
+    assert (apps.expected, changed) == ({"shop"}, ["shop"])
+
+    store(token_key("t1"), replace(USED, last_used=5))
+    store(enrollment_key("east", "h2"), Enrollment("h2", KEY, "east", ("shop", "blog-*")))
+    store(token_key("t1"), USED.revoke(KEY))
+    await apps.refresh(100)
+    await apps.refresh(200)
+    assert (apps.expected, changed) == ({"shop"}, ["shop"])
+
+    store(enrollment_key("east", "h2"), None)
+    assert (apps.expected, changed) == (set(), ["shop", "shop"])
