@@ -103,7 +103,7 @@ COMMANDS = {
         "Show why a request failed, or how a URL is handled",
     ),
     "requests": Entry(
-        "smartgw.features.traffic.cli.requests", Group.INSPECT, "List recent failed requests"
+        "smartgw.features.traffic.cli.requests", Group.INSPECT, "List or follow recent requests"
     ),
     "dashboard": Entry(
         "smartgw.features.dashboard.cli.dashboard", Group.INSPECT, "Open the web dashboard"

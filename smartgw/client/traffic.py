@@ -25,7 +25,7 @@ def fetch_traffic(api: ApiClient, app_id: str) -> dict[str, Any]:
 
 def failed_requests(api: ApiClient, **filters: str) -> list[dict[str, Any]]:
     """Return the most recent failed requests for an `app` or `host`, newest first."""
-    query = urlencode({**filters, "limit": MAX_REQUESTS})
+    query = urlencode({**filters, "failed": "true", "limit": MAX_REQUESTS})
     response = api.request("GET", f"/api/v3/requests?{query}")
     # A token that is limited to apps cannot read them.
     return [] if response.status == 403 else list(api.result(response)["requests"])

@@ -20,8 +20,8 @@ from smartgw.control.services import Services
 from smartgw.control.status import GatewayHealth
 from smartgw.proxy.worker.topics import BUSY_HOST_CAUSES
 from smartgw.telemetry.detect_runtime import detect_runtime
-from smartgw.telemetry.failed_requests import FailedRequest, FailedRequestLog
 from smartgw.telemetry.problem import Finding, Severity
+from smartgw.telemetry.recent_requests import RecentRequest, RecentRequestLog
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw_hosts.tasks import BackgroundService
 from smartgw_hosts.ticks import repeat
@@ -34,11 +34,11 @@ _log = logging.getLogger(__name__)
 
 
 class HealthMonitor(BackgroundService):
-    """Tracks this gateway's problems and failed requests.
+    """Tracks this gateway's problems and recent requests.
 
     Attributes:
         history: The active and recently resolved problems.
-        requests: The most recent failed requests.
+        requests: The most recent requests.
         runtime: What runs the gateway, which decides the commands in advice.
         on_traffic: Callbacks that get each second's traffic counts, before `Feature.check`.
         tenant_findings: Callbacks that restate findings which span tenants for only some apps.
@@ -46,7 +46,7 @@ class HealthMonitor(BackgroundService):
 
     def __init__(self, context: Services, health: GatewayHealth) -> None:
         self.history = ProblemHistory()
-        self.requests = FailedRequestLog()
+        self.requests = RecentRequestLog()
         self.on_traffic: list[Callable[[TrafficCounts], None]] = []
         self.tenant_findings: list[Callable[[Callable[[str], bool]], Iterable[Finding]]] = []
         self.runtime = detect_runtime()
@@ -101,11 +101,11 @@ class HealthMonitor(BackgroundService):
     def _collect_traffic(self) -> None:
         traffic = self._context.data_plane.take_traffic()
         self.requests.expire(time.monotonic())
-        self.requests.add(map(self._with_tenant, traffic.failed_requests))
+        self.requests.add(map(self._with_tenant, traffic.recent_requests))
         for listener in self.on_traffic:
             listener(traffic)
 
-    def _with_tenant(self, request: FailedRequest) -> FailedRequest:
+    def _with_tenant(self, request: RecentRequest) -> RecentRequest:
         """Add the tenant, which workers report only when there are several tenants."""
         if request.tenant or not request.app_id:
             return request

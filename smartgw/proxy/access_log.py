@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from smartgw.proxy.log_line import TARGET, Entry, Formatter, count, count_usage, summarize_failure
+from smartgw.proxy.log_line import TARGET, Entry, Formatter, RequestSampler, count, count_usage
 from smartgw.telemetry.traffic_counts import TrafficCounts, VariantKey
 
 FLUSH_INTERVAL = 0.1
@@ -146,7 +146,7 @@ class AccessLog:
 
     `append(entry)` is as cheap as `deque.append`. `sink` is "stdout" (or "-"), "off", or a file
     path. `written` and `dropped` count lines. Even when logging is off, requests are counted by app
-    and host, and recent failed requests are recorded.
+    and host, and recent requests are recorded.
     """
 
     append: Callable[[Entry], None]
@@ -161,7 +161,7 @@ class AccessLog:
     ) -> None:
         self._entries: deque[Entry] = deque()
         self._traffic = TrafficCounts()
-        self._failed_requests: dict[tuple[str, str], deque[Entry]] = {}
+        self._sampler = RequestSampler()
         self.append = self._entries.append
         self._formatter = Formatter()
         self._max_entries = max_entries
@@ -211,12 +211,8 @@ class AccessLog:
     def take_traffic(self) -> TrafficCounts:
         """Return the counts since the last call."""
         counts, self._traffic = self._traffic, TrafficCounts()
-        failed_requests, self._failed_requests = self._failed_requests, {}
-        counts.failed_requests.add(
-            summarize_failure(kind, entry)
-            for (_, kind), entries in failed_requests.items()
-            for entry in entries
-        )
+        sampler, self._sampler = self._sampler, RequestSampler()
+        counts.recent_requests.add(sampler.summaries())
         return counts
 
     def _schedule(self, loop: asyncio.AbstractEventLoop, delay: float) -> None:
@@ -249,7 +245,7 @@ class AccessLog:
             batch.append(entry)
             size += len(entry[TARGET])
         full = len(batch) == SLICE_LINES or size >= SLICE_BYTES
-        count(batch, self._traffic, self._failed_requests)
+        count(batch, self._traffic, self._sampler)
         if self._writer is None:
             return full
         if self._writer.queued_bytes - self._writer.done_bytes > self._max_pending:

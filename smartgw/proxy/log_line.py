@@ -3,21 +3,32 @@
 To add a field, update `Entry`, `build_log_entry` and `Formatter`.
 """
 
-from collections import deque
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from json.encoder import encode_basestring_ascii
 from typing import Final
 
 from smartgw.base.errors import Reason
+from smartgw.routing.clusters import peer_hello
 from smartgw.routing.credentials import masked
+from smartgw.routing.wellknown import PROBE_PATH
 from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR
-from smartgw.telemetry.failed_requests import MAX_PATH, SLOW_REQUEST_SECONDS, FailedRequest
 from smartgw.telemetry.model_counts import CallReport, labels_of
 from smartgw.telemetry.outcomes import FAILURE_REASONS, outcome_of
+from smartgw.telemetry.recent_requests import (
+    API_REFUSED,
+    APP_REFUSED,
+    DISCONNECTED,
+    MAX_PATH,
+    OK,
+    RULE_REFUSED,
+    SLOW_REQUEST_SECONDS,
+    RecentRequest,
+)
 from smartgw.telemetry.traffic_counts import ANONYMOUS, UNKNOWN, TrafficCounts
 from smartgw.transport.exchange import CallCost, Exchange
 from smartgw_hosts.http.heads import HTTP_2, HTTP_10, HTTP_11
+from smartgw_hosts.tunnel import handshake
 
 # A plain tuple, because building a NamedTuple costs ten times as much.
 Entry = tuple[
@@ -44,8 +55,9 @@ Entry = tuple[
     str | None,  # the upstream of that route
     CallCost | None,  # None if the app has no access policy
     str,  # `Exchange.tenant`, which is counted but not logged
-    str,  # why a plugin failed the request, for `explain` and `status`; else empty
+    str,  # why a guard or plugin failed the request, for `explain` and `status`; else empty
     CallReport | None,  # for calls of `llm` apps; counted but not logged
+    bytes | None,  # the user that a guard admitted, for the recent requests; not logged
 ]
 _Text = str | None
 _SuffixKey = tuple[_Text, _Text, _Text, _Text, bytes | None, _Text, _Text, _Text, int, int]
@@ -70,6 +82,7 @@ _COST: Final = 21
 _TENANT: Final = 22
 _CAUSE: Final = 23
 _REPORT: Final = 24
+_USER: Final = 25
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
 _AUTH_UNAVAILABLE: Final = Reason.AUTH_UNAVAILABLE.value
 _UPGRADE_FAILED: Final = Reason.UPGRADE_FAILED.value
@@ -102,7 +115,17 @@ MAX_STAMPS = 1_024
 _MAX_SUFFIXES: Final = 1_024
 _MAX_SUFFIX_LENGTH: Final = 1_024
 MAX_FAILURES_PER_KIND: Final = 100
-"""Maximum failed requests of each tenant and kind that a process keeps between reports."""
+"""Maximum failed requests of each app and kind that a process keeps between reports."""
+MAX_SUCCESSES_PER_APP: Final = 20
+# Beyond these numbers in one report, a process keeps only one request of each app and kind.
+_MANY_FAILURES: Final = 2_000
+_MANY_SUCCESSES: Final = 200
+MAX_SAMPLED_APPS: Final = 500
+"""Maximum apps with successes in one report, which limits the CPU time spent on them."""
+_MAX_METHOD: Final = 32
+_MAX_TEXT: Final = 200
+_OWN_PATHS: Final = (peer_hello.PATH, handshake.PATH, PROBE_PATH)
+"""The reserved paths of handshakes and probes."""
 MAX_UNTRUNCATED_BYTES: Final = 512
 """Longer values that are largely non-ASCII are truncated, because each such byte expands to six
 characters.
@@ -162,13 +185,29 @@ def build_log_entry(exchange: Exchange, duration: float, own_cluster: str) -> En
         upstream,
         _call_cost(exchange) if has_cost else None,
         exchange.tenant,
-        _plugin_cause(exchange) if exchange.status >= 429 else "",
+        _plugin_cause(exchange) if exchange.status > 400 else "",
         None if exchange.call is None else exchange.call.report,
+        None if routed is None else routed.user,
     )
 
 
+def _password_cause(lines: Iterable[bytes]) -> str:
+    """Tell a wrong password from a missing one, without repeating what the client sent."""
+    for line in lines:
+        name, _, value = line.lower().partition(b":")
+        if name == b"authorization":
+            if value.lstrip().startswith(b"basic "):
+                return "the username or password is wrong"
+            return "the Authorization header holds another kind of credential, such as a token"
+    return "the request has no Authorization header"
+
+
 def _plugin_cause(exchange: Exchange) -> str:
-    """Describe the route limit or login service error that failed the request, or return ""."""
+    """Describe the guard, route limit or login service that failed the request, or return ""."""
+    if exchange.status == 401 or exchange.status == 403:
+        if exchange.reason is Reason.PASSWORD_REQUIRED:
+            return _password_cause(exchange.request.lines)
+        return "" if exchange.reason is None else exchange.detail[:_MAX_TEXT]
     limits = exchange.limits
     if exchange.reason is Reason.RATE_LIMITED and limits is not None:
         policy = limits.policy
@@ -189,26 +228,105 @@ def _call_cost(exchange: Exchange) -> CallCost:
     return (caller, None, None, None, None, None, 0, 0) if call is None else call.cost(caller)
 
 
-def count(
-    entries: Iterable[Entry], counts: TrafficCounts, failures: dict[tuple[str, str], deque[Entry]]
-) -> None:
-    """Count finished requests by app and host, and keep the latest failures by tenant and kind."""
+class _Sample:
+    """The requests of one app and kind since the last report."""
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self.is_partial = False
+
+
+class RequestSampler:
+    """Holds references to some entries of each app until the next report summarizes them."""
+
+    def __init__(self) -> None:
+        self._failures: dict[tuple[str, str, str], _Sample] = {}
+        self._successes: dict[str, _Sample] = {}
+        self._failure_count = 0
+        self._success_count = 0
+        self._has_skipped_apps = False
+
+    def add_success(self, app_id: str, entry: Entry) -> None:
+        """Keep an app's first successes. Later ones cost only a lookup."""
+        sample = self._successes.get(app_id)
+        if sample is not None and sample.is_partial:
+            return
+        if sample is None and len(self._successes) >= MAX_SAMPLED_APPS:
+            self._has_skipped_apps = True
+            return
+        if _is_own(entry) or _is_listed_by_peer(entry):
+            return
+        if sample is None:
+            sample = self._successes[app_id] = _Sample()
+        elif len(sample.entries) >= MAX_SUCCESSES_PER_APP or self._success_count >= _MANY_SUCCESSES:
+            sample.is_partial = True
+            return
+        sample.entries.append(entry)
+        self._success_count += 1
+
+    def add_failure(self, kind: str, entry: Entry) -> None:
+        """Keep the latest failures of each app and kind, and always at least one."""
+        if _is_own(entry):
+            return
+        key = entry[_TENANT], entry[_APP] or "", kind
+        sample = self._failures.get(key)
+        if sample is None:
+            sample = self._failures[key] = _Sample()
+        elif len(sample.entries) >= MAX_FAILURES_PER_KIND or self._failure_count >= _MANY_FAILURES:
+            sample.is_partial = True
+            del sample.entries[0]
+            self._failure_count -= 1
+        sample.entries.append(entry)
+        self._failure_count += 1
+
+    def summaries(self) -> list[RecentRequest]:
+        """Return the requests that were kept."""
+        requests: list[RecentRequest] = []
+        for key, sample in self._failures.items():
+            requests += [summarize(key[2], entry, sample.is_partial) for entry in sample.entries]
+        for sample in self._successes.values():
+            sampled = sample.is_partial or self._has_skipped_apps
+            for entry in sample.entries:
+                requests.append(summarize(OK if entry[_STATUS] else DISCONNECTED, entry, sampled))
+        return requests
+
+
+def _is_own(entry: Entry) -> bool:
+    """Return whether a request is a handshake or a probe, which never reaches a host."""
+    return entry[_HOST] is None and entry[TARGET].startswith(_OWN_PATHS)
+
+
+def _is_listed_by_peer(entry: Entry) -> bool:
+    """Return whether the gateway that served a forwarded request knows all that this one does."""
+    return entry[_FORWARD] is not None and entry[_HOST] is None and not entry[_USER]
+
+
+def _sample_refusal(entry: Entry, sampler: RequestSampler) -> None:
+    """Keep a 4xx response that is not a gateway error, under the kind that says who sent it."""
+    if not entry[_APP]:
+        # The API's other 4xx responses are routine for the CLI and the dashboard.
+        if entry[_STATUS] in (401, 403):
+            sampler.add_failure(API_REFUSED, entry)
+    elif not _is_listed_by_peer(entry):
+        sampler.add_failure(RULE_REFUSED if entry[_CLUSTER] is None else APP_REFUSED, entry)
+
+
+def count(entries: Iterable[Entry], counts: TrafficCounts, sampler: RequestSampler) -> None:
+    """Count finished requests by app and host, and offer them to the sampler."""
     for entry in entries:
         reason, status, duration = entry[_REASON], entry[_STATUS], entry[_DURATION]
         if status >= 500 and entry[_CAUSE]:
             # The client got a login service's own 5xx, which is not an error of the app.
             reason = _AUTH_UNAVAILABLE
-        if (
-            reason is not None
-            or status >= 500
-            or (duration >= SLOW_REQUEST_SECONDS and status != 101)
-        ):
-            kind = reason or (APP_ERROR if status >= 500 else "slow")
-            group = entry[_TENANT], kind
-            if group not in failures:
-                failures[group] = deque(maxlen=MAX_FAILURES_PER_KIND)
-            failures[group].append(entry)
         app_id = entry[_APP]
+        if reason is not None or status >= 500:
+            sampler.add_failure(reason or APP_ERROR, entry)
+        elif status >= 400:
+            _sample_refusal(entry, sampler)
+        elif duration >= SLOW_REQUEST_SECONDS and status != 101:
+            sampler.add_failure("slow", entry)
+        elif app_id:
+            sampler.add_success(app_id, entry)
         if app_id is None:
             continue
         if tenant := entry[_TENANT]:
@@ -307,15 +425,17 @@ def _count_call(entry: Entry, counts: TrafficCounts) -> None:
         histograms.observe(report, entry[_DURATION], prompt, output)
 
 
-def summarize_failure(kind: str, entry: Entry) -> FailedRequest:
-    """Return the summary of a failed or slow request that operators see."""
-    return FailedRequest(
+def summarize(kind: str, entry: Entry, sampled: bool = False) -> RecentRequest:
+    """Return the summary of a request that operators see."""
+    cost, user = entry[_COST], entry[_USER]
+    caller = user.decode("utf-8", "replace") if user else None if cost is None else cost[0]
+    return RecentRequest(
         kind,
         request_id=entry[_REQUEST_ID].decode("ascii"),
         started=entry[0],
         seconds=entry[_DURATION],
         client=entry[_CLIENT],
-        method=entry[_METHOD].decode("latin-1"),
+        method=entry[_METHOD][:_MAX_METHOD].decode("latin-1"),
         hostname=entry[4].decode("latin-1"),
         path=entry[TARGET].partition(b"?")[0][:MAX_PATH].decode("latin-1"),
         status=entry[_STATUS],
@@ -326,6 +446,8 @@ def summarize_failure(kind: str, entry: Entry) -> FailedRequest:
         attempts=entry[18],
         cause=entry[_CAUSE],
         tenant=entry[_TENANT],
+        caller=(caller or "")[:_MAX_TEXT],
+        sampled=sampled,
     )
 
 
@@ -379,6 +501,7 @@ class Formatter:
             route,
             upstream,
             cost,
+            _,
             _,
             _,
             _,

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from smartgw.base.table_quota import TableQuota
 from smartgw.telemetry.app_outcomes import Outcomes
-from smartgw.telemetry.failed_requests import FailedRequestLog
 from smartgw.telemetry.model_counts import CallReport, ModelHistograms, ModelLabels
+from smartgw.telemetry.recent_requests import RecentRequestLog
 
 MAX_KEYS: Final = 1000
 """The maximum number of rows per tenant in each `TrafficCounts` table between two reports."""
@@ -90,7 +90,7 @@ class TrafficCounts:
             and caller.
         models: The histograms of model calls.
         deployments: Calls by catalog, model and deployment id, timed until the first token.
-        failed_requests: The most recent failed requests. `add` does not merge them.
+        recent_requests: The most recent requests. `add` does not merge them.
         variants: Total and failed requests for apps in rollouts, by `VariantKey`.
         tenants: The tenant of each counted app. It stays empty if there is only one tenant.
         quotas: The rows that each tenant holds, by table name.
@@ -106,7 +106,7 @@ class TrafficCounts:
     upstreams: dict[tuple[str, str, str], int] = field(default_factory=dict)
     calls: dict[CallKey, list[int]] = field(default_factory=dict)
     models: dict[ModelLabels, ModelHistograms] = field(default_factory=dict)
-    failed_requests: FailedRequestLog = field(default_factory=FailedRequestLog)
+    recent_requests: RecentRequestLog = field(default_factory=RecentRequestLog)
     variants: dict[VariantKey, list[int]] = field(default_factory=dict)
     tenants: dict[str, str] = field(default_factory=dict)
     quotas: dict[str, TableQuota] = field(default_factory=dict)

@@ -18,6 +18,7 @@ def entry(
     reason: str | None = None,
     cluster: str | None = "c2",
     from_cluster: str | None = None,
+    host_id: str | None = "h1",
 ) -> Entry:
     return (
         start,
@@ -32,7 +33,7 @@ def entry(
         1024,
         request_id,
         app_id,
-        "h1",
+        host_id,
         reason,
         user_agent,
         cluster,
@@ -44,5 +45,6 @@ def entry(
         None,
         "",
         "",
+        None,
         None,
     )

@@ -442,7 +442,7 @@ class WorkerSlot:
                 spawn(self._response_tasks, self._respond(message, self.replica_id))
             case Report(traffic=traffic):
                 self._pool.traffic.add(traffic)
-                self._pool.traffic.failed_requests.add(traffic.failed_requests)
+                self._pool.traffic.recent_requests.add(traffic.recent_requests)
                 self._set_report(message)
 
     async def _respond(self, request: Request, replica_id: str) -> None:

@@ -1,1 +1,1 @@
-"""The traffic and failed requests of the whole installation, and `explain`."""
+"""The traffic and recent requests of the whole installation, and `explain`."""

@@ -16,7 +16,7 @@ from smartgw.control.api.operations import Access, Operation
 from smartgw.control.health.heartbeat import ReportModel
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.traffic.history import TIERS, SeriesKey
-from smartgw.features.traffic.models import FailedRequest
+from smartgw.features.traffic.models import RecentRequest
 from smartgw.features.traffic.recorder import Part, Table
 from smartgw.features.traffic.tally import HEADER_LENGTH
 
@@ -106,7 +106,7 @@ class Series(Answer):
 
 
 class RequestsQuery(Model):
-    """Requests the newest failed requests."""
+    """Requests the newest requests."""
 
     tenants: Tenants
     app_id: str
@@ -115,13 +115,14 @@ class RequestsQuery(Model):
     status: str = ""
     reason: str = ""
     match: str = ""
+    failed: bool = False
     limit: int = Field(ge=1)
 
 
 class Requests(Answer):
-    """Failed requests, newest first."""
+    """Recent requests, newest first."""
 
-    requests: list[FailedRequest]
+    requests: list[RecentRequest]
 
 
 Q = TypeVar("Q", bound=Model)
@@ -130,11 +131,16 @@ A = TypeVar("A", bound=Answer)
 
 @dataclass(frozen=True)
 class QueryType(Generic[Q, A]):
-    """A kind of query, with the models of its parameters and of its answer."""
+    """A kind of query, with the models of its parameters and of its answer.
+
+    Attributes:
+        is_live: Whether callers need a new answer every time.
+    """
 
     name: str
     query: type[Q]
     answer: type[A]
+    is_live: bool = False
 
     @cached_property
     def operation(self) -> Operation:
@@ -156,4 +162,4 @@ HOSTS: Final = QueryType("traffic_hosts", HostsQuery, HostPage)
 MINUTE: Final = QueryType("traffic_minute", MinuteQuery, Traffic)
 DEPLOYMENTS: Final = QueryType("traffic_deployments", DeploymentsQuery, Deployments)
 SERIES: Final = QueryType("traffic_series", SeriesQuery, Series)
-REQUESTS: Final = QueryType("traffic_requests", RequestsQuery, Requests)
+REQUESTS: Final = QueryType("traffic_requests", RequestsQuery, Requests, is_live=True)

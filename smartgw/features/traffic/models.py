@@ -70,8 +70,8 @@ class TrafficHistoryQuery(Model):
     gateway: GatewayFilter = ""
 
 
-class FailedRequestQuery(Model):
-    """Selects failed requests."""
+class RecentRequestQuery(Model):
+    """Selects recent requests."""
 
     app: AppFilter = ""
     id: str = Field(
@@ -84,13 +84,17 @@ class FailedRequestQuery(Model):
         description="Only this status, such as `503`, or this class, such as `5xx`.",
     )
     reason: str = Field(
-        default="", max_length=64, description="Only this error reason, `app_error` or `slow`."
+        default="", max_length=64, description="Only this `reason`, such as `no_upstream`."
+    )
+    failed: bool = Field(
+        default=False,
+        description="Only requests that failed, were refused or took more than a second.",
     )
     match: str = Field(
         default="",
         max_length=300,
         description="Only requests with this text in their method, URL, status, reason, client "
-        "address or ID.",
+        "address, caller or ID.",
     )
     gateway: GatewayFilter = ""
     limit: PageSize = 50
@@ -266,8 +270,8 @@ class HostList(TablePage):
     hosts: list[ListedHost]
 
 
-class FailedRequest(Model):
-    """A request that failed, was rejected or took more than a second."""
+class RecentRequest(Model):
+    """A finished request."""
 
     request_id: str = Field(examples=["5f0c1e2d3b4a5968"])
     time: Time
@@ -275,6 +279,9 @@ class FailedRequest(Model):
         examples=[0.012], description="The time until the last byte of the response."
     )
     client_ip: str = Field(examples=["203.0.113.7"])
+    caller: str | None = Field(
+        examples=["anna"], description="The signed-in user, or the ID of the API key."
+    )
     method: str = Field(examples=["GET"])
     hostname: str = Field(examples=["shop.smart-app.example"])
     path: str = Field(
@@ -285,7 +292,8 @@ class FailedRequest(Model):
     )
     reason: str = Field(
         examples=["no_upstream"],
-        description="The gateway's error reason, or `app_error` or `slow`.",
+        description="The gateway's error reason, or `ok`, `slow`, `disconnected`, `app_error` (the "
+        "app's 5xx), `app_refused` (the app's 4xx), `rule_refused` or `api_refused`.",
     )
     message: str = Field(examples=["No healthy host is available for this app."])
     app_id: str | None = Field(examples=["shop"])
@@ -298,10 +306,12 @@ class FailedRequest(Model):
         examples=[1], description="The number of hosts and clusters that were tried."
     )
     gateway: str | None = Field(examples=["eu-1/gw-1"], description="Null for tenants.")
+    sampled: bool = Field(description="Whether similar requests at that time were left out.")
 
 
-class FailedRequestList(Model):
-    """Failed requests, newest first."""
+class RecentRequestList(Model):
+    """Recent requests, newest first."""
 
     coverage: Coverage
-    requests: list[FailedRequest]
+    sampled: bool = Field(description="Whether requests were left out because of load.")
+    requests: list[RecentRequest]

@@ -87,7 +87,7 @@ class Peers:
     async def query_cached(
         self, kind: QueryType[Q, A], query: Q, among: Collection[str], *, tenants: Tenants
     ) -> dict[str, A]:
-        """Like `query_all`, but the answers may be a few seconds old.
+        """Like `query_all`, but the answers may be a few seconds old unless the kind is live.
 
         Args:
             tenants: The caller's tenants, or None for a platform token.
@@ -99,6 +99,8 @@ class Peers:
                 tenants, asyncio.Semaphore(MAX_CONCURRENT_PER_TENANT)
             )
         async with slots:
+            if kind.is_live:
+                return await self.query_all(kind, query, among)
             return await self._results.get(key, lambda: self.query_all(kind, query, among))
 
     async def query_all(

@@ -549,6 +549,7 @@ def test_access_log_fields_are_documented() -> None:
         "",
         "",
         None,
+        None,
     )
     line, _ = Formatter().lines([entry], 0.0)
     assert first_column_names(section("reference/access-log.md", "## Log fields")) == list(

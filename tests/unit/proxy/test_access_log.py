@@ -24,12 +24,12 @@ from smartgw.proxy.log_line import (
     MAX_FAILURES_PER_KIND,
     Entry,
     Formatter,
-    summarize_failure,
+    summarize,
 )
-from smartgw.telemetry.failed_requests import (
+from smartgw.telemetry.recent_requests import (
     MAX_REQUESTS_PER_KIND,
     RETENTION_SECONDS,
-    FailedRequestLog,
+    RecentRequestLog,
 )
 from tests.support.access_log import entry
 from tests.support.servers import WAIT_TIMEOUT
@@ -146,8 +146,8 @@ async def test_off_keeps_nothing() -> None:
     assert log.take_traffic().hosts == {}
 
 
-def test_failed_requests_are_retained() -> None:
-    """Recent errors, rejections and slow responses are kept without queries."""
+def test_recent_requests_are_retained() -> None:
+    """Requests of any status are kept without queries."""
     log = AccessLog("off")
     good = entry(target=b"/?token=secret")
     for status, seconds, reason in (
@@ -157,11 +157,11 @@ def test_failed_requests_are_retained() -> None:
         log.append((good[0], seconds, *good[2:7], status, *good[8:13], reason, *good[14:]))
     while log._flush_slice():
         pass
-    recent = FailedRequestLog()
-    recent.add(log.take_traffic().failed_requests)
+    recent = RecentRequestLog()
+    recent.add(log.take_traffic().recent_requests)
     found = recent.find(MAX_FAILURES_PER_KIND * 2, app_id="shop")
     assert Counter(request.kind for request in found) == {
-        **{"app_error": 1, "slow": 1},
+        **{"app_error": 1, "slow": 1, "ok": 2},
         "rate_limited": MAX_FAILURES_PER_KIND,
     }
     assert {request.path for request in found} == {"/"}
@@ -172,7 +172,7 @@ def test_failed_requests_are_retained() -> None:
 def test_a_flood_evicts_only_failures_of_its_own_tenant_and_reason() -> None:
     """This holds in the worker's buffer and in the gateway's log."""
     log = AccessLog("off")
-    recent = FailedRequestLog()
+    recent = RecentRequestLog()
     good = entry()
 
     def fail(tenant: str, status: int, reason: str, times: int) -> None:
@@ -185,7 +185,7 @@ def test_a_flood_evicts_only_failures_of_its_own_tenant_and_reason() -> None:
         fail("noisy", 503, "no_upstream", 150)
         while log._flush_slice():
             pass
-        recent.add(log.take_traffic().failed_requests)
+        recent.add(log.take_traffic().recent_requests)
     assert len(recent.find(9, status="5xx", tenants=["quiet"])) == 3
     assert 900 < len(recent.find(9_999, tenants=["noisy"])) <= MAX_REQUESTS_PER_KIND
     recent.expire(good[0] + RETENTION_SECONDS - 60)
@@ -356,11 +356,11 @@ async def test_flushing_pauses_until_the_next_entry(tmp_path: Path) -> None:
 
 def test_failed_requests_are_bounded_however_many_tenants_fail() -> None:
     """The tenants with the most requests make room."""
-    request = summarize_failure("slow", entry())
-    recent = FailedRequestLog()
+    request = summarize("slow", entry())
+    recent = RecentRequestLog()
     recent.add([request._replace(tenant="quiet")] * 3)
     for number in range(600):
         recent.add([request._replace(tenant=f"noisy-{number}")] * 60)
-    assert len(list(recent)) == 20_000
+    assert 19_000 <= len(list(recent)) <= 20_000
     assert len(recent.find(99, tenants=["quiet"])) == 3
-    assert len(recent.find(99, tenants=["noisy-599"])) >= 33
+    assert len(recent.find(99, tenants=["noisy-599"])) >= 31

@@ -1,6 +1,7 @@
 """Answers queries about this gateway's share of the installation."""
 
 import asyncio
+import contextlib
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -18,10 +19,13 @@ from smartgw.features.traffic.messages import MAX_RANKED
 from smartgw.features.traffic.peers import Peers
 from smartgw.features.traffic.recorder import Recorder, Table, part_key
 from smartgw.features.traffic.tally import Tally
-from smartgw.telemetry.failed_requests import MESSAGES, FailedRequest
+from smartgw.telemetry.recent_requests import APP_REFUSED, MESSAGES, RecentRequest
 
 _HOSTS_MAX_AGE_SECONDS = 60
 """Hosts are listed again at least this often, because clock skew is shown without a change."""
+_DENIED = (401, 403)
+_FLUSH_SECONDS = 0.25
+"""Readers of recent requests make the workers report at most this often."""
 
 
 class LocalAnswers:
@@ -33,6 +37,7 @@ class LocalAnswers:
         self._hosts = hosts
         self._listed_version = ""
         self._listed_hosts: Sequence[HostRecord] = ()
+        self._next_flush = 0.0
 
     def serve(self, peers: Peers) -> None:
         """Register the handlers."""
@@ -114,8 +119,16 @@ class LocalAnswers:
         return messages.Series.model_construct(steps=list(steps.items()), partial=partial)
 
     async def _requests(self, query: messages.RequestsQuery) -> messages.Requests:
+        if time.monotonic() >= self._next_flush:
+            self._next_flush = time.monotonic() + _FLUSH_SECONDS
+            # A stuck worker must not make this gateway miss the caller's deadline.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_FLUSH_SECONDS):
+                    await self._context.monitor.flush()
         found = self._context.monitor.requests.find(
             query.limit,
+            now=time.monotonic(),
+            failed=query.failed,
             request_id=query.request_id,
             app_id=query.app_id,
             host_id=query.host_id,
@@ -126,21 +139,26 @@ class LocalAnswers:
         )
         requests = []
         async for request in slices.sliced(found):
-            # The cause may name the platform's authentication service.
-            shown = request if query.tenants is None else request._replace(cause="")
+            # Other causes may name the platform's authentication service.
+            may_see_cause = query.tenants is None or request.status in _DENIED
+            shown = request if may_see_cause else request._replace(cause="")
             requests.append(_describe(shown, self._context.heartbeat.name))
         return messages.Requests(requests=requests)
 
 
-def _describe(request: FailedRequest, gateway: str) -> models.FailedRequest:
+def _describe(request: RecentRequest, gateway: str) -> models.RecentRequest:
     message = MESSAGES[request.kind]
+    if request.status in _DENIED and request.kind != APP_REFUSED:
+        message = f"The gateway refused this request. {message}"
     if request.cause:
-        message += f" Cause: {request.cause}."
-    return models.FailedRequest(
+        message += f" Cause: {request.cause.removesuffix('.')}."
+    return models.RecentRequest(
         request_id=request.request_id,
         time=rfc3339(request.started + time.time() - time.monotonic()),
         duration_seconds=round(request.seconds, 3),
         client_ip=request.client,
+        caller=request.caller or None,
+        sampled=request.sampled,
         method=request.method,
         hostname=request.hostname,
         path=request.path,

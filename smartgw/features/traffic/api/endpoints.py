@@ -18,7 +18,7 @@ from smartgw.features.traffic.peers import Peers
 
 
 class TrafficApi(Endpoints, tag="gateway"):
-    """Traffic, apps, hosts and failed requests across the installation."""
+    """Traffic, apps, hosts and recent requests across the installation."""
 
     def __init__(self, context: Context, peers: Peers, collector: Collector) -> None:
         self._context = context
@@ -101,16 +101,15 @@ class TrafficApi(Endpoints, tag="gateway"):
     @endpoint(
         "GET",
         "/api/v3/requests",
-        ResponseSpec(200, "The requests, newest first.", models.FailedRequestList),
+        ResponseSpec(200, "The requests, newest first.", models.RecentRequestList),
         scope=OperationScope.TENANTS,
     )
-    async def list_failed_requests(
-        self, call: ApiRequest, query: models.FailedRequestQuery
-    ) -> Reply:
-        """List the failed requests of all gateways.
+    async def list_requests(self, call: ApiRequest, query: models.RecentRequestQuery) -> Reply:
+        """List the recent requests of all gateways.
 
-        Returns recent requests that failed, were rejected or took more than a second. Tenants get
-        the requests for their own apps. Without `gateway`, each gateway contributes up to 200.
+        Returns requests of any status, which are sampled under load. Tenants get the requests for
+        their own apps. Without `gateway`, each gateway contributes up to 200. If the last ten
+        seconds have more matches than `limit`, apps share the list equally.
         """
         return Reply(await self._view(call, query.gateway).requests(query))
 

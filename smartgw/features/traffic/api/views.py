@@ -4,6 +4,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
+from datetime import datetime
 from itertools import chain
 from typing import Any, Final, TypeVar
 
@@ -31,7 +32,7 @@ from smartgw.features.traffic.recorder import (
 )
 from smartgw.features.traffic.tally import Tally
 from smartgw.routing.model_catalog import Deployment, ModelCatalog
-from smartgw.telemetry.failed_requests import MESSAGES
+from smartgw.telemetry.recent_requests import FRESH_SECONDS, MESSAGES, list_priority
 
 Json = dict[str, Any]
 T = TypeVar("T")
@@ -52,7 +53,7 @@ _TRAFFIC_COLUMNS: Final[Mapping[str, Callable[[Tally], float | None]]] = {
     "p95_ms": lambda tally: tally.latency_ms(0.95),
 }
 _ROWS_PER_QUERY: Final = 200
-"""This many IDs or failed requests fit in one NATS message."""
+"""This many IDs or requests fit in one NATS message."""
 _URGENCY: Final = (LiveState.DOWN, LiveState.DEGRADED, LiveState.LIVE, LiveState.PENDING)
 _DEGRADED_RATIO: Final = 0.25
 """A reachable deployment is degraded if this share of its recent calls failed."""
@@ -393,13 +394,15 @@ class View:
         row = self._shown_host(key).as_json() | {"stats": self._stats(traffic)}
         return row if self._tenants is None else row | {"gateway": None, "address": None}
 
-    # ---- failed requests ----
+    # ---- recent requests ----
 
-    async def requests(self, query: models.FailedRequestQuery) -> Json:
-        """Return a `FailedRequestList`."""
+    async def requests(self, query: models.RecentRequestQuery) -> Json:
+        """Return a `RecentRequestList`."""
         if query.reason and query.reason not in MESSAGES:
             raise bad_parameter(
-                "reason", "reason: must be app_error, slow or an error reason, such as no_upstream"
+                "reason",
+                "reason: must be ok, slow, app_error, app_refused or an error reason, "
+                "such as no_upstream",
             )
         if query.app:
             self._find_app(query.app)
@@ -413,17 +416,20 @@ class View:
             status=query.status,
             reason=query.reason,
             match=query.match,
+            failed=query.failed,
             limit=query.limit if self._gateway else min(query.limit, _ROWS_PER_QUERY),
         )
         answers = (await self._query(messages.REQUESTS, peer_query)).values()
         found = _without_forwarding_copies([item for answer in answers for item in answer.requests])
-        found.sort(key=lambda request: request.time, reverse=True)
-        rows = [self._request_row(item) async for item in slices.sliced(found[: query.limit])]
+        found = _fair_share(found, query.limit, self._now)
+        rows = [self._request_row(item) async for item in slices.sliced(found)]
         # The filter must not reveal the name of a host that the rows hide.
         rows = [row for row in rows if query.host in ("", row["host_id"])]
-        return {"coverage": self._coverage(), "requests": rows}
+        is_crowded = len(rows) >= _ROWS_PER_QUERY and _age(found[-1], self._now) <= FRESH_SECONDS
+        sampled = is_crowded or any(row["sampled"] for row in rows)
+        return {"coverage": self._coverage(), "sampled": sampled, "requests": rows}
 
-    def _request_row(self, request: models.FailedRequest) -> Json:
+    def _request_row(self, request: models.RecentRequest) -> Json:
         row = request.model_dump()
         if self._tenants is None:
             return row
@@ -524,18 +530,47 @@ def _deployment_health(
     return status.state.value, status.message
 
 
-def _without_forwarding_copies(requests: list[models.FailedRequest]) -> list[models.FailedRequest]:
+def _without_forwarding_copies(requests: list[models.RecentRequest]) -> list[models.RecentRequest]:
     """Drop a forwarding gateway's record of a request if the serving gateway has the same."""
     served = {
-        (request.request_id, request.status, request.from_cluster)
+        (request.request_id, request.status, request.from_cluster): request
         for request in requests
         if request.from_cluster is not None
     }
+    kept = []
+    callers = {}
+    for request in requests:
+        cluster = _cluster_of(request.gateway)
+        copy = served.get((request.request_id, request.status, cluster))
+        # A request from a sibling gateway names its own cluster as the sender.
+        if copy is None or request.from_cluster == cluster:
+            kept.append(request)
+        elif request.caller:  # only the gateway that ran the guards may know the user
+            callers[id(copy)] = request.caller
     return [
-        request
-        for request in requests
-        if (request.request_id, request.status, _cluster_of(request.gateway)) not in served
+        item.model_copy(update={"caller": callers[id(item)]}) if id(item) in callers else item
+        for item in kept
     ]
+
+
+def _age(request: models.RecentRequest, now: float) -> float:
+    """Return the seconds since a request ended."""
+    return now - datetime.fromisoformat(request.time).timestamp() - request.duration_seconds
+
+
+def _fair_share(
+    requests: list[models.RecentRequest], limit: int, now: float
+) -> list[models.RecentRequest]:
+    """Return the `limit` requests that `list_priority` prefers, newest first."""
+    newest = sorted(requests, key=lambda request: request.time, reverse=True)
+    newer: Counter[tuple[str | None, str]] = Counter()
+    priorities = []
+    for index, request in enumerate(newest):
+        queue = request.app_id, request.reason
+        priorities.append((list_priority(request.reason, _age(request, now), newer[queue]), index))
+        newer[queue] += 1
+    chosen = sorted(index for _, index in sorted(priorities)[:limit])
+    return [newest[index] for index in chosen]
 
 
 def _point(tally: Tally | None, seconds: float) -> Mapping[str, float | None]:

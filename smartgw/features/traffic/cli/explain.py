@@ -2,6 +2,7 @@
 
 import argparse
 import re
+import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
@@ -191,7 +192,7 @@ def _explain_id(
     raise CommandError(
         f"{text} was not found{' on the gateways that responded' if has_unreachable else ''}: it "
         "is not an "
-        "app, host, cluster, gateway or recently failed "
+        "app, host, cluster, gateway or recent "
         f"request{'' if suggested_host is None else f'; did you mean {suggested_host}?'}"
     )
 
@@ -391,7 +392,8 @@ def _describe_id(results: Sequence[Mapping[str, Any]], text: str) -> Iterator[st
         yield from _request(_gateway_name(gateway), request)
     for _, request in requests[:1]:
         url = f"{request['hostname']}{request['path']}"
-        yield f"See what happens now: smartgw explain {url} --method {request['method']}"
+        method = shlex.quote(request["method"])
+        yield f"See what happens now: smartgw explain {shlex.quote(url)} --method {method}"
     listed = next((gateway["listed"] for gateway in responses if gateway["listed"]), None)
     if listed is not None:
         yield f"cluster {text} is {listed['state']}"
@@ -411,6 +413,8 @@ def _request(name: str, request: Mapping[str, Any]) -> Iterator[str]:
     url = f"{request['hostname']}{request['path']}"
     yield from with_label("  why        ", request["message"])
     yield from with_label("  request    ", f"{request['method']} {url} from {request['client_ip']}")
+    if request["caller"]:
+        yield from with_label("  caller     ", request["caller"])
     yield f"  when       {request['time']}, took {request['duration_seconds']} s"
     details = [
         *([f"app {request['app_id']}"] if request["app_id"] else []),

@@ -1,49 +1,141 @@
-"""`smartgw requests`: lists recent failed requests."""
+"""`smartgw requests`: lists or follows recent requests."""
 
 import argparse
+import json
+import sys
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
 from urllib.parse import urlencode
 
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, segment, select_gateway
+from smartgw.client.errors import CommandError
 from smartgw.client.names import not_found
-from smartgw.client.output import print_result, table
+from smartgw.client.output import print_error, sanitize
 from smartgw.client.parser import Command, argument
-from smartgw.client.traffic import warn_about_coverage
+from smartgw.client.traffic import milliseconds, warn_about_coverage
 
 EXAMPLES = """\
-Lists the requests on all gateways that failed, were rejected or took more than a second, newest
-first. For details, pass a request ID to `smartgw explain`.
+Lists recent requests of any status on all gateways, with the newest last. Under load, the list is
+a sample. For details, pass a request ID to `smartgw explain`. --json prints one object per line.
 
 examples:
+  smartgw requests --app shop --follow
   smartgw requests --status 5xx
   smartgw requests --app shop --reason rate_limited
   smartgw requests --match /checkout --json
 """
+POLL_SECONDS = 1.0
+_FOLLOW_LIMIT = 200
+_MAX_REMEMBERED = 20_000
 _PARAMS = ("app", "status", "reason", "match", "limit")
-_HEADINGS = ("TIME (UTC)", "STATUS", "REASON", "REQUEST ID", "REQUEST")
+# Fixed widths keep the rows of later polls aligned.
+_ROW = "{:<10}  {:<6}  {:>8}  {:<14}  {:<15}  {:<12}  {:<20}  {:<20}  {}"
+_HEADINGS = (
+    *("TIME (UTC)", "STATUS", "DURATION", "REASON", "CLIENT", "CALLER"),
+    *("CLUSTER/HOST", "REQUEST ID", "REQUEST"),
+)
+_SAMPLED = "traffic is heavy, so this is a sample; the access log has every request"
+
+Request = Mapping[str, Any]
+_Identity = tuple[str, int, str, str]
+
+
+class SeenRequests:
+    """Finds the new requests in overlapping lists.
+
+    Two gateways may report a forwarded request with different times, so times are not compared. A
+    client may reuse an ID, so equal requests are counted.
+    """
+
+    def __init__(self) -> None:
+        self._counts: dict[_Identity, int] = {}
+
+    def take_new(self, requests: Sequence[Request]) -> list[Request]:
+        """Return the requests that no earlier list had. Both lists are oldest first."""
+        listed: Counter[_Identity] = Counter()
+        new = []
+        for request in requests:
+            key = request["request_id"], request["status"], request["hostname"], request["path"]
+            listed[key] += 1
+            known = self._counts.pop(key, 0)
+            self._counts[key] = max(known, listed[key])
+            if listed[key] > known:
+                new.append(request)
+        for key in list(self._counts)[:-_MAX_REMEMBERED]:
+            del self._counts[key]
+        return new
 
 
 def run(args: argparse.Namespace) -> int:
     params = {name: value for name in _PARAMS if (value := getattr(args, name)) is not None}
     api = ApiClient(select_gateway(args))
-    response = api.get(f"/api/v3/requests?{urlencode(params)}")
+    if args.follow:
+        params["limit"] = max(args.limit, _FOLLOW_LIMIT)
+    path = f"/api/v3/requests?{urlencode(params)}"
+    response = api.get(path)
     # A deleted app may still have requests, so the name is checked only if there are none.
     is_empty = args.app and not response["requests"]
     if is_empty and api.request("GET", f"/api/v3/apps/{segment(args.app)}").status == 404:
         raise not_found(api, "app", args.app)
-    warn_about_coverage("requests", response)
-    rows = [
-        (
-            request["time"][11:19],
-            str(request["status"] or "-"),
-            request["reason"],
-            request["request_id"],
-            f"{request['method']} {request['hostname']}{request['path']}",
-        )
-        for request in response["requests"]
-    ]
-    lines = table([_HEADINGS, *rows]) if rows else ["No failed requests found."]
-    print_result(args, response, lines)
+    _warn(response, None)
+    if not args.json:
+        has_rows = response["requests"] or args.follow
+        print(_ROW.format(*_HEADINGS) if has_rows else "No requests found.")
+    _print(response["requests"][: args.limit][::-1], as_json=args.json)
+    if args.follow:
+        with suppress(KeyboardInterrupt):
+            _follow(api, path, response, as_json=args.json)
     return 0
+
+
+def _follow(api: ApiClient, path: str, previous: Mapping[str, Any], *, as_json: bool) -> None:
+    seen = SeenRequests()
+    seen.take_new(previous["requests"][::-1])
+    is_failing = False
+    while True:
+        time.sleep(POLL_SECONDS)
+        try:
+            response = api.get(path)
+        except CommandError as error:  # the gateway may be restarting
+            if not is_failing:
+                print_error("smartgw requests", f"{error}; retrying")
+            is_failing = True
+            continue
+        is_failing = False
+        _warn(response, previous)
+        _print(seen.take_new(response["requests"][::-1]), as_json=as_json)
+        previous = response
+
+
+def _warn(response: Mapping[str, Any], previous: Mapping[str, Any] | None) -> None:
+    """Say why requests are missing, unless that was also true of the previous response."""
+    if previous is None or response["coverage"] != previous["coverage"]:
+        warn_about_coverage("requests", response)
+    if response["sampled"] and (previous is None or not previous["sampled"]):
+        print_error("smartgw requests", _SAMPLED)
+
+
+def _print(requests: Sequence[Request], *, as_json: bool) -> None:
+    for request in requests:
+        print(json.dumps(request) if as_json else sanitize(_row(request)))
+    sys.stdout.flush()
+
+
+def _row(request: Request) -> str:
+    return _ROW.format(
+        request["time"][11:19],
+        request["status"] or "-",
+        milliseconds(1000 * request["duration_seconds"]),
+        request["reason"],
+        request["client_ip"],
+        request["caller"] or "-",
+        "/".join(filter(None, (request["cluster"], request["host_id"]))) or "-",
+        request["request_id"],
+        f"{request['method']} {request['hostname']}{request['path']}",
+    )
 
 
 COMMAND = Command(
@@ -51,9 +143,12 @@ COMMAND = Command(
     arguments=(
         argument("--app", help="only requests for this app"),
         argument("--status", help="only this status or class, such as 503 or 5xx"),
-        argument("--reason", help="only this error reason, app_error or slow"),
+        argument("--reason", help="only this reason, such as no_upstream, app_error or slow"),
         argument("--match", metavar="TEXT", help="search the URL, client address and request ID"),
-        argument("--limit", type=int, metavar="N", help="number of requests (default: 50)"),
+        argument("--follow", action="store_true", help="keep printing new requests until Ctrl-C"),
+        argument(
+            "--limit", type=int, default=50, metavar="N", help="number of requests (default: 50)"
+        ),
         *GATEWAY_OPTIONS,
     ),
     run=run,

@@ -248,6 +248,30 @@ async def test_filters_find_failures_behind_a_scan(
 
 
 @as_operator_and_tenant
+async def test_the_requests_page_shows_a_webhook_as_it_happens(
+    user: str, federation: Federation, gateway: Gateway, app: str, chromium: Chromium
+) -> None:
+    refusal = b"HTTP/1.1 422 Unprocessable Content\r\nContent-Length: 0\r\n\r\n"
+    host = federation.host("c2", app, respond_raw(refusal))
+    async with (
+        traffic(gateway, OTHER_APP),
+        open_as(user, chromium, gateway, "requests") as dashboard,
+    ):
+        await dashboard.wait_text("as they happen")
+        if user == "operator":
+            await dashboard.wait_text("POST /cart")
+        assert gateway.request(Federation.hostname(app), f"/hook/{user}", "POST").status == 422
+        await dashboard.wait_text(f"POST /hook/{user}")
+        await dashboard.click(app)
+        await dashboard.wait_text(f"App: {app}")
+        await dashboard.wait_no_text("POST /cart")
+        await dashboard.wait_text(host.host_id)
+        await assert_accessible(dashboard)
+        await dashboard.click("Explain", within=f"/hook/{user}")
+        await dashboard.wait_text("The app itself returned this status", DIALOG)
+
+
+@as_operator_and_tenant
 async def test_an_app_page_explains_failed_requests(
     user: str, federation: Federation, gateway: Gateway, app: str, chromium: Chromium
 ) -> None:
@@ -265,7 +289,7 @@ async def test_an_app_page_explains_failed_requests(
         assert await dashboard.can_click(f"Drain {host.host_id}") == (user == "operator")
         await assert_accessible(dashboard)
 
-        await dashboard.click("View all failed requests")
+        await dashboard.click("View all requests")
         await dashboard.wait_text("Explain a URL")
         await dashboard.click("Explain", within="/<b>cart")
         await dashboard.wait_text("The response came from the app", DIALOG)
@@ -273,7 +297,7 @@ async def test_an_app_page_explains_failed_requests(
         await assert_accessible(dashboard)
         await dashboard.click("Close")
         await dashboard.click("4xx")
-        await dashboard.wait_text("No failed requests")
+        await dashboard.wait_text("No requests")
 
         await dashboard.click("Explain a URL")
         await dashboard.fill("URL", "https://nothing.invalid/a b")

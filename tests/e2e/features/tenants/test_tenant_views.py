@@ -270,7 +270,7 @@ def test_failed_requests_are_filtered_before_the_limit(
     wait_until(lambda: own in listed("--match /CHECKOUT"))
     for options in ("--status 5xx", "--status 503", "--reason no_upstream", "--match healthy"):
         assert "no_upstream" in listed(options)
-    assert listed(f"--match {HIDDEN}") == "No failed requests found.\n"
+    assert listed(f"--match {HIDDEN}") == "No requests found.\n"
     assert world.platform.call("GET", "requests?reason=no_upstraem").status == 400
 
 

@@ -90,7 +90,7 @@ class ApiOperation:
         } | resources
         query_names = (parameter["name"] for parameter in parameters if parameter["in"] == "query")
         # In these operations, `gateway` is a filter that only the platform may use.
-        is_filter = self.name in ("list_hosts", "list_failed_requests", "read_traffic_history")
+        is_filter = self.name in ("list_hosts", "list_requests", "read_traffic_history")
         filled = ("tenant",) if is_filter else ("tenant", "gateway")
         query = "&".join(f"{name}={tenant}" for name in query_names if name in filled)
         body = {

@@ -2,13 +2,18 @@
 
 import json
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 import pytest
 
+from smartgw.cli.main import main
 from smartgw.features.traffic.service import FILE_NAME, SAVE_SECONDS
 from tests.support.api import issuer
 from tests.support.federation import Federation
@@ -64,6 +69,8 @@ class Api(GatewayApi):
 def reply_or_fail(connection: Connection, request: Request) -> None:
     if request.raw_target.startswith(b"/fail"):
         connection.send(b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n")
+    elif request.raw_target.startswith(b"/webhook"):
+        connection.send(b"HTTP/1.1 422 Unprocessable Content\r\nContent-Length: 0\r\n\r\n")
     else:
         connection.reply()
 
@@ -125,7 +132,7 @@ def test_a_forwarded_request_counts_once(installation: Installation) -> None:
     assert [cluster["hosts"]["healthy"] for cluster in summary["clusters"]] == [0, 1]
     (row,) = east.get(f"hosts?app={host.app}")["hosts"]
     assert (row["cluster"], row["address"], row["stats"]["requests"]) == ("west", host.address, 12)
-    failed = east.get(f"requests?app={host.app}")["requests"]
+    failed = east.get(f"requests?app={host.app}&failed=true")["requests"]
     assert [(item["host_id"], item["from_cluster"]) for item in failed] == [
         (host.host_id, "east")
     ] * 2
@@ -296,3 +303,48 @@ def test_history_survives_an_upgrade_a_restart_and_a_crash(tmp_path: Path) -> No
     finally:
         clean_up_gateways(second, first)
         cluster.stop()
+
+
+def test_a_webhook_is_followed_while_another_app_is_busy(
+    installation: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    east = installation.east
+    quiet, busy = installation.host("hooks"), installation.host("hooks")
+    endpoint = f"127.0.0.1:{east.gateway.internal_port}"
+    access = ["--endpoint", endpoint, "--token", issuer.token(tenants=["hooks"])]
+    command = [sys.executable, "-m", "smartgw", "requests", *access]
+    output, notes = tmp_path / "output", tmp_path / "notes"
+    done = Event()
+
+    def load() -> None:
+        while not done.is_set():
+            installation.west.gateway.request(busy.hostname)
+
+    def followed() -> list[dict[str, Any]]:
+        rows = map(json.loads, output.read_text().split("\n")[:-1])
+        return [row for row in rows if row["app_id"] == quiet.app]
+
+    with output.open("w") as stdout, notes.open("w") as stderr, ThreadPoolExecutor() as pool:
+        follower = subprocess.Popen([*command, "--follow", "--json"], stdout=stdout, stderr=stderr)
+        try:
+            for _ in range(4):
+                pool.submit(load)
+            wait_until(lambda: "this is a sample" in notes.read_text(), description=notes.read_text)
+            response = east.gateway.request(quiet.hostname, "/webhook?token=secret", "POST")
+            wait_until(lambda: bool(followed()))
+            send(east.gateway, quiet.app, 1)
+            wait_until(lambda: len(followed()) > 1)
+        finally:
+            done.set()
+            follower.terminate()
+            follower.wait()
+    webhook, success = followed()
+    assert (webhook["status"], webhook["path"], success["status"]) == (422, "/webhook", 200)
+    assert (webhook["host_id"], webhook["cluster"]) == (quiet.host_id, "west")
+    assert webhook["request_id"] == response.header("x-request-id")
+    assert main(["explain", webhook["request_id"], *access]) == 0
+    assert "The app itself returned this status" in " ".join(capsys.readouterr().out.split())
+    assert main(["requests", "--app", "typo", *access]) == 1
+    assert "typo" in capsys.readouterr().err
+    assert "secret" not in output.read_text()
+    assert "smartgw/peer" not in str(installation.west.get("requests?match=well-known"))

@@ -5,7 +5,7 @@ import pytest
 from smartgw.features.models import usage
 from smartgw.features.models.usage import UsageBook, UsageKey
 from smartgw.proxy.access_log import AccessLog
-from smartgw.proxy.log_line import build_log_entry, count
+from smartgw.proxy.log_line import RequestSampler, build_log_entry, count
 from smartgw.proxy.worker.channel import FrameDecoder, Report, encode
 from smartgw.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
 from tests.support.access_log import entry
@@ -31,7 +31,7 @@ async def test_a_call_keeps_its_row_from_the_request_to_the_ledger() -> None:
             )
             counts.count("flood", f"host{number}", 200, 0.1)
         if worker:
-            count([build_log_entry(exchange, 0.1, "c1")], counts, {})
+            count([build_log_entry(exchange, 0.1, "c1")], counts, RequestSampler())
         (report,) = FrameDecoder().feed(encode(Report({}, counts)))
         assert isinstance(report, Report)
         total.add(report.traffic)
@@ -52,7 +52,14 @@ async def test_usage_is_counted_when_a_flood_overflows_the_log() -> None:
     log.start()
     local = entry()
     log.append(
-        (*local[:16], None, *local[17:21], ("key", 9, 9, None, None, None, 0, 0), "quiet", "", None)
+        (
+            *local[:16],
+            None,
+            *local[17:21],
+            ("key", 9, 9, None, None, None, 0, 0),
+            "quiet",
+            *local[23:],
+        )
     )
     for _ in range(100):
         log.append(entry(app_id="flood"))

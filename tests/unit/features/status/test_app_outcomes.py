@@ -14,7 +14,7 @@ from smartgw.features.apps.records import App, app_key
 from smartgw.features.status.apps.decide import REQUESTS_FAILING, SERVED, fault, with_outcomes
 from smartgw.features.status.apps.findings import app_findings
 from smartgw.features.status.apps.outcomes import RecentOutcomes
-from smartgw.proxy.log_line import count
+from smartgw.proxy.log_line import RequestSampler, count
 from smartgw.state.config_state import ConfigState
 from smartgw.telemetry.problem import MAX_PROBLEMS
 from smartgw.telemetry.traffic_counts import TrafficCounts
@@ -88,7 +88,9 @@ async def simulate(*traffic: Traffic) -> tuple[list[Gateway], str]:
         for number, gateway in enumerate(gateways):
             counts = TrafficCounts()
             for item in traffic:
-                count(item.entries(second) if item.gateway == number else (), counts, {})
+                count(
+                    item.entries(second) if item.gateway == number else (), counts, RequestSampler()
+                )
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(time, "monotonic", float(second).__float__)
                 gateway.outcomes.record(counts)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from smartgw.proxy.auth.token_cache import REFRESH_AFTER_SECONDS, STALE_AFTER_SECONDS
-from smartgw.proxy.log_line import build_log_entry, count
+from smartgw.proxy.log_line import RequestSampler, build_log_entry, count
 from smartgw.settings.core import AuthConfig
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.api import issuer as issuing
@@ -251,7 +251,7 @@ async def test_a_rejected_token_is_counted_under_its_caller(proxy: InProcessProx
             exchange = proxy.exchange("shop", bearer(credential))
             proxy.proxy.accept(exchange)
             assert await proxy.outcome(exchange) != ADMITTED
-            count([build_log_entry(exchange, 0.1, "c1")], counts, {})
+            count([build_log_entry(exchange, 0.1, "c1")], counts, RequestSampler())
     assert {key[1:3]: numbers[0] for key, numbers in counts.calls.items()} == {
         (f"{issuing.NAME} anna", 403): 2,
         (f"{issuing.NAME} s1", 403): 2,

@@ -20,7 +20,7 @@ import { certificatesCard, domainsCard, keysCard, routesCard, usageCard } from "
 import { budgetsCard, loadBudgets, loadModels, modelsCard } from "./app/models.js";
 import { hostColumns, hostKey } from "./hosts/columns.js";
 import { optional, unsorted, viewAll } from "./shared/common.js";
-import { requestTable } from "./shared/failed-requests.js";
+import { requestTable } from "./shared/request-table.js";
 import { loadProblems, problemList, statusNotice } from "./shared/problems.js";
 import { loadTraffic, trafficCharts, trafficStats } from "./shared/traffic.js";
 
@@ -115,7 +115,7 @@ function requestsCard(app, requests) {
     {
       title: "Recent failed requests",
       subtitle: errors.length ? `Gateway errors in the last minute: ${errors.join(", ")}.` : "",
-      actions: viewAll("failed requests", href("apps", app.app_id, "requests")),
+      actions: viewAll("requests", href("apps", app.app_id, "requests")),
     },
     requestTable({ rows: requests }),
   );
@@ -165,7 +165,7 @@ export default {
       loadProblems(),
       loadTraffic(route),
       get("hosts", { app: appId, limit: MAX_HOSTS }),
-      get("requests", { app: appId, limit: MAX_REQUESTS }),
+      get("requests", { app: appId, failed: "true", limit: MAX_REQUESTS }),
       loadConfiguration(route.params),
     ]);
     const models = configuration.record?.catalog && (await loadModels(route));

@@ -1,14 +1,26 @@
-// The recent failed requests of the installation, or of one app.
+// The live list of recent requests of the installation, or of one app.
 import { get } from "../core/api.js";
 import { href, setQuery } from "../core/router.js";
-import { button, coverageNote, html, page, paginate, segmented } from "../ui/index.js";
-import { requestTable } from "./shared/failed-requests.js";
+import {
+  button,
+  coverageNote,
+  emptyState,
+  html,
+  nothing,
+  page,
+  paginate,
+  segmented,
+} from "../ui/index.js";
+import { LIVE_COLUMNS, requestTable } from "./shared/request-table.js";
 import { filterChips } from "./shared/filters.js";
 
 const MAX_REQUESTS = 200;
+const SAMPLED = "Traffic is heavy, so this list is a sample. The access log has every request.";
 
 const KINDS = [
   { value: "", label: "All", filter: {} },
+  { value: "failed", label: "Failed", filter: { failed: "true" } },
+  { value: "2xx", label: "2xx", filter: { status: "2xx" } },
   { value: "5xx", label: "5xx", filter: { status: "5xx" } },
   { value: "4xx", label: "4xx", filter: { status: "4xx" } },
   { value: "slow", label: "Slow", filter: { reason: "slow" } },
@@ -21,11 +33,12 @@ function selectedKind(query) {
 
 /** @type {import("../core/router.js").View} */
 export default {
-  title: "Failed requests",
+  title: "Requests",
+  interval: 1000,
 
   load({ params, query }) {
     return get("requests", {
-      app: params.app,
+      app: params.app ?? query.app,
       id: query.id,
       match: query.match,
       ...selectedKind(query).filter,
@@ -33,24 +46,32 @@ export default {
     });
   },
 
-  render({ requests, coverage }, route) {
+  render({ requests, coverage, sampled }, route) {
     const kindPicker = segmented({
-      label: "Kind of failure",
+      label: "Kind of request",
       options: KINDS,
       value: selectedKind(route.query).value,
       onChange: (value) => setQuery({ kind: value, offset: "" }),
     });
     return page(
       {
-        title: "Failed requests",
-        subtitle: `Requests that failed, were rejected or took more than a second. The newest ${MAX_REQUESTS} matches are shown.`,
+        title: "Requests",
+        subtitle: `Requests on all gateways, as they happen. Up to ${MAX_REQUESTS} matches are shown.`,
         actions: button({ label: "Explain a URL", icon: "signpost-split", href: href("explain") }),
       },
       html`${coverageNote(coverage)}
+      ${sampled ? html`<p role="status">${SAMPLED}</p>` : nothing}
       ${requestTable({
         ...paginate(requests, { ...route, query: { offset: route.query.offset } }),
         search: "Search by path, reason or request ID",
-        toolbar: html`${filterChips({ id: "Request ID" })}${kindPicker}`,
+        toolbar: html`${filterChips({ app: "App", id: "Request ID" })}${kindPicker}`,
+        label: "Requests",
+        columns: LIVE_COLUMNS,
+        empty: emptyState({
+          icon: "activity",
+          title: "No requests",
+          text: "Matching requests appear here as they happen.",
+        }),
       })}`,
     );
   },

@@ -1,4 +1,4 @@
-// Finds apps, hosts, domains and failed requests, and offers to explain how a URL is routed.
+// Finds apps, hosts, domains and recent requests, and offers to explain how a URL is routed.
 import { ApiError, get } from "../core/api.js";
 import { humanize } from "../core/format.js";
 import { href } from "../core/router.js";

@@ -19,7 +19,7 @@ import {
   time,
 } from "../../ui/index.js";
 import { appLink, optional } from "../shared/common.js";
-import { requestTable } from "../shared/failed-requests.js";
+import { requestTable } from "../shared/request-table.js";
 import { inlineMarkdown, loadHelp } from "../shared/help.js";
 import { loadProblems, problemList, problemsAbout } from "../shared/problems.js";
 import { trafficStats } from "../shared/traffic.js";
@@ -27,7 +27,7 @@ import { connection, HOST_TONES, hostBadge } from "./columns.js";
 import { drainButton } from "./drain.js";
 
 /** @import { Help } from "../shared/help.js" */
-/** @import { FailedRequest, Host } from "../shared/types.js" */
+/** @import { RecentRequest, Host } from "../shared/types.js" */
 
 const MAX_ROWS = 200;
 const MAX_REQUESTS = 10;
@@ -127,7 +127,7 @@ export default {
         sort: "host_id",
         limit: MAX_ROWS,
       }),
-      get("requests", { host: params.id, limit: MAX_ROWS }),
+      get("requests", { host: params.id, failed: "true", limit: MAX_ROWS }),
       loadProblems(),
       loadHelp(),
     ]);
@@ -138,7 +138,7 @@ export default {
       record: host && (await loadRecord(host)),
       problems: problemsAbout(problems.active, "host", params.id),
       requests: requests.filter(
-        (/** @type {FailedRequest} */ request) =>
+        (/** @type {RecentRequest} */ request) =>
           (request.cluster ?? host?.cluster) === host?.cluster,
       ),
     };

@@ -89,11 +89,12 @@
  */
 
 /**
- * @typedef {object} FailedRequest
+ * @typedef {object} RecentRequest
  * @property {string} request_id
  * @property {string} time
  * @property {number} duration_seconds
  * @property {string} client_ip
+ * @property {string | null} caller
  * @property {string} method
  * @property {string} hostname
  * @property {string} path

@@ -1,5 +1,6 @@
-// The table of failed requests, and the dialog that explains one of them.
+// The table of requests, and the dialog that explains one of them.
 import { dateTime, humanize, millis } from "../../core/format.js";
+import { href } from "../../core/router.js";
 import { isOperator } from "../../core/session.js";
 import {
   badge,
@@ -19,15 +20,16 @@ import { explanation, loadExplanation } from "./explanation.js";
 import { inlineMarkdown, loadHelp } from "./help.js";
 
 /** @import { Reason } from "./help.js" */
-/** @import { FailedRequest } from "./types.js" */
+/** @import { RecentRequest } from "./types.js" */
 
 /** @type {Record<string, string>} Advice for the requests that the gateway itself did not fail. */
 const APP_ADVICE = {
   app_error: "The response came from the app. Search the app's log for the request ID.",
+  app_refused: "The response came from the app. Search the app's log for the request ID.",
   slow: "Search the app's log for the request ID, or add hosts if the app is overloaded.",
 };
 
-/** @param {FailedRequest} request */
+/** @param {RecentRequest} request */
 function statusBadge({ status }) {
   if (status >= 500) return badge("critical", status);
   if (status >= 400) return badge("warning", status);
@@ -35,7 +37,7 @@ function statusBadge({ status }) {
 }
 
 /**
- * @param {FailedRequest} request
+ * @param {RecentRequest} request
  * @param {Reason | undefined} reason
  */
 function advice(request, reason) {
@@ -45,7 +47,7 @@ function advice(request, reason) {
 }
 
 /**
- * @param {FailedRequest} request
+ * @param {RecentRequest} request
  * @param {Reason | undefined} reason
  */
 function facts(request, reason) {
@@ -57,6 +59,7 @@ function facts(request, reason) {
     ["Request ID", copyable(request.request_id)],
     ["Time", `${dateTime(request.time)}, took ${millis(1000 * request.duration_seconds)}`],
     ["Client", request.client_ip],
+    ["Caller", request.caller],
     ["App", request.app_id && appLink(request.app_id)],
     ["Host", request.host_id && hostLink(request.host_id, request.cluster)],
     ["Gateway", request.gateway],
@@ -65,7 +68,7 @@ function facts(request, reason) {
   ]);
 }
 
-/** @param {FailedRequest} request */
+/** @param {RecentRequest} request */
 async function openRequest(request) {
   const url = request.hostname + request.path;
   const client = isOperator() ? request.client_ip : undefined;
@@ -85,13 +88,13 @@ async function openRequest(request) {
   });
 }
 
-/** @param {FailedRequest} request */
+/** @param {RecentRequest} request */
 function requestCell({ method, path, hostname }) {
   return html`<span class="request-line" title=${path}>${method} ${path}</span>
     <span class="cell-note request-line">${hostname}</span>`;
 }
 
-/** @param {FailedRequest} request */
+/** @param {RecentRequest} request */
 function explainButton(request) {
   return button({ label: "Explain", small: true, onClick: () => openRequest(request) });
 }
@@ -106,12 +109,39 @@ const COLUMNS = [
   { title: "Actions", actions: true, cell: explainButton },
 ];
 
-/** @param {Partial<import("../../ui/table.js").TableOptions> & {rows: FailedRequest[]}} options */
+/** @param {RecentRequest} request */
+function appFilterCell({ app_id: app }) {
+  if (!app) return nothing;
+  return html`<a href=${href("requests", { app })} title="Show only this app">${app}</a>`;
+}
+
+/**
+ * @param {string | null} text
+ * @param {string | null} note
+ */
+function notedCell(text, note) {
+  return html`${text}<span class="cell-note">${note}</span>`;
+}
+
+/** @type {import("../../ui/table.js").Column[]} The columns for requests of any status. */
+export const LIVE_COLUMNS = [
+  { title: "Request", cell: requestCell },
+  {
+    title: "Status",
+    cell: (request) => html`${statusBadge(request)}<span class="cell-note">${request.reason}</span>`,
+  },
+  { title: "App", cell: appFilterCell },
+  { title: "Client", cell: (request) => notedCell(request.client_ip, request.caller) },
+  { title: "Answered by", cell: (request) => notedCell(request.host_id, request.cluster) },
+  ...COLUMNS.slice(-3),
+];
+
+/** @param {Partial<import("../../ui/table.js").TableOptions> & {rows: RecentRequest[]}} options */
 export function requestTable(options) {
   return table({
     label: "Failed requests",
     columns: COLUMNS,
-    key: (request) => `${request.request_id} ${request.time}`,
+    key: (request) => `${request.request_id} ${request.gateway} ${request.duration_seconds}`,
     empty: emptyState({
       icon: "check-lg",
       title: "No failed requests",

@@ -1,0 +1,233 @@
+"""Stores recent requests for lookup by id, app or host."""
+
+import heapq
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
+from itertools import chain, islice
+from typing import Final, NamedTuple
+
+from smartgw.base.errors import ERROR_SPECS
+
+SLOW_REQUEST_SECONDS: Final = 1.0
+"""Responses that take at least this many seconds count as failures."""
+MAX_REQUESTS_PER_KIND: Final = 1000
+"""The limit for each app and kind."""
+MAX_FAILURES: Final = 20_000
+MAX_SUCCESSES: Final = 10_000
+_KEPT_AFTER_EVICTION: Final = 0.95
+"""Eviction visits every queue, so it makes room for more than the next request."""
+_EXPIRY_INTERVAL_SECONDS: Final = 60.0
+FRESH_SECONDS: Final = 10.0
+"""Requests that ended this recently share a list that is too short for all of them."""
+RETENTION_SECONDS: Final = 7 * 86_400
+MAX_PATH: Final = 200
+OK: Final = "ok"
+DISCONNECTED: Final = "disconnected"
+APP_REFUSED: Final = "app_refused"
+RULE_REFUSED: Final = "rule_refused"
+API_REFUSED: Final = "api_refused"
+_SUCCESSES: Final = frozenset((OK, DISCONNECTED))
+"""The kinds in which nothing went wrong at the gateway or the app."""
+MESSAGES: Final = {
+    OK: "The request was answered.",
+    DISCONNECTED: "The client disconnected before the response.",
+    APP_REFUSED: "The app itself returned this status. The gateway let the request through.",
+    RULE_REFUSED: "The app's rules or access policy returned this status.",
+    API_REFUSED: "The credential is missing or invalid, or does not permit this API call.",
+    "app_error": "The app returned this error.",
+    "slow": "The response took more than a second.",
+    **{reason.value: spec.text for reason, spec in ERROR_SPECS.items()},
+}
+"""Describes each kind of request."""
+
+
+class RecentRequest(NamedTuple):
+    """A finished request.
+
+    `started` is a monotonic time. Query strings, bodies and credentials are not stored.
+
+    Attributes:
+        kind: The reason of a gateway error, or another key of `MESSAGES`.
+        status: The HTTP status, or 0 if the client disconnected before the response.
+        app_id, host_id, cluster: Empty if the request did not reach one.
+        sender: The cluster that forwarded the request, or empty.
+        attempts: The number of hosts and clusters that were tried.
+        cause: Why a guard, a login service or a route's rate limit failed the request, or empty.
+        tenant: The tenant that owned the app at the time, or empty.
+        caller: The signed-in user or the ID of the API key, or empty.
+        sampled: Whether similar requests at about the same time were left out.
+    """
+
+    kind: str
+    request_id: str
+    started: float
+    seconds: float
+    client: str
+    method: str
+    hostname: str
+    path: str
+    status: int
+    app_id: str
+    host_id: str
+    cluster: str
+    sender: str
+    attempts: int
+    cause: str = ""
+    tenant: str = ""
+    caller: str = ""
+    sampled: bool = False
+
+    @property
+    def ended(self) -> float:
+        """The monotonic time of the last byte."""
+        return self.started + self.seconds
+
+    def has_status(self, pattern: str) -> bool:
+        """Return whether the status matches a code such as "503", or a class such as "5xx"."""
+        return str(self.status).startswith(pattern.rstrip("x"))
+
+    def contains(self, text: str) -> bool:
+        """Search the fields that a tenant may see, ignoring case."""
+        request = f"{self.method} {self.hostname}{self.path}"
+        summary = (
+            f"{request} {self.status} {self.kind} {self.client} {self.request_id} {self.caller}"
+        )
+        return text.lower() in f"{summary} {MESSAGES[self.kind]}".lower()
+
+
+def list_priority(kind: str, age: float, newer: int) -> tuple[bool, int, bool, float]:
+    """Return a sort key that puts first the requests that a list should keep.
+
+    Fresh requests take turns by app and kind, so that a busy app cannot hide a quiet one. Older
+    requests fill the remaining room, newest first.
+
+    Args:
+        age: The seconds since the request ended.
+        newer: The number of newer requests of the same app and kind.
+    """
+    if age > FRESH_SECONDS:
+        return True, 0, False, age
+    return False, newer, kind in _SUCCESSES, age
+
+
+_Key = tuple[str, str, str]
+"""A tenant, an app and a kind."""
+_Queues = dict[_Key, list[RecentRequest]]
+"""Most queues are short, and a short list takes a tenth of the memory of a deque."""
+
+
+def _evict(queues: _Queues, limit: int) -> None:
+    """Enforce a limit by dropping the oldest requests of the largest tenants' longest queues."""
+    total = sum(map(len, queues.values()))
+    if total <= limit:
+        return
+    longest: defaultdict[str, list[tuple[int, float, _Key]]] = defaultdict(list)
+    for key, stored in queues.items():
+        longest[key[0]].append((-len(stored), stored[0].started, key))
+    largest = []
+    for tenant, heap in longest.items():
+        heapq.heapify(heap)
+        largest.append((sum(item[0] for item in heap), heap[0][1], tenant))
+    heapq.heapify(largest)
+    for _ in range(total - int(limit * _KEPT_AFTER_EVICTION)):
+        negative_size, _started, tenant = heapq.heappop(largest)
+        heap = longest[tenant]
+        key = heapq.heappop(heap)[2]
+        stored = queues[key]
+        del stored[0]
+        if stored:
+            heapq.heappush(heap, (-len(stored), stored[0].started, key))
+        else:
+            del queues[key]
+        if heap:
+            heapq.heappush(largest, (negative_size + 1, heap[0][1], tenant))
+
+
+class RecentRequestLog:
+    """Stores recent requests. Each app and kind has a queue, so a flood spares the others."""
+
+    def __init__(self) -> None:
+        self._failures: _Queues = {}
+        self._successes: _Queues = {}
+        self._next_expiry = 0.0
+
+    def __iter__(self) -> Iterator[RecentRequest]:
+        return chain(*self._failures.values(), *self._successes.values())
+
+    def add(self, requests: Iterable[RecentRequest]) -> None:
+        """Add requests, oldest first."""
+        for request in requests:
+            queues = self._successes if request.kind in _SUCCESSES else self._failures
+            stored = queues.setdefault((request.tenant, request.app_id, request.kind), [])
+            stored.append(request)
+            if len(stored) > MAX_REQUESTS_PER_KIND:
+                del stored[0]
+        _evict(self._failures, MAX_FAILURES)
+        _evict(self._successes, MAX_SUCCESSES)
+
+    def expire(self, now: float) -> None:
+        """Free the room of old requests, such as those of deleted tenants. `now` is monotonic."""
+        if now < self._next_expiry:
+            return
+        self._next_expiry = now + _EXPIRY_INTERVAL_SECONDS
+        for queues in (self._failures, self._successes):
+            for key, stored in list(queues.items()):
+                while stored and stored[0].ended < now - RETENTION_SECONDS:
+                    del stored[0]
+                if not stored:
+                    del queues[key]
+
+    def find(
+        self,
+        limit: int,
+        *,
+        now: float = math.inf,
+        failed: bool = False,
+        request_id: str = "",
+        app_id: str = "",
+        host_id: str = "",
+        status: str = "",
+        reason: str = "",
+        text: str = "",
+        tenants: Collection[str] | None = None,
+    ) -> list[RecentRequest]:
+        """Return up to `limit` requests, newest first.
+
+        Empty filters match every request, and so does None for `tenants`. `failed` leaves out
+        successes. With the monotonic time `now`, `list_priority` decides which requests fit.
+        """
+
+        def is_match(request: RecentRequest) -> bool:
+            return (
+                request_id in ("", request.request_id)
+                and host_id in ("", request.host_id)
+                and request.has_status(status)
+                and (not text or request.contains(text))
+            )
+
+        candidates: list[list[RecentRequest]] = []
+        for group in (self._failures,) if failed else (self._failures, self._successes):
+            queues = [
+                stored
+                for (tenant, app, kind), stored in group.items()
+                if (not app_id or app == app_id)
+                and (not reason or kind == reason)
+                and (tenants is None or tenant in tenants)
+            ]
+            if request_id or host_id or status or text:
+                queues = [kept for stored in queues if (kept := list(filter(is_match, stored)))]
+            # Only the most recently active queues can contribute, however many apps there are.
+            candidates += heapq.nlargest(limit, reversed(queues), key=lambda kept: kept[-1].ended)
+        matches = (
+            (list_priority(request.kind, now - request.ended, newer), -request.started, request)
+            for stored in candidates
+            for newer, request in enumerate(islice(reversed(stored), limit))
+        )
+        found = [match[2] for match in heapq.nsmallest(limit, matches)]
+        return sorted(found, key=lambda request: request.started, reverse=True)
+
+    def last_cause(self, kind: str, app_id: str) -> str:
+        """Return the cause of an app's newest request of this kind, or ""."""
+        found = self.find(1, failed=True, app_id=app_id, reason=kind)
+        return found[0].cause if found else ""

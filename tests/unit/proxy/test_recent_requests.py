@@ -1,0 +1,85 @@
+"""Tests which requests are kept and listed under load."""
+
+from collections.abc import Iterable
+
+import pytest
+
+from smartgw.features.traffic.cli.requests import SeenRequests
+from smartgw.proxy.log_line import (
+    MAX_SUCCESSES_PER_APP,
+    Entry,
+    RequestSampler,
+    _password_cause,
+    count,
+    summarize,
+)
+from smartgw.telemetry.recent_requests import (
+    MAX_FAILURES,
+    MAX_SUCCESSES,
+    RecentRequest,
+    RecentRequestLog,
+)
+from smartgw.telemetry.traffic_counts import TrafficCounts
+from tests.support.access_log import entry
+
+
+def kept(entries: Iterable[Entry]) -> list[RecentRequest]:
+    sampler = RequestSampler()
+    count(entries, TrafficCounts(), sampler)
+    return sampler.summaries()
+
+
+@pytest.mark.parametrize("busy_status", [200, 422])
+def test_busy_apps_never_hide_a_quiet_apps_failure(busy_status: int) -> None:
+    flood = [entry(start=101.0, app_id=f"busy-{n % 30}", status=busy_status) for n in range(4_000)]
+    log = RecentRequestLog()
+    log.add(kept([*flood, entry(app_id="quiet", status=422), *flood]))
+    for _ in range(12):
+        log.add(kept(flood))
+    listed = {(item.app_id == "quiet", item.sampled) for item in log.find(50, now=102.0)}
+    assert listed == {(True, False), (False, True)}
+
+
+def test_successes_are_sampled_only_under_load() -> None:
+    for extra in (0, 1):
+        requests = kept([entry()] * (MAX_SUCCESSES_PER_APP + extra))
+        assert [request.sampled for request in requests] == [bool(extra)] * MAX_SUCCESSES_PER_APP
+
+
+def test_ten_thousand_apps_are_bounded_and_spare_another_tenant() -> None:
+    request = summarize("app_refused", entry(status=422))
+    log = RecentRequestLog()
+    log.add([request._replace(tenant="quiet")] * 3)
+    for kind in ("ok", "ok", "slow", "app_error", "app_refused"):
+        log.add(request._replace(app_id=f"app-{n}", kind=kind) for n in range(10_000))
+    assert len(list(log)) <= MAX_FAILURES + MAX_SUCCESSES
+    assert len(log.find(9, tenants=["quiet"])) == 3
+
+
+@pytest.mark.parametrize(
+    ("logged", "kinds"),
+    [
+        (entry(status=403), ["app_refused"]),
+        (entry(status=403, duration=2.0), ["app_refused"]),
+        (entry(status=403, cluster=None), ["rule_refused"]),
+        (entry(status=401, app_id="", cluster=None), ["api_refused"]),
+        (entry(app_id=""), []),
+        (entry(status=0), ["disconnected"]),
+        (entry(host_id=None), []),  # forwarded, so the other cluster lists it
+        (entry(target=b"/.well-known/smartgw/peer", reason="reserved_path", host_id=None), []),
+    ],
+)
+def test_the_kind_says_who_answered(logged: Entry, kinds: list[str]) -> None:
+    assert [request.kind for request in kept([logged])] == kinds
+
+
+def test_a_wrong_password_is_told_from_a_token() -> None:
+    assert "password is wrong" in _password_cause([b"Authorization: Basic YTpi"])
+    assert "token" in _password_cause([b"Authorization: Bearer own"])
+    assert "no Authorization" in _password_cause([b"Accept: */*"])
+
+
+def test_following_prints_a_request_once_even_if_its_id_is_reused() -> None:
+    request = {"request_id": "a", "status": 422, "hostname": "shop", "path": "/"}
+    seen = SeenRequests()
+    assert [len(seen.take_new([request] * listed)) for listed in (1, 1, 0, 1, 2)] == [1, 0, 0, 0, 1]
