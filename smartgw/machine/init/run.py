@@ -44,9 +44,9 @@ from smartgw.machine.cli.setup import (
     firewall_rules,
     machine_arguments,
     nat_lines,
-    unconfirmed_public_address,
     plan_machine,
     reject_changes,
+    unconfirmed_public_address,
 )
 from smartgw.machine.init import apps, container, recovery, shared_settings
 from smartgw.machine.overrides import MembershipOverrides
