@@ -1,9 +1,10 @@
 """Stores recent requests for lookup by id, app or host."""
 
+import asyncio
 import heapq
 import math
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
@@ -18,6 +19,8 @@ MAX_SUCCESSES: Final = 10_000
 _KEPT_AFTER_EVICTION: Final = 0.95
 """Eviction visits every queue, so it makes room for more than the next request."""
 _EXPIRY_INTERVAL_SECONDS: Final = 60.0
+_REQUESTS_PER_SLICE: Final = 1000
+"""A search yields to the event loop after about this many requests."""
 FRESH_SECONDS: Final = 10.0
 """Requests that ended this recently share a list that is too short for all of them."""
 RETENTION_SECONDS: Final = 7 * 86_400
@@ -144,6 +147,30 @@ def _evict(queues: _Queues, limit: int) -> None:
             heapq.heappush(largest, (negative_size + 1, heap[0][1], tenant))
 
 
+async def _matching(
+    queues: list[list[RecentRequest]], is_match: Callable[[RecentRequest], bool], limit: int
+) -> list[list[RecentRequest]]:
+    """Return the newest `limit` matches of each queue that has any, oldest first."""
+    found = []
+    scanned = 0
+    for stored in queues:
+        if newest := list(islice(filter(is_match, reversed(stored)), limit)):
+            found.append(newest[::-1])
+        scanned += len(stored)
+        if scanned >= _REQUESTS_PER_SLICE:
+            scanned = 0
+            await asyncio.sleep(0)
+    return found
+
+
+def _prioritized(
+    stored: list[RecentRequest], now: float
+) -> Iterator[tuple[tuple[bool, int, bool, float], float, RecentRequest]]:
+    """Yield the requests of one queue, newest first, behind their sort keys."""
+    for newer, request in enumerate(reversed(stored)):
+        yield list_priority(request.kind, now - request.ended, newer), -request.started, request
+
+
 class RecentRequestLog:
     """Stores recent requests. Each app and kind has a queue, so a flood spares the others."""
 
@@ -178,7 +205,7 @@ class RecentRequestLog:
                 if not stored:
                     del queues[key]
 
-    def find(
+    async def find(
         self,
         limit: int,
         *,
@@ -216,18 +243,14 @@ class RecentRequestLog:
                 and (tenants is None or tenant in tenants)
             ]
             if request_id or host_id or status or text:
-                queues = [kept for stored in queues if (kept := list(filter(is_match, stored)))]
+                queues = await _matching(queues, is_match, limit)
             # Only the most recently active queues can contribute, however many apps there are.
             candidates += heapq.nlargest(limit, reversed(queues), key=lambda kept: kept[-1].ended)
-        matches = (
-            (list_priority(request.kind, now - request.ended, newer), -request.started, request)
-            for stored in candidates
-            for newer, request in enumerate(islice(reversed(stored), limit))
-        )
-        found = [match[2] for match in heapq.nsmallest(limit, matches)]
+        merged = heapq.merge(*(_prioritized(stored, now) for stored in candidates))
+        found = [match[2] for match in islice(merged, limit)]
         return sorted(found, key=lambda request: request.started, reverse=True)
 
-    def last_cause(self, kind: str, app_id: str) -> str:
-        """Return the cause of an app's newest request of this kind, or ""."""
-        found = self.find(1, failed=True, app_id=app_id, reason=kind)
-        return found[0].cause if found else ""
+    def last_cause(self, tenant: str, app_id: str, kind: str) -> str:
+        """Return the cause of an app's newest failure of this kind, or ""."""
+        stored = self._failures.get((tenant, app_id, kind))
+        return stored[-1].cause if stored else ""

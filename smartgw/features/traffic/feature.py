@@ -39,7 +39,7 @@ class TrafficFeature(Feature):
         self._detector = Detector(
             self.recorder,
             limit_of=self._limit_of,
-            cause_of=context.monitor.requests.last_cause,
+            cause_of=self._cause_of,
         )
         context.monitor.on_traffic.append(self._on_traffic)
         context.recent_traffic = self._recent_traffic
@@ -70,6 +70,10 @@ class TrafficFeature(Feature):
 
     def _on_recorded(self, traffic: TrafficCounts) -> None:
         self._detector.add(traffic, time.monotonic())
+
+    def _cause_of(self, reason: str, app_id: str) -> str:
+        tenant = self.context.apps.tenant_of(app_id)
+        return self.context.monitor.requests.last_cause(tenant, app_id, reason)
 
     def _limit_of(self, app_id: str) -> int:
         app = get_app(self.context.state, app_id)

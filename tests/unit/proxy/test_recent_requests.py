@@ -1,5 +1,6 @@
 """Tests which requests are kept and listed under load."""
 
+import asyncio
 from collections.abc import Iterable
 
 import pytest
@@ -30,13 +31,14 @@ def kept(entries: Iterable[Entry]) -> list[RecentRequest]:
 
 
 @pytest.mark.parametrize("busy_status", [200, 422])
-def test_busy_apps_never_hide_a_quiet_apps_failure(busy_status: int) -> None:
+async def test_busy_apps_never_hide_a_quiet_apps_failure(busy_status: int) -> None:
     flood = [entry(start=101.0, app_id=f"busy-{n % 30}", status=busy_status) for n in range(4_000)]
     log = RecentRequestLog()
     log.add(kept([*flood, entry(app_id="quiet", status=422), *flood]))
     for _ in range(12):
         log.add(kept(flood))
-    listed = {(item.app_id == "quiet", item.sampled) for item in log.find(50, now=102.0)}
+    found = await log.find(50, now=102.0)
+    listed = {(item.app_id == "quiet", item.sampled) for item in found}
     assert listed == {(True, False), (False, True)}
 
 
@@ -46,14 +48,28 @@ def test_successes_are_sampled_only_under_load() -> None:
         assert [request.sampled for request in requests] == [bool(extra)] * MAX_SUCCESSES_PER_APP
 
 
-def test_ten_thousand_apps_are_bounded_and_spare_another_tenant() -> None:
+async def test_ten_thousand_apps_are_bounded_and_spare_another_tenant() -> None:
     request = summarize("app_refused", entry(status=422))
     log = RecentRequestLog()
     log.add([request._replace(tenant="quiet")] * 3)
     for kind in ("ok", "ok", "slow", "app_error", "app_refused"):
         log.add(request._replace(app_id=f"app-{n}", kind=kind) for n in range(10_000))
     assert len(list(log)) <= MAX_FAILURES + MAX_SUCCESSES
-    assert len(log.find(9, tenants=["quiet"])) == 3
+    assert len(await log.find(9, tenants=["quiet"])) == 3
+
+
+async def test_a_search_lets_other_work_run_and_survives_eviction() -> None:
+    request = summarize("app_refused", entry(status=422))
+    log = RecentRequestLog()
+    log.add(request._replace(app_id=f"old-{n}") for n in range(5_000))
+    log.add([request._replace(tenant="quiet", path="/webhook", cause="why")])
+    search = asyncio.create_task(log.find(9, text="webhook"))
+    await asyncio.sleep(0)
+    assert not search.done()
+    log.add(request._replace(app_id=f"new-{n}", started=200.0) for n in range(MAX_FAILURES))
+    assert [item.tenant for item in await search] == ["quiet"]
+    assert log.last_cause("quiet", "shop", "app_refused") == "why"
+    assert not log.last_cause("other", "shop", "app_refused")
 
 
 @pytest.mark.parametrize(

@@ -125,7 +125,7 @@ class LocalAnswers:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_FLUSH_SECONDS):
                     await self._context.monitor.flush()
-        found = self._context.monitor.requests.find(
+        found = await self._context.monitor.requests.find(
             query.limit,
             now=time.monotonic(),
             failed=query.failed,
