@@ -229,7 +229,8 @@ class AppStatuses(BackgroundService):
             return decide.fault("policy_rejected", app.app_id, policy=app.policy)
         routing = self._routing.get(app.app_id)
         found = destinations(app, None) if routing is None else routing.destinations
-        return decide.serving_status(app, found, self._facts())
+        status = decide.serving_status(app, found, self._facts())
+        return self._enrolled.with_lost_hosts(app.app_id, status, self._routable.get(app.app_id))
 
     def _facts(self) -> decide.Facts:
         return decide.Facts(

@@ -2,8 +2,10 @@
 
 from dataclasses import replace
 
+from smartgw.control.live_status import LiveState
 from smartgw.features.hosts.records import enrollment_key, token_key
 from smartgw.features.hosts.tokens import EnrollmentToken, digest_of
+from smartgw.features.status.apps.decide import SERVED, fault
 from smartgw.features.status.apps.enrolled import CONNECT_SECONDS, EnrolledApps
 from smartgw.state.config_state import ConfigState
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -41,3 +43,22 @@ async def test_an_app_is_expected_from_the_end_of_the_wait_until_its_last_host_i
 
     store(enrollment_key("east", "h2"), None)
     assert (apps.expected, changed) == (set(), ["shop", "shop"])
+
+
+def test_an_app_that_has_lost_a_wildcard_host_is_down_until_the_host_is_revoked() -> None:
+    changed: list[str] = []
+    apps = EnrolledApps(changed.append)
+    key = enrollment_key("east", "h1")
+    state, diff = ConfigState().with_change({key: Enrollment("h1", KEY, "east", ("blog-*",))})
+    apps.apply(state, diff)
+    pending = fault("no_hosts", "blog-1", LiveState.PENDING, where="", option="")
+
+    assert apps.with_lost_hosts("blog-new", pending, pending) == pending
+    assert apps.with_lost_hosts("shop", pending, SERVED) == pending
+    down = apps.with_lost_hosts("blog-1", pending, SERVED)
+    assert down.state is LiveState.DOWN
+    assert apps.with_lost_hosts("blog-1", pending, down) == down
+
+    apps.apply(*state.with_change({key: None}))
+    assert changed == ["blog-1"]
+    assert apps.with_lost_hosts("blog-1", pending, down) == pending
