@@ -212,7 +212,9 @@ def test_a_new_key_does_not_call_a_private_app_public(
 ) -> None:
     put(platform, "policies/team", {"plugins": [{"sign_in": {"groups": ["team"], **exempt}}]})
     put(platform, "apps/scripted", {"policy": "team"})
-    assert not platform.call_ok("POST", "keys", {"apps": ["scripted"]}).get("warnings")
+    (warning,) = platform.call_ok("POST", "keys", {"apps": ["scripted"]})["warnings"]
+    assert "anyone" not in warning["message"]
+    assert "smartgw policies set team --allow-key-group" in warning["message"]
 
 
 def test_invalid_policies_are_rejected(platform: Platform) -> None:
