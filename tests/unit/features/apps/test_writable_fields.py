@@ -47,6 +47,8 @@ def test_a_field_has_the_same_effect_alone_as_with_another_field(name: str) -> N
     assert replace(app.routing_policy, **other) == replace(app, **other).routing_policy
 
 
-@pytest.mark.parametrize("app", [App("shop"), App("shop", label="store"), App("shop", tenant="acme")])
+@pytest.mark.parametrize(
+    "app", [App("shop"), App("shop", label="store"), App("shop", tenant="acme")]
+)
 def test_apps_share_the_default_policy(app: App) -> None:
     assert app.routing_policy is DEFAULT_POLICY

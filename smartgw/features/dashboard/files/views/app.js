@@ -20,8 +20,8 @@ import { certificatesCard, domainsCard, keysCard, routesCard, usageCard } from "
 import { budgetsCard, loadBudgets, loadModels, modelsCard } from "./app/models.js";
 import { hostColumns, hostKey } from "./hosts/columns.js";
 import { optional, unsorted, viewAll } from "./shared/common.js";
-import { requestTable } from "./shared/request-table.js";
 import { loadProblems, problemList, statusNotice } from "./shared/problems.js";
+import { requestTable } from "./shared/request-table.js";
 import { loadTraffic, trafficCharts, trafficStats } from "./shared/traffic.js";
 
 /** @import { App, Host, Problem } from "./shared/types.js" */

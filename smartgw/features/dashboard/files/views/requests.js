@@ -11,8 +11,8 @@ import {
   paginate,
   segmented,
 } from "../ui/index.js";
-import { LIVE_COLUMNS, requestTable } from "./shared/request-table.js";
 import { filterChips } from "./shared/filters.js";
+import { LIVE_COLUMNS, requestTable } from "./shared/request-table.js";
 
 const MAX_REQUESTS = 200;
 const SAMPLED = "Traffic is heavy, so this list is a sample. The access log has every request.";

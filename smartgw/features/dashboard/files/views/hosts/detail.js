@@ -19,9 +19,9 @@ import {
   time,
 } from "../../ui/index.js";
 import { appLink, optional } from "../shared/common.js";
-import { requestTable } from "../shared/request-table.js";
 import { inlineMarkdown, loadHelp } from "../shared/help.js";
 import { loadProblems, problemList, problemsAbout } from "../shared/problems.js";
+import { requestTable } from "../shared/request-table.js";
 import { trafficStats } from "../shared/traffic.js";
 import { connection, HOST_TONES, hostBadge } from "./columns.js";
 import { drainButton } from "./drain.js";

@@ -47,7 +47,10 @@ function reviewCertificate({ subject }) {
 /** @type {Fix} */
 function viewFailures({ subject }) {
   if (subject.kind !== "app") return null;
-  return { label: "View failed requests", href: href("apps", subject.name, "requests", { kind: "failed" }) };
+  return {
+    label: "View failed requests",
+    href: href("apps", subject.name, "requests", { kind: "failed" }),
+  };
 }
 
 /** @type {Record<string, Fix>} By problem ID. */

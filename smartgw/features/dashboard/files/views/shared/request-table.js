@@ -128,7 +128,8 @@ export const LIVE_COLUMNS = [
   { title: "Request", cell: requestCell },
   {
     title: "Status",
-    cell: (request) => html`${statusBadge(request)}<span class="cell-note">${request.reason}</span>`,
+    cell: (request) =>
+      html`${statusBadge(request)}<span class="cell-note">${request.reason}</span>`,
   },
   { title: "App", cell: appFilterCell },
   { title: "Client", cell: (request) => notedCell(request.client_ip, request.caller) },
