@@ -450,6 +450,11 @@ def _catalog_errors(spec: CatalogSpec) -> Iterator[str]:
     for model, deployments in sorted(spec.models.items()):
         pointer = _pointer("models", model)
         yield from _check(pointer, partial(check_text, "the model's name"), model)
+        if "*" in model:
+            yield (
+                f"{pointer}: a model's name cannot be a pattern; name each model, or serve all of "
+                "a server's models with `smartgw apps create APP --protocol llm --callers keys`"
+            )
         if len(deployments) > MAX_DEPLOYMENTS:
             yield (
                 f"{pointer}: has {len(deployments):,} entries, but the maximum is {MAX_DEPLOYMENTS}"

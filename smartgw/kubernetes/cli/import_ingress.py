@@ -87,14 +87,29 @@ def _untagged(loader: Any, _tag: str, node: Any) -> Any:
     return getattr(loader, f"construct_{node.id}")(node)
 
 
+def _problem_lines(problems: list[dict[str, str]]) -> Iterator[str]:
+    """Yield one line for each distinct message, with all the annotations that it applies to.
+
+    Otherwise, a dozen harmless warnings would hide the one that matters.
+    """
+    names_by_message: dict[tuple[str, str, bool], list[str]] = {}
+    for problem in problems:
+        name, separator, explanation = problem["message"].partition(": ")
+        has_name = bool(separator) and " " not in name
+        text = explanation if has_name else problem["message"]
+        names_by_message.setdefault((problem["result"], text, has_name), []).append(name)
+    for (result, text, has_name), names in names_by_message.items():
+        prefix = f"{', '.join(names)}: " if has_name else ""
+        yield f"  {result:<8}  {prefix}{text}"
+
+
 def _lines(results: list[dict[str, Any]]) -> Iterator[str]:
     labels = {"served": "served", "warning": "served with warnings", "rejected": "rejected"}
     for result in results:
         reason = f" ({result['reason']})" if result["reason"] else ""
         name = f"{result['namespace']}/{result['name']}".removeprefix("/")
         yield f"{result['kind']} {name}: {labels[result['result']]}{reason}"
-        for problem in result["problems"]:
-            yield f"  {problem['result']:<8}  {problem['message']}"
+        yield from _problem_lines(result["problems"])
     counts = Counter(result["result"] for result in results)
     yield ""
     yield ", ".join(f"{counts[result]} {label}" for result, label in labels.items())

@@ -402,3 +402,23 @@ def test_cors_differences_are_named(origin: str, difference: str) -> None:
 def test_adding_to_a_class_default_is_reported(default: Object) -> None:
     results, _ = check(*nginx("a", default), ingress("a", {"denylist-source-range": "10.9.0.0/16"}))
     assert ("adds to the default of its class" in results["Ingress a"]) == bool(default)
+
+
+def test_annotations_with_the_same_warning_share_a_line(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A lost limit stands out among annotations that only tune nginx."""
+    annotations = {
+        "client-body-buffer-size": "1m",
+        "limit-connections": "5",
+        "proxy-next-upstream-tries": "2",
+    }
+    file = tmp_path / "ingress.json"
+    file.write_text(json.dumps(ingress("nginx", annotations)))
+    assert main.main(["debug", "import", "ingress", str(file)]) == 0
+    tuning, limit = (line for line in capsys.readouterr().out.splitlines() if PREFIX in line)
+    assert tuning == (
+        f"  warning   {PREFIX}client-body-buffer-size, {PREFIX}proxy-next-upstream-tries: "
+        "ignored, because it only tunes nginx"
+    )
+    assert limit.startswith(f"  warning   {PREFIX}limit-connections: ignored, so connections")

@@ -42,6 +42,8 @@ def test_a_record_has_the_catalog() -> None:
     [
         ([], ": "),
         ({"models": {"a\n": []}}, "control characters"),
+        ({"models": {"*": []}}, r"/models/\*: .* pattern; .* apps create APP --protocol llm"),
+        ({"models": {"llama*": []}}, r"/models/llama\*: .* cannot be a pattern"),
         ({"models": {"a/b": [{"id": "x y", "app": "llama"}]}}, "models: a/b: 0: id: "),
         ({"models": {"a/b": [{"id": "x", "app": "a\n"}]}}, "/models/a~1b/0/app: "),
         ({"models": {"a": [{"id": "x", "app": "llama", "weight": -1}]}}, "models: a: 0: weight: "),
