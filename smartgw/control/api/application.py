@@ -17,6 +17,7 @@ from aiohttp.typedefs import Middleware
 from smartgw.base.client_ip import parse_client_ip
 from smartgw.base.hostnames import is_localhost
 from smartgw.control.api.anonymous import anonymous_allowance
+from smartgw.control.api.cross_origin import CrossOrigin
 from smartgw.control.api.health import HealthApi, ProblemsApi
 from smartgw.control.api.openapi import document
 from smartgw.control.api.operations import (
@@ -137,13 +138,17 @@ class Api:
     def public(self, *, control: bool) -> web.Application:
         """Return the application of the gateway's own hostnames. See `operations`."""
         guard = self._guard(internal=False)
+        routes = self.operations(internal=False, control=control)
+        cross_origin = CrossOrigin(operation for operation, _ in routes)
         app = application(
-            self.operations(internal=False, control=control),
+            routes,
             guard,
             self.metering,
             _https_check(lambda: bool(self._context.settings.listen.https)),
             anonymous_allowance(),
+            cross_origin.preflights(),
         )
+        app.middlewares.insert(0, cross_origin.response_headers())
         for feature in self._context.features:
             feature.mount(app, guard)
         return app

@@ -76,6 +76,14 @@ def has_zone(gateway: Gateway) -> bool:
     return bool(json.loads(gateway.internal("/api/v3/status")[1])["dns"]["zones"])
 
 
+def test_a_preflight_passes_through_the_data_path(gateways: list[Gateway]) -> None:
+    headers = ("Origin: https://shop.example", "Access-Control-Request-Method: GET")
+    for gateway in gateways:
+        answer = gateway.request(issuing.API, RESOLVE, "OPTIONS", *headers)
+        assert answer.status == 204
+        assert answer.header_values("Access-Control-Allow-Origin") == [b"*"]
+
+
 class Session:
     """A session with its own client address, both derived from `number`."""
 

@@ -100,6 +100,43 @@ async def api(request: pytest.FixtureRequest, resolver: Resolver) -> AsyncIterat
     await credentials.stop()
 
 
+# ---- calls from a page ----
+
+PAGE = {"Origin": "https://shop.example"}
+
+
+async def preflight(api: Api, method: str, path: str) -> tuple[int, dict[str, str]]:
+    """Return the status and headers of the response to a browser's preflight."""
+    asked = {**PAGE, "Access-Control-Request-Method": method}
+    status, _, fields = await api.call(path, role=None, method="OPTIONS", headers=asked)
+    return status, fields
+
+
+async def test_any_page_may_call_public_and_session_operations(api: Api) -> None:
+    for method, path in (("GET", RESOLVE), ("POST", BATCH), ("GET", "/api/v3/openapi.json")):
+        status, fields = await preflight(api, method, path)
+        assert (status, fields["Access-Control-Allow-Origin"]) == (204, "*")
+        assert fields["Access-Control-Allow-Methods"] == method
+        assert fields["Access-Control-Allow-Headers"] == "Authorization, *"
+    for role, expected in (("session", 200), (None, 401)):
+        status, _, fields = await api.batch(2, role=role, headers=PAGE)
+        assert (status, fields["Access-Control-Allow-Origin"]) == (expected, "*")
+        assert fields["Access-Control-Expose-Headers"] == "*"
+        assert "Access-Control-Allow-Credentials" not in fields
+
+
+async def test_no_page_may_call_other_operations(api: Api) -> None:
+    for method, path, expected in (
+        ("GET", "/api/v3/apps", 401),
+        ("DELETE", RESOLVE, 401),
+        ("POST", "/api/v3/join", 405),
+    ):
+        status, fields = await preflight(api, method, path)
+        assert (status, fields.get("Access-Control-Allow-Origin")) == (expected, None), path
+    _, _, fields = await api.call("/api/v3/apps", role="service", headers=PAGE)
+    assert "Access-Control-Allow-Origin" not in fields
+
+
 # ---- answers ----
 
 
