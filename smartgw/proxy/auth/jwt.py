@@ -309,7 +309,11 @@ def _role(claims: Mapping[str, Any], granted: frozenset[Role]) -> Role | None:
     claimed_role = claims.get("role", default)
     if isinstance(claimed_role, str) and claimed_role in granted:
         return Role(claimed_role)
-    # Third-party issuers may omit this claim or use it for other purposes.
+    # Third-party issuers may omit this claim or use it for other purposes. Such a token never
+    # becomes a service.
+    is_our_role = claimed_role in tuple(Role)
+    if default is Role.SESSION and not is_our_role:
+        return Role.SESSION
     return Role.CALLER if Role.CALLER in granted else None
 
 

@@ -100,6 +100,14 @@ def test_the_role_is_one_that_the_issuer_may_grant() -> None:
         assert verdict(token(role=role)) is Refusal.ROLE_NOT_GRANTED
 
 
+@pytest.mark.parametrize("role", ["authenticated", "service_role", "SERVICE", ["service"], None])
+def test_a_providers_own_role_claim_makes_a_session_but_never_a_service(role: object) -> None:
+    caller = verdict(token(role=role), (Role.SESSION,))
+    assert isinstance(caller, Caller)
+    assert caller.role is Role.SESSION
+    assert verdict(token(role=role), (Role.SERVICE,)) is Refusal.ROLE_NOT_GRANTED
+
+
 @pytest.mark.parametrize(
     ("changes", "refusal"),
     [
