@@ -113,6 +113,26 @@ class NameServerClient:
         found = await asyncio.gather(*lookups)
         return tuple(dict.fromkeys(ip for answer in found for ip in answer.addresses))
 
+    async def is_undelegated(self, name: str) -> bool:
+        """Return whether a name is in one of our zones, but the resolver finds it elsewhere.
+
+        That takes an answer from other name servers. A resolver that fails proves nothing.
+        """
+        local = self._answer_locally(dns.name.from_text(name), dns.rdatatype.TXT)
+        if local is None:
+            return False
+        zone = dns.name.from_text(local[0])
+        ours = self._answer_locally(zone, dns.rdatatype.NS)
+        public = await self._recurse(zone, dns.rdatatype.NS, dns.flags.CD)
+        if ours is None or public is None:
+            return False
+        if servers := _targets(public.answer, zone):
+            return set(servers).isdisjoint(_targets(ours[1].answer, zone))
+        # A negative answer has the SOA record of the zone that gave it.
+        return any(
+            rrset.rdtype == dns.rdatatype.SOA and rrset.name != zone for rrset in public.authority
+        )
+
     # ---- Local zones ----
 
     def _answer_locally(

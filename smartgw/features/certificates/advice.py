@@ -51,7 +51,7 @@ _CODE_ONLY: Final[dict[str, str | None]] = {
     "no_challenge": (
         "for a custom domain, add the _acme-challenge CNAME record that `smartgw domains show` "
         "lists, whose target the gateways must host; for a base domain, run "
-        "`smartgw certs dns-provider`"
+        "`smartgw certs dns-provider`, or delegate its hosted zone to the gateways"
     ),
     "caa": (
         "allow the CA in the domain's CAA records, and correct or remove any accounturi or "

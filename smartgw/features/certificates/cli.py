@@ -147,7 +147,7 @@ def _read_pem(path: Path) -> str:
 def _reason(certificate: Item) -> object:
     has_wildcard = any(name.startswith("*.") for name in certificate["hostnames"])
     if has_wildcard and not certificate["app_id"] and certificate["reason"] == "no_challenge":
-        return "optional wildcard; needs a DNS provider"
+        return "optional wildcard; needs a DNS provider or a delegated zone"
     return certificate["reason"]
 
 

@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 
 import dns.flags
 import dns.message
+import dns.name
 import dns.rcode
 import dns.rdatatype
 import dns.rrset
@@ -25,6 +26,7 @@ class Server:
         self.delegations: dict[str, str] = {}
         self.rcode = dns.rcode.NOERROR
         self.silent = False
+        self.negative_zone: str | None = None
         self._recursive = recursive
         self._server = Resolver(self._answer, at)
         self.address = self._server.address
@@ -52,6 +54,9 @@ class Server:
         kind = dns.rdatatype.to_text(question.rdtype)
         if values := self.records.get((name, kind)):
             answer.answer.append(dns.rrset.from_text(question.name, 60, "IN", kind, *values))
+        elif self.negative_zone is not None:
+            soa = dns.rrset.from_text(self.negative_zone, 60, "IN", "SOA", "a. b. 1 1 1 1 1")
+            answer.authority.append(soa)
         return answer
 
 
@@ -110,6 +115,21 @@ async def test_a_delegation_is_followed(net: DnsNetwork) -> None:
         third.close()
     assert (result.zone, list(result.servers)) == ("shop.example.com", ["ns.shop.example.com"])
     assert result.servers["ns.shop.example.com"].texts == (b"there",)
+
+
+async def test_a_hosted_zone_is_undelegated_only_if_others_answer_for_it(net: DnsNetwork) -> None:
+    hosted, name = zone(""), "_acme-challenge.z"
+    assert not await net.authority.is_undelegated(name), "the zone is not hosted"
+    net.catalog = ZoneCatalog.of([hosted])
+    net.resolver.records["z", "NS"] = ["ns.provider.example."]
+    assert await net.authority.is_undelegated(name)
+    ours = net.catalog.lookup(dns.name.from_text("z"), dns.rdatatype.NS).answer[0].to_dnspython()
+    net.resolver.records["z", "NS"] = [server.to_text() for server in next(iter(ours))]
+    assert not await net.authority.is_undelegated(name)
+    net.resolver.records.clear()
+    assert not await net.authority.is_undelegated(name), "an empty answer proves nothing"
+    net.resolver.negative_zone = "."
+    assert await net.authority.is_undelegated(name)
 
 
 async def test_a_server_with_a_private_address_is_not_queried(net: DnsNetwork) -> None:

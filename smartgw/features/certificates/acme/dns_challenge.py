@@ -81,6 +81,10 @@ class DnsChallengePublisher:
         is_managed = self._origin(name) is not None or self._external_zone(name) is not None
         return name if is_managed else None
 
+    async def awaits_delegation(self, name: str) -> bool:
+        """Return whether a challenge record would go into a hosted zone that a CA cannot find."""
+        return not self._has_provider(name) and await self._resolver.is_undelegated(name)
+
     async def shadowing_error(self, name: str, base_domains: Sequence[str]) -> str:
         """Return an error if a record at this name could hide domains' CNAME targets, or "".
 

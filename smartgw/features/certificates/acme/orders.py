@@ -221,6 +221,11 @@ class OrderRunner:
             changes = self.zone_changes
             domain = name.removeprefix(WILDCARD)
             txt_name = await self._proofs.record_name(domain, site.allowed_alias)
+            # Only a first wildcard waits, because its hostnames get their own certificates in the
+            # meantime. A renewal must be tried, and reported if it fails.
+            can_wait = site.app_id is None and not stored.record.chain
+            if can_wait and txt_name and await self._proofs.awaits_delegation(txt_name):
+                txt_name = None
             site = replace(site, txt_name=txt_name)
             if site.txt_name is None and not await self._orderer.preflight.persistent_records(name):
                 inventory.obstacles[name] = Obstacle.NO_CHALLENGE

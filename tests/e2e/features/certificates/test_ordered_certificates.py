@@ -80,6 +80,12 @@ class _Page(SimpleHTTPRequestHandler):
         """Suppress request logging."""
 
 
+def _respond_without_a_zone(query: dns.message.Message) -> dns.message.Message:
+    response = respond_nxdomain(query)
+    response.authority.clear()
+    return response
+
+
 class Site:
     """Two single-gateway clusters that share a bucket. The second gateway has workers.
 
@@ -91,6 +97,8 @@ class Site:
         self.nats = Nats(jetstream=True).start()
         self.clusters = [Cluster(name, self.nats) for name in ("one", "two")]
         self.dns = free_port()
+        # A real resolver would report that the base domain is not delegated to these gateways.
+        self.resolver = Resolver(_respond_without_a_zone)
         self.ports = (free_port(), free_port())
         self.gateways: list[Gateway] = []
         # Reuse authorizations, so a validated name stays valid no matter which gateway is frozen.
@@ -108,7 +116,10 @@ class Site:
                 },
                 # Preflight checks ignore a failure to connect to the gateway's own address.
                 "dns": {"public_addresses": None},
-                "domains": {"private_networks": ["127.0.0.0/8", "::1/128"]},
+                "domains": {
+                    "private_networks": ["127.0.0.0/8", "::1/128"],
+                    "resolvers": ["{}:{}".format(*self.resolver.address)],
+                },
                 "encryption": {"key_file": str(self.encryption_key_file)},
                 "state": {"dir": str(folder / f"state-{number}")},
                 "log": {
@@ -199,6 +210,7 @@ class Site:
     def stop(self) -> None:
         for cluster in self.clusters:
             cluster.stop()
+        self.resolver.close()
         self.pebble.stop()
         self.nats.stop()
 
