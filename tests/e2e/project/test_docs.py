@@ -91,7 +91,7 @@ SYSTEM_PROGRAMS = {
     "uvicorn",
 }
 SYSTEM_PROGRAMS |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head", "cd", "."}
-SYSTEM_PROGRAMS |= {"apt-get", "cosign", "ln"}
+SYSTEM_PROGRAMS |= {"apt-get", "cosign", "ln", "nginx", "rclone"}
 SYSTEM_PROGRAMS |= {"grep", "printf", "prometheus", "promtool", "tail"}
 SYSTEM_PROGRAMS |= {"chmod", "chown", "diff", "jq", "mv", "rm"}
 SYSTEM_PROGRAMS |= {"env", "jupyter", "vite", "openssl", "for", "done", "echo"}

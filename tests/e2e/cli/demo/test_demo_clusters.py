@@ -201,6 +201,8 @@ def test_the_commands_on_the_design_page(demo: Demo) -> None:
         r"west-1 +healthy .*127\.0\.0\.1.*\nwest-2 +healthy .*tunnel",
         r"(?s)verified_at +\d.*key +ed25519:",
         '"app_id": "shop"',
+        r"(?i)x-ratelimit-remaining: \d",
+        '"app_id": "shop"',
         "shop +west",
         "NOERROR, flags: aa",
         r"(?s)REFUSED.* queries left in the daily quota",
