@@ -111,6 +111,9 @@ class ScriptedPool(ConnectionPool):
     def is_cut_off(self) -> bool:
         return self.tunneled
 
+    def is_silent(self) -> bool:
+        return False
+
     def is_reconnecting(self) -> bool:
         return self.reconnecting
 

@@ -21,6 +21,7 @@ def process(role: str) -> Services:
     context.drain = Mock(final=role in ("stopping", "replaced"))
     context.heartbeat = MagicMock(reporting=role in ("serving", "stopping"))
     context.applier, context.changes, context.data_plane = MagicMock(), MagicMock(), MagicMock()
+    context.data_plane.call_all = AsyncMock(return_value=[])
     return context
 
 
@@ -33,7 +34,7 @@ async def test_a_replaced_process_runs_its_checks_but_logs_no_problems(
     context = process(role)
     context.features = [Mock(check=check)]
     monitor = HealthMonitor(context, Mock(findings=list))
-    monkeypatch.setattr(monitor, "_findings", lambda _: ())
+    monkeypatch.setattr(monitor, "_findings", lambda *_: ())
     for now in (1e9, 1e9 + 60):  # a problem is logged only if it lasts
         clock = Mock(time=Mock(return_value=now), monotonic=Mock(return_value=now))
         monkeypatch.setattr("smartgw.control.monitor.time", clock)

@@ -254,6 +254,7 @@ class WaitingExchange:
     """The parts of an exchange that connections use."""
 
     tenant = ""
+    client = "192.0.2.1"
     app_id, request = "app", SimpleNamespace(method=b"GET", length=0)
     request_done = True
     upstream = None

@@ -21,8 +21,11 @@ def listening() -> Mock:
     """Return a mock listener whose handler does nothing."""
     mock = Mock(timeouts=Timeouts(TimeoutsConfig()), bounds=HeadLimits(), retiring=False)
     mock.loop.time.return_value = 0.0
+    mock.unread.is_tight.return_value = False
     mock.postpone.return_value = False
-    mock.address.return_value = Mock(hsts=None, peer_connection=None, trusted=False)
+    mock.address.return_value = Mock(
+        hsts=None, peer_connection=None, trusted=False, peer="192.0.2.1"
+    )
     mock.handler.request_names = request_names(())
     return mock
 
@@ -38,9 +41,9 @@ def client(listening: Mock) -> Any:
         listening.loop, Mock(), 1.0, (Mock(), Mock()), Mock(), websocket=True
     )
     mock = Http1Downstream(listening, b"http")
-    mock.connection_made(Mock())
+    mock.connection_made(Mock(get_write_buffer_size=lambda: 0))
     mock.pause_writing()
-    mock.exchange = Mock(idle_timeout=0.0, upgrade=b"websocket")
+    mock.exchange = Mock(idle_timeout=0.0, upgrade=b"websocket", received=0, client="192.0.2.1")
     return mock
 
 
