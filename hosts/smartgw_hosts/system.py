@@ -215,6 +215,14 @@ def raise_open_file_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
 
 
+def unix_socket() -> socket.socket:
+    """Return a new Unix stream socket. Raises OSError, on Windows always."""
+    if sys.platform == "win32":
+        raise OSError("Windows has no Unix sockets")
+    else:
+        return socket.socket(socket.AF_UNIX)
+
+
 def readable_check(descriptor: int) -> Callable[[], object]:
     """Return a function whose result is true if a socket has unread data or has been closed."""
     if sys.platform == "win32":

@@ -80,7 +80,7 @@ DOES_IO = _patterns("""
     smartgw.state: disk_cache keyvalue lease nats_connection predecessor service store tenant_queue
         view watcher writer
     smartgw.state.disk: folder
-    smartgw.telemetry: detect_runtime
+    smartgw.telemetry: detect_runtime recent_requests
     smartgw_certs: account dns_provider lexicon_process
     smartgw_dns: authority forwarder server
     smartgw_hosts: agent boot file_watch files joining keyfile machine middleware nats_client
@@ -91,7 +91,7 @@ DOES_IO = _patterns("""
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
     smartgw_hosts.sidecar: deployments http provider raw replies server upstream
-    smartgw_hosts.tunnel: agent connection dial http2_app known_gateways pins race
+    smartgw_hosts.tunnel: agent connection dial http2_app known_gateways link pins race
 """)
 # Modules that match DOES_IO but must stay pure.
 PURE = _patterns("""
@@ -107,6 +107,7 @@ PURE = _patterns("""
     smartgw.features.rollouts.data: traffic
     smartgw.transport: body_memory grpc_web headers http2_frames limit_headers websocket
     smartgw.transport.upstream: fair_queue url_health
+    smartgw_hosts.joining: token token_text
     smartgw_hosts.nats_client: credentials
 """)
 

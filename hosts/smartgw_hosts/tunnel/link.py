@@ -74,7 +74,8 @@ class SendMeter:
         if new_segments >= _MIN_SEGMENTS:
             self._recent_sent += new_segments
             self._recent_resent += (resent - self._resent) % _COUNTER_RANGE
-            self._sent, self._resent = sent, resent
+            self._sent = sent
+            self._resent = resent
             fade = min(1.0, _RECENT_SEGMENTS / self._recent_sent)
             self._recent_sent *= fade
             self._recent_resent *= fade

@@ -13,7 +13,6 @@ import json
 import os
 import secrets
 import socket
-import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, suppress
@@ -125,10 +124,8 @@ def _ask(name: str, deadline: float) -> Neighbor | None:
 
 
 def _read(name: str, deadline: float) -> bytes:
-    if sys.platform == "win32":
-        return b""
     answer = b""
-    with socket.socket(socket.AF_UNIX) as connection:
+    with system.unix_socket() as connection:
         connection.setblocking(False)
         connection.connect(name)
         while (seconds := deadline - time.monotonic()) > 0:
@@ -149,10 +146,10 @@ async def discoverable(args: argparse.Namespace) -> AsyncIterator[None]:
     """Answer the other hosts on this machine for the duration of the block, where possible."""
     tasks: list[asyncio.Task[None]] = []
     with ExitStack() as stack:
-        if sys.platform != "win32" and args.to is not None:
+        if system.HAS_UNIX_SOCKETS and args.to is not None:
             with suppress(OSError, keyfile.KeyFileError):
                 name = f"{_PREFIX}{_key_tag(args)}.{address_tag(args.to)}.{secrets.token_hex(3)}"
-                listener = stack.enter_context(socket.socket(socket.AF_UNIX))
+                listener = stack.enter_context(system.unix_socket())
                 if system.IS_LINUX:
                     listener.bind(f"\0{name}")
                 else:

@@ -252,8 +252,10 @@ def test_help_needs_no_environment(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("script", ["run", "install"])
 def test_an_older_python_starts_a_newer_one_or_says_how(script: str, tmp_path: Path) -> None:
+    # The build details stay, because the platform module parses them.
+    version = "3.9.2 " + sys.version.partition(" ")[2]
     program = (
-        "import runpy, sys\nsys.version_info = (3, 9, 2); sys.version = '3.9.2 (main)'\n"
+        f"import runpy, sys\nsys.version_info = (3, 9, 2); sys.version = {version!r}\n"
         f"runpy.run_path('{script}', run_name='__main__')"
     )
 

@@ -34,8 +34,15 @@ _PARAMS = ("app", "status", "reason", "match", "limit")
 # Fixed widths keep the rows of later polls aligned.
 _ROW = "{:<10}  {:<6}  {:>8}  {:<14}  {:<15}  {:<12}  {:<20}  {:<20}  {}"
 _HEADINGS = (
-    *("TIME (UTC)", "STATUS", "DURATION", "REASON", "CLIENT", "CALLER"),
-    *("CLUSTER/HOST", "REQUEST ID", "REQUEST"),
+    "TIME (UTC)",
+    "STATUS",
+    "DURATION",
+    "REASON",
+    "CLIENT",
+    "CALLER",
+    "CLUSTER/HOST",
+    "REQUEST ID",
+    "REQUEST",
 )
 _SAMPLED = "traffic is heavy, so this is a sample; the access log has every request"
 
