@@ -44,9 +44,21 @@ def test_hosts_outlive_their_first_gateway_and_its_keys(tmp_path: Path) -> None:
         app = stack.enter_context(closing(Upstream(serve)))
         first.init("--cluster", "east")
         options = {
-            "tunnel": ["--join", invite(first, "tunnel")],
-            "bus": ["--join", invite(first, "bus"), "--listen", f"127.0.0.1:{free_port()}"],
-            "steady": ["--join", invite(first, "steady"), "--listen", f"127.0.0.1:{free_port()}"],
+            "tunnel": ["--force", "--join", invite(first, "tunnel")],
+            "bus": [
+                "--force",
+                "--join",
+                invite(first, "bus"),
+                "--listen",
+                f"127.0.0.1:{free_port()}",
+            ],
+            "steady": [
+                "--force",
+                "--join",
+                invite(first, "steady"),
+                "--listen",
+                f"127.0.0.1:{free_port()}",
+            ],
         }
         restarted = stack.enter_context(ExitStack())
 

@@ -26,7 +26,7 @@ def announcing(machine: InstalledMachine) -> Iterator[None]:
     """Serve `shop` from a host whose lease depends on NATS."""
     machine.api.put("/api/v3/apps/shop", {"plain_http": True})
     token = json.loads(machine.run("invite", "host", "--app", "shop", "--json")[1])["join"]
-    options = ("--join", token, "--listen", f"127.0.0.1:{free_port()}")
+    options = ("--force", "--join", token, "--listen", f"127.0.0.1:{free_port()}")
     state = str(machine.directory.root.parent / "host")
     with (
         closing(Upstream(serve)) as upstream,
@@ -120,7 +120,9 @@ def test_an_app_can_be_moved_out_of_any_lost_cluster(tmp_path: Path) -> None:
             invite = ("invite", "host", "--app", "shop", "--cluster", cluster, "--json")
             token = json.loads(group[0].run(*invite)[1])["join"]
             state = str(tmp_path / f"host-{cluster}")
-            stack.enter_context(host(upstream.address, "--join", token, XDG_STATE_HOME=state))
+            stack.enter_context(
+                host(upstream.address, "--force", "--join", token, XDG_STATE_HOME=state)
+            )
 
         for lost, target in (("east", "west"), ("west", "north"), ("north", "east")):
             survivor = clusters[target][-1]

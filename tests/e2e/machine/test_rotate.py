@@ -231,7 +231,7 @@ def machines(tmp_path: Path) -> Iterator[list[InstalledMachine]]:
         second.set_up("join", first.invite())
         west.set_up("join", first.invite(), "--cluster", "west", "--pin")
         app = stack.enter_context(contextlib.closing(Upstream(serve)))
-        options = ("--join", invitation["join"], "--listen", f"127.0.0.1:{free_port()}")
+        options = ("--force", "--join", invitation["join"], "--listen", f"127.0.0.1:{free_port()}")
         stack.enter_context(host(app.address, *options, XDG_STATE_HOME=str(tmp_path / "host")))
         yield found
 

@@ -96,7 +96,7 @@ class Site:
 
     def add_host(self, app_id: str, *options: str) -> None:
         token = cli(self.first, "invite", "host", "--app", app_id, "--cluster", "east")["join"]
-        self._hosts[app_id] = [self._app.address, "--join", token, *options]
+        self._hosts[app_id] = [self._app.address, "--force", "--join", token, *options]
         self._running_hosts.enter_context(host(*self._hosts[app_id]))
 
     def power_off(self) -> None:

@@ -75,7 +75,7 @@ class Site:
     @contextmanager
     def host(self, token: str, *apps: str) -> Iterator[Program]:
         options = [f"--key={self._folder}/{apps[0]}.seed", *(f"--app={app}" for app in apps)]
-        with self._run(self._upstream.address, "--join", token, *options) as process:
+        with self._run(self._upstream.address, "--force", "--join", token, *options) as process:
             yield process
 
     @contextmanager

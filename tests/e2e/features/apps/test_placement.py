@@ -93,7 +93,14 @@ def wait_for_writes(federation: Federation, app: str) -> None:
 @contextmanager
 def joined(folder: Path, upstream: PlainApp, token: str, *options: str) -> Iterator[None]:
     """Run a tunnel host with the JSON output of `invite host`."""
-    argv = [upstream.url, "--join", json.loads(token)["join"], f"--key={folder}/host.seed"]
+    # Other hosts serve the same address, which needs --force.
+    argv = [
+        upstream.url,
+        "--force",
+        "--join",
+        json.loads(token)["join"],
+        f"--key={folder}/host.seed",
+    ]
     process = Program(
         [*SMARTGW, "host", *argv, *options], env={**os.environ, "XDG_STATE_HOME": str(folder)}
     )

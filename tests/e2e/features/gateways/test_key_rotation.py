@@ -25,11 +25,18 @@ from tests.support.upstreams import Upstream, serve
 
 
 class JoinedHost(TunnelHostProcess):
-    """`smartgw host --join`."""
+    """`smartgw host --join`, with `--force` because other hosts serve the same address."""
 
     def __init__(self, cluster: Cluster, host_id: str, to_port: int, join: str) -> None:
         super().__init__(
-            cluster, host_id, host_id, to_port, JoinToken.parse(join).urls[0], "--join", join
+            cluster,
+            host_id,
+            host_id,
+            to_port,
+            JoinToken.parse(join).urls[0],
+            "--join",
+            join,
+            "--force",
         )
 
 
