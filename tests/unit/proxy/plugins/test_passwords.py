@@ -2,7 +2,8 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+import threading
+from collections.abc import AsyncIterator, Awaitable
 
 import pytest
 
@@ -19,8 +20,20 @@ class Checker:
     def __init__(self) -> None:
         self.checks = PasswordChecks(lambda: None)
         self.hashed: list[str] = []
+        self._may_hash = threading.Event()
+        self._may_hash.set()
+
+    async def burst(self, *attempts: Awaitable[Verdict]) -> list[Verdict]:
+        """Queue all attempts while the first is being hashed, as they would with a real hash."""
+        self._may_hash.clear()
+        verdicts = asyncio.gather(*attempts)
+        for _ in range(10):  # an attempt takes a few loop iterations to reach the queue
+            await asyncio.sleep(0)
+        self._may_hash.set()
+        return await verdicts
 
     def verify_password(self, password: bytes, hashed: str) -> bool:
+        self._may_hash.wait()
         self.hashed.append(password.decode())
         return password.decode() == hashed
 
@@ -75,14 +88,14 @@ async def test_a_password_is_hashed_once(checker: Checker) -> None:
 
 async def test_addresses_take_turns(checker: Checker) -> None:
     guesses = [checker.attempt(str(n), f"10.0.0.{n // 16}") for n in range(20 * 16)]
-    *_, verdict = await asyncio.gather(*guesses, checker.attempt("right"))
+    *_, verdict = await checker.burst(*guesses, checker.attempt("right"))
     assert verdict is True
     assert checker.hashed.index("right") == 20
 
 
 async def test_a_flood_neither_refuses_nor_starves_another_tenant(checker: Checker) -> None:
     flood = [checker.attempt(str(n), f"10.0.{n // 256}.{n % 256}") for n in range(600)]
-    *_, last_guess, verdict = await asyncio.gather(*flood, checker.attempt("right", tenant="beta"))
+    *_, last_guess, verdict = await checker.burst(*flood, checker.attempt("right", tenant="beta"))
     assert (last_guess, verdict) == (Busy(), True)
     assert checker.hashed.index("right") == 1
 
