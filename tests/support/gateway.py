@@ -169,6 +169,7 @@ class Host:
         self.region = region
         self.boot = int(time.time() * 1000)
         self.sequence = 0
+        self._publishing = threading.RLock()
         self.upstream = Upstream(script, small_buffers=small_buffers)
         self.address = self.upstream.address
         self.responder = (responder or Host.default_responder)(self)
@@ -217,7 +218,17 @@ class Host:
 
     def publish(self, kind: MessageKind = MessageKind.ANNOUNCE) -> None:
         """Publish the next message."""
-        self.cluster.publisher.publish(*self.message(kind))
+        with self._publishing:
+            self.cluster.publisher.publish(*self.message(kind))
+
+    def send_heartbeat(self) -> None:
+        """Publish a heartbeat, unless another thread has just stopped this host's heartbeats.
+
+        A heartbeat that followed the leave message would bring the host back.
+        """
+        with self._publishing:
+            if self in self.cluster.heartbeating:
+                self.publish(MessageKind.HEARTBEAT)
 
     def stop(self) -> None:
         """Publish a leave message and stop the upstream."""
@@ -712,7 +723,7 @@ class Cluster:
             if now - last > 3.0 or now - self._fast_heartbeats_since < 5.0:
                 last = now
                 for host in list(self.heartbeating):
-                    host.publish(MessageKind.HEARTBEAT)
+                    host.send_heartbeat()
 
 
 def _write(gateways: Sequence[Gateway], method: str, path: str, body: object = None) -> None:
