@@ -543,7 +543,10 @@ class Pool:
             self._set_apps(host, grant)
         elif grant.key == host.record.key:
             self._trust(host, grant)
-            if host.record.state is not _HEALTHY and self._leases.is_valid(host.last_seen, now):
+            # A leave message also sets `last_seen`, but only a later message brings the host back.
+            has_left = host.record.reason == "left"
+            is_running = not has_left and self._leases.is_valid(host.last_seen, now)
+            if is_running and host.record.state is not _HEALTHY:
                 self._check(host, now)
         elif host.record.state is _PROVISIONAL:
             self._transition(host, Event.FORGOTTEN, "", now)

@@ -421,6 +421,16 @@ def test_leave(play: PoolDriver, h1: SimulatedHost) -> None:
     assert play.tick(10_000.0) == []
 
 
+def test_a_changed_enrollment_does_not_bring_back_a_host_that_left(
+    play: PoolDriver, h1: SimulatedHost
+) -> None:
+    """The host would pass a challenge while it drains."""
+    play.add_healthy_host(h1)
+    play.publish(h1, LEAVE, 1.0)
+    record = only_updated_record(play.enroll(enrollment(apps=("shop", "blog")), now=2.0))
+    assert (record.state, record.reason) == (UNHEALTHY, "left")
+
+
 def test_back_from_unhealthy(play: PoolDriver, h1: SimulatedHost) -> None:
     """An unhealthy host must be verified again to become healthy."""
     play.add_healthy_host(h1)
