@@ -427,8 +427,8 @@ def test_a_changed_enrollment_does_not_bring_back_a_host_that_left(
     """The host would pass a challenge while it drains."""
     play.add_healthy_host(h1)
     play.publish(h1, LEAVE, 1.0)
-    record = only_updated_record(play.enroll(enrollment(apps=("shop", "blog")), now=2.0))
-    assert (record.state, record.reason) == (UNHEALTHY, "left")
+    actions = play.enroll(enrollment(apps=("shop", "blog")), now=2.0)
+    assert not any(isinstance(action, Verify) for action in actions)
 
 
 def test_back_from_unhealthy(play: PoolDriver, h1: SimulatedHost) -> None:
