@@ -21,7 +21,7 @@ from smartgw.control.status import GatewayHealth
 from smartgw.proxy.worker.topics import BUSY_HOST_CAUSES
 from smartgw.telemetry.detect_runtime import detect_runtime
 from smartgw.telemetry.problem import Finding, Severity
-from smartgw.telemetry.recent_requests import RecentRequest, RecentRequestLog
+from smartgw.telemetry.recent_requests import FinishedRequest, RecentRequestLog
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw_hosts.tasks import BackgroundService
 from smartgw_hosts.ticks import repeat
@@ -105,7 +105,7 @@ class HealthMonitor(BackgroundService):
         for listener in self.on_traffic:
             listener(traffic)
 
-    def _with_tenant(self, request: RecentRequest) -> RecentRequest:
+    def _with_tenant(self, request: FinishedRequest) -> FinishedRequest:
         """Add the tenant, which workers report only when there are several tenants."""
         if request.tenant or not request.app_id:
             return request

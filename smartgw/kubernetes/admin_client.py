@@ -99,7 +99,7 @@ class AdminClient:
         return items
 
     async def named_policies(self) -> dict[tuple[str, str], bool]:
-        """Return the value for `Policy.named_policies`. Raises Unavailable."""
+        """Return the value for `TranslationSettings.named_policies`. Raises Unavailable."""
         return {
             (item["tenant"], item["name"]): injects_secrets(item["plugins"])
             for item in await self.list_all("/api/v3/policies", "policies")

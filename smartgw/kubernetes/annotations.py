@@ -76,7 +76,7 @@ class Note:
 
 
 @dataclass(frozen=True, slots=True)
-class Canary:
+class CanaryAnnotations:
     """Which requests a canary Ingress takes from its primary, in order of precedence."""
 
     header: str | None
@@ -120,7 +120,7 @@ class Options:
     force_ssl_redirect: bool = False
     idle: int | None = None
     backend: BackendOptions = field(default_factory=BackendOptions)
-    canary: Canary | None = None
+    canary: CanaryAnnotations | None = None
     protected: bool = False
     hostname_guard: str | None = None
 
@@ -468,7 +468,7 @@ class _Reader:
         total = self._take("canary-weight-total", _number) or 100
         if total > MAX_WEIGHT:
             self._reject("canary-weight-total", f"must be at most {MAX_WEIGHT}")
-        self._options.canary = Canary(
+        self._options.canary = CanaryAnnotations(
             header=self._take("canary-by-header", _token),
             header_value=self._take("canary-by-header-value", _literal) or None,
             header_regex=self._take("canary-by-header-pattern", _search_regex),

@@ -30,15 +30,15 @@ from smartgw.kubernetes.listener_records import ListenerRecords
 from smartgw.kubernetes.model import (
     DEFAULT_TENANT,
     GUARD_NOT_ENFORCED,
+    ApplyOutcome,
     Backend,
     Certificate,
-    Outcome,
-    Policy,
+    ObjectCondition,
     Site,
     Source,
     Target,
     Translation,
-    Verdict,
+    TranslationSettings,
 )
 from smartgw.kubernetes.ownership import (
     Action,
@@ -122,11 +122,11 @@ class Applier:
     async def apply(
         self,
         translation: Translation,
-        policy: Policy,
+        policy: TranslationSettings,
         *,
         prepare: Callable[[Collection[Backend]], Awaitable[None]] | None = None,
         targeted_ports: Collection[int] = (),
-    ) -> Outcome:
+    ) -> ApplyOutcome:
         """Write what differs from the translation, and remove what is no longer wanted.
 
         Args:
@@ -169,7 +169,7 @@ class Applier:
         await self._remove(BACKEND_PREFIX, keep=keep | deferred)
 
         self._log_new(failures.verdicts.values())
-        return Outcome(
+        return ApplyOutcome(
             failures=failures.verdicts,
             ports=ports,
             backends=published,
@@ -192,7 +192,7 @@ class Applier:
     # ---- what is wanted ----
 
     def _compile(
-        self, sites: Iterable[Site], policy: Policy, failures: "_Failures"
+        self, sites: Iterable[Site], policy: TranslationSettings, failures: "_Failures"
     ) -> dict[Site, DesiredApp]:
         previous = self._compiled if policy.base_domains == self._base_domains else {}
         compiled = {}
@@ -210,7 +210,7 @@ class Applier:
         return compiled
 
     def _wanted_backends(
-        self, sites: Iterable[DesiredApp], policy: Policy
+        self, sites: Iterable[DesiredApp], policy: TranslationSettings
     ) -> dict[str, DesiredApp]:
         """Return the backends of the sites that this controller holds or is about to hold."""
         backends: dict[str, Backend] = {}
@@ -234,7 +234,7 @@ class Applier:
         self,
         site: Site,
         app: DesiredApp,
-        policy: Policy,
+        policy: TranslationSettings,
         backends: Mapping[str, DesiredApp],
         usable: Collection[str],
         failures: "_Failures",
@@ -262,7 +262,9 @@ class Applier:
             rules.append(replace(rule, targets=tuple(targets)))
         return compile_site(replace(site, rules=tuple(rules)), policy)
 
-    def _upcoming_backends(self, sites: Iterable[DesiredApp], policy: Policy) -> set[Backend]:
+    def _upcoming_backends(
+        self, sites: Iterable[DesiredApp], policy: TranslationSettings
+    ) -> set[Backend]:
         changing = {
             (site.app_id, site.digest): site
             for site in sites
@@ -279,7 +281,7 @@ class Applier:
             if self._can_publish(backend, policy)
         }
 
-    def _can_publish(self, backend: Backend, policy: Policy) -> bool:
+    def _can_publish(self, backend: Backend, policy: TranslationSettings) -> bool:
         """Return whether pods may join a backend's app, which must be in their own tenant."""
         stored = self._stored.get(backend_id(backend))
         return (
@@ -377,7 +379,7 @@ class Applier:
             if app_id.startswith(prefix) and self._holder in stored.holders
         }
 
-    def _log_new(self, verdicts: Iterable[Verdict]) -> None:
+    def _log_new(self, verdicts: Iterable[ObjectCondition]) -> None:
         lines = {f"{verdict.source}: {verdict.message}": verdict for verdict in verdicts}
         for line in sorted(lines.keys() - self._logged):
             is_exposed = lines[line].reason == GUARD_NOT_ENFORCED
@@ -497,9 +499,9 @@ class _Failures:
     """Keeps the first failure of each object, unless a later one reports a missing guard."""
 
     def __init__(self) -> None:
-        self.verdicts: dict[Source, Verdict] = {}
+        self.verdicts: dict[Source, ObjectCondition] = {}
 
-    def add(self, *verdicts: Verdict) -> None:
+    def add(self, *verdicts: ObjectCondition) -> None:
         for verdict in verdicts:
             first = self.verdicts.setdefault(verdict.source, verdict)
             if verdict.reason == GUARD_NOT_ENFORCED != first.reason:

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from smartgw.kubernetes.gateways import condition
 from smartgw.kubernetes.limits import MAX_NAMED_SECRETS
-from smartgw.kubernetes.model import ListenerSummary, Source, Verdict
+from smartgw.kubernetes.model import ListenerSummary, ObjectCondition, Source
 from smartgw.kubernetes.objects import Fields, Key, Manifest, Objects
 from smartgw.kubernetes.references import Invalid
 from smartgw_hosts.containers.kubernetes.backends import find_port
@@ -87,7 +87,9 @@ class TlsPolicies:
         except Invalid as error:
             raise Invalid("UnsupportedProtocol", f"{policy.source}: {error}") from None
 
-    def verdicts(self, listeners: Mapping[Source, Sequence[ListenerSummary]]) -> Iterator[Verdict]:
+    def verdicts(
+        self, listeners: Mapping[Source, Sequence[ListenerSummary]]
+    ) -> Iterator[ObjectCondition]:
         """Yield each policy's conditions for the Gateways whose routes use its Services."""
         if not self._winners:
             return

@@ -9,7 +9,7 @@ from typing import Final
 from smartgw.base.hostnames import kubernetes_service
 from smartgw.kubernetes.backend_tls import TlsPolicies
 from smartgw.kubernetes.compiler import backend_id
-from smartgw.kubernetes.model import Backend, BackendOptions, Policy
+from smartgw.kubernetes.model import Backend, BackendOptions, TranslationSettings
 from smartgw.kubernetes.objects import Key, Manifest, Objects
 from smartgw.kubernetes.references import Invalid, check_service_policy
 from smartgw_hosts.containers.kubernetes.backends import Backends, Connection, find_port
@@ -24,7 +24,7 @@ _MAX_TOTAL_BYTES: Final = 320 << 10
 class BackendResolver:
     """Resolves the backends of one translation. Resolve those of the oldest objects first."""
 
-    def __init__(self, objects: Objects, policy: Policy) -> None:
+    def __init__(self, objects: Objects, policy: TranslationSettings) -> None:
         self._objects = objects
         self._policy = policy
         self._tls_policies = TlsPolicies(objects)

@@ -24,11 +24,11 @@ from smartgw.kubernetes.model import (
     DEFAULT_TENANT,
     Backend,
     Match,
-    Policy,
+    ObjectCondition,
     Rule,
     Site,
     Source,
-    Verdict,
+    TranslationSettings,
 )
 from smartgw.proxy.app_rules import read as read_rules
 from smartgw.proxy.plugins.registry import PLUGINS
@@ -82,7 +82,7 @@ class DesiredApp:
     digest: str
     sources: Mapping[str, Source] = field(default_factory=dict)
     backends: frozenset[Backend] = frozenset()
-    failures: Mapping[Source, Verdict] = field(default_factory=dict)
+    failures: Mapping[Source, ObjectCondition] = field(default_factory=dict)
 
 
 def site_id(site: Site) -> str:
@@ -111,13 +111,13 @@ def compile_backend(backend: Backend, tenant: str) -> DesiredApp:
     return DesiredApp(app_id=backend_id(backend), app=app, rules=None, digest=_digest(app, None))
 
 
-def compile_site(site: Site, policy: Policy) -> DesiredApp:
+def compile_site(site: Site, policy: TranslationSettings) -> DesiredApp:
     """Return a site's app and rules, which are valid even if some of the site's rules are not.
 
     All rules of an object that has an invalid rule are closed, and the object is listed in
     `failures`.
     """
-    failures: dict[Source, Verdict] = {}
+    failures: dict[Source, ObjectCondition] = {}
     for rule in site.rules:
         if rule.source not in failures and (error := _rule_error(rule)):
             failures[rule.source] = rejection(rule.source, "UnsupportedValue", error)
@@ -143,9 +143,11 @@ def compile_site(site: Site, policy: Policy) -> DesiredApp:
     )
 
 
-def rejection(source: Source, reason: str, message: str) -> Verdict:
+def rejection(source: Source, reason: str, message: str) -> ObjectCondition:
     """Return the verdict for an object that is not served as written."""
-    return Verdict(source, scope=None, type="Accepted", ok=False, reason=reason, message=message)
+    return ObjectCondition(
+        source, scope=None, type="Accepted", ok=False, reason=reason, message=message
+    )
 
 
 def backends_in(rules: Json) -> set[Backend]:
@@ -164,7 +166,7 @@ def is_guard(entry: Json) -> bool:
     return any(name not in PLUGINS or PLUGINS[name].guard for name in entry)
 
 
-def _site_fields(site: Site, policy: Policy) -> Json:
+def _site_fields(site: Site, policy: TranslationSettings) -> Json:
     label, _, parent = site.hostname.partition(".")
     is_subdomain = site.listener is None and parent in policy.base_domains and is_label(label)
     # One object's invalid option must not make the gateway refuse the whole site.
@@ -369,7 +371,9 @@ def has_guard(rule: Rule) -> bool:
     return not has_backend or any(is_guard(json.loads(entry)) for entry in rule.plugins)
 
 
-def _close_invalid(rules: Iterable[Rule], failures: Mapping[Source, Verdict]) -> Iterator[Rule]:
+def _close_invalid(
+    rules: Iterable[Rule], failures: Mapping[Source, ObjectCondition]
+) -> Iterator[Rule]:
     """Yield the rules, with those of failed objects closed.
 
     If the match itself is invalid, a rule with a guard closes the nearest broader match instead.

@@ -16,7 +16,7 @@ from smartgw.kubernetes.applier import Applier
 from smartgw.kubernetes.backend_tls import TlsPolicies, ca_config_maps
 from smartgw.kubernetes.ingress import missing_secrets
 from smartgw.kubernetes.lease import Lease
-from smartgw.kubernetes.model import Backend, Outcome, Policy, Translation
+from smartgw.kubernetes.model import ApplyOutcome, Backend, Translation, TranslationSettings
 from smartgw.kubernetes.objects import Objects
 from smartgw.kubernetes.references import names_unknown_policy
 from smartgw.kubernetes.release import Release
@@ -56,7 +56,7 @@ class Options:
 
     namespace: str
     release: str
-    policy: Policy
+    policy: TranslationSettings
     holder: str | None = None
     addresses: tuple[str, ...] = ()
 
@@ -130,9 +130,9 @@ class Leader:
         self._applier: Applier | None = None
         self._policy = options.policy
         self._lacks_policy = False
-        self._input: tuple[Objects, Policy] | None = None
+        self._input: tuple[Objects, TranslationSettings] | None = None
         self._translation = Translation()
-        self._outcome: Outcome | None = None
+        self._outcome: ApplyOutcome | None = None
         self._log = RateLimitedLogger(60, logger)
 
     async def run(self, changed: asyncio.Event) -> None:

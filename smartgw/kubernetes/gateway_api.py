@@ -9,8 +9,8 @@ from typing import Final
 from smartgw.kubernetes.backend_tls import TlsPolicies
 from smartgw.kubernetes.backends import BackendResolver
 from smartgw.kubernetes.gateways import (
-    Gateway,
-    Listener,
+    GatewayListener,
+    ValidatedGateway,
     class_rejection,
     condition,
     covering_hostnames,
@@ -18,17 +18,17 @@ from smartgw.kubernetes.gateways import (
     listener_for,
     read_gateway,
 )
-from smartgw.kubernetes.limits import Budget
+from smartgw.kubernetes.limits import TranslationBudget
 from smartgw.kubernetes.model import (
     ANY_HOSTNAME,
     ListenerSummary,
-    Policy,
+    ObjectCondition,
     Port,
     Rule,
     Site,
     Source,
     Translation,
-    Verdict,
+    TranslationSettings,
     covers,
 )
 from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Key, Manifest, Objects
@@ -66,7 +66,7 @@ SUPPORTED_FEATURES: Final = (
 """The specification's names for the features that we support, sorted as the status requires."""
 
 
-def translate_gateway_api(objects: Objects, policy: Policy) -> Translation:
+def translate_gateway_api(objects: Objects, policy: TranslationSettings) -> Translation:
     """Translate the Gateways of our classes and the routes that refer to them."""
     translation = _Translator(objects, policy).translate()
     verdicts = TlsPolicies(objects).verdicts(translation.listeners)
@@ -80,19 +80,21 @@ class _Attachment:
 
 
 class _Translator:
-    def __init__(self, objects: Objects, policy: Policy) -> None:
+    def __init__(self, objects: Objects, policy: TranslationSettings) -> None:
         self._objects = objects
         self._policy = policy
         self._references = References(objects, policy, BackendResolver(objects, policy).resolve)
-        self._budget = Budget()
-        self._gateways: dict[Key, Gateway] = {}
-        self._verdicts: list[Verdict] = []
+        self._budget = TranslationBudget()
+        self._gateways: dict[Key, ValidatedGateway] = {}
+        self._verdicts: list[ObjectCondition] = []
         self._hostname_tenants = dict(policy.site_tenants)
         # For each listener and hostname, the attached routes from oldest to newest.
-        self._attached: dict[Listener, dict[str, list[_Attachment]]] = defaultdict(dict)
+        self._attached: dict[GatewayListener, dict[str, list[_Attachment]]] = defaultdict(dict)
         # The namespaces and their hostnames by listener, tenant and kind. Tenants share no site.
-        self._hostnames_of_kind = defaultdict[tuple[Listener, str, str], set[tuple[str, str]]](set)
-        self._accepted: dict[Listener, set[Source]] = defaultdict(set)
+        self._hostnames_of_kind = defaultdict[
+            tuple[GatewayListener, str, str], set[tuple[str, str]]
+        ](set)
+        self._accepted: dict[GatewayListener, set[Source]] = defaultdict(set)
 
     def translate(self) -> Translation:
         self._read_gateways()
@@ -132,17 +134,19 @@ class _Translator:
                 gateway = read_gateway(manifest, gateway_class, self._references, self._policy)
             except (AttributeError, LookupError, TypeError, ValueError) as problem:
                 error = Invalid("Invalid", f"The Gateway cannot be read ({problem!r}).")
-                gateway = Gateway(manifest.source, rejection=error)
+                gateway = ValidatedGateway(manifest.source, rejection=error)
             self._gateways[manifest.key] = gateway
             self._verdicts += gateway_verdicts(gateway)
 
-    def _gateway_of(self, route: Source, parent: Fields) -> Gateway | None:
+    def _gateway_of(self, route: Source, parent: Fields) -> ValidatedGateway | None:
         kind = (parent.get("group", GATEWAY_GROUP), parent.get("kind", "Gateway"))
         if kind != (GATEWAY_GROUP, "Gateway"):
             return None
         return self._gateways.get((parent.get("namespace") or route.namespace, parent["name"]))
 
-    def _attach(self, route: Manifest, position: int, parent: Fields, gateway: Gateway) -> None:
+    def _attach(
+        self, route: Manifest, position: int, parent: Fields, gateway: ValidatedGateway
+    ) -> None:
         """Attach a route to the listeners that one parentRef selects, and record its conditions."""
         source = route.source
         tenant = self._policy.tenant(source.namespace)
@@ -172,8 +176,8 @@ class _Translator:
         self._verdicts += _route_verdicts(source, position, rules, error, refusals)
 
     def _select(
-        self, route: Manifest, parent: Fields, gateway: Gateway
-    ) -> list[tuple[Listener, str]]:
+        self, route: Manifest, parent: Fields, gateway: ValidatedGateway
+    ) -> list[tuple[GatewayListener, str]]:
         """Return the listeners and hostnames that a parentRef selects. Raises Invalid if none."""
         source = route.source
         listeners = [
@@ -208,8 +212,8 @@ class _Translator:
         return list(dict.fromkeys(selected))
 
     def _permitted(
-        self, source: Source, selected: list[tuple[Listener, str]], refusals: list[Invalid]
-    ) -> dict[Listener, list[str]]:
+        self, source: Source, selected: list[tuple[GatewayListener, str]], refusals: list[Invalid]
+    ) -> dict[GatewayListener, list[str]]:
         """Return the hostnames that a route may use, and add the errors of the rest to `refusals`.
 
         Raises:
@@ -217,7 +221,7 @@ class _Translator:
         """
         other_kind = "GRPCRoute" if source.kind == "HTTPRoute" else "HTTPRoute"
         tenant = self._policy.tenant(source.namespace)
-        permitted: dict[Listener, list[str]] = {}
+        permitted: dict[GatewayListener, list[str]] = {}
         for listener, hostname in selected:
             if message := self._refusal(source, listener, hostname):
                 refusals.append(Invalid("HostnameNotPermitted", message))
@@ -239,7 +243,7 @@ class _Translator:
             raise refusals[0]
         return permitted
 
-    def _refusal(self, source: Source, listener: Listener, hostname: str) -> str:
+    def _refusal(self, source: Source, listener: GatewayListener, hostname: str) -> str:
         """Return why a route may not use a hostname, or an empty string."""
         policy = self._policy
         tenant = policy.tenant(source.namespace)
@@ -256,7 +260,7 @@ class _Translator:
             )
         return ""
 
-    def _sites(self, gateway: Gateway, port: Port) -> Iterator[Site]:
+    def _sites(self, gateway: ValidatedGateway, port: Port) -> Iterator[Site]:
         listeners = gateway.listeners_by_hostname(port)
         sites: dict[str, tuple[str, tuple[Rule, ...]]] = {}
         for listener in listeners.values():
@@ -278,7 +282,7 @@ class _Translator:
                 gateway=gateway.source,
             )
 
-    def _rules(self, listener: Listener, hostname: str, tenant: str) -> tuple[Rule, ...]:
+    def _rules(self, listener: GatewayListener, hostname: str, tenant: str) -> tuple[Rule, ...]:
         """Return the rules for a hostname in order of precedence, including those of wildcards."""
         rules: list[Rule] = []
         seen: set[Source] = set()
@@ -297,7 +301,7 @@ class _Translator:
             rules += (rule for _, rule in sorted(ranked, key=lambda entry: entry[0]))
         return tuple(rules)
 
-    def _summaries(self, gateway: Gateway) -> tuple[ListenerSummary, ...]:
+    def _summaries(self, gateway: ValidatedGateway) -> tuple[ListenerSummary, ...]:
         return tuple(
             ListenerSummary(
                 name=listener.name,
@@ -318,7 +322,7 @@ def _intersection(first: str, second: str) -> str | None:
 
 def _route_verdicts(
     source: Source, position: int, rules: RouteRules, error: Invalid | None, refusals: list[Invalid]
-) -> Iterator[Verdict]:
+) -> Iterator[ObjectCondition]:
     errors = "; ".join(f"rules[{index}]: {entry.message}" for index, entry in rules.invalid.items())
     if error is None and not rules.has_valid_rule:
         error = Invalid(rules.invalid[0].reason, f"No rule is valid: {errors}.")
@@ -333,4 +337,6 @@ def _route_verdicts(
     if errors and error is None:
         # The specification prescribes how this message starts.
         message = f"Dropped Rule(s), whose requests get an error: {errors}."
-        yield Verdict(source, position, "PartiallyInvalid", True, "UnsupportedValue", message)
+        yield ObjectCondition(
+            source, position, "PartiallyInvalid", True, "UnsupportedValue", message
+        )

@@ -12,11 +12,11 @@ from smartgw.kubernetes.load_balancers import is_reserved_key
 from smartgw.kubernetes.model import (
     ANY_HOSTNAME,
     Certificate,
-    Policy,
+    ObjectCondition,
     Port,
     ServiceOptions,
     Source,
-    Verdict,
+    TranslationSettings,
     covers,
 )
 from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Manifest, selects
@@ -36,7 +36,7 @@ _HAS_PARAMETERS: Final = (
 
 
 @dataclass(slots=True, eq=False)
-class Listener:
+class GatewayListener:
     """An entry of a Gateway's `listeners`.
 
     Attributes:
@@ -70,11 +70,11 @@ class Listener:
 
 
 @dataclass(slots=True)
-class Gateway:
+class ValidatedGateway:
     """A validated Gateway. `rejection` applies regardless of the listeners."""
 
     source: Source
-    listeners: list[Listener] = field(default_factory=list)
+    listeners: list[GatewayListener] = field(default_factory=list)
     certificates: list[Certificate] = field(default_factory=list)
     service: ServiceOptions = field(default_factory=ServiceOptions)
     rejection: Invalid | None = None
@@ -85,7 +85,7 @@ class Gateway:
         accepted = (entry.port for entry in self.listeners if entry.rejection is None)
         return [] if self.rejection else list(dict.fromkeys(accepted))
 
-    def listeners_by_hostname(self, port: Port) -> dict[str, Listener]:
+    def listeners_by_hostname(self, port: Port) -> dict[str, GatewayListener]:
         """Return a port's listeners. Invalid ones still keep their hostnames from the others."""
         on_port = [
             entry
@@ -112,7 +112,7 @@ def covering_hostnames(hostname: str) -> Iterator[str]:
     yield ANY_HOSTNAME
 
 
-def listener_for(hostname: str, listeners: Mapping[str, Listener]) -> Listener | None:
+def listener_for(hostname: str, listeners: Mapping[str, GatewayListener]) -> GatewayListener | None:
     """Return the only listener that may serve a hostname: the most specific that covers it."""
     return next((listeners[key] for key in covering_hostnames(hostname) if key in listeners), None)
 
@@ -124,11 +124,13 @@ def class_rejection(gateway_class: Manifest) -> Invalid | None:
 
 
 def read_gateway(
-    manifest: Manifest, gateway_class: Manifest, references: References, policy: Policy
-) -> Gateway:
+    manifest: Manifest, gateway_class: Manifest, references: References, policy: TranslationSettings
+) -> ValidatedGateway:
     """Validate a Gateway of one of our classes."""
     source = manifest.source
-    gateway = Gateway(source, rejection=class_rejection(gateway_class) or _rejection(manifest))
+    gateway = ValidatedGateway(
+        source, rejection=class_rejection(gateway_class) or _rejection(manifest)
+    )
     try:
         gateway.service = _service_options(manifest.spec, policy)
     except Invalid as error:
@@ -169,7 +171,7 @@ def _rejection(manifest: Manifest) -> Invalid | None:
     return None
 
 
-def _service_options(spec: Fields, policy: Policy) -> ServiceOptions:
+def _service_options(spec: Fields, policy: TranslationSettings) -> ServiceOptions:
     """Return what a Gateway sets on its Service, which is in the operator's namespace.
 
     Raises:
@@ -192,7 +194,7 @@ def _service_options(spec: Fields, policy: Policy) -> ServiceOptions:
     return ServiceOptions.model_validate(values)
 
 
-def _requested_address(spec: Fields, policy: Policy) -> str:
+def _requested_address(spec: Fields, policy: TranslationSettings) -> str:
     """Return the IP address that a Gateway requests, or "". Raises Invalid."""
     entries = spec.get("addresses") or ()
     values = [entry["value"] for entry in entries if entry.get("value")]
@@ -211,10 +213,10 @@ def _requested_address(spec: Fields, policy: Policy) -> str:
     return str(address)
 
 
-def _read_listener(gateway: Source, spec: Fields) -> Listener:
+def _read_listener(gateway: Source, spec: Fields) -> GatewayListener:
     protocol = spec["protocol"]
     name = listener_name(gateway, spec["port"])
-    listener = Listener(
+    listener = GatewayListener(
         name=spec["name"],
         hostname=spec.get("hostname") or ANY_HOSTNAME,
         protocol=protocol,
@@ -239,7 +241,7 @@ def _read_listener(gateway: Source, spec: Fields) -> Listener:
     return listener
 
 
-def _conflict(listener: Listener, listeners: list[Listener]) -> Invalid | None:
+def _conflict(listener: GatewayListener, listeners: list[GatewayListener]) -> Invalid | None:
     for other in listeners:
         if other is listener or other.port.port != listener.port.port:
             continue
@@ -252,7 +254,7 @@ def _conflict(listener: Listener, listeners: list[Listener]) -> Invalid | None:
     return None
 
 
-def _tls_rejection(listener: Listener, gateway: Manifest) -> Invalid | None:
+def _tls_rejection(listener: GatewayListener, gateway: Manifest) -> Invalid | None:
     if not listener.port.tls:
         return None
     frontend = (gateway.spec.get("tls") or {}).get("frontend") or {}
@@ -268,7 +270,7 @@ def _tls_rejection(listener: Listener, gateway: Manifest) -> Invalid | None:
 
 
 def _certificates(
-    gateway: Gateway, listener: Listener, references: References
+    gateway: ValidatedGateway, listener: GatewayListener, references: References
 ) -> list[Certificate]:
     """Return a listener's certificates: its default, and others for the names that they list."""
     entries = (listener.spec.get("tls") or {}).get("certificateRefs")
@@ -296,20 +298,24 @@ def _certificates(
 
 def condition(
     source: Source, scope: str | int | None, kind: str, error: Invalid | None, message: str
-) -> Verdict:
+) -> ObjectCondition:
     """Return a condition that is True with this message, unless there is an error."""
     if error is None:
-        return Verdict(source, scope, kind, ok=True, reason=kind, message=message)
-    return Verdict(source, scope, kind, ok=False, reason=error.reason, message=error.message)
+        return ObjectCondition(source, scope, kind, ok=True, reason=kind, message=message)
+    return ObjectCondition(
+        source, scope, kind, ok=False, reason=error.reason, message=error.message
+    )
 
 
-def gateway_verdicts(gateway: Gateway) -> Iterator[Verdict]:
+def gateway_verdicts(gateway: ValidatedGateway) -> Iterator[ObjectCondition]:
     """Yield the conditions of a Gateway and its listeners, assuming that it can be applied."""
     source = gateway.source
     broken = ", ".join(entry.name for entry in gateway.listeners if not entry.served)
     if broken and gateway.rejection is None:
         message = f"These listeners are invalid: {broken}. See their conditions."
-        yield Verdict(source, None, "Accepted", bool(gateway.ports), "ListenersNotValid", message)
+        yield ObjectCondition(
+            source, None, "Accepted", bool(gateway.ports), "ListenersNotValid", message
+        )
     else:
         yield condition(source, None, "Accepted", gateway.rejection, "The Gateway is valid.")
     error = None
@@ -326,7 +332,9 @@ def gateway_verdicts(gateway: Gateway) -> Iterator[Verdict]:
         yield from _listener_verdicts(gateway, listener)
 
 
-def _listener_verdicts(gateway: Gateway, listener: Listener) -> Iterator[Verdict]:
+def _listener_verdicts(
+    gateway: ValidatedGateway, listener: GatewayListener
+) -> Iterator[ObjectCondition]:
     source = gateway.source
     name = listener.name
     rejection = listener.rejection
@@ -336,9 +344,11 @@ def _listener_verdicts(gateway: Gateway, listener: Listener) -> Iterator[Verdict
     error = None if cause is None else Invalid("Invalid", cause.message)
     yield condition(source, name, "Programmed", error, "The listener is being served.")
     if rejection is not None and rejection.reason in ("ProtocolConflict", "HostnameConflict"):
-        yield Verdict(source, name, "Conflicted", True, rejection.reason, rejection.message)
+        yield ObjectCondition(source, name, "Conflicted", True, rejection.reason, rejection.message)
     else:
-        yield Verdict(source, name, "Conflicted", False, "NoConflicts", "There are no conflicts.")
+        yield ObjectCondition(
+            source, name, "Conflicted", False, "NoConflicts", "There are no conflicts."
+        )
     overlapping = ", ".join(
         other.name
         for other in gateway.listeners
@@ -348,4 +358,6 @@ def _listener_verdicts(gateway: Gateway, listener: Listener) -> Iterator[Verdict
     )
     if overlapping and listener.port.tls:
         message = f"The hostname overlaps with these listeners: {overlapping}."
-        yield Verdict(source, name, "OverlappingTLSConfig", True, "OverlappingHostnames", message)
+        yield ObjectCondition(
+            source, name, "OverlappingTLSConfig", True, "OverlappingHostnames", message
+        )

@@ -15,7 +15,7 @@ from smartgw.kubernetes.annotations import (
     INVALID,
     PREFIX,
     UNSUPPORTED,
-    Canary,
+    CanaryAnnotations,
     Note,
     Options,
     canary_notes,
@@ -36,7 +36,12 @@ from smartgw.kubernetes.ingress_paths import (
     refused_path,
     regex_path,
 )
-from smartgw.kubernetes.limits import MAX_NAMED_SECRETS, MAX_RULES, TOO_MANY_REGEXES, Budget
+from smartgw.kubernetes.limits import (
+    MAX_NAMED_SECRETS,
+    MAX_RULES,
+    TOO_MANY_REGEXES,
+    TranslationBudget,
+)
 from smartgw.kubernetes.model import (
     ANY_HOSTNAME,
     DEFAULT_TENANT,
@@ -44,13 +49,13 @@ from smartgw.kubernetes.model import (
     Backend,
     Certificate,
     Match,
-    Policy,
+    ObjectCondition,
     Rule,
     Site,
     Source,
     Target,
     Translation,
-    Verdict,
+    TranslationSettings,
     plugin,
 )
 from smartgw.kubernetes.objects import Fields, Key, Manifest, Objects
@@ -117,10 +122,10 @@ class _Ingress:
             else:
                 self.rejections.append((note.reason, str(note)))
 
-    def verdicts(self) -> Iterator[Verdict]:
+    def verdicts(self) -> Iterator[ObjectCondition]:
         source = self.manifest.source
         for kind, problems in (("Accepted", self.rejections), ("ResolvedRefs", self.unresolved)):
-            yield Verdict(
+            yield ObjectCondition(
                 source=source,
                 scope=None,
                 type=kind,
@@ -130,7 +135,9 @@ class _Ingress:
             )
         if self.warnings:
             message = SEPARATOR.join(dict.fromkeys(self.warnings))
-            yield Verdict(source, None, "Warning", ok=False, reason="Ignored", message=message)
+            yield ObjectCondition(
+                source, None, "Warning", ok=False, reason="Ignored", message=message
+            )
 
 
 @dataclass(eq=False)
@@ -192,7 +199,7 @@ def _served_ingresses(objects: Objects, classes: Classes, *, offline: bool) -> l
     return sorted(ingresses, key=lambda ingress: ingress.source.seniority)
 
 
-def missing_secrets(objects: Objects, policy: Policy) -> set[Key]:
+def missing_secrets(objects: Objects, policy: TranslationSettings) -> set[Key]:
     """Return the Secrets that `translate_ingresses` needs and `objects.secrets` lacks."""
     by_namespace = defaultdict[str, set[Key]](set)
     for ingress in _served_ingresses(objects, Classes(objects, policy), offline=False):
@@ -208,7 +215,9 @@ def missing_secrets(objects: Objects, policy: Policy) -> set[Key]:
     return defaults.difference(objects.secrets).union(*by_namespace.values())
 
 
-def translate_ingresses(objects: Objects, policy: Policy, *, offline: bool = False) -> Translation:
+def translate_ingresses(
+    objects: Objects, policy: TranslationSettings, *, offline: bool = False
+) -> Translation:
     """Translate the Ingresses of our classes.
 
     Each Ingress gets the verdicts `Accepted` and `ResolvedRefs`, and `Warning` if a part of it is
@@ -227,7 +236,7 @@ def translate_ingresses(objects: Objects, policy: Policy, *, offline: bool = Fal
         groups.setdefault(classes.owner(classes.name_of(ingress)), []).append(ingress)
     translation = Translation()
     backends = BackendResolver(objects, policy)
-    budget = Budget()
+    budget = TranslationBudget()
     translators = []
     for owner, manifests in groups.items():
         sources = [manifest.source for manifest in manifests]
@@ -257,10 +266,10 @@ class _Translator:
     def __init__(
         self,
         objects: Objects,
-        policy: Policy,
+        policy: TranslationSettings,
         classes: Classes,
         backends: BackendResolver,
-        budget: Budget,
+        budget: TranslationBudget,
         owner: Source | None,
         *,
         offline: bool,
@@ -710,7 +719,7 @@ class _Translator:
         return [entry]
 
 
-def _translate_paths(ingresses: list[_Ingress], budget: Budget) -> None:
+def _translate_paths(ingresses: list[_Ingress], budget: TranslationBudget) -> None:
     """Read paths as regular expressions where ingress-nginx does, and reject unsupported paths.
 
     There, one Ingress with `use-regex` or a rewrite affects every path of its hostname.
@@ -765,7 +774,7 @@ def _reject_unguarded(entries: list[_Entry]) -> None:
             ingress.rejections.append((UNSUPPORTED, message))
 
 
-def _warn_about_hidden_guards(entries: list[_Entry], budget: Budget) -> None:
+def _warn_about_hidden_guards(entries: list[_Entry], budget: TranslationBudget) -> None:
     """Report open expressions that take requests from a guard although they are less specific."""
     starts = {each: each.start for each in entries if each.ingress.options.protected}
     for entry in entries:
@@ -785,7 +794,7 @@ def _warn_about_hidden_guards(entries: list[_Entry], budget: Budget) -> None:
                 )
 
 
-def _size_error(ingress: _Ingress, rules: list[Fields], budget: Budget) -> str:
+def _size_error(ingress: _Ingress, rules: list[Fields], budget: TranslationBudget) -> str:
     """Return why translating the paths of an Ingress would stall the controller, or ""."""
     manifest = ingress.manifest
     paths = sum(len((rule.get("http") or {}).get("paths") or ()) or 1 for rule in rules)
@@ -859,7 +868,7 @@ def _entry_rules(entry: _Entry) -> Iterator[Rule]:
 
 
 def _canary_rules(
-    rule: Rule, primary: Backend | int, alternative: Backend | int, canary: Canary
+    rule: Rule, primary: Backend | int, alternative: Backend | int, canary: CanaryAnnotations
 ) -> Iterator[Rule]:
     """Split a rule by header, then by cookie, then by weight. Every part keeps the plugins."""
     choices = {"always": alternative, "never": primary}
@@ -887,7 +896,7 @@ def _regex_matches(regex: str, path: str) -> bool:
     return Regex(regex).matches(path.encode())
 
 
-def _serves(entry: _Entry, path: str, payer: _Ingress, budget: Budget) -> bool:
+def _serves(entry: _Entry, path: str, payer: _Ingress, budget: TranslationBudget) -> bool:
     """Return whether an entry matches a path. Raises ValueError if `payer` has no budget left."""
     match = entry.match
     if match.regex is not None:

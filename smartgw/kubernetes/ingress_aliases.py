@@ -8,7 +8,7 @@ from typing import Final
 
 from smartgw.base.hostnames import is_hostname
 from smartgw.kubernetes.annotations import PREFIX, is_enabled
-from smartgw.kubernetes.model import Policy, Source
+from smartgw.kubernetes.model import Source, TranslationSettings
 from smartgw.kubernetes.objects import Fields, Manifest
 
 REDIRECT_TO: Final = "redirectTo"
@@ -23,7 +23,9 @@ _MALFORMED: Final = (AttributeError, LookupError, TypeError)
 """The errors from a malformed Ingress, which the translator rejects later."""
 
 
-def expand_aliases(manifests: list[Manifest], policy: Policy) -> list[tuple[Manifest, list[str]]]:
+def expand_aliases(
+    manifests: list[Manifest], policy: TranslationSettings
+) -> list[tuple[Manifest, list[str]]]:
     """Return each Ingress with the rules for its additional hostnames, and its warnings.
 
     An alias is added to every Ingress of its hostname, because it would otherwise bypass the guards

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 from smartgw.kubernetes.annotations import PREFIX, is_canary
 from smartgw.kubernetes.gateways import listener_name
 from smartgw.kubernetes.load_balancers import is_reserved_key
-from smartgw.kubernetes.model import IngressClass, Policy, Port, ServiceOptions, Source
+from smartgw.kubernetes.model import IngressClass, Port, ServiceOptions, Source, TranslationSettings
 from smartgw.kubernetes.objects import OBJECT_NAME, Manifest, Objects
 
 CHART_CLASS: Final = "smartgw"
@@ -33,7 +33,7 @@ class Classes:
     They never depend on Ingresses, because their authors must not decide what is public.
     """
 
-    def __init__(self, objects: Objects, policy: Policy) -> None:
+    def __init__(self, objects: Objects, policy: TranslationSettings) -> None:
         self.served = dict(policy.classes)
         marked = []
         for (_, name), manifest in sorted(objects.ingress_classes.items()):

@@ -9,10 +9,10 @@ from smartgw.kubernetes.model import (
     CONFLICTED,
     GUARD_NOT_ENFORCED,
     NO_ADDRESS,
-    Outcome,
+    ApplyOutcome,
+    ObjectCondition,
     Source,
     Translation,
-    Verdict,
 )
 from smartgw.kubernetes.objects import Observed
 
@@ -31,7 +31,7 @@ class IngressStatuses:
     def __init__(
         self,
         translation: Translation,
-        outcome: Outcome,
+        outcome: ApplyOutcome,
         shared_addresses: Sequence[str],
         own_addresses: Mapping[Source, Sequence[str]],
     ) -> None:
@@ -69,7 +69,7 @@ class IngressStatuses:
         return None if current == entries else {"loadBalancer": {"ingress": entries}}
 
 
-def address_failures(translation: Translation, outcome: Outcome) -> Iterator[Verdict]:
+def address_failures(translation: Translation, outcome: ApplyOutcome) -> Iterator[ObjectCondition]:
     """Yield a verdict for each Ingress whose class lacks a pool port or an up-to-date Service."""
     errors = dict(outcome.service_errors)
     for port in translation.ports:
@@ -87,5 +87,5 @@ def _address_entry(address: str) -> dict[str, Any]:
         return {"hostname": address}
 
 
-def _error_entry(verdict: Verdict) -> dict[str, Any]:
+def _error_entry(verdict: ObjectCondition) -> dict[str, Any]:
     return {"ports": [{"port": 80, "protocol": "TCP", "error": ERROR_PREFIX + verdict.reason}]}

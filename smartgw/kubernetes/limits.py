@@ -6,7 +6,15 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.kubernetes.compiler import has_guard, rejection
-from smartgw.kubernetes.model import Backend, Certificate, Match, Rule, Site, Translation, Verdict
+from smartgw.kubernetes.model import (
+    Backend,
+    Certificate,
+    Match,
+    ObjectCondition,
+    Rule,
+    Site,
+    Translation,
+)
 
 MAX_RULES: Final = 5_000
 MAX_BACKENDS: Final = 1_000
@@ -21,7 +29,7 @@ TOO_MANY_REGEXES: Final = (
 )
 
 
-class Budget:
+class TranslationBudget:
     """Limits each namespace's share of a translation before the work is done."""
 
     def __init__(self) -> None:
@@ -42,15 +50,15 @@ class Budget:
         return key in taken
 
 
-def within_limits(translation: Translation) -> tuple[Translation, list[Verdict]]:
+def within_limits(translation: Translation) -> tuple[Translation, list[ObjectCondition]]:
     """Return a translation without each namespace's excess, and the verdicts that report it."""
-    verdicts: list[Verdict] = []
+    verdicts: list[ObjectCondition] = []
     sites = _limit_sites(translation.sites, verdicts)
     certificates = _limit_certificates(translation.certificates, verdicts)
     return replace(translation, sites=sites, certificates=certificates), verdicts
 
 
-def _limit_sites(sites: tuple[Site, ...], verdicts: list[Verdict]) -> tuple[Site, ...]:
+def _limit_sites(sites: tuple[Site, ...], verdicts: list[ObjectCondition]) -> tuple[Site, ...]:
     """Close a namespace's newest hostnames. Dropping single rules could drop a path's guard."""
     parts = defaultdict[tuple[int, str], list[Rule]](list)
     for position, site in enumerate(sites):
@@ -92,7 +100,7 @@ def _without(rules: tuple[Rule, ...], namespace: str) -> list[Rule]:
 
 
 def _limit_certificates(
-    certificates: tuple[Certificate, ...], verdicts: list[Verdict]
+    certificates: tuple[Certificate, ...], verdicts: list[ObjectCondition]
 ) -> tuple[Certificate, ...]:
     kept = []
     counts = Counter[str]()

@@ -15,7 +15,7 @@ from smartgw.base.fair_share import can_acquire_share
 from smartgw.features.certificates.supplied.records import MAX_HOSTNAMES
 from smartgw.kubernetes.admin_client import AdminClient
 from smartgw.kubernetes.compiler import Json
-from smartgw.kubernetes.model import Certificate, Policy, Port, Source, Verdict
+from smartgw.kubernetes.model import Certificate, ObjectCondition, Port, Source, TranslationSettings
 
 _log = logging.getLogger(__name__)
 
@@ -69,8 +69,8 @@ class ListenerRecords:
         }
 
     async def write_certificates(
-        self, certificates: Iterable[Certificate], policy: Policy
-    ) -> list[Verdict]:
+        self, certificates: Iterable[Certificate], policy: TranslationSettings
+    ) -> list[ObjectCondition]:
         """Store the certificates, delete all others, and return a verdict for each refusal."""
         failures = []
         wanted = self._wanted_certificates(certificates, policy)
@@ -78,7 +78,9 @@ class ListenerRecords:
             if error := await self._put_certificate(certificate_id, body):
                 message = f"the gateway refused the certificate for {body['hostnames'][0]}: {error}"
                 failures += [
-                    Verdict(source, None, "ResolvedRefs", False, "InvalidCertificateRef", message)
+                    ObjectCondition(
+                        source, None, "ResolvedRefs", False, "InvalidCertificateRef", message
+                    )
                     for source in sources
                 ]
         for certificate_id in self._certificates.keys() - wanted.keys():
@@ -87,7 +89,7 @@ class ListenerRecords:
         return failures
 
     async def assign_ports(
-        self, ports: Sequence[Port], policy: Policy, targeted: Collection[int]
+        self, ports: Sequence[Port], policy: TranslationSettings, targeted: Collection[int]
     ) -> tuple[dict[Port, int], bool]:
         """Give each port a pool port, and release the other pool ports.
 
@@ -137,7 +139,7 @@ class ListenerRecords:
 
     async def release(self) -> None:
         """Delete all of this controller's records, also those of other gateway clusters."""
-        await self.write_certificates((), Policy())
+        await self.write_certificates((), TranslationSettings())
         for binding in filter(self._is_ours, await self._api.list_all(_LISTENERS, "listeners")):
             await self._delete(f"{_LISTENERS}/{binding['cluster']}/{binding['port']}", binding)
 
@@ -145,7 +147,7 @@ class ListenerRecords:
         return bool(record["labels"].get(_HOLDER_LABEL) == self._holder)
 
     def _wanted_certificates(
-        self, certificates: Iterable[Certificate], policy: Policy
+        self, certificates: Iterable[Certificate], policy: TranslationSettings
     ) -> dict[str, tuple[Json, list[Source]]]:
         """Return the records by ID, each with its users. A renewal keeps its record's ID."""
         users: dict[tuple[str | None, tuple[str, ...], str, str], list[Source]] = {}

@@ -225,7 +225,7 @@ class Certificate:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ObjectCondition:
     """A condition of an object.
 
     Attributes:
@@ -265,7 +265,7 @@ class Translation:
     sites: tuple[Site, ...] = ()
     ports: tuple[Port, ...] = ()
     certificates: tuple[Certificate, ...] = ()
-    verdicts: tuple[Verdict, ...] = ()
+    verdicts: tuple[ObjectCondition, ...] = ()
     listeners: Mapping[Source, tuple[ListenerSummary, ...]] = field(default_factory=dict)
     services: Mapping[Source, ServiceOptions] = field(default_factory=dict)
     address_owners: Mapping[Source, Source] = field(default_factory=dict)
@@ -283,7 +283,7 @@ class Translation:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class ApplyOutcome:
     """The result of applying a translation.
 
     Attributes:
@@ -295,7 +295,7 @@ class Outcome:
         service_errors: why the Service of a Gateway or class could not be written.
     """
 
-    failures: Mapping[Source, Verdict] = field(default_factory=dict)
+    failures: Mapping[Source, ObjectCondition] = field(default_factory=dict)
     ports: Mapping[Port, int] = field(default_factory=dict)
     backends: frozenset[Backend] = frozenset()
     pending: bool = False
@@ -303,7 +303,7 @@ class Outcome:
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
+class TranslationSettings:
     """What the operator has decided.
 
     Attributes:

@@ -19,7 +19,7 @@ GATEWAY_GROUP: Final = "gateway.networking.k8s.io"
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class ObjectKind:
     """A kind of object. `attribute` is its table in `Objects`."""
 
     name: str
@@ -34,31 +34,35 @@ _ENVOY: Final = f"{ENVOY_GROUP}/v1alpha1"
 KINDS: Final = {
     kind.name: kind
     for kind in (
-        Kind("Namespace", "v1", "namespaces", "namespaces", namespaced=False),
-        Kind("Service", "v1", "services", "services"),
-        Kind("Secret", "v1", "secrets", "secrets"),
-        Kind("ConfigMap", "v1", "configmaps", "config_maps"),
-        Kind("EndpointSlice", "discovery.k8s.io/v1", "endpointslices", "endpoint_slices"),
-        Kind(
+        ObjectKind("Namespace", "v1", "namespaces", "namespaces", namespaced=False),
+        ObjectKind("Service", "v1", "services", "services"),
+        ObjectKind("Secret", "v1", "secrets", "secrets"),
+        ObjectKind("ConfigMap", "v1", "configmaps", "config_maps"),
+        ObjectKind("EndpointSlice", "discovery.k8s.io/v1", "endpointslices", "endpoint_slices"),
+        ObjectKind(
             "IngressClass",
             "networking.k8s.io/v1",
             "ingressclasses",
             "ingress_classes",
             namespaced=False,
         ),
-        Kind("Ingress", "networking.k8s.io/v1", "ingresses", "ingresses"),
+        ObjectKind("Ingress", "networking.k8s.io/v1", "ingresses", "ingresses"),
         # Routes that Envoy Gateway guards with these kinds must not be served without a guard.
-        Kind("SecurityPolicy", _ENVOY, "securitypolicies", "security_policies"),
-        Kind("ClientTrafficPolicy", _ENVOY, "clienttrafficpolicies", "client_policies"),
-        Kind("BackendTrafficPolicy", _ENVOY, "backendtrafficpolicies", "backend_policies"),
-        Kind("EnvoyExtensionPolicy", _ENVOY, "envoyextensionpolicies", "extension_policies"),
-        Kind("GatewayClass", _GATEWAY_V1, "gatewayclasses", "gateway_classes", namespaced=False),
-        Kind("Gateway", _GATEWAY_V1, "gateways", "gateways"),
-        Kind("HTTPRoute", _GATEWAY_V1, "httproutes", "http_routes"),
-        Kind("GRPCRoute", _GATEWAY_V1, "grpcroutes", "grpc_routes"),
-        Kind("BackendTLSPolicy", _GATEWAY_V1, "backendtlspolicies", "tls_policies"),
+        ObjectKind("SecurityPolicy", _ENVOY, "securitypolicies", "security_policies"),
+        ObjectKind("ClientTrafficPolicy", _ENVOY, "clienttrafficpolicies", "client_policies"),
+        ObjectKind("BackendTrafficPolicy", _ENVOY, "backendtrafficpolicies", "backend_policies"),
+        ObjectKind("EnvoyExtensionPolicy", _ENVOY, "envoyextensionpolicies", "extension_policies"),
+        ObjectKind(
+            "GatewayClass", _GATEWAY_V1, "gatewayclasses", "gateway_classes", namespaced=False
+        ),
+        ObjectKind("Gateway", _GATEWAY_V1, "gateways", "gateways"),
+        ObjectKind("HTTPRoute", _GATEWAY_V1, "httproutes", "http_routes"),
+        ObjectKind("GRPCRoute", _GATEWAY_V1, "grpcroutes", "grpc_routes"),
+        ObjectKind("BackendTLSPolicy", _GATEWAY_V1, "backendtlspolicies", "tls_policies"),
         # Unlike v1, this version is also served by CRDs older than Gateway API 1.5.
-        Kind("ReferenceGrant", f"{GATEWAY_GROUP}/v1beta1", "referencegrants", "reference_grants"),
+        ObjectKind(
+            "ReferenceGrant", f"{GATEWAY_GROUP}/v1beta1", "referencegrants", "reference_grants"
+        ),
     )
 }
 

@@ -14,7 +14,13 @@ from typing import Final
 
 from smartgw.features.apps.holders import GUARDS_PREFIX, HOLDER_PREFIX, SERVED_LABEL, holders_of
 from smartgw.kubernetes.compiler import DesiredApp, Json, is_guard, rejection
-from smartgw.kubernetes.model import CONFLICTED, DEFAULT_TENANT, GUARD_NOT_ENFORCED, Source, Verdict
+from smartgw.kubernetes.model import (
+    CONFLICTED,
+    DEFAULT_TENANT,
+    GUARD_NOT_ENFORCED,
+    ObjectCondition,
+    Source,
+)
 
 _EMPTY_LABEL: Final = "k8s/empty"
 """Marks a site without routes, which does not reserve its hostname for its tenant."""
@@ -206,7 +212,7 @@ def outdated_verdicts(
     hostname: str,
     cause: str,
     is_holder: bool,
-) -> Iterator[Verdict]:
+) -> Iterator[ObjectCondition]:
     """Yield a verdict for each object that is affected because a site serves other content.
 
     Args:

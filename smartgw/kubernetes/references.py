@@ -7,7 +7,7 @@ from functools import lru_cache
 
 from smartgw.features.certificates.supplied.checks import check_certificate
 from smartgw.kubernetes.foreign_policies import applies_to, envoy_guards, gateway_parents
-from smartgw.kubernetes.model import Backend, BackendOptions, Policy, Source
+from smartgw.kubernetes.model import Backend, BackendOptions, Source, TranslationSettings
 from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Key, Manifest, Objects
 from smartgw_hosts.containers.labels import POLICY_LABEL
 from smartgw_hosts.protocol.ids import safe_repr
@@ -54,7 +54,7 @@ def named_policies(route: Manifest) -> set[str]:
     return names - {""}
 
 
-def names_unknown_policy(objects: Objects, policy: Policy) -> bool:
+def names_unknown_policy(objects: Objects, policy: TranslationSettings) -> bool:
     """Return whether an Ingress or a route names a policy that `policy.named_policies` lacks."""
     return any(
         (policy.tenant(route.source.namespace), name) not in policy.named_policies
@@ -64,7 +64,7 @@ def names_unknown_policy(objects: Objects, policy: Policy) -> bool:
     )
 
 
-def check_policy(policy: Policy, namespace: str, name: str) -> None:
+def check_policy(policy: TranslationSettings, namespace: str, name: str) -> None:
     """Raise Invalid unless the objects of a namespace can use a named policy."""
     tenant = policy.tenant(namespace)
     injects_secrets = policy.named_policies.get((tenant, name))
@@ -95,7 +95,7 @@ class References:
     def __init__(
         self,
         objects: Objects,
-        policy: Policy,
+        policy: TranslationSettings,
         resolve_backend: Callable[[Key, int, Collection[str], BackendOptions], Backend],
     ) -> None:
         self._resolve_backend = resolve_backend

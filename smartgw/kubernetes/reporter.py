@@ -10,9 +10,9 @@ from http import HTTPStatus
 from typing import Final
 
 from smartgw.kubernetes.ingress_status import IngressStatuses, address_failures
-from smartgw.kubernetes.model import CONTROLLER_NAME, Outcome, Source, Translation
+from smartgw.kubernetes.model import CONTROLLER_NAME, ApplyOutcome, Source, Translation
 from smartgw.kubernetes.objects import KINDS, Fields, Manifest, Objects, Observed
-from smartgw.kubernetes.status import Statuses
+from smartgw.kubernetes.status import ObjectStatuses
 from smartgw.kubernetes.watch import RESOURCES, Watch
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client
 from smartgw_hosts.containers.model import LabelProblem
@@ -49,7 +49,7 @@ class Report:
 
     objects: Objects
     translation: Translation
-    outcome: Outcome
+    outcome: ApplyOutcome
     addresses: Mapping[Source, tuple[str, ...]]
     shared_addresses: tuple[str, ...]
 
@@ -73,7 +73,7 @@ class Report:
             yield verdict.source, verdict.reason, verdict.message
 
 
-def rejections(translation: Translation, outcome: Outcome) -> list[LabelProblem]:
+def rejections(translation: Translation, outcome: ApplyOutcome) -> list[LabelProblem]:
     """Return the objects that are rejected in whole or in part, for `smartgw status`."""
     verdicts = (
         verdict
@@ -123,7 +123,7 @@ class Reporter:
 
     def _updates(self, report: Report) -> Iterator[tuple[Observed, Fields]]:
         """Yield the objects whose status must change, until `report` is out of date."""
-        gateway_api = Statuses(
+        gateway_api = ObjectStatuses(
             report.translation,
             report.outcome,
             addresses=report.addresses,

@@ -10,7 +10,7 @@ from typing import Final
 
 from smartgw.kubernetes.compiler import upstream_name
 from smartgw.kubernetes.ingress_paths import literal_start
-from smartgw.kubernetes.limits import TOO_MANY_REGEXES, Budget
+from smartgw.kubernetes.limits import TOO_MANY_REGEXES, TranslationBudget
 from smartgw.kubernetes.model import Backend, Match, Port, Rule, Source, Target, plugin
 from smartgw.kubernetes.objects import Fields, Manifest
 from smartgw.kubernetes.references import Invalid, References
@@ -64,7 +64,7 @@ class _RankedMatch:
 
 
 def translate_rules(
-    route: Manifest, references: References, port: Port, budget: Budget
+    route: Manifest, references: References, port: Port, budget: TranslationBudget
 ) -> RouteRules:
     """Translate a route's rules for a port, which determines the default port of redirects."""
     source = route.source

@@ -11,10 +11,10 @@ from smartgw.kubernetes.gateway_api import SUPPORTED_FEATURES
 from smartgw.kubernetes.model import (
     CONTROLLER_NAME,
     GUARD_NOT_ENFORCED,
-    Outcome,
+    ApplyOutcome,
+    ObjectCondition,
     Source,
     Translation,
-    Verdict,
 )
 from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Manifest, Observed
 
@@ -34,7 +34,7 @@ _MAX_PARENTS: Final = 32
 _MAX_ANCESTORS: Final = 16
 
 
-class Statuses:
+class ObjectStatuses:
     """The statuses that result from applying one translation.
 
     Args:
@@ -45,7 +45,7 @@ class Statuses:
     def __init__(
         self,
         translation: Translation,
-        outcome: Outcome,
+        outcome: ApplyOutcome,
         *,
         addresses: Mapping[Source, Sequence[str]],
         now: datetime,
@@ -62,7 +62,7 @@ class Statuses:
         for port in translation.ports:
             if port not in outcome.ports:
                 self._unbound_ports[port.owner].append(port.port)
-        self._verdicts: dict[Source, dict[str | int | None, list[Verdict]]] = {}
+        self._verdicts: dict[Source, dict[str | int | None, list[ObjectCondition]]] = {}
         for verdict in translation.verdicts:
             scopes = self._verdicts.setdefault(verdict.source, {})
             scopes.setdefault(verdict.scope, []).append(verdict)
@@ -159,7 +159,7 @@ class Statuses:
         return {"parents": parents[:_MAX_PARENTS]}
 
     def _policy(self, manifest: Manifest, status: Fields) -> Fields:
-        pending: list[tuple[Fields, list[Verdict]]] = []
+        pending: list[tuple[Fields, list[ObjectCondition]]] = []
         for scope, verdicts in self._verdicts.get(manifest.source, {}).items():
             namespace, _, name = str(scope).partition("/")
             kind = {"group": GATEWAY_GROUP, "kind": "Gateway"}
@@ -172,11 +172,11 @@ class Statuses:
         manifest: Manifest,
         current: Iterable[Fields],
         key: str,
-        pending: list[tuple[Fields, list[Verdict]]],
+        pending: list[tuple[Fields, list[ObjectCondition]]],
     ) -> list[Fields]:
         """Replace our entries in a list that has one for each Gateway, which `key` refers to."""
 
-        def updated(previous: Fields, reference: Fields, verdicts: list[Verdict]) -> Fields:
+        def updated(previous: Fields, reference: Fields, verdicts: list[ObjectCondition]) -> Fields:
             return {
                 key: reference,
                 "controllerName": self._controller_name,
@@ -194,7 +194,7 @@ class Statuses:
         return entries + [updated({}, *pair) for pair in pending]
 
     def _conditions(
-        self, manifest: Manifest, previous: Fields, verdicts: Iterable[Verdict]
+        self, manifest: Manifest, previous: Fields, verdicts: Iterable[ObjectCondition]
     ) -> list[Fields]:
         """Merge verdicts into the `conditions` of `previous`, keeping their order."""
         conditions = {entry["type"]: entry for entry in previous.get("conditions") or ()}
@@ -217,7 +217,9 @@ class Statuses:
         return [entry for kind, entry in conditions.items() if kind not in obsolete]
 
 
-def _failed(verdicts: list[Verdict], kind: str, reason: str, message: str) -> list[Verdict]:
+def _failed(
+    verdicts: list[ObjectCondition], kind: str, reason: str, message: str
+) -> list[ObjectCondition]:
     """Make a condition False, unless it already is for a more fundamental reason."""
     return [
         replace(verdict, ok=False, reason=reason, message=message)

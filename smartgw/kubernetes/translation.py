@@ -5,11 +5,11 @@ from dataclasses import replace
 
 from smartgw.kubernetes.gateway_api import translate_gateway_api
 from smartgw.kubernetes.ingress import translate_ingresses
-from smartgw.kubernetes.model import ANY_HOSTNAME, Policy, Source, Translation
+from smartgw.kubernetes.model import ANY_HOSTNAME, Source, Translation, TranslationSettings
 from smartgw.kubernetes.objects import Objects
 
 
-def translate(objects: Objects, policy: Policy) -> Translation:
+def translate(objects: Objects, policy: TranslationSettings) -> Translation:
     """Translate all objects. A new hostname goes to the tenant of its oldest Ingress or route."""
     while True:
         translation = translate_ingresses(objects, policy) + translate_gateway_api(objects, policy)
@@ -19,7 +19,7 @@ def translate(objects: Objects, policy: Policy) -> Translation:
         policy = replace(policy, site_tenants={**policy.site_tenants, **winners})
 
 
-def _contested_hostnames(translation: Translation, policy: Policy) -> dict[str, str]:
+def _contested_hostnames(translation: Translation, policy: TranslationSettings) -> dict[str, str]:
     """Return the rightful tenant of each hostname that the translators gave to different ones."""
     claimants: dict[str, set[Source]] = defaultdict(set)
     for site in translation.sites:

@@ -12,17 +12,17 @@ from smartgw.base.errors import Reason
 from smartgw.proxy.selection import TargetSource
 from smartgw.routing.clusters.failover import (
     Attempt,
+    AttemptOutcome,
     AttemptTarget,
     Failover,
     NextAction,
-    Outcome,
     RetryPlan,
 )
 from smartgw.routing.clusters.retries import (
     LOCAL_REASONS,
     NO_HOST,
     PEER_REASONS,
-    Failure,
+    AttemptFailure,
 )
 from smartgw.routing.clusters.view import Mode
 from smartgw.telemetry.counters import Counters
@@ -82,19 +82,19 @@ class Chooser:
             return pool
         return sibling
 
-    def retry_pool(self, exchange: Exchange, failure: Failure) -> ConnectionPool | None:
+    def retry_pool(self, exchange: Exchange, failure: AttemptFailure) -> ConnectionPool | None:
         """Return the pool for a retry in the same cluster, which may be the pool that failed."""
         pool = exchange.pool
         assert pool is not None
-        if failure is Failure.SILENT:
+        if failure is AttemptFailure.SILENT:
             return self._responsive_pool(exchange, pool)
-        if failure is Failure.UNPROCESSED:
+        if failure is AttemptFailure.UNPROCESSED:
             # Another gateway in the peer's cluster may have a host for the app.
             peer = None if self._peers is None else self._peers.get(pool.cluster_id)
             return None if peer is None else peer.had_no_host(exchange)
-        if failure is Failure.CAP_REFUSED:
+        if failure is AttemptFailure.CAP_REFUSED:
             return pool if self._still_serves(exchange, pool) else None
-        if failure is Failure.CLOSED:
+        if failure is AttemptFailure.CLOSED:
             # One closed connection is no reason to take a caller away from its session.
             is_sticky = exchange.target is not None and exchange.target.policy.sticky is not None
             if is_sticky and self._still_serves(exchange, pool):
@@ -212,10 +212,15 @@ class Chooser:
         routed, plan = exchange.routed, exchange.plan
         if routed is None or not routed.fallbacks or (plan is not None and plan.attempt_count >= 2):
             return False
-        return exchange.may_retry(Failure.NOT_SERVED)
+        return exchange.may_retry(AttemptFailure.NOT_SERVED)
 
     def next_cluster(
-        self, exchange: Exchange, outcome: Outcome | None, reason: Reason, *, peer_replied: bool
+        self,
+        exchange: Exchange,
+        outcome: AttemptOutcome | None,
+        reason: Reason,
+        *,
+        peer_replied: bool,
     ) -> Attempt | None:
         """End a failed attempt, and return the attempt at the next cluster or None.
 
@@ -240,8 +245,10 @@ class Chooser:
         if plan.next_action(outcome) is not NextAction.NEXT:
             return None
         sent = exchange.sent is not Sent.NONE and not (peer_replied and reason in NO_HOST)
-        unserved = outcome in (Outcome.NOTHING, Outcome.REFUSED)
-        retryable = exchange.may_retry(Failure.NOT_SERVED if unserved else Failure.CLUSTER_FAILED)
+        unserved = outcome in (AttemptOutcome.NOTHING, AttemptOutcome.REFUSED)
+        retryable = exchange.may_retry(
+            AttemptFailure.NOT_SERVED if unserved else AttemptFailure.CLUSTER_FAILED
+        )
         attempt = plan.next(self._loop.time(), replayable=retryable, sent=sent)
         if attempt is not None and sent:
             self._counters.retries += 1
@@ -271,7 +278,7 @@ class Chooser:
     def has_next_cluster(self, exchange: Exchange, now: float) -> bool:
         """Return whether a read could fail over to another cluster now."""
         plan = self.failover_plan(exchange)
-        retryable = exchange.may_retry(Failure.CLUSTER_FAILED)
+        retryable = exchange.may_retry(AttemptFailure.CLUSTER_FAILED)
         return plan is not None and plan.has_next(
             now, replayable=retryable, sent=exchange.sent is not Sent.NONE
         )
@@ -284,7 +291,7 @@ class Chooser:
         return exchange.request.method in SAFE_METHODS and self.has_next_cluster(exchange, now)
 
     def end_attempt(
-        self, exchange: Exchange, outcome: Outcome | None, *, peer_replied: bool = False
+        self, exchange: Exchange, outcome: AttemptOutcome | None, *, peer_replied: bool = False
     ) -> None:
         """Report the end of an attempt at a peer to its circuit breaker, if one is under way.
 

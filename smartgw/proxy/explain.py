@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
 from smartgw.proxy import upstreams
 from smartgw.proxy.auth.filter import reaches_tenant
-from smartgw.proxy.hooks import Recorder
+from smartgw.proxy.hooks import ExplanationRecorder
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
 from smartgw.proxy.load_balancer import is_failing
 from smartgw.proxy.plugins.body import body_limit_detail
@@ -26,7 +26,12 @@ from smartgw.proxy.sticky import explain_affinity
 from smartgw.proxy.targets import new_plan
 from smartgw.proxy.write_fence import is_write
 from smartgw.routing import cors
-from smartgw.routing.clusters.failover import AttemptTarget, NextAction, Outcome, owner_elsewhere
+from smartgw.routing.clusters.failover import (
+    AttemptOutcome,
+    AttemptTarget,
+    NextAction,
+    owner_elsewhere,
+)
 from smartgw.routing.clusters.placement import write_refusal
 from smartgw.routing.policy import write_sticky
 from smartgw.routing.rules.describe import match_text, target_text
@@ -69,7 +74,9 @@ class ExplainRequest:
     for_tenant: bool = False
 
 
-def explain_body_limit(recorder: Recorder, exchange: Exchange, max_bytes: int | None) -> bool:
+def explain_body_limit(
+    recorder: ExplanationRecorder, exchange: Exchange, max_bytes: int | None
+) -> bool:
     """Record the effect of a body limit. Return False if it refuses the request."""
     request = exchange.request
     if max_bytes is None:
@@ -95,7 +102,7 @@ class Explanation:
         self._filters = proxy.filters
         self._query = query
         self._now = now
-        self._recorder = Recorder()
+        self._recorder = ExplanationRecorder()
         self._result = self._recorder.result
         self._has_unverified_token = False
         self._usage: tuple[int, int, float] | None = None
@@ -480,7 +487,7 @@ class Explanation:
                     attempts.append(
                         self._describe_attempt(first_attempt.target, first_attempt.cluster, local)
                     )
-            outcome = Outcome.REFUSED if attempts else Outcome.NOTHING
+            outcome = AttemptOutcome.REFUSED if attempts else AttemptOutcome.NOTHING
             while plan.attempt is not None and plan.next_action(outcome) is NextAction.NEXT:
                 plan.end(outcome, now, responded=False)
                 next_attempt = plan.next(now)
@@ -489,7 +496,7 @@ class Explanation:
                 attempts.append(
                     self._describe_attempt(next_attempt.target, next_attempt.cluster, local)
                 )
-                outcome = Outcome.REFUSED
+                outcome = AttemptOutcome.REFUSED
         ownership = (
             f"{owner or 'this cluster'} serves the app" if owned else "any cluster may serve it"
         )

@@ -13,7 +13,7 @@ from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.transport.exchange import Exchange, FilterAction
 
 
-class Recorder:
+class ExplanationRecorder:
     """Collects the explanation of a hypothetical request.
 
     Attributes:
@@ -74,4 +74,4 @@ class Filter(NamedTuple):
 
     name: str
     run: Callable[[Exchange], Reason | FilterAction | None]
-    explain: Callable[[Recorder, Exchange], bool] | None = None
+    explain: Callable[[ExplanationRecorder, Exchange], bool] | None = None

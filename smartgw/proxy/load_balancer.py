@@ -19,7 +19,7 @@ PROBE_FRACTION = 0.05
 """Fraction of its usual traffic that a failing host still gets, so that it can recover."""
 
 
-class Candidate(Protocol):
+class HostCandidate(Protocol):
     """The load and health of a host.
 
     Attributes:
@@ -33,7 +33,7 @@ class Candidate(Protocol):
 
 
 Host = TypeVar("Host")
-C = TypeVar("C", bound=Candidate)
+C = TypeVar("C", bound=HostCandidate)
 
 
 def pick(
@@ -93,7 +93,7 @@ def pick(
     return first_host
 
 
-def is_failing(host: Candidate, app_id: str) -> bool:
+def is_failing(host: HostCandidate, app_id: str) -> bool:
     """Return whether all recent requests for this app failed at a host."""
     return host.failures.get(app_id, 0) >= FAILURE_THRESHOLD
 

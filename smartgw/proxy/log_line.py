@@ -23,7 +23,7 @@ from smartgw.telemetry.recent_requests import (
     OK,
     RULE_REFUSED,
     SLOW_REQUEST_SECONDS,
-    RecentRequest,
+    FinishedRequest,
 )
 from smartgw.telemetry.traffic_counts import ANONYMOUS, UNKNOWN, TrafficCounts
 from smartgw.transport.exchange import CallCost, Exchange
@@ -279,9 +279,9 @@ class RequestSampler:
         sample.entries.append(entry)
         self._failure_count += 1
 
-    def summaries(self) -> list[RecentRequest]:
+    def summaries(self) -> list[FinishedRequest]:
         """Return the requests that were kept."""
-        requests: list[RecentRequest] = []
+        requests: list[FinishedRequest] = []
         for key, sample in self._failures.items():
             requests += [summarize(key[2], entry, sample.is_partial) for entry in sample.entries]
         for sample in self._successes.values():
@@ -425,11 +425,11 @@ def _count_call(entry: Entry, counts: TrafficCounts) -> None:
         histograms.observe(report, entry[_DURATION], prompt, output)
 
 
-def summarize(kind: str, entry: Entry, sampled: bool = False) -> RecentRequest:
+def summarize(kind: str, entry: Entry, sampled: bool = False) -> FinishedRequest:
     """Return the summary of a request that operators see."""
     cost, user = entry[_COST], entry[_USER]
     caller = user.decode("utf-8", "replace") if user else None if cost is None else cost[0]
-    return RecentRequest(
+    return FinishedRequest(
         kind,
         request_id=entry[_REQUEST_ID].decode("ascii"),
         started=entry[0],

@@ -31,7 +31,7 @@ from smartgw.proxy.local_reply import (
 from smartgw.proxy.log_line import build_log_entry
 from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.plugins.caching import made_private
-from smartgw.proxy.readmission import Admission
+from smartgw.proxy.readmission import AdmittedRequest
 from smartgw.proxy.response_headers import ResponseHeaders, is_identified
 from smartgw.proxy.targets import Targets
 from smartgw.routing import cors
@@ -180,7 +180,7 @@ class Proxy(ExchangeHandler):
             self._stop(exchange, reason)
 
     def _recheck_for(self, exchange: Exchange) -> Recheck:
-        return Admission(exchange, self.filters, self.targets).check
+        return AdmittedRequest(exchange, self.filters, self.targets).check
 
     def send_answer(self, exchange: Exchange) -> None:
         status, lines, body = self._plugins.answer(exchange)

@@ -12,7 +12,7 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.proxy.filters import Filters
 from smartgw.proxy.plugins.passwords import CheckPassword
 from smartgw.proxy.plugins.plugin import Decide, Plugin, PluginOperation, PluginRefusal
-from smartgw.proxy.plugins.rate_limit import Charge
+from smartgw.proxy.plugins.rate_limit import ChargeOperation
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.upstreams import INACTIVE_REASONS, skips_policy
 from smartgw.routing.consumer import WRONG_KIND, CallerRefusal, accepts_consumer, rule_for
@@ -34,7 +34,7 @@ _Destinations = set[str | UpstreamUrl]
 """The IDs of apps, and external URLs."""
 
 
-class Admission:
+class AdmittedRequest:
     """An open request, and the configuration that last admitted it."""
 
     __slots__ = (
@@ -189,7 +189,7 @@ def _plugin_refusal(probe: Exchange, exchange: Exchange) -> CallerRefusal | None
 
 def _has_passed(exchange: Exchange, plugin: Plugin, operation: PluginOperation) -> bool:
     """Return whether the plugins that admitted a request have already decided an operation."""
-    if isinstance(operation, Charge):
+    if isinstance(operation, ChargeOperation):
         return True  # rate limits apply to new requests
     if isinstance(operation, CheckPassword):
         # Only this user's hash matters. A password beside a key or a session was never checked.

@@ -16,9 +16,9 @@ from smartgw.proxy.selection import TargetSource
 from smartgw.proxy.waiting import PEER_SLACK, RestartWaiter
 from smartgw.routing.clusters.failover import (
     Attempt,
+    AttemptOutcome,
     AttemptTarget,
     NextAction,
-    Outcome,
 )
 from smartgw.routing.clusters.forward_status import parse
 from smartgw.routing.clusters.retries import (
@@ -29,15 +29,15 @@ from smartgw.routing.clusters.retries import (
     PEER_REASONS,
     RULES,
     UNREACHABLE,
-    Failure,
+    AttemptFailure,
 )
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
     SAFE_METHODS,
+    AttemptDestination,
     ConnectionPool,
-    Destination,
     Exchange,
     ExchangeHandler,
     ResponseState,
@@ -146,7 +146,7 @@ class Router:
 
     def repeat(self, exchange: Exchange) -> None:
         """Send a model call again after its server has refused the gateway's output cap."""
-        pool = self._chooser.retry_pool(exchange, Failure.CAP_REFUSED)
+        pool = self._chooser.retry_pool(exchange, AttemptFailure.CAP_REFUSED)
         if pool is None:
             self.skip(exchange)
         else:
@@ -191,7 +191,9 @@ class Router:
     def _retry_at_sibling(self, exchange: Exchange) -> bool:
         """Retry a request whose tunnel or sibling broke or fell silent. Return True if so."""
         pool = self._chooser.retry_sibling(exchange)
-        failure = Failure.UNPROCESSED if exchange.sent is _NONE else Failure.TUNNEL_LOST
+        failure = (
+            AttemptFailure.UNPROCESSED if exchange.sent is _NONE else AttemptFailure.TUNNEL_LOST
+        )
         if pool is None or not self.take_retry(exchange, failure, exchange.app_id):
             return False
         self._counters.retries += 1
@@ -266,7 +268,7 @@ class Router:
 
     # ---- the retry decision ----
 
-    def take_retry(self, exchange: Exchange, failure: Failure, app_id: str) -> bool:
+    def take_retry(self, exchange: Exchange, failure: AttemptFailure, app_id: str) -> bool:
         """Like `Exchange.may_retry`, but also charge `app_id`'s retry budget where that applies."""
         if not exchange.may_retry(failure):
             return False
@@ -309,7 +311,9 @@ class Router:
         selector = self._targets.selector(exchange)
         if selector.interrupted(exchange):
             return
-        if reason is Reason.UPSTREAM_RESET and self._retry_tunnel(exchange, Failure.TUNNEL_LOST):
+        if reason is Reason.UPSTREAM_RESET and self._retry_tunnel(
+            exchange, AttemptFailure.TUNNEL_LOST
+        ):
             return
         if reason in _PATH_FAILED and self._retry_at_sibling(exchange):
             return
@@ -334,8 +338,8 @@ class Router:
         pool = exchange.pool
         if pool is None or pool.tunneled or exchange.track_attempts().resets >= MAX_RESETS:
             return False
-        other = self._chooser.retry_pool(exchange, Failure.CLOSED)
-        if other is None or not self.take_retry(exchange, Failure.CLOSED, exchange.app_id):
+        other = self._chooser.retry_pool(exchange, AttemptFailure.CLOSED)
+        if other is None or not self.take_retry(exchange, AttemptFailure.CLOSED, exchange.app_id):
             return False
         self._counters.retries += 1
         self._exclude(exchange, pool, Reason.UPSTREAM_RESET)
@@ -360,7 +364,7 @@ class Router:
         assert pool is not None
         if pool.tunneled:
             _refund_attempt(exchange)
-            if not self._retry_tunnel(exchange, Failure.TUNNEL_REFUSED):
+            if not self._retry_tunnel(exchange, AttemptFailure.TUNNEL_REFUSED):
                 self.cancel_attempt(exchange)
                 self.failed(exchange, Reason.UPSTREAM_RESET)
         elif attempts.tried is None:
@@ -369,7 +373,7 @@ class Router:
         else:
             self._retry_unprocessed(exchange, Reason.UPSTREAM_RESET, excluded=pool)
 
-    def _retry_tunnel(self, exchange: Exchange, failure: Failure) -> bool:
+    def _retry_tunnel(self, exchange: Exchange, failure: AttemptFailure) -> bool:
         """Retry on another tunnel of the host, or else on another host.
 
         Returns:
@@ -394,7 +398,7 @@ class Router:
         self, exchange: Exchange, reason: Reason, *, excluded: ConnectionPool | None
     ) -> None:
         """Send an unprocessed request to a host other than `excluded`, or fail with `reason`."""
-        allowed = exchange.may_retry(Failure.UNPROCESSED)
+        allowed = exchange.may_retry(AttemptFailure.UNPROCESSED)
         _refund_attempt(exchange)
         self.cancel_attempt(exchange)
         if excluded is not None:
@@ -409,16 +413,16 @@ class Router:
 
         Otherwise the request keeps waiting, because the host may recover.
         """
-        if not exchange.may_retry(Failure.SILENT):
+        if not exchange.may_retry(AttemptFailure.SILENT):
             return
         now, pool, attempts = self._loop.time(), exchange.pool, exchange.track_attempts()
         assert pool is not None
         local = exchange.forward is None
-        other = self._chooser.retry_pool(exchange, Failure.SILENT)
+        other = self._chooser.retry_pool(exchange, AttemptFailure.SILENT)
         if other is None and self._retry_at_sibling(exchange):
             return
         possible = other is not None or (local and self._chooser.has_next_upstream(exchange))
-        if possible and self.take_retry(exchange, Failure.SILENT, exchange.app_id):
+        if possible and self.take_retry(exchange, AttemptFailure.SILENT, exchange.app_id):
             self._counters.retries += 1
             if other is None:
                 pool.failed(exchange.app_id)
@@ -454,7 +458,7 @@ class Router:
                 return False
             if plan is None:
                 return True
-            self._chooser.end_attempt(exchange, Outcome.ANSWERED, peer_replied=True)
+            self._chooser.end_attempt(exchange, AttemptOutcome.ANSWERED, peer_replied=True)
         elif not self._accept_peer_response(exchange, head):
             return False
         elif exchange.forward is _SIBLING and head.status < 500:
@@ -486,7 +490,7 @@ class Router:
     def _accept_peer_response(self, exchange: Exchange, head: ResponseHead) -> bool:
         if not head.captured and head.status < 500:
             # The common case: the peer reported no failure, and this status is never retried.
-            self._chooser.end_attempt(exchange, Outcome.ANSWERED, peer_replied=True)
+            self._chooser.end_attempt(exchange, AttemptOutcome.ANSWERED, peer_replied=True)
             return True
         attempts, call = exchange.track_attempts(), exchange.call
         plan = attempts.plan
@@ -508,11 +512,11 @@ class Router:
             if is_first and limit is not None and plan is not None and plan.attempt is not None:
                 exchange.detail = f"in cluster {plan.attempt.cluster}, {limit.detail}"
         if report.restarting and attempts.restarting is None and exchange.forward is not _SIBLING:
-            attempts.restarting = Destination(exchange)
+            attempts.restarting = AttemptDestination(exchange)
         if report.other_epoch:
             self._counters.directory_epoch_mismatches += 1
         if reason is None:
-            outcome = Outcome.FAILED if head.status >= 500 else Outcome.ANSWERED
+            outcome = AttemptOutcome.FAILED if head.status >= 500 else AttemptOutcome.ANSWERED
             started = exchange.response_state is not ResponseState.WAITING
             if started or plan is None or plan.next_action(outcome) is not NextAction.NEXT:
                 self._chooser.end_attempt(exchange, outcome, peer_replied=True)
@@ -537,7 +541,7 @@ class Router:
             self.cancel_attempt(exchange)  # the selector may still send the request elsewhere
         # Only the peer knows how much of the request it has sent to a host.
         exchange.sent = _SENT.get(report.sent, exchange.sent)
-        suspended = OUTCOMES.get(reason) is Outcome.SUSPENDED
+        suspended = OUTCOMES.get(reason) is AttemptOutcome.SUSPENDED
         time_left = exchange.response_deadline - self._loop.time()
         timed_out = reason is Reason.UPSTREAM_TIMEOUT and time_left <= PEER_SLACK
         app_failed = reason in _APP_FAILED and self._may_have_run(exchange)
@@ -559,7 +563,7 @@ class Router:
         """
         if exchange.forward is _SIBLING:
             unserved = unsent and reason in _SIBLING_DECLINED
-            if unserved and exchange.may_retry(Failure.UNPROCESSED):
+            if unserved and exchange.may_retry(AttemptFailure.UNPROCESSED):
                 self._leave_sibling(exchange, reason)
                 return True
             if reason is Reason.UPSTREAM_UNRESPONSIVE and self._retry_at_sibling(exchange):
@@ -568,14 +572,14 @@ class Router:
                 exchange, reason, peer_replied=True
             )
         if reason in _NO_HOST_REASONS and unsent and exchange.pool is not None:
-            gateways = self._chooser.retry_pool(exchange, Failure.UNPROCESSED)
-            if gateways is not None and exchange.may_retry(Failure.UNPROCESSED):
+            gateways = self._chooser.retry_pool(exchange, AttemptFailure.UNPROCESSED)
+            if gateways is not None and exchange.may_retry(AttemptFailure.UNPROCESSED):
                 self._resend(exchange, gateways)
                 return True
         unresponsive = reason is Reason.UPSTREAM_UNRESPONSIVE
         if self._chooser.has_next_upstream(exchange) and (
             reason in NO_AVAILABLE_HOST
-            or (unresponsive and self.take_retry(exchange, Failure.SILENT, exchange.app_id))
+            or (unresponsive and self.take_retry(exchange, AttemptFailure.SILENT, exchange.app_id))
         ):
             self._fall_back_to_next_upstream(exchange)
             return True
@@ -587,7 +591,7 @@ class Router:
         self._counters.misdirected_writes += 1
         if self.on_write_refused is not None and exchange.pool is not None:
             self.on_write_refused(exchange.pool.host_id)
-        allowed = exchange.may_retry(Failure.NOT_SERVED)
+        allowed = exchange.may_retry(AttemptFailure.NOT_SERVED)
         _refund_attempt(exchange)
         self.cancel_attempt(exchange)
         if allowed and self._chooser.failover_plan(exchange) is not None:
@@ -617,7 +621,7 @@ class Router:
         """Fail a request that has nowhere else to go, unless one of its hosts is restarting."""
         attempts = exchange.track_attempts()
         destination = attempts.restarting
-        failure = Failure.UNPROCESSED if exchange.sent is _NONE else Failure.CLOSED
+        failure = AttemptFailure.UNPROCESSED if exchange.sent is _NONE else AttemptFailure.CLOSED
         if (
             destination is None
             or not self._waiter.may_wait(exchange, reason)
@@ -662,15 +666,19 @@ class Router:
         return posted and self._targets.selector(exchange).falls_back
 
 
-def _outcome(exchange: Exchange, reason: Reason, *, unsent: bool = False) -> Outcome | None:
+def _outcome(exchange: Exchange, reason: Reason, *, unsent: bool = False) -> AttemptOutcome | None:
     """Return the outcome of the current attempt, or None if the client caused its failure.
 
     `unsent` means that a peer has reported that none of its hosts received the request.
     """
     outcome = OUTCOMES.get(reason)
-    if outcome in (Outcome.NOTHING, Outcome.REFUSED) and not unsent and _wrote(exchange):
+    if (
+        outcome in (AttemptOutcome.NOTHING, AttemptOutcome.REFUSED)
+        and not unsent
+        and _wrote(exchange)
+    ):
         # A peer reports its first failure, although a later host may have received the write.
-        return Outcome.BROKEN
+        return AttemptOutcome.BROKEN
     return outcome
 
 

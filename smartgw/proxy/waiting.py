@@ -8,7 +8,7 @@ from smartgw.proxy import upstreams
 from smartgw.proxy.chooser import Chooser
 from smartgw.proxy.selection import TargetSource
 from smartgw.routing.clusters.failover import (
-    Outcome,
+    AttemptOutcome,
 )
 from smartgw.routing.clusters.retries import (
     MAX_RESETS,
@@ -21,7 +21,7 @@ from smartgw.transport import headers
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
     SAFE_METHODS,
-    Destination,
+    AttemptDestination,
     Exchange,
     ExchangeHandler,
 )
@@ -73,7 +73,7 @@ class RestartWaiter:
         fell_silent = isinstance(pool, HostPool) and pool.is_silent()
         is_candidate = attempts.restarting is None and (reason in _RESTART_REASONS or fell_silent)
         if is_candidate and self._expects_host(exchange):
-            attempts.restarting = Destination(exchange)
+            attempts.restarting = AttemptDestination(exchange)
 
     def keeps_sticky_host(self, exchange: Exchange, pool: HostPool) -> bool:
         """Return whether a caller waits for its host to come back, so that its session lasts."""
@@ -86,7 +86,7 @@ class RestartWaiter:
     def may_wait(self, exchange: Exchange, reason: Reason) -> bool:
         """Return whether a request that has nowhere else to go should wait at this gateway."""
         attempts = exchange.track_attempts()
-        if attempts.waits_at_peer or OUTCOMES.get(reason) is Outcome.SUSPENDED:
+        if attempts.waits_at_peer or OUTCOMES.get(reason) is AttemptOutcome.SUSPENDED:
             return False
         return attempts.resets < MAX_RESETS and not _sender_can_retry(exchange)
 

@@ -10,7 +10,7 @@ from typing import Final
 from smartgw.base.errors import Reason
 from smartgw.proxy import upstreams
 from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler, Sent
-from smartgw.transport.upgrade import Relay
+from smartgw.transport.upgrade import UpgradeRelay
 
 _PAUSED: Final = float("inf")
 _KEEP_SECONDS: Final = 3600.0
@@ -66,7 +66,10 @@ class WriteFence:
         return app_id in self._epochs
 
     def pause(
-        self, epochs: Mapping[str, int], exchanges: Iterable[Exchange], relays: Iterable[Relay]
+        self,
+        epochs: Mapping[str, int],
+        exchanges: Iterable[Exchange],
+        relays: Iterable[UpgradeRelay],
     ) -> None:
         """Stop the writes of apps, reject those that are queued, and close their WebSockets.
 

@@ -27,7 +27,7 @@ class AppAvailability(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Provider:
+class ModelProvider:
     """A model API that gateways call directly.
 
     Attributes:
@@ -63,7 +63,7 @@ class Deployment:
     priority: int = 0
     llm: Mapping[str, object] = field(default_factory=dict)
     overrides: Mapping[str, Any] = field(default_factory=dict)
-    provider: Provider | None = None
+    provider: ModelProvider | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ class ModelCatalog:
     fallback_on: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
 
 
-class Candidate(NamedTuple):
+class DeploymentCandidate(NamedTuple):
     """A deployment to try, either in this cluster or in peer clusters (`remote`)."""
 
     deployment: Deployment
@@ -94,7 +94,7 @@ def candidates(
     number: Callable[[], float],
     *,
     peers: bool,
-) -> list[Candidate]:
+) -> list[DeploymentCandidate]:
     """Return the order in which a call tries the deployments of its model.
 
     Lower priority numbers come first. Within a priority, this cluster comes before its peers, and
@@ -115,8 +115,8 @@ def candidates(
         for deployment in deployments
         if deployment.weight and deployment.deployment_id in availability
     ]
-    order: list[Candidate] = []
-    unavailable: list[Candidate] = []
+    order: list[DeploymentCandidate] = []
+    unavailable: list[DeploymentCandidate] = []
     for priority in sorted({deployment.priority for deployment in active}):
         tier = [deployment for deployment in active if deployment.priority == priority]
         serving = [
@@ -125,16 +125,17 @@ def candidates(
             if availability[deployment.deployment_id] is AppAvailability.SERVING
         ]
         order += [
-            Candidate(deployment, remote=False) for deployment in weighted_shuffle(serving, number)
+            DeploymentCandidate(deployment, remote=False)
+            for deployment in weighted_shuffle(serving, number)
         ]
         if peers:
             on_hosts = [deployment for deployment in tier if deployment.provider is None]
             order += [
-                Candidate(deployment, remote=True)
+                DeploymentCandidate(deployment, remote=True)
                 for deployment in weighted_shuffle(on_hosts, number)
             ]
         unavailable += [
-            Candidate(deployment, remote=False)
+            DeploymentCandidate(deployment, remote=False)
             for deployment in tier
             if availability[deployment.deployment_id] is not AppAvailability.SERVING
         ]

@@ -240,7 +240,7 @@ def entries_of(urls: UrlUpstream, tenant: str, networks: Networks | None) -> tup
 
 
 @dataclass(frozen=True, eq=False)
-class Placement:
+class HostPlacement:
     """A host's entry (None if it gets no requests) and the apps that it serves."""
 
     entry: HostEntry | None
@@ -310,7 +310,7 @@ class Snapshot:
     complete: bool = False
     tenants: PersistentMap[str, str] = field(default_factory=PersistentMap)
     internal: PersistentMap[str, VirtualHost] = field(default_factory=PersistentMap)
-    changing: Mapping[str, Placement] = field(default_factory=dict)
+    changing: Mapping[str, HostPlacement] = field(default_factory=dict)
     multi_tenant: bool = False
     parents: ParentDomains = field(default_factory=ParentDomains)
     domains: PersistentMap[bytes, str] = field(default_factory=PersistentMap)

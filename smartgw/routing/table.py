@@ -23,7 +23,7 @@ from smartgw.routing.snapshot import (
     ORPHAN_PREFIX,
     HostEntry,
     HostGroups,
-    Placement,
+    HostPlacement,
     Snapshot,
     VirtualHost,
     group_hosts,
@@ -34,7 +34,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 
 APPS_PER_STEP: Final = 64
 """Maximum number of virtual hosts built per snapshot, which takes about a millisecond."""
-_REMOVED: Final = Placement(None, frozenset())
+_REMOVED: Final = HostPlacement(None, frozenset())
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,11 +162,11 @@ class RoutingTable:
 
     def __init__(self, base_domains: Iterable[str], own_hostnames: Iterable[str]) -> None:
         self._reserved = Reserved()
-        self._placed: dict[str, Placement] = {}
-        self._waiting: OrderedDict[str, Placement] = OrderedDict()
+        self._placed: dict[str, HostPlacement] = {}
+        self._waiting: OrderedDict[str, HostPlacement] = OrderedDict()
         self._small: OrderedDict[str, int] = OrderedDict()  # small changes, with their app counts
         self._joining: set[str] = set()  # waiting hosts that get no requests yet
-        self._changing: dict[str, Placement] = {}
+        self._changing: dict[str, HostPlacement] = {}
         self._building: list[str] = []  # the placed hosts to which `_due` belongs
         self._due: list[str] = []
         # Sorted host ids by app. Apps with the same hosts usually share the id tuple and the host
@@ -228,7 +228,7 @@ class RoutingTable:
                 old = self.entry(host.host_id)
                 if old is not None and _entries_equal(old, entry):
                     entry = old
-            self._queue(host.host_id, Placement(entry, frozenset(host.apps), host.granted))
+            self._queue(host.host_id, HostPlacement(entry, frozenset(host.apps), host.granted))
         return self._next(()) if behind else self.step()
 
     @property
@@ -343,7 +343,7 @@ class RoutingTable:
                     self._label(draft, label.encode())
         return self._commit(current)
 
-    def _queue(self, host_id: str, placement: Placement) -> None:
+    def _queue(self, host_id: str, placement: HostPlacement) -> None:
         """Queue a host's latest change. A host that is already queued keeps its position."""
         before = self._placed.get(host_id, _REMOVED)
         self._waiting[host_id] = placement
@@ -570,7 +570,7 @@ def _has_tenant_label(app: AppUpdate | None) -> bool:
     return app is not None and app.label is not None and app.tenant not in ("", DEFAULT_TENANT)
 
 
-def _affected_apps(before: Placement, after: Placement) -> frozenset[str]:
+def _affected_apps(before: HostPlacement, after: HostPlacement) -> frozenset[str]:
     """Return the apps whose virtual hosts are affected by a host change."""
     is_same = after.entry is before.entry and after.granted == before.granted
     return before.apps ^ after.apps if is_same else before.apps | after.apps

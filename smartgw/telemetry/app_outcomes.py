@@ -23,7 +23,7 @@ def path_digest(target: bytes) -> int:
 
 
 @dataclass
-class Requests:
+class RequestGroup:
     """Requests that ended in the same way.
 
     Attributes:
@@ -47,7 +47,7 @@ class Requests:
         self.seconds = max(self.seconds, seconds)
         self.newest = 0.0
 
-    def add(self, other: "Requests", age: float = 0.0) -> None:
+    def add(self, other: "RequestGroup", age: float = 0.0) -> None:
         """Add requests that were summarized `age` seconds ago."""
         self.count += other.count
         self.paths.update(islice(other.paths - self.paths, _MAX_PATHS - len(self.paths)))
@@ -67,13 +67,13 @@ class Outcomes:
         failed: The failures by reason: a gateway error, `APP_ERROR` or `ABANDONED`.
     """
 
-    served: Requests = field(default_factory=Requests)
-    failed: dict[str, Requests] = field(default_factory=dict)
+    served: RequestGroup = field(default_factory=RequestGroup)
+    failed: dict[str, RequestGroup] = field(default_factory=dict)
 
-    def failures(self, reason: str) -> Requests:
+    def failures(self, reason: str) -> RequestGroup:
         """Return the entry in which failures with this reason are counted."""
         if reason not in self.failed:
-            self.failed[reason] = Requests()
+            self.failed[reason] = RequestGroup()
         return self.failed[reason]
 
     def add(self, other: "Outcomes", age: float = 0.0) -> None:

@@ -45,7 +45,7 @@ MESSAGES: Final = {
 """Describes each kind of request."""
 
 
-class RecentRequest(NamedTuple):
+class FinishedRequest(NamedTuple):
     """A finished request.
 
     `started` is a monotonic time. Query strings, bodies and credentials are not stored.
@@ -116,7 +116,7 @@ def list_priority(kind: str, age: float, newer: int) -> tuple[bool, int, bool, f
 
 _Key = tuple[str, str, str]
 """A tenant, an app and a kind."""
-_Queues = dict[_Key, list[RecentRequest]]
+_Queues = dict[_Key, list[FinishedRequest]]
 """Most queues are short, and a short list takes a tenth of the memory of a deque."""
 
 
@@ -148,8 +148,8 @@ def _evict(queues: _Queues, limit: int) -> None:
 
 
 async def _matching(
-    queues: list[list[RecentRequest]], is_match: Callable[[RecentRequest], bool], limit: int
-) -> list[list[RecentRequest]]:
+    queues: list[list[FinishedRequest]], is_match: Callable[[FinishedRequest], bool], limit: int
+) -> list[list[FinishedRequest]]:
     """Return the newest `limit` matches of each queue that has any, oldest first."""
     found = []
     scanned = 0
@@ -164,8 +164,8 @@ async def _matching(
 
 
 def _prioritized(
-    stored: list[RecentRequest], now: float
-) -> Iterator[tuple[tuple[bool, int, bool, float], float, RecentRequest]]:
+    stored: list[FinishedRequest], now: float
+) -> Iterator[tuple[tuple[bool, int, bool, float], float, FinishedRequest]]:
     """Yield the requests of one queue, newest first, behind their sort keys."""
     for newer, request in enumerate(reversed(stored)):
         yield list_priority(request.kind, now - request.ended, newer), -request.started, request
@@ -179,10 +179,10 @@ class RecentRequestLog:
         self._successes: _Queues = {}
         self._next_expiry = 0.0
 
-    def __iter__(self) -> Iterator[RecentRequest]:
+    def __iter__(self) -> Iterator[FinishedRequest]:
         return chain(*self._failures.values(), *self._successes.values())
 
-    def add(self, requests: Iterable[RecentRequest]) -> None:
+    def add(self, requests: Iterable[FinishedRequest]) -> None:
         """Add requests, oldest first."""
         for request in requests:
             queues = self._successes if request.kind in _SUCCESSES else self._failures
@@ -218,14 +218,14 @@ class RecentRequestLog:
         reason: str = "",
         text: str = "",
         tenants: Collection[str] | None = None,
-    ) -> list[RecentRequest]:
+    ) -> list[FinishedRequest]:
         """Return up to `limit` requests, newest first.
 
         Empty filters match every request, and so does None for `tenants`. `failed` leaves out
         successes. With the monotonic time `now`, `list_priority` decides which requests fit.
         """
 
-        def is_match(request: RecentRequest) -> bool:
+        def is_match(request: FinishedRequest) -> bool:
             return (
                 request_id in ("", request.request_id)
                 and host_id in ("", request.host_id)
@@ -233,7 +233,7 @@ class RecentRequestLog:
                 and (not text or request.contains(text))
             )
 
-        candidates: list[list[RecentRequest]] = []
+        candidates: list[list[FinishedRequest]] = []
         for group in (self._failures,) if failed else (self._failures, self._successes):
             queues = [
                 stored

@@ -16,7 +16,7 @@ from smartgw.base.errors import Reason
 from smartgw.routing.canary import RolloutVariant
 from smartgw.routing.clusters.failover import Attempt, RetryPlan
 from smartgw.routing.clusters.forward_tokens import ForwardToken
-from smartgw.routing.clusters.retries import Failure, Replay, RequestKind, may_retry
+from smartgw.routing.clusters.retries import AttemptFailure, Replay, RequestKind, may_retry
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.consumer import Consumer, ValidCredential
 from smartgw.routing.rules.routed import DeployedCall, PluginResponse, Routed
@@ -597,7 +597,7 @@ class PricedCall(ABC):
 _NO_URLS: Final[frozenset[str]] = frozenset()
 
 
-class Destination:
+class AttemptDestination:
     """The upstream and the cluster of a request's current attempt, saved so that it can return."""
 
     __slots__ = ("attempt", "deployed", "is_local", "plan", "target", "upstream")
@@ -665,7 +665,7 @@ class Attempts:
         self.tried: set[ConnectionPool] | None = None
         self.failure: Reason | None = None
         self.local_failure: Reason | None = None
-        self.restarting: Destination | None = None
+        self.restarting: AttemptDestination | None = None
         self.waiting_since: float | None = None
         self.waits_at_peer = False
         self.resets = 0
@@ -845,7 +845,7 @@ class Exchange:
         """Whether the exchange has ended, so that later events are ignored."""
         return self.response_state is _ENDED
 
-    def may_retry(self, failure: Failure) -> bool:
+    def may_retry(self, failure: AttemptFailure) -> bool:
         """Return whether the request may be sent again after a failure."""
         kind = RequestKind.WRITE
         if self.request.method in SAFE_METHODS:

@@ -31,7 +31,7 @@ class RelayEnd(asyncio.Protocol):
 
     __slots__ = ("_on_lost", "ended", "lost", "other", "relay", "transport")
 
-    def __init__(self, relay: "Relay", on_lost: Callable[[], None]) -> None:
+    def __init__(self, relay: "UpgradeRelay", on_lost: Callable[[], None]) -> None:
         self.relay = relay
         self.transport: asyncio.Transport
         self.other: RelayEnd
@@ -93,7 +93,7 @@ class WebSocketUpstreamEnd(RelayEnd):
 
     __slots__ = ("_closing", "_frames", "_paused", "_unparsed")
 
-    def __init__(self, relay: "Relay", on_lost: Callable[[], None]) -> None:
+    def __init__(self, relay: "UpgradeRelay", on_lost: Callable[[], None]) -> None:
         super().__init__(relay, on_lost)
         self._frames = FrameTracker()
         self._paused = False
@@ -149,7 +149,7 @@ class WebSocketUpstreamEnd(RelayEnd):
             self._frames.closing = True
 
 
-class Relay(UpgradedConnection):
+class UpgradeRelay(UpgradedConnection):
     """A pair of relay ends. Any received data extends `deadline`.
 
     Attributes:
@@ -176,7 +176,7 @@ class Relay(UpgradedConnection):
         checker: DeadlineChecker,
         idle: float,
         on_lost: tuple[Callable[[], None], Callable[[], None]],
-        on_closed: Callable[["Relay"], None],
+        on_closed: Callable[["UpgradeRelay"], None],
         *,
         websocket: bool,
     ) -> None:
@@ -190,7 +190,7 @@ class Relay(UpgradedConnection):
         self._checker = checker
         self._idle = idle
         self.app_id = ""
-        self._on_closed: Callable[[Relay], None] | None = on_closed
+        self._on_closed: Callable[[UpgradeRelay], None] | None = on_closed
         self.on_released: Callable[[], None] | None = None
         self.down = RelayEnd(self, on_lost[0])
         self.up = (

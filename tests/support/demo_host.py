@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from smartgw.cli.demo.app import Counter, DemoApp, serve
+from smartgw.cli.demo.app import DemoApp, SharedCounter, serve
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.middleware import aiohttp_middleware
@@ -22,7 +22,7 @@ async def main(cluster: str, host_id: str, app_id: str, key_file: str, nats_url:
         apps=[app_id],
         nats_servers=[nats_url],
     )
-    counter = Counter(Path(key_file).parent, cluster)
+    counter = SharedCounter(Path(key_file).parent, cluster)
     application = DemoApp(cluster, host_id, "1.0", (app_id,), counter).application()
     middleware: Any = aiohttp_middleware(agent)
     application.middlewares.append(middleware)

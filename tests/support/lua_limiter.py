@@ -13,16 +13,16 @@ import hiredis
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.budgets import (
     Budget,
+    BudgetsUnavailable,
     Charged,
     MemoryBudgets,
     Refused,
-    Unavailable,
     outcome,
 )
 from smartgw.proxy.limits.redis_connection import pack
 from smartgw.proxy.limits.shared_counters import SCRIPT, Check, build_command
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from tests.support.servers import Valkey
 
 CLOCK = "local clock = redis.call('TIME')\nlocal now = clock[1] * 1000000 + clock[2]"
@@ -63,7 +63,7 @@ class Script:
         self._socket.close()
 
 
-Expected = tuple[list[Budget], Charged | Refused | Unavailable]
+Expected = tuple[list[Budget], Charged | Refused | BudgetsUnavailable]
 
 
 class History:
@@ -74,7 +74,7 @@ class History:
         self.prefix = f"h{number}"
         self.limits = rng.choice([5, 40, 600])
         self.now = START + rng.randrange(10**9)
-        self.memory = MemoryBudgets(Table(MINUTE, 1_000))
+        self.memory = MemoryBudgets(WindowTable(MINUTE, 1_000))
         self.charged: list[tuple[list[Budget], int]] = []
 
     def step(self) -> tuple[list[Check], int, Expected | None]:

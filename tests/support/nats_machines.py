@@ -40,7 +40,7 @@ ROUND_SECONDS = 0.25
 
 
 class Processes:
-    """Implements `Services`."""
+    """Implements `SupervisedServices`."""
 
     def __init__(self, logs: Path) -> None:
         self._logs = logs

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from smartgw.routing.clusters.forward_tokens import ForwardToken, Keyring, PairKey, TokenSigner
-from smartgw.routing.clusters.peer_hello import PATH, Handshake, finish, hello
+from smartgw.routing.clusters.peer_hello import PATH, HelloResult, finish, hello
 from smartgw.telemetry.labels import TokenFault, TokenKind
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.ownership.clusters import parse
@@ -123,7 +123,7 @@ class Forwarder:
         self.client = Downstream(address)
         if tls:
             self.client.socket = pinned_tls.pinned_client_context().wrap_socket(self.client.socket)
-        self.handshake: Handshake | None = None
+        self.handshake: HelloResult | None = None
         self.counter = 0
         self._created_at = time.monotonic()
 
@@ -162,7 +162,7 @@ class Forwarder:
         response = self.send_hello()
         assert response.status == 200, response
         handshake = finish(response.body, self.ring, self.receiver, HELLO_NONCE)
-        assert isinstance(handshake, Handshake), handshake
+        assert isinstance(handshake, HelloResult), handshake
         self.handshake = handshake
         self._created_at = time.monotonic()
         return self

@@ -42,7 +42,7 @@ _WARNING_SOURCE: Final = "containers with another proxy's labels"
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
+class NetworkEndpoint:
     """A container's place in one network.
 
     Attributes:
@@ -74,7 +74,7 @@ class Details:
     started_at: float
     stop_signals: frozenset[int]
     host_network: bool
-    networks: Mapping[str, Endpoint]
+    networks: Mapping[str, NetworkEndpoint]
     exposed: tuple[int, ...]
     published: Mapping[int, list[tuple[str, int]]]
 
@@ -104,7 +104,7 @@ class Details:
             stop_signals=frozenset({_SIGNALS["KILL"], _signal_number(config.get("StopSignal"))}),
             host_network=network_owner["HostConfig"]["NetworkMode"] == "host",
             networks={
-                name: Endpoint(address=address, gateway=network.get("Gateway") or "")
+                name: NetworkEndpoint(address=address, gateway=network.get("Gateway") or "")
                 for name, network in sorted((settings.get("Networks") or {}).items())
                 if (address := network.get("IPAddress") or network.get("GlobalIPv6Address"))
             },
@@ -126,7 +126,7 @@ class AgentLocation:
         isolated: whether the machine has no route to containers, as with a rootless engine.
     """
 
-    networks: Mapping[str, Endpoint] | None = None
+    networks: Mapping[str, NetworkEndpoint] | None = None
     isolated: bool = False
 
 
@@ -248,7 +248,9 @@ def _port(details: Details, labels: Labels) -> int:
     raise LabelError(f"the container exposes {exposed}; set the label smartgw.port")
 
 
-def _named_network(networks: Mapping[str, Endpoint], wanted: str) -> Mapping[str, Endpoint]:
+def _named_network(
+    networks: Mapping[str, NetworkEndpoint], wanted: str
+) -> Mapping[str, NetworkEndpoint]:
     # Compose prefixes the name in its file with the project's name.
     names = [wanted] if wanted in networks else [n for n in networks if n.endswith(f"_{wanted}")]
     if len(names) != 1:

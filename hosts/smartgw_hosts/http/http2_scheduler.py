@@ -92,7 +92,7 @@ def end_stream(h2: http2_library.Connection, number: int, trailers: Sequence[Any
         h2.end_stream(number)
 
 
-class Backlog:
+class BodyBacklog:
     """The part of a body that waits for its turn. `trailers` is None until the body has ended."""
 
     __slots__ = ("parts", "size", "stream", "trailers")
@@ -127,20 +127,20 @@ class BodyScheduler:
     __slots__ = ("_bulk", "_h2", "_sparse", "_sparse_bytes", "backlogs", "budget", "limit", "size")
 
     def __init__(self, h2: http2_library.Connection, budget: BufferBudget) -> None:
-        self.backlogs: dict[int, Backlog] = {}
+        self.backlogs: dict[int, BodyBacklog] = {}
         self.limit = SendLimit()
         self.size = 0
         self._h2 = h2
         self.budget = budget
-        self._sparse: OrderedDict[int, Backlog] = OrderedDict()
-        self._bulk: OrderedDict[int, Backlog] = OrderedDict()
+        self._sparse: OrderedDict[int, BodyBacklog] = OrderedDict()
+        self._bulk: OrderedDict[int, BodyBacklog] = OrderedDict()
         self._sparse_bytes = 0  # sent since the last turn of a bulk stream
 
     def add(self, number: int, stream: BufferingStream, data: bytes) -> None:
         """Queue a part of a body."""
         backlog = self.backlogs.get(number)
         if backlog is None:
-            backlog = Backlog(stream)
+            backlog = BodyBacklog(stream)
             self.backlogs[number] = backlog
             self._sparse[number] = backlog
         backlog.parts.append(data)
@@ -192,7 +192,7 @@ class BodyScheduler:
             self.discard(number)  # the stream was reset earlier in this flush
         return True
 
-    def _send(self, number: int, backlog: Backlog) -> None:
+    def _send(self, number: int, backlog: BodyBacklog) -> None:
         h2 = self._h2
         room = self.limit.size
         # A request has no window until its head has been sent.

@@ -103,7 +103,7 @@ _malformed = partial(ListRefused, ClusterListReason.MALFORMED)
 
 
 @dataclass(frozen=True, slots=True)
-class Gateway:
+class GatewayAddress:
     """The address of a gateway. `host` is an IP address without brackets, or a lower-case name."""
 
     url: str
@@ -117,11 +117,11 @@ class Gateway:
 
 
 @dataclass(frozen=True, slots=True)
-class Cluster:
+class DirectoryCluster:
     """A cluster with its gateways and keys. `plain` is true if its gateways use http, not https."""
 
     id: str
-    gateways: tuple[Gateway, ...]
+    gateways: tuple[GatewayAddress, ...]
     keys: tuple[PublicKey, ...]
     state: ClusterState
     plain: bool
@@ -141,12 +141,12 @@ class ClusterList:
         failover: gateways try other clusters if no host is left. Both apply to all clusters.
     """
 
-    clusters: tuple[Cluster, ...]
+    clusters: tuple[DirectoryCluster, ...]
     affinity: bool = True
     failover: bool = True
     voters: tuple[str, ...] = field(init=False, compare=False)
     epoch: str = field(init=False, compare=False)
-    _by_id: Mapping[str, Cluster] = field(init=False, compare=False, repr=False)
+    _by_id: Mapping[str, DirectoryCluster] = field(init=False, compare=False, repr=False)
     _owners: dict[str, str] = field(init=False, compare=False, repr=False, default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -155,7 +155,7 @@ class ClusterList:
         object.__setattr__(self, "epoch", epoch(voters))
         object.__setattr__(self, "_by_id", {cluster.id: cluster for cluster in self.clusters})
 
-    def get(self, cluster_id: str) -> Cluster | None:
+    def get(self, cluster_id: str) -> DirectoryCluster | None:
         """Return the cluster with this id, even if its state is `gone`, or None."""
         return self._by_id.get(cluster_id)
 
@@ -255,7 +255,7 @@ def parse(text: bytes, *, strict: bool = False) -> ClusterList:
     return result
 
 
-def _cluster(location: str, entry: object, strict: bool) -> Cluster:
+def _cluster(location: str, entry: object, strict: bool) -> DirectoryCluster:
     if not isinstance(entry, dict):
         raise _malformed(f"{location}: must be an object with {', '.join(_CLUSTER_FIELDS)}")
     if strict:
@@ -285,10 +285,10 @@ def _cluster(location: str, entry: object, strict: bool) -> Cluster:
         _key(f"{location}.keys", text)
         for text in _string_list(f"{location}.keys", entry.get("keys"), min_count, MAX_KEYS)
     )
-    return Cluster(cluster_id, gateways, keys, state, any(plain))
+    return DirectoryCluster(cluster_id, gateways, keys, state, any(plain))
 
 
-def _gateway(location: str, url: str) -> Gateway:
+def _gateway(location: str, url: str) -> GatewayAddress:
     match = _URL.fullmatch(url)
     if match is None:
         raise _malformed(
@@ -309,7 +309,7 @@ def _gateway(location: str, url: str) -> Gateway:
         raise _malformed(f"{location}: {safe_repr(url)} has an invalid host") from None
     if not 0 < port < 65_536:
         raise _malformed(f"{location}: {safe_repr(url)} has an invalid port; use 1 to 65535")
-    return Gateway(f"{scheme}://{format_authority(host, port)}", host, port)
+    return GatewayAddress(f"{scheme}://{format_authority(host, port)}", host, port)
 
 
 def _labels(host: str) -> list[str]:
@@ -346,7 +346,7 @@ def _boolean(document: Mapping[str, object], name: str) -> bool:
     return value
 
 
-def _refuse_duplicates(clusters: Iterable[Cluster]) -> None:
+def _refuse_duplicates(clusters: Iterable[DirectoryCluster]) -> None:
     """Refuse an id, address or key that occurs twice."""
     seen: dict[object, str] = {}
     for cluster in clusters:

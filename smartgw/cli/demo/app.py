@@ -28,7 +28,7 @@ KEEPALIVE = 90.0
 MAX_HEADER_BYTES = 64 << 10
 
 
-class Counter:
+class SharedCounter:
     """A lock-free counter shared by a cluster's hosts, so a suspended host cannot block it.
 
     The count is the length of a file. Appending is atomic, and the resulting offset is the new
@@ -64,7 +64,12 @@ class DemoApp:
     """The request handlers. `application()` adds them to an app."""
 
     def __init__(
-        self, cluster: str, host_id: str, version: str, apps: tuple[str, ...], counter: Counter
+        self,
+        cluster: str,
+        host_id: str,
+        version: str,
+        apps: tuple[str, ...],
+        counter: SharedCounter,
     ) -> None:
         self._cluster = cluster
         self._version = version

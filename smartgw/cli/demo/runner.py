@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.cli.demo import setup
-from smartgw.cli.demo.app import Counter, DemoApp, serve
+from smartgw.cli.demo.app import DemoApp, SharedCounter, serve
 from smartgw.cli.demo.layout import (
     APPS,
     BASE_DOMAIN,
@@ -179,7 +179,9 @@ class Demo:
         token = folder / f"{host.id}.token"
         if not token.exists():
             await self._wait("inviting hosts", partial(setup.invite_host, machine.api, host, token))
-        app = DemoApp(host.cluster, host.id, host.version, host.apps, Counter(folder, host.cluster))
+        app = DemoApp(
+            host.cluster, host.id, host.version, host.apps, SharedCounter(folder, host.cluster)
+        )
         listener = socket.create_server(("127.0.0.1", 0))
         await self._apps.enter_async_context(serve(app.application(), listener))
         arguments = [

@@ -4,7 +4,7 @@ import argparse
 import os
 from collections.abc import Iterable
 
-from smartgw.cli.host.placement import Placement
+from smartgw.cli.host.placement import InstallationClusters
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, connect
 from smartgw.client.durations import expires_option
 from smartgw.client.errors import CommandError
@@ -70,7 +70,7 @@ def _enroll(args: argparse.Namespace) -> int:
     api = connect(args, exact=not args.cluster)
     expires = args.expires and args.expires.timestamp
     body = {"key": _public_key(args.key), "apps": args.apps, "expires": expires}
-    placement = Placement.fetch(api)
+    placement = InstallationClusters.fetch(api)
     cluster = args.cluster or _default_cluster(placement, args)
     if args.cluster:
         print_notes(placement.pin(cluster, args.apps))
@@ -80,7 +80,7 @@ def _enroll(args: argparse.Namespace) -> int:
     return print_result(args, result, [text])
 
 
-def _default_cluster(placement: Placement, args: argparse.Namespace) -> str:
+def _default_cluster(placement: InstallationClusters, args: argparse.Namespace) -> str:
     """Return the cluster of the host's enrollment, or the owner of its apps if it has none."""
     enrolled = []
     for cluster in placement.clusters:

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
 from smartgw.cli.host.enroll import APPS_OPTION, CLUSTER_OPTION, gateway_cluster, print_notes
-from smartgw.cli.host.placement import Placement
+from smartgw.cli.host.placement import InstallationClusters
 from smartgw.client.client import ApiClient, action, connect, segment
 from smartgw.client.durations import expires_option
 from smartgw.client.errors import CommandError
@@ -252,7 +252,7 @@ def _upgrade(args: argparse.Namespace) -> int:
 
 
 def _create_host_token(api: ApiClient, args: argparse.Namespace, body: Mapping[str, Any]) -> Any:
-    placement = Placement.fetch(api)
+    placement = InstallationClusters.fetch(api)
     cluster = args.cluster or _token_cluster(placement, args)
     defaults = FLEET_OPTIONS if args.agent == "kubernetes" else {}
     result = api.post(JOIN_TOKENS_PATH, {**defaults, **body, "apps": args.apps, "cluster": cluster})
@@ -293,7 +293,7 @@ def _pattern_note(cluster: str, patterns: Sequence[str], *, registers: bool) -> 
     )
 
 
-def _token_cluster(placement: Placement, args: argparse.Namespace) -> str:
+def _token_cluster(placement: InstallationClusters, args: argparse.Namespace) -> str:
     """Return the cluster that owns a new token's apps."""
     cluster = placement.default_cluster(args.apps)
     local = gateway_cluster(placement.api)

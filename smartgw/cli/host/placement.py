@@ -13,7 +13,7 @@ from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 
 @dataclass(frozen=True, slots=True)
-class Placement:
+class InstallationClusters:
     """The clusters of an installation, as seen by a command that adds a host.
 
     Attributes:

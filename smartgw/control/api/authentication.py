@@ -40,8 +40,8 @@ from smartgw.client.operator_proof import FILE_NAME, proof
 from smartgw.control.health.problems import ISSUER_DOWN
 from smartgw.proxy.auth.jwt import (
     Caller,
+    CredentialRefusal,
     Issuer,
-    Refusal,
     Role,
     extract_bearer_token,
     peek_claims,
@@ -346,10 +346,14 @@ class Credentials:
         identity: Callable[[], Identity | None] = lambda: None,
     ) -> None:
         self.operator = operator
-        self.verify_api_token: Callable[[str], Caller | Refusal] = lambda _: Refusal.UNKNOWN_KEY
+        self.verify_api_token: Callable[[str], Caller | CredentialRefusal] = lambda _: (
+            CredentialRefusal.UNKNOWN_KEY
+        )
         self.is_tenant_deleted: Callable[[str], bool] = lambda _: False
         self._identity = identity
-        self.refused: Counter[Refusal] = Counter({reason: 0 for reason in Refusal})
+        self.refused: Counter[CredentialRefusal] = Counter(
+            {reason: 0 for reason in CredentialRefusal}
+        )
         self._log = RateLimitedLogger(60.0, _log)
         self.auth = auth
         self._sources: dict[str, IssuerKeys] = {}
@@ -413,28 +417,30 @@ class Credentials:
             return self.operator.caller
         caller = await self.caller(headers)
         if caller is not None and caller.role is not Role.SERVICE:
-            self._refuse(Refusal.NOT_A_SERVICE, caller.issuer)
+            self._refuse(CredentialRefusal.NOT_A_SERVICE, caller.issuer)
             return None
         return caller
 
     async def caller(self, headers: Sequence[str]) -> Caller | None:
         """Return the calling service or session, or None."""
         verdict = self._api_token_verdict(headers)
-        if isinstance(verdict, Refusal):
+        if isinstance(verdict, CredentialRefusal):
             self._refuse(verdict, API_TOKEN_ISSUER)
             return None
         if verdict is not None:
             return verdict
         token = extract_bearer_token(headers)
         verdict = self._verify(token)
-        # `Refusal` is also a string, so check for it explicitly.
-        may_be_new = verdict is Refusal.UNKNOWN_KEY and not isinstance(token, Refusal)
+        # `CredentialRefusal` is also a string, so check for it explicitly.
+        may_be_new = verdict is CredentialRefusal.UNKNOWN_KEY and not isinstance(
+            token, CredentialRefusal
+        )
         if may_be_new and await self._renew(token):
             verdict = self._verify(token)
         if isinstance(verdict, Caller):
             return verdict
-        claims = token if isinstance(token, Refusal) else peek_claims(token)
-        issuer = "" if isinstance(claims, Refusal) else claims.issuer
+        claims = token if isinstance(token, CredentialRefusal) else peek_claims(token)
+        issuer = "" if isinstance(claims, CredentialRefusal) else claims.issuer
         self._refuse(verdict, issuer if issuer in self._sources else "")
         return None
 
@@ -455,12 +461,12 @@ class Credentials:
             await source.renew()
         return source.content, source.content is not None and not source.error
 
-    def _api_token_verdict(self, headers: Sequence[str]) -> Caller | Refusal | None:
+    def _api_token_verdict(self, headers: Sequence[str]) -> Caller | CredentialRefusal | None:
         """Verify an API token. Return None for any other kind of credential."""
         match = _API_TOKEN.fullmatch(headers[0]) if len(headers) == 1 else None
         return None if match is None else self.verify_api_token(match[1])
 
-    def _verify(self, token: str | Refusal) -> Caller | Refusal:
+    def _verify(self, token: str | CredentialRefusal) -> Caller | CredentialRefusal:
         issuers = {
             config.issuer: Issuer(
                 config.issuer,
@@ -474,17 +480,17 @@ class Credentials:
         }
         verdict = verify_token(token, issuers, now=time.time(), skew=self.auth.max_clock_skew)
         if isinstance(verdict, Caller) and verdict.role is Role.CALLER:
-            return Refusal.ROLE_NOT_GRANTED  # This role may only call apps.
+            return CredentialRefusal.ROLE_NOT_GRANTED  # This role may only call apps.
         if isinstance(verdict, Caller) and verdict.permissions.tenants:
             tenants = frozenset(filterfalse(self.is_tenant_deleted, verdict.permissions.tenants))
             if not tenants:
-                return Refusal.DELETED_TENANT
+                return CredentialRefusal.DELETED_TENANT
             return replace(verdict, permissions=replace(verdict.permissions, tenants=tenants))
         return verdict
 
     async def _renew(self, token: str) -> bool:
         claims = peek_claims(token)
-        if isinstance(claims, Refusal):
+        if isinstance(claims, CredentialRefusal):
             return False
         try:
             async with asyncio.timeout(RENEWAL_SECONDS):
@@ -492,12 +498,12 @@ class Credentials:
         except TimeoutError:
             return False
 
-    def _refuse(self, reason: Refusal, issuer: str) -> None:
+    def _refuse(self, reason: CredentialRefusal, issuer: str) -> None:
         self.refused[reason] += 1
         from_issuer = f" from {issuer}" if issuer else ""
         text = f"API: rejected a credential{from_issuer}: {reason.value}"
         # A request without credentials is usually a person with curl, not an attack.
-        level = logging.INFO if reason is Refusal.MISSING else logging.WARNING
+        level = logging.INFO if reason is CredentialRefusal.MISSING else logging.WARNING
         self._log(level, f"{reason} {issuer}", text)
 
     def _sync_sources(self) -> list[IssuerKeys]:

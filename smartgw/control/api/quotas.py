@@ -26,7 +26,7 @@ from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.budgets import METERED_PATHS, Budget, BudgetBalance, Charged, Refused
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import NEVER
 from smartgw.settings.core import RateLimitsConfig
 
@@ -48,8 +48,8 @@ class ServiceRates:
     def _reset(self) -> None:
         self._window = self._rates().window
         self._span = Span.of(self._window)
-        self._table = Table(self._span, _MAX_SERVICES)
-        self._tenants = Table(self._span, _MAX_SERVICES)
+        self._table = WindowTable(self._span, _MAX_SERVICES)
+        self._tenants = WindowTable(self._span, _MAX_SERVICES)
 
     def charge(self, caller: Caller, units: int = 1) -> tuple[ApiRateLimitHeaders, ApiError | None]:
         """Charge a service for one request, or for each DNS query in the request.

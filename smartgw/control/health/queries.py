@@ -69,7 +69,7 @@ class QueryAnswer(ReportModel):
 
 
 @dataclass(slots=True)
-class _Pending:
+class _PendingQuery:
     missing: set[str]
     answers: dict[str, QueryAnswer] = field(default_factory=dict)
     complete: asyncio.Event = field(default_factory=asyncio.Event)
@@ -100,7 +100,7 @@ class GatewayQueries:
         self._identity = identity
         self._publish = publish
         self._keys_of = keys_of
-        self._pending: dict[bytes, _Pending] = {}
+        self._pending: dict[bytes, _PendingQuery] = {}
         self._running: set[asyncio.Task[None]] = set()
 
     async def stop(self) -> None:
@@ -120,7 +120,7 @@ class GatewayQueries:
             return {}
         query_id = secrets.token_bytes(_ID_BYTES)
         data = query.model_copy(update={"bucket": self._bucket}).model_dump_json().encode()
-        pending = _Pending(set(expected))
+        pending = _PendingQuery(set(expected))
         self._pending[query_id] = pending
         try:
             if expected and self._send(_QUERY + query_id + data):

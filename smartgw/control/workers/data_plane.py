@@ -17,8 +17,8 @@ from smartgw.proxy.worker.topics import (
     COMPLETE,
     EXPLAIN,
     HOSTS,
+    ChannelEvent,
     DeferredTopic,
-    Event,
     Handlers,
     KeyedTopic,
     R,
@@ -94,7 +94,7 @@ class DataPlane:
         """Publish a deferred topic's new value. Await `wait_applied` before and after this call."""
         await self.local.handlers.dispatch_async(topic.name, value)
 
-    def broadcast(self, event: Event[T], value: T) -> None:
+    def broadcast(self, event: ChannelEvent[T], value: T) -> None:
         """Send an event to the processes that are serving traffic, ahead of any pending topics."""
         self.local.handlers.notify(event, value)
 
@@ -261,7 +261,7 @@ class WorkerPool(DataPlane):
     async def publish_deferred(self, topic: DeferredTopic[T], value: T) -> None:
         self.publish(topic, value)
 
-    def broadcast(self, event: Event[T], value: T) -> None:
+    def broadcast(self, event: ChannelEvent[T], value: T) -> None:
         for feed in self._feeds():
             feed.channel.notify(event, value)
 

@@ -20,14 +20,14 @@ from typing import Any, NamedTuple
 from smartgw.base.os import memory
 from smartgw.proxy.worker.channel import (
     Ack,
+    CallRequest,
+    CallResponse,
     Channel,
     Configure,
     Message,
     Publication,
-    Report,
-    Request,
-    Response,
     Signal,
+    WorkerReport,
 )
 from smartgw.proxy.worker.data_plane import ProcessConfig, new_replica_id
 from smartgw.proxy.worker.drain import DrainStep
@@ -249,8 +249,8 @@ class PoolState:
             self.stopped = False
 
 
-def _empty_report() -> Report:
-    return Report(export_counters(Counters()), TrafficCounts())
+def _empty_report() -> WorkerReport:
+    return WorkerReport(export_counters(Counters()), TrafficCounts())
 
 
 class WorkerSlot:
@@ -438,22 +438,22 @@ class WorkerSlot:
                 self.feed.acknowledged[topic] = version
             case Publication(name, value):
                 self._pool.handlers.dispatch(name, value)
-            case Request():
+            case CallRequest():
                 spawn(self._response_tasks, self._respond(message, self.replica_id))
-            case Report(traffic=traffic):
+            case WorkerReport(traffic=traffic):
                 self._pool.traffic.add(traffic)
                 self._pool.traffic.recent_requests.add(traffic.recent_requests)
                 self._set_report(message)
 
-    async def _respond(self, request: Request, replica_id: str) -> None:
+    async def _respond(self, request: CallRequest, replica_id: str) -> None:
         response = await self._pool.handlers.dispatch_async(request.name, request.argument)
         if replica_id == self.replica_id:
-            self.send(Response(request.number, response))
+            self.send(CallResponse(request.number, response))
         else:
             # The handler may have recorded state for this worker after the worker exited.
             self._pool.handlers.notify(WORKER_EXITED, replica_id)
 
-    def _set_report(self, report: Report) -> None:
+    def _set_report(self, report: WorkerReport) -> None:
         self.report = report
         if self._next_report is not None:
             self._next_report.set_result(None)

@@ -40,7 +40,7 @@ from smartgw.routing.model_catalog import (
     Deployment,
     ModelCatalog,
     ModelPrice,
-    Provider,
+    ModelProvider,
 )
 from smartgw.routing.rules.document import UrlUpstream
 from smartgw.routing.rules.reader import read_url
@@ -517,7 +517,7 @@ def _parse_deployment(model: str, spec: DeploymentSpec) -> Deployment:
         raise ValueError(f'catalog: model "{model}", deployment "{spec.id}": {error}') from None
     provider = None
     if spec.url is not None:
-        provider = Provider(_parse_base_url(spec.url), spec.secret, spec.header)
+        provider = ModelProvider(_parse_base_url(spec.url), spec.secret, spec.header)
     return Deployment(
         deployment_id=spec.id,
         app_id=spec.app or "",

@@ -21,7 +21,7 @@ from smartgw.features.apps.overlap import Example, Overlap, is_single_path, over
 from smartgw.features.apps.parsed import DocumentCache, parse_rules
 from smartgw.features.apps.route_analysis import covers
 from smartgw.routing.rules.document import Route, Rules
-from smartgw.routing.rules.index import Row, hostname_keys
+from smartgw.routing.rules.index import MatchRow, hostname_keys
 from smartgw.routing.rules.paths import folded, regex_input
 from smartgw.routing.rules.plugin_entry import NOBODY, Admits, PluginEntry
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
@@ -142,7 +142,7 @@ class _Version:
         self.table = RouteTable("", replace(rules, routes=rules.routes or (DEFAULT_ROUTE,)))
         self.shared = _guards(rules.plugins)
         self.own = {route.name: self._guards_of(route) for route in self.table.rules.routes}
-        self.rows: dict[tuple[int, bytes, bytes], Row] = {}
+        self.rows: dict[tuple[int, bytes, bytes], MatchRow] = {}
         ids: dict[int, int] = {}
         for row in self.table.rows:
             match = row.match
@@ -224,7 +224,7 @@ class _Comparison:
     def _at_risk(self, route: Route) -> list[_Guard]:
         return self._unsettled + self._old.own[route.name]
 
-    def _pairs(self) -> Iterator[tuple[Row, Row]]:
+    def _pairs(self) -> Iterator[tuple[MatchRow, MatchRow]]:
         """Yield each guarded old row with the new rows that may get some of its requests."""
         old, new = self._old.rows, self._new.rows
         # Rows that both tables have in the same order cannot take requests from each other.
@@ -266,7 +266,7 @@ class _Comparison:
 
     # ---- comparing two rows ----
 
-    def _compare_rows(self, old: Row, new: Row) -> None:
+    def _compare_rows(self, old: MatchRow, new: MatchRow) -> None:
         changed = self._changed_guards(old.route, new.route)
         losses = self._unreported_losses(old.route, new.route)
         widened = [guard for guard, fate in changed.items() if fate is _Fate.WIDENED]
@@ -284,12 +284,12 @@ class _Comparison:
                 return
             self._report_doubt(losses, old.route, new.route, part)
 
-    def _overlap(self, old: Row, new: Row) -> Overlap | None:
+    def _overlap(self, old: MatchRow, new: MatchRow) -> Overlap | None:
         self._spend(_OVERLAP_COST + _size(old) + _size(new))
         self._spend(len(old.match.clients) * len(new.match.clients))
         return overlap_of(old, new)
 
-    def _is_taken(self, version: _Version, overlap: Overlap, row: Row) -> bool:
+    def _is_taken(self, version: _Version, overlap: Overlap, row: MatchRow) -> bool:
         """Return whether one row that precedes `row` matches every request of an overlap."""
         index, path = version.table.index, overlap.row.match.path
         candidates, steps = index.find_rows(path.segments, MAX_WORK)
@@ -355,7 +355,7 @@ class _Comparison:
                 if isinstance(guarded := lowercase.route_in(self._old.table), FoundRoute):
                     self._try_spelling(guarded.route, example)
 
-    def _plainest_example(self, row: Row) -> Example | None:
+    def _plainest_example(self, row: MatchRow) -> Example | None:
         overlap = self._overlap(row, row)
         return None if overlap is None else next(overlap.examples(), None)
 
@@ -421,7 +421,7 @@ def _route_of(found: FoundRoute | RouteMiss) -> str | None:
     return found.route.name if isinstance(found, FoundRoute) else None
 
 
-def _size(row: Row) -> int:
+def _size(row: MatchRow) -> int:
     """Return the number of conditions that comparing a row has to read."""
     match = row.match
     criteria = len(match.headers) + len(match.cookies) + len(match.query)

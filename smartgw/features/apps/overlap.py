@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import quote_from_bytes
 
 from smartgw.routing.rules.document import Criterion, RouteMatch, glob_matches
-from smartgw.routing.rules.index import Row, hostname_keys
+from smartgw.routing.rules.index import MatchRow, hostname_keys
 from smartgw.routing.rules.paths import VARIABLE, PathPattern, Segments, regex_input
 from smartgw.routing.rules.regex import Regex
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
@@ -61,7 +61,7 @@ class Overlap:
         segments: The path of the examples, which may be narrower than that of `row`.
     """
 
-    row: Row
+    row: MatchRow
     regexes: tuple[Regex, ...]
     segments: Segments
 
@@ -132,7 +132,7 @@ class Overlap:
         return list(dict.fromkeys([*(path for path in shortest if path[:1] == b"/"), *paths]))
 
 
-def overlap_of(first: Row, second: Row) -> Overlap | None:
+def overlap_of(first: MatchRow, second: MatchRow) -> Overlap | None:
     """Return the requests that match both rows, or None if there are certainly none."""
     one, other = first.match, second.match
     host = _narrower_name(first.host, second.host)
@@ -169,8 +169,8 @@ def is_single_path(path: PathPattern) -> bool:
     return path.exact and not any(VARIABLE in segment for segment in path.segments)
 
 
-def _row_like(row: Row, match: RouteMatch, host: bytes, sni: bytes) -> Row:
-    return Row(row.route, match, host, sni, row.guards, [], None)
+def _row_like(row: MatchRow, match: RouteMatch, host: bytes, sni: bytes) -> MatchRow:
+    return MatchRow(row.route, match, host, sni, row.guards, [], None)
 
 
 # ---- hostnames and networks ----

@@ -34,7 +34,7 @@ from smartgw.features.apps.records import (
     tenant_of_policy_key,
 )
 from smartgw.features.apps.references import missing_file_in, policy_names, restricted_hosts
-from smartgw.routing.model_catalog import Provider
+from smartgw.routing.model_catalog import ModelProvider
 from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.snapshot import ORPHAN_PREFIX
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
@@ -145,13 +145,13 @@ def deployments_of(record: Record | None) -> frozenset[str]:
     return frozenset(entry.app_id for _, entry in record.deployments) - {record.app_id, ""}
 
 
-def providers_of(record: Record | None) -> set[Provider]:
+def providers_of(record: Record | None) -> set[ModelProvider]:
     """Return the providers that a catalog sends calls to, or an empty set for other records."""
     deployments = record.deployments if isinstance(record, App) else ()
     return {entry.provider for _, entry in deployments if entry.provider is not None}
 
 
-def keyed_providers(record: Record | None) -> set[Provider]:
+def keyed_providers(record: Record | None) -> set[ModelProvider]:
     """Return those of `providers_of` that are called with a secret."""
     return {provider for provider in providers_of(record) if provider.secret}
 

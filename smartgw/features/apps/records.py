@@ -139,7 +139,7 @@ _Seconds = Annotated[int, Field(ge=1, le=3600)]
 
 
 @dataclass(frozen=True, slots=True)
-class Timeouts:
+class TimeoutOverrides:
     """The timeouts of an app in seconds, or None for the gateway's default."""
 
     response_headers: Annotated[
@@ -155,11 +155,11 @@ class Timeouts:
     ] = None
 
 
-class AppTimeouts(request_model(Timeouts)):  # type: ignore[misc]
+class AppTimeouts(request_model(TimeoutOverrides)):  # type: ignore[misc]
     """The app's timeouts in seconds. Null selects the gateway default."""
 
 
-_DEFAULT_TIMEOUTS: Final = Timeouts()
+_DEFAULT_TIMEOUTS: Final = TimeoutOverrides()
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,8 +254,8 @@ class App:
         ),
     ] = ()
     timeouts: Annotated[
-        Timeouts,
-        Codec(Timeouts),
+        TimeoutOverrides,
+        Codec(TimeoutOverrides),
         OPTIONAL,
         Writable(AppTimeouts, default=AppTimeouts(), examples=[{"response_headers": 300}]),
     ] = _DEFAULT_TIMEOUTS
@@ -471,7 +471,7 @@ def register(
         state=AppState(state),
         origins=tuple(sorted(set(map(canonical_origin, origins)))),
         labels=tuple(sorted(labels.items())),
-        timeouts=Timeouts(**timeouts) if timeouts else _DEFAULT_TIMEOUTS,
+        timeouts=TimeoutOverrides(**timeouts) if timeouts else _DEFAULT_TIMEOUTS,
         sticky=read_sticky(sticky),
         **other_fields,
     )

@@ -9,9 +9,9 @@ from smartgw.base.errors import Reason
 from smartgw.routing.rules.document import Criterion, RouteMatch, glob_matches
 from smartgw.routing.rules.index import (
     MatchBudgetExceededError,
+    MatchRow,
     ReferencedNames,
     RequestValues,
-    Row,
     hostname_keys,
 )
 from smartgw.routing.rules.paths import PathPattern, segments_of
@@ -83,14 +83,14 @@ def outcomes(table: RouteTable, line: Mapping[str, Any]) -> list[str]:
     return [*(name for name in candidates if name != default_outcome), default_outcome]
 
 
-def _needs_unlogged_data(row: Row, *, has_query: bool) -> bool:
+def _needs_unlogged_data(row: MatchRow, *, has_query: bool) -> bool:
     """Return whether a match condition depends on data that the access log omits."""
     match = row.match
     unknown = [header for header in match.headers if header.name != _AGENT or header.regex]
     return bool(unknown or match.cookies or match.clients or row.sni or (match.query and has_query))
 
 
-def _matches_agent(row: Row, agent: bytes | None) -> bool:
+def _matches_agent(row: MatchRow, agent: bytes | None) -> bool:
     """Return whether a request with this User-Agent and no query string matches."""
     if any(criterion.value is not None for criterion in row.match.query):
         return False
@@ -156,7 +156,7 @@ def route_warnings(table: RouteTable) -> Iterator[RouteAdvice]:
 
 def shadowed_routes(table: RouteTable) -> dict[str, str]:
     """Map each unreachable route to a route that shadows it."""
-    rows: dict[str, list[Row]] = {}
+    rows: dict[str, list[MatchRow]] = {}
     for row in table.rows:
         rows.setdefault(row.route.name, []).append(row)
     highest = max((row.route.priority for row in table.rows), default=0)
@@ -178,7 +178,7 @@ def shadowed_routes(table: RouteTable) -> dict[str, str]:
     return shadowed
 
 
-def _shadowing_routes(table: RouteTable, row: Row, budget: int) -> tuple[dict[str, None], int]:
+def _shadowing_routes(table: RouteTable, row: MatchRow, budget: int) -> tuple[dict[str, None], int]:
     """Return the higher-priority routes that shadow a row, and the remaining work budget."""
     routes: dict[str, None] = {}
     path = row.match.path
@@ -197,7 +197,7 @@ def _shadowing_routes(table: RouteTable, row: Row, budget: int) -> tuple[dict[st
     return routes, budget
 
 
-def covers(other: Row, row: Row) -> bool:
+def covers(other: MatchRow, row: MatchRow) -> bool:
     """Return whether `other` matches every request that `row` does, ignoring path and host."""
     broader, match = other.match, row.match
     if broader.methods and not (match.methods and match.methods <= broader.methods):

@@ -47,7 +47,7 @@ class Manager:
 
 
 @dataclass(frozen=True, slots=True)
-class Inventory:
+class ManagedRecords:
     """The records that a manager has applied. `keys` has one key per line, compressed with zlib."""
 
     manager: Annotated[Manager, Codec(Manager)]
@@ -56,7 +56,7 @@ class Inventory:
 
 INVENTORY_KIND: Final = Kind(
     prefix=INVENTORIES,
-    model=Inventory,
+    model=ManagedRecords,
     key=lambda inventory: inventory.manager.inventory_key,
     describe=lambda _: "the inventory of a manager",
     listed=lambda _: True,
@@ -81,7 +81,7 @@ def is_live(record: object) -> bool:
 
 def read_inventory(record: object) -> dict[str, Manager]:
     """Return the assignments in a stored inventory. A missing or damaged one is empty."""
-    if not isinstance(record, Inventory):
+    if not isinstance(record, ManagedRecords):
         return {}
     try:
         text = zlib.decompressobj().decompress(record.keys, _MAX_INFLATED_BYTES)
@@ -90,7 +90,7 @@ def read_inventory(record: object) -> dict[str, Manager]:
         return {}
 
 
-def _inventory(manager: Manager, keys: set[str]) -> Inventory | None:
+def _inventory(manager: Manager, keys: set[str]) -> ManagedRecords | None:
     if not keys:
         return None
     text = "\n".join(sorted(keys)).encode()
@@ -101,7 +101,7 @@ def _inventory(manager: Manager, keys: set[str]) -> Inventory | None:
             f'Manager "{manager.name}" would have too many records ({len(keys):,}). '
             "Split the files between several managers.",
         )
-    return Inventory(manager, content)
+    return ManagedRecords(manager, content)
 
 
 class Inventories:

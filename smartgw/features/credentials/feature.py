@@ -19,14 +19,14 @@ from smartgw.features.credentials.tokens.kinds import (
     check_app_limit,
     check_author_token,
 )
-from smartgw.features.credentials.tokens.oidc import Provider
+from smartgw.features.credentials.tokens.oidc import OidcProvider
 from smartgw.features.credentials.tokens.records import API_TOKENS, ApiToken, verify_api_token
 from smartgw.features.credentials.tokens.sessions import grant_ids
 from smartgw.features.credentials.tokens.sessions_api import SessionsApi
 from smartgw.features.distribution.feature import DistributionFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.proxy.auth.jwt import Caller, Refusal
+from smartgw.proxy.auth.jwt import Caller, CredentialRefusal
 from smartgw.proxy.worker.topics import API_KEY_USED, API_KEYS, API_TOKEN_DIGESTS, BUDGET_GROUPS
 from smartgw.routing.access_policy import BudgetGroup
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -61,7 +61,7 @@ class CredentialsFeature(Feature):
     ) -> None:
         super().__init__(context)
         self._join_tokens = JoinTokensApi(context, tunnels.service, distribution.api)
-        self.provider: Provider | None = None
+        self.provider: OidcProvider | None = None
         self._grant_ids: frozenset[str] = frozenset()
         self._published: dict[str, tuple[str, ...]] = {}
         """The digests that the data planes have, by record key."""
@@ -107,14 +107,14 @@ class CredentialsFeature(Feature):
     def configure(self) -> None:
         config = self.context.settings.section(OidcConfig)
         secret = config.client_secret and self.context.settings.secret(config.client_secret)
-        self.provider = None if config.issuer is None else Provider(config, secret)
+        self.provider = None if config.issuer is None else OidcProvider(config, secret)
         self._grant_ids = grant_ids(config)
 
-    def _verify(self, token: str) -> Caller | Refusal:
+    def _verify(self, token: str) -> Caller | CredentialRefusal:
         state = self.context.state
         # A remote gateway has a state but no store, and accepts no API tokens.
         if self.context.store is None:
-            return Refusal.UNKNOWN_KEY
+            return CredentialRefusal.UNKNOWN_KEY
         verdict = verify_api_token(state, token, self._grant_ids, time.time())
         if isinstance(verdict, Caller):
             self.context.credential_use.note(verdict.tokens[0])

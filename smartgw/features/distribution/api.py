@@ -26,7 +26,7 @@ from smartgw.features.distribution import commands
 from smartgw.features.distribution.downloads import Downloads, load_downloads
 from smartgw.features.hosts.tunnels.addresses import ClusterAddresses
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.settings.values import split_host_port
 
 MAX_MIB_PER_MINUTE: Final = 100
@@ -73,7 +73,7 @@ class DistributionApi(Endpoints, tag="enrollments"):
     def __init__(self, context: Context, addresses: ClusterAddresses) -> None:
         self._addresses = addresses
         self._context = context
-        self._usage = Table(_MINUTE, _MAX_CLIENTS)
+        self._usage = WindowTable(_MINUTE, _MAX_CLIENTS)
 
     @cached_property
     def _loading(self) -> asyncio.Future[Downloads | None]:

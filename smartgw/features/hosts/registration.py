@@ -88,7 +88,7 @@ _WRITE_ERRORS: Final = (ChangeRefused, Conflict, NameTaken, StateUnavailable)
 _log = logging.getLogger(__name__)
 
 
-class Refusal(NamedTuple):
+class AppRefusal(NamedTuple):
     """Why a host does not serve an app. `{app}` in `text` stands for the app's ID."""
 
     reason: str
@@ -99,25 +99,25 @@ class Refusal(NamedTuple):
         return self.text.replace("{app}", shlex.quote(app_id))
 
 
-_DELETED: Final = Refusal(
+_DELETED: Final = AppRefusal(
     "app_deleted",
     "{app} was deleted and is not served; undo that with `smartgw rollback`, or create it again "
     "with default settings: smartgw apps create {app} (add --policy NAME to keep it private)",
 )
-_OTHER_TENANT: Final = Refusal(
+_OTHER_TENANT: Final = AppRefusal(
     "other_tenant",
     "{app} belongs to a tenant that this host's wildcard does not cover; use another app ID, or "
     "invite the host with --app {app} or --app '*@TENANT'",
 )
-_NOT_REGISTERED: Final = Refusal(
+_NOT_REGISTERED: Final = AppRefusal(
     "not_registered", "{app} must be registered first; run: smartgw apps create {app}"
 )
-_NAME_TAKEN: Final = Refusal(
+_NAME_TAKEN: Final = AppRefusal(
     "name_taken",
     "{app} has no URL, because its subdomain belongs to the gateway or to another app; use another "
     "app ID, or run: smartgw apps set {app} --label NAME",
 )
-_STATE_UNAVAILABLE: Final = Refusal(
+_STATE_UNAVAILABLE: Final = AppRefusal(
     "state_unavailable", "{app} will be registered once the shared state is available"
 )
 
@@ -131,7 +131,7 @@ def may_register_apps(settings: Settings) -> bool:
 
 def registration_refusal(
     state: ConfigState, app_id: str, reserved: Reserved, *, enabled: bool
-) -> Refusal | None:
+) -> AppRefusal | None:
     """Return why an app without a record cannot be registered automatically, or None."""
     if was_deleted(state, app_id):
         return _DELETED
@@ -211,9 +211,9 @@ class Registrar(BackgroundService):
         self._dialed = dialed
         self._trust = trust
         self._announcing: dict[str, HostRecord] = {}
-        self._unserved: dict[str, dict[str, Refusal | None]] = {}
+        self._unserved: dict[str, dict[str, AppRefusal | None]] = {}
         """By host ID, the apps that it does not serve. None means about to be written."""
-        self._failures: dict[str, tuple[Refusal, float]] = {}
+        self._failures: dict[str, tuple[AppRefusal, float]] = {}
         """By app ID, why its record was not stored, and the monotonic time of the next attempt."""
         self._reassigned: set[str] = set()
         self._is_due = False
@@ -276,11 +276,11 @@ class Registrar(BackgroundService):
         if self._has_excess_markers() or any(due <= now for _, due in self._failures.values()):
             self._wake()
 
-    def refusal(self, grant: HostGrant, app_id: str, required: RequiredPolicy) -> Refusal | None:
+    def refusal(self, grant: HostGrant, app_id: str, required: RequiredPolicy) -> AppRefusal | None:
         """Return why a host cannot serve an app that its enrollment matches, or None."""
         return self._app_refusal(grant, app_id) or self._policy_refusal(grant, app_id, required)
 
-    def _app_refusal(self, grant: HostGrant, app_id: str) -> Refusal | None:
+    def _app_refusal(self, grant: HostGrant, app_id: str) -> AppRefusal | None:
         state = self._context.state
         if app_key(app_id) in state.records:
             tenant = app_tenant(state, app_id)
@@ -290,7 +290,7 @@ class Registrar(BackgroundService):
 
     def _policy_refusal(
         self, grant: HostGrant, app_id: str, required: RequiredPolicy
-    ) -> Refusal | None:
+    ) -> AppRefusal | None:
         """Return why an app cannot have the policy that a host requires, or None."""
         if not required.name:
             return None
@@ -301,9 +301,9 @@ class Registrar(BackgroundService):
         error = required.host_error(state, app)
         if not error and app.policy is None and not (self._enabled and self._context.store):
             error = f"{{app}} has no policy; run: smartgw apps set {{app}} --policy {required.name}"
-        return Refusal(POLICY_REFUSED, f"not served, because {error}") if error else None
+        return AppRefusal(POLICY_REFUSED, f"not served, because {error}") if error else None
 
-    def refusals(self, host_id: str) -> Mapping[str, Refusal]:
+    def refusals(self, host_id: str) -> Mapping[str, AppRefusal]:
         """Return the apps that a host announces but does not serve, with the reasons."""
         return {
             app_id: refusal or self._failures[app_id][0]
@@ -311,7 +311,7 @@ class Registrar(BackgroundService):
             if refusal or app_id in self._failures
         }
 
-    def all_refusals(self) -> Mapping[str, Mapping[str, Refusal]]:
+    def all_refusals(self) -> Mapping[str, Mapping[str, AppRefusal]]:
         """Return the `refusals` of the hosts that may have any, by host ID."""
         return {host_id: self.refusals(host_id) for host_id in self._unserved}
 
@@ -455,7 +455,7 @@ class Registrar(BackgroundService):
             if (await store.commit(plan)).change:
                 _log.info("host %s attached policy %s to app %a", host.host_id, host.policy, app_id)
         except _WRITE_ERRORS as error:
-            refusal = Refusal(POLICY_REFUSED, f"{{app}} cannot get its policy yet: {error}")
+            refusal = AppRefusal(POLICY_REFUSED, f"{{app}} cannot get its policy yet: {error}")
             self._failures[app_id] = refusal, time.monotonic() + _RETRY_SECONDS
 
     def _due_apps(self, now: float) -> dict[str, HostRecord]:
@@ -563,7 +563,7 @@ class Registrar(BackgroundService):
         )
 
     def _fail(self, app_id: str, error: Exception) -> None:
-        refusal = Refusal(_NOT_REGISTERED.reason, f"{{app}} cannot be registered yet: {error}")
+        refusal = AppRefusal(_NOT_REGISTERED.reason, f"{{app}} cannot be registered yet: {error}")
         self._failures[app_id] = refusal, time.monotonic() + _RETRY_SECONDS
 
     def _announced_markers(self, state: ConfigState) -> StateChange:

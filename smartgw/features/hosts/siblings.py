@@ -25,11 +25,11 @@ from smartgw.routing.clusters.siblings import (
 from smartgw.settings.core import Settings
 from smartgw.settings.values import split_host_port
 from smartgw.telemetry.problem import Finding, Severity
-from smartgw_hosts.ownership.clusters import Cluster
+from smartgw_hosts.ownership.clusters import DirectoryCluster
 from smartgw_hosts.tunnel.inventory import split_host_id
 
 
-def own_url(settings: Settings, cluster: Cluster) -> str:
+def own_url(settings: Settings, cluster: DirectoryCluster) -> str:
     """Return this gateway's URL in its cluster's directory entry, or "" if that is unclear."""
     listen, tunnels = settings.listen, settings.section(TunnelsConfig)
     bound = {split_host_port(address) for address in (listen.peers, *listen.http) if address}

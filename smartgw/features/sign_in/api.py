@@ -25,7 +25,7 @@ from smartgw.control.api.operations import read_limited
 from smartgw.control.api.quotas import CLIENT
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
-from smartgw.features.credentials.tokens.oidc import Provider, ProviderError, code_challenge
+from smartgw.features.credentials.tokens.oidc import OidcProvider, ProviderError, code_challenge
 from smartgw.features.credentials.tokens.sessions import Claims, claim_value
 from smartgw.features.credentials.tokens.sessions_api import AttemptLimiter, reporting_failures
 from smartgw.features.sign_in.data import browser
@@ -70,7 +70,7 @@ def is_sign_in(request: web.Request) -> bool:
 class SignInPages:
     """Serves the form and the authorization code flow. Each step may reach another gateway."""
 
-    def __init__(self, context: Context, provider: Provider | None, tickets: Tickets) -> None:
+    def __init__(self, context: Context, provider: OidcProvider | None, tickets: Tickets) -> None:
         self._context = context
         self._provider = provider
         self._tickets = tickets
@@ -169,7 +169,7 @@ class SignInPages:
         )
         return self._hand_back(request, ticket)
 
-    async def _start(self, request: web.Request, provider: Provider) -> web.Response:
+    async def _start(self, request: web.Request, provider: OidcProvider) -> web.Response:
         ticket = self._open(Purpose.REQUEST, request.query.get("request", ""))
         metadata = await provider.metadata()
         verifier = secrets.token_urlsafe(32)
@@ -190,7 +190,7 @@ class SignInPages:
         url = endpoint + ("&" if "?" in endpoint else "?") + urlencode(query)
         return _redirect(url, browser.add_state(_cookies(request), verifier))
 
-    async def _callback(self, request: web.Request, provider: Provider) -> web.Response:
+    async def _callback(self, request: web.Request, provider: OidcProvider) -> web.Response:
         state = request.query["state"].removeprefix(_STATE_PREFIX)
         ticket, verifier = self._resume(request, Purpose.STATE, state)
         if not request.query.get("code"):

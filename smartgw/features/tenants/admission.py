@@ -36,7 +36,7 @@ from smartgw.control.tenants.refusals import suspension_message
 from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import NEVER
 from smartgw.state.interface import StateStore, StateUnavailable
 
@@ -63,7 +63,7 @@ class TenantAdmission(Admission):
     ) -> None:
         self._gateway_tenants = gateway_tenants
         self._durable = durable
-        self._windows = Table(_MINUTE, _MAX_WINDOWS)
+        self._windows = WindowTable(_MINUTE, _MAX_WINDOWS)
         self._in_progress: Counter[str] = Counter()
         self._listener_requests: Counter[bool] = (
             Counter() if listener_requests is None else listener_requests

@@ -6,7 +6,7 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.control.health.problems import CLIENTS_RATE_LIMITED
-from smartgw.features.traffic.recorder import Recorder, Table
+from smartgw.features.traffic.recorder import Recorder, TallyTable
 from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
 from smartgw.telemetry.traffic_counts import TrafficCounts
 
@@ -53,10 +53,10 @@ class Detector:
         findings = []
         for app_id in [*self._rate_limited_at][:MAX_APPS]:
             app = self._recorder.key_of(app_id)
-            if clients := minute.counts(Table.RATE_LIMITED, app):
+            if clients := minute.counts(TallyTable.RATE_LIMITED, app):
                 cause = self._cause_of(Reason.RATE_LIMITED, app_id)
                 limit = self._limit_of(app_id)
-                requests = minute.total(Table.HEALTH, app).requests
+                requests = minute.total(TallyTable.HEALTH, app).requests
                 findings.append(_rate_limited_finding(app_id, clients, requests, limit, cause))
         return findings
 

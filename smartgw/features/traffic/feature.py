@@ -17,7 +17,7 @@ from smartgw.features.traffic.collector import Collector
 from smartgw.features.traffic.detector import Detector
 from smartgw.features.traffic.history import HANDLED
 from smartgw.features.traffic.peers import Peers, SharedResults
-from smartgw.features.traffic.recorder import Table
+from smartgw.features.traffic.recorder import TallyTable
 from smartgw.features.traffic.service import TrafficRecording
 from smartgw.features.traffic.tally import Tally
 from smartgw.telemetry.problem import Finding
@@ -84,5 +84,5 @@ class TrafficFeature(Feature):
         total = Tally()
         for key in [HANDLED] if apps is None else map(self.recorder.key_of, apps):
             total.add(self.recorder.baseline(key, since=time.time() - seconds))
-            total.add(self.recorder.minute.total(Table.HEALTH, key))
+            total.add(self.recorder.minute.total(TallyTable.HEALTH, key))
         return total.requests, total.failed

@@ -17,7 +17,7 @@ from smartgw.control.health.heartbeat import ReportModel
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.traffic.history import TIERS, SeriesKey
 from smartgw.features.traffic.models import RecentRequest
-from smartgw.features.traffic.recorder import Part, Table
+from smartgw.features.traffic.recorder import Part, TallyTable
 from smartgw.features.traffic.tally import HEADER_LENGTH
 
 MAX_RANKED: Final = 500
@@ -29,7 +29,7 @@ Tenants = tuple[str, ...] | None
 """The tenants that the caller may see, or None for all."""
 
 
-class Answer(ReportModel):
+class TrafficAnswer(ReportModel):
     """The base class of answers."""
 
     model_config = ConfigDict(defer_build=True)
@@ -42,7 +42,7 @@ class HostsQuery(Model):
     limit: int = Field(ge=0)
 
 
-class HostPage(Answer):
+class HostPage(TrafficAnswer):
     """Some of a gateway's hosts. All pages of one list have the same `hosts_version`."""
 
     hosts_version: str
@@ -58,19 +58,19 @@ class MinuteQuery(Model):
         names: Only rows with these names, such as host IDs, or None for all.
     """
 
-    tables: tuple[Table, ...]
+    tables: tuple[TallyTable, ...]
     tenants: Tenants
     keys: tuple[SeriesKey, ...] | None = None
     names: tuple[str, ...] | None = None
 
     def restricted_to(self, rows: tuple[tuple[str, str], ...]) -> "MinuteQuery":
         """Return the query for only these rows of its answer."""
-        if Table.TOTAL in self.tables:
+        if TallyTable.TOTAL in self.tables:
             return self.model_copy(update={"keys": rows})
         return self.model_copy(update={"names": tuple(name for _, name in rows)})
 
 
-class Traffic(Answer):
+class Traffic(TrafficAnswer):
     """The busiest rows, by cluster and name, or by series if the rows have no names."""
 
     rows: list[tuple[tuple[str, str], Packed]]
@@ -83,7 +83,7 @@ class DeploymentsQuery(Model):
     names: tuple[str, ...]
 
 
-class Deployments(Answer):
+class Deployments(TrafficAnswer):
     """The name, the last minute and the last hour of each deployment that had calls."""
 
     rows: list[tuple[str, Packed, Packed]]
@@ -98,7 +98,7 @@ class SeriesQuery(Model):
     first: int
 
 
-class Series(Answer):
+class Series(TrafficAnswer):
     """The sum of the requested series, for every step in which the gateway was running."""
 
     steps: list[tuple[int, Packed]]
@@ -119,14 +119,14 @@ class RequestsQuery(Model):
     limit: int = Field(ge=1)
 
 
-class Requests(Answer):
+class Requests(TrafficAnswer):
     """Recent requests, newest first."""
 
     requests: list[RecentRequest]
 
 
 Q = TypeVar("Q", bound=Model)
-A = TypeVar("A", bound=Answer)
+A = TypeVar("A", bound=TrafficAnswer)
 
 
 @dataclass(frozen=True)

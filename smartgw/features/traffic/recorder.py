@@ -32,7 +32,7 @@ _TRIM_SECONDS: Final = 60.0
 _FORMAT: Final = f"smartgw-traffic/1/{sys.byteorder}"
 
 
-class Table(StrEnum):
+class TallyTable(StrEnum):
     """What is counted for a series."""
 
     TOTAL = auto()
@@ -54,11 +54,11 @@ class Table(StrEnum):
 
 
 def deployment_name(model: str, deployment_id: str) -> str:
-    """Return the name of a row in `Table.DEPLOYMENTS`. IDs are unique only within a model."""
+    """Return the name of a row in `TallyTable.DEPLOYMENTS`. IDs are unique only within a model."""
     return f"{deployment_id} {model}"
 
 
-Part = tuple[Table, str]
+Part = tuple[TallyTable, str]
 """Narrows a series to one row of a table, such as a host or an error reason."""
 
 
@@ -67,10 +67,10 @@ def part_key(key: SeriesKey, part: Part) -> SeriesKey:
     return key[0], "\n".join((key[1], *part))
 
 
-class Row(NamedTuple):
+class TallyKey(NamedTuple):
     """Identifies a tally. `name` is a host, reason, client or cluster, depending on the table."""
 
-    table: Table
+    table: TallyTable
     key: SeriesKey
     name: str = ""
 
@@ -79,12 +79,12 @@ class Row(NamedTuple):
 class Step:
     """The traffic of ten seconds. `recorded` has the series that were added to the history."""
 
-    rows: dict[Row, Tally] = field(default_factory=dict)
+    rows: dict[TallyKey, Tally] = field(default_factory=dict)
     recorded: set[SeriesKey] = field(default_factory=set)
     is_recorded: bool = False
-    quotas: dict[Table, TableQuota] = field(default_factory=dict)
+    quotas: dict[TallyTable, TableQuota] = field(default_factory=dict)
 
-    def add(self, row: Row, tally: Tally) -> bool:
+    def add(self, row: TallyKey, tally: Tally) -> bool:
         """Add a tally to a row. Return False if the row's tenant has too many rows."""
         if row not in self.rows:
             is_total = not row.name and not all(row.key)
@@ -94,9 +94,9 @@ class Step:
         self.rows[row].add(tally)
         return True
 
-    def _take_row(self, table: Table, tenant: str) -> bool:
+    def _take_row(self, table: TallyTable, tenant: str) -> bool:
         if table not in self.quotas:
-            capacity = MAX_KEYS if table is Table.RATE_LIMITED else MAX_ROWS_PER_STEP
+            capacity = MAX_KEYS if table is TallyTable.RATE_LIMITED else MAX_ROWS_PER_STEP
             self.quotas[table] = TableQuota(capacity)
         if not self.quotas[table].available(tenant):
             return False
@@ -108,9 +108,9 @@ class Minute:
     """The running sum of the last minute's steps. Rows without traffic are removed."""
 
     def __init__(self) -> None:
-        self._tables: dict[Table, dict[SeriesKey, dict[str, Tally]]] = defaultdict(dict)
+        self._tables: dict[TallyTable, dict[SeriesKey, dict[str, Tally]]] = defaultdict(dict)
 
-    def add(self, row: Row, tally: Tally, sign: int = 1) -> None:
+    def add(self, row: TallyKey, tally: Tally, sign: int = 1) -> None:
         """Add a tally to a row, or subtract it with a `sign` of -1."""
         rows = self._tables[row.table].setdefault(row.key, {})
         total = rows.setdefault(row.name, Tally())
@@ -120,19 +120,19 @@ class Minute:
         if not rows:
             del self._tables[row.table][row.key]
 
-    def series(self, table: Table) -> list[SeriesKey]:
+    def series(self, table: TallyTable) -> list[SeriesKey]:
         """Return the series that have rows in a table."""
         return list(self._tables[table])
 
-    def rows(self, table: Table, key: SeriesKey) -> Mapping[str, Tally]:
+    def rows(self, table: TallyTable, key: SeriesKey) -> Mapping[str, Tally]:
         """Return the rows of a series by name. Copy them before yielding to the event loop."""
         return self._tables[table].get(key, {})
 
-    def counts(self, table: Table, key: SeriesKey) -> Counter[str]:
+    def counts(self, table: TallyTable, key: SeriesKey) -> Counter[str]:
         """Return the number of requests in each row of a series."""
         return Counter({name: tally.requests for name, tally in self.rows(table, key).items()})
 
-    def total(self, table: Table, key: SeriesKey) -> Tally:
+    def total(self, table: TallyTable, key: SeriesKey) -> Tally:
         """Return the sum of the rows of a series."""
         return Tally.sum(self.rows(table, key).values())
 
@@ -185,45 +185,48 @@ class Recorder:
             for history in histories:
                 yield from history.trim(now)
 
-    def _rows_of(self, counts: TrafficCounts) -> Iterator[tuple[Row, Tally]]:
+    def _rows_of(self, counts: TrafficCounts) -> Iterator[tuple[TallyKey, Tally]]:
         def key_of(app_id: str) -> SeriesKey:
             return self.key_of(app_id, counts.tenants.get(app_id))
 
-        yield Row(Table.TOTAL, HANDLED), Tally()  # shows that the gateway was running
+        yield TallyKey(TallyTable.TOTAL, HANDLED), Tally()  # shows that the gateway was running
         for (app_id, host_id), host in counts.hosts.items():
             app = key_of(app_id)
             handled = Tally.of(host)
             health = Tally(handled.requests, handled.failed)
-            yield Row(Table.HEALTH, app), health
+            yield TallyKey(TallyTable.HEALTH, app), health
             if app == OWN_API:
                 continue
-            yield Row(Table.HEALTH, HANDLED), health
-            yield Row(Table.TOTAL, HANDLED), handled
+            yield TallyKey(TallyTable.HEALTH, HANDLED), health
+            yield TallyKey(TallyTable.TOTAL, HANDLED), handled
             entered = Tally.of(host)
             # The gateway that forwarded a request has counted it, as the client experienced it.
             if (received := counts.received.get((app_id, host_id))) is not None:
                 entered.add(Tally.of(received), sign=-1)
             if entered.requests:
                 for key in (ENTERED, (app[0], ""), app):
-                    yield Row(Table.TOTAL, key), entered
+                    yield TallyKey(TallyTable.TOTAL, key), entered
             if host_id:
-                yield Row(Table.HOSTS, app, host_id), handled
+                yield TallyKey(TallyTable.HOSTS, app, host_id), handled
         for (app_id, host_id), count in counts.unanswered.items():
-            yield Row(Table.UNANSWERED, key_of(app_id), host_id), Tally(count, failed=count)
+            yield (
+                TallyKey(TallyTable.UNANSWERED, key_of(app_id), host_id),
+                Tally(count, failed=count),
+            )
         for (app_id, reason), count in counts.errors.items():
-            yield Row(Table.ERRORS, key_of(app_id), reason), Tally(count)
+            yield TallyKey(TallyTable.ERRORS, key_of(app_id), reason), Tally(count)
             if reason in ROUTING_ERRORS:
                 for key in (HANDLED, key_of(app_id)):
-                    yield Row(Table.HEALTH, key), Tally(failed=count)
+                    yield TallyKey(TallyTable.HEALTH, key), Tally(failed=count)
         for (app_id, client), count in counts.refused.items():
-            yield Row(Table.RATE_LIMITED, key_of(app_id), client), Tally(count)
+            yield TallyKey(TallyTable.RATE_LIMITED, key_of(app_id), client), Tally(count)
         for cluster, count in counts.forwards.items():
-            yield Row(Table.FORWARDS, HANDLED, cluster), Tally(count)
+            yield TallyKey(TallyTable.FORWARDS, HANDLED, cluster), Tally(count)
         for (app_id, model, deployment_id), calls in counts.deployments.items():
             name = deployment_name(model, deployment_id)
-            yield Row(Table.DEPLOYMENTS, key_of(app_id), name), Tally.of(calls)
+            yield TallyKey(TallyTable.DEPLOYMENTS, key_of(app_id), name), Tally.of(calls)
 
-    def _count(self, number: int, row: Row, tally: Tally) -> None:
+    def _count(self, number: int, row: TallyKey, tally: Tally) -> None:
         if self._steps[number].add(row, tally):
             self.minute.add(row, tally)
 
@@ -232,7 +235,7 @@ class Recorder:
         if step.is_recorded:
             return
         for row, tally in step.rows.items():
-            if row.table is Table.TOTAL and row.key not in step.recorded:
+            if row.table is TallyTable.TOTAL and row.key not in step.recorded:
                 self.history.add(row.key, number * STEP_SECONDS, tally)
                 step.recorded.add(row.key)
             for key in _part_keys(row):
@@ -244,9 +247,9 @@ class Recorder:
         """Move a step out of the last minute and into the baselines."""
         for row, tally in self._steps.pop(number).rows.items():
             self.minute.add(row, tally, sign=-1)
-            if row.table is Table.HEALTH:
+            if row.table is TallyTable.HEALTH:
                 self._baselines.add(row.key, number * STEP_SECONDS, tally)
-            elif row.table is Table.DEPLOYMENTS:
+            elif row.table is TallyTable.DEPLOYMENTS:
                 key = part_key(row.key, (row.table, row.name))
                 self._baselines.add(key, number * STEP_SECONDS, tally)
             yield
@@ -254,20 +257,20 @@ class Recorder:
     # ---- reading ----
 
     def baseline(self, key: SeriesKey, since: float = 0.0) -> Tally:
-        """Return the sum of `Table.HEALTH` over up to an hour before the last minute."""
+        """Return the sum of `TallyTable.HEALTH` over up to an hour before the last minute."""
         first = since // _BASELINE_TIER.seconds
         records = self._baselines.records(key, tier=0)
         return Tally.sum(Tally.unpack(packed) for step, packed in records if step >= first)
 
     def deployment_hour(self, key: SeriesKey, name: str, now: float) -> Tally:
-        """Return the last hour of a row in `Table.DEPLOYMENTS`."""
-        total = self.baseline(part_key(key, (Table.DEPLOYMENTS, name)), since=now - 3600)
-        total.add(self.minute.rows(Table.DEPLOYMENTS, key).get(name, Tally()))
+        """Return the last hour of a row in `TallyTable.DEPLOYMENTS`."""
+        total = self.baseline(part_key(key, (TallyTable.DEPLOYMENTS, name)), since=now - 3600)
+        total.add(self.minute.rows(TallyTable.DEPLOYMENTS, key).get(name, Tally()))
         return total
 
     def records(self, key: SeriesKey, tier: int) -> Iterator[tuple[int, list[int]]]:
         """Return the steps of a series with their packed tallies, including the current step."""
-        row = Row(Table.TOTAL, key)
+        row = TallyKey(TallyTable.TOTAL, key)
         unrecorded = [
             (number * STEP_SECONDS // TIERS[tier].seconds, step.rows[row].pack())
             for number, step in self._steps.items()
@@ -312,19 +315,19 @@ class Recorder:
                 case ["history", series]:
                     self.history.restore(series)
                 case ["minute", number, [table, [tenant, app_id], name], packed, is_recorded]:
-                    row = Row(Table(table), (tenant, app_id), name)
+                    row = TallyKey(TallyTable(table), (tenant, app_id), name)
                     self._count(number, row, Tally.unpack(packed))
                     if is_recorded:
                         self._steps[number].recorded.add(row.key)
             yield
 
 
-def _part_keys(row: Row) -> Iterator[SeriesKey]:
-    if row.table in (Table.HOSTS, Table.UNANSWERED):
-        yield part_key(row.key, (Table.HOSTS, row.name))
-    elif row.table is Table.ERRORS:
+def _part_keys(row: TallyKey) -> Iterator[SeriesKey]:
+    if row.table in (TallyTable.HOSTS, TallyTable.UNANSWERED):
+        yield part_key(row.key, (TallyTable.HOSTS, row.name))
+    elif row.table is TallyTable.ERRORS:
         for key in {row.key, (row.key[0], ""), HANDLED}:
-            yield part_key(key, (Table.ERRORS, row.name))
+            yield part_key(key, (TallyTable.ERRORS, row.name))
 
 
 def _step_at(now: float) -> int:

@@ -86,7 +86,7 @@ def run(args: argparse.Namespace) -> int:
 def _options(args: argparse.Namespace) -> "Options":
     from smartgw.kubernetes.controller import Options
     from smartgw.kubernetes.ingress_classes import read_classes
-    from smartgw.kubernetes.model import Policy
+    from smartgw.kubernetes.model import TranslationSettings
     from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 
     tenants: dict[str, str] = {}
@@ -104,7 +104,7 @@ def _options(args: argparse.Namespace) -> "Options":
     return Options(
         namespace=args.service[0],
         release=args.service[1],
-        policy=Policy(
+        policy=TranslationSettings(
             classes=classes,
             gateway_annotations=tuple(args.gateway_annotation),
             gateway_labels=tuple(args.gateway_label),

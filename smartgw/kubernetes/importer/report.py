@@ -30,7 +30,7 @@ from smartgw.kubernetes.importer.values import (
 from smartgw.kubernetes.importer.vendors import check_vendors, lose_guard
 from smartgw.kubernetes.ingress import SEPARATOR, translate_ingresses
 from smartgw.kubernetes.ingress_classes import CHART_CLASS, Classes
-from smartgw.kubernetes.model import DEFAULT_TENANT, Policy, Translation
+from smartgw.kubernetes.model import DEFAULT_TENANT, Translation, TranslationSettings
 from smartgw.kubernetes.objects import ENVOY_GROUP, Objects
 from smartgw.kubernetes.references import named_policies
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
@@ -102,7 +102,7 @@ def _check(items: list[Item]) -> tuple[Findings, dict[str, Any]]:
     classes = class_values(owners, objects, findings)
     allowed = gateway_values(objects)
     networks = external_networks(items, objects, findings)
-    policy = Policy(
+    policy = TranslationSettings(
         external_networks=tuple(map(ip_network, networks)),
         classes=valid_classes(classes, findings),
         gateway_annotations=tuple(allowed.get("gatewayAnnotations", ())),
@@ -135,7 +135,10 @@ def _check(items: list[Item]) -> tuple[Findings, dict[str, Any]]:
 
 
 def _check_ingresses(
-    objects: Objects, policy: Policy, owners: Mapping[str, Controller], findings: Findings
+    objects: Objects,
+    policy: TranslationSettings,
+    owners: Mapping[str, Controller],
+    findings: Findings,
 ) -> None:
     _record(translate_ingresses(objects, policy, offline=True), policy, findings)
     classes = Classes(objects, policy)
@@ -162,7 +165,7 @@ def _check_ingresses(
                 lose_guard(ingress, f"{guard} (see {owner.source})", findings)
 
 
-def _check_gateway_api(objects: Objects, policy: Policy, findings: Findings) -> None:
+def _check_gateway_api(objects: Objects, policy: TranslationSettings, findings: Findings) -> None:
     routes = [*objects.http_routes.values(), *objects.grpc_routes.values()]
     names = {(DEFAULT_TENANT, name): False for route in routes for name in named_policies(route)}
     policy = replace(policy, named_policies=names)
@@ -174,7 +177,7 @@ def _check_gateway_api(objects: Objects, policy: Policy, findings: Findings) -> 
             findings.add(route.source, "no listener of a Gateway would serve it", "NotAttached")
 
 
-def _record(translation: Translation, policy: Policy, findings: Findings) -> None:
+def _record(translation: Translation, policy: TranslationSettings, findings: Findings) -> None:
     """Record the problems of a translation. An object is rejected even if only a part fails."""
     verdicts = list(translation.verdicts)
     for site in translation.sites:

@@ -253,7 +253,7 @@ class HostService(Service):
 
 
 class MachineServices:
-    """Implements `Services`, and stops the processes in the right order."""
+    """Implements `SupervisedServices`, and stops the processes in the right order."""
 
     def __init__(self, directory: MachineDirectory) -> None:
         self.gateway = GatewayService(directory)

@@ -11,7 +11,7 @@ from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine
 
 
-class Services(Protocol):
+class SupervisedServices(Protocol):
     """The supervised processes, by name. A process that exits is restarted with a backoff."""
 
     async def ensure(self, name: str, command: Sequence[str]) -> None:
@@ -47,7 +47,7 @@ class LocalMachine:
     directory: MachineDirectory
     membership: Membership
     record: Machine
-    services: Services
+    services: SupervisedServices
     api: ApiEndpoint
     address_lost: bool = False
     keep_awake: Callable[[], None] = lambda: None

@@ -25,7 +25,7 @@ from smartgw.machine.supervisor.config import read_initial_settings
 _log = logging.getLogger(__name__)
 
 
-class Verdict(Enum):
+class SyncDecision(Enum):
     """What to do about the membership that the gateway has."""
 
     IGNORE = auto()
@@ -36,7 +36,7 @@ class Verdict(Enum):
 
 def evaluate(
     record: Machine, saved: Membership, seen: Membership | None, *, live: bool, state_revision: int
-) -> Verdict:
+) -> SyncDecision:
     """Compare the gateway's membership with the one that the machine has saved.
 
     Args:
@@ -54,17 +54,17 @@ def evaluate(
         # A machine that joined later may have been given the same name.
         if current is not None and current.joined_at == record.joined_at:
             if not live and seen.revision <= saved.revision:
-                return Verdict.IGNORE
-            return Verdict.LEAVE if current.state == "removed" else Verdict.ADOPT
+                return SyncDecision.IGNORE
+            return SyncDecision.LEAVE if current.state == "removed" else SyncDecision.ADOPT
         if saved.revision > 0:
             # An older copy may predate the record. A newer one counts even if it is not live,
             # because the other machines disconnect this one as soon as they see the deletion.
-            return Verdict.LEAVE if state_revision > saved.revision else Verdict.IGNORE
+            return SyncDecision.LEAVE if state_revision > saved.revision else SyncDecision.IGNORE
     if not live:
-        return Verdict.IGNORE
+        return SyncDecision.IGNORE
     # Only `init` saves revision 0. Any other copy may be outdated, and must never be stored.
     if saved.revision == 0 and len(saved.machines) == 1:
-        return Verdict.SEED
+        return SyncDecision.SEED
     raise CommandError(
         "NATS does not have the records of this installation; restore them with `smartgw backup "
         "restore`"
@@ -123,12 +123,12 @@ class MembershipSync:
         live = body is None or body["live"]
         revision = 0 if body is None else body["state_revision"]
         verdict = evaluate(self.record, self.membership, seen, live=live, state_revision=revision)
-        if verdict is Verdict.SEED:
+        if verdict is SyncDecision.SEED:
             settings = {"settings": read_initial_settings(self._directory)}
             await _request(api, "PUT", MEMBERSHIP_PATH, self.membership.to_json() | settings)
-        elif verdict is Verdict.LEAVE:
+        elif verdict is SyncDecision.LEAVE:
             mark_departure(self._directory, Departure.REMOVED)
-        elif verdict is Verdict.ADOPT and seen is not None:
+        elif verdict is SyncDecision.ADOPT and seen is not None:
             # This comes first, because the next report would replace the receipt.
             if await self._is_outdated(
                 receipts.receipt_of(seen.machine(self.machine_id) or self.record)

@@ -61,7 +61,7 @@ class Role(StrEnum):
     CALLER = "caller"
 
 
-class Refusal(StrEnum):
+class CredentialRefusal(StrEnum):
     """Why a credential was rejected. Shown to operators but not to callers."""
 
     MISSING = "missing"
@@ -128,13 +128,13 @@ class Issuer:
     granted: frozenset[Permission] = ALL_PERMISSIONS
 
 
-def extract_bearer_token(header_values: Sequence[str]) -> str | Refusal:
+def extract_bearer_token(header_values: Sequence[str]) -> str | CredentialRefusal:
     """Extract the bearer token from Authorization headers (RFC 6750 2.1), or a refusal."""
     if not header_values:
-        return Refusal.MISSING
+        return CredentialRefusal.MISSING
     match = _BEARER.fullmatch(header_values[0])
     if len(header_values) > 1 or match is None or len(match[1]) > MAX_TOKEN_BYTES:
-        return Refusal.MALFORMED
+        return CredentialRefusal.MALFORMED
     return match[1]
 
 
@@ -147,25 +147,25 @@ class UnverifiedClaims:
     algorithm: str
 
 
-def peek_claims(token: str) -> UnverifiedClaims | Refusal:
+def peek_claims(token: str) -> UnverifiedClaims | CredentialRefusal:
     """Return a token's unverified issuer and key id, or the reason for rejecting it."""
     try:
         if len(token) > MAX_TOKEN_BYTES:
-            return Refusal.MALFORMED
+            return CredentialRefusal.MALFORMED
         header_part, payload_part, _ = token.split(".")
         header = parse_object(decode64(header_part), _MAX_JSON_VALUES)
         payload = parse_object(decode64(payload_part), _MAX_JSON_VALUES)
     except ValueError:
-        return Refusal.MALFORMED
+        return CredentialRefusal.MALFORMED
     algorithm = header.get("alg")
     if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
-        return Refusal.WRONG_ALGORITHM
+        return CredentialRefusal.WRONG_ALGORITHM
     kid, kind = header.get("kid", ""), header.get("typ", "JWT")
     issuer = payload.get("iss")
     if not isinstance(kid, str) or not isinstance(kind, str) or not isinstance(issuer, str):
-        return Refusal.MALFORMED
+        return CredentialRefusal.MALFORMED
     if kind.lower() not in _TOKEN_TYPES or {"crit", "b64"} & header.keys():
-        return Refusal.MALFORMED
+        return CredentialRefusal.MALFORMED
     return UnverifiedClaims(issuer, kid or None, algorithm)
 
 
@@ -175,7 +175,7 @@ def claimed_consumer(token: str, has_sessions: Mapping[str, bool]) -> str | None
     `has_sessions` maps each known issuer to whether it may issue session tokens.
     """
     unverified = peek_claims(token)
-    if isinstance(unverified, Refusal) or unverified.issuer not in has_sessions:
+    if isinstance(unverified, CredentialRefusal) or unverified.issuer not in has_sessions:
         return None
     claims = parse_object(decode64(token.split(".")[1]))
     name = (has_sessions[unverified.issuer] and claims.get("sid")) or claims.get("sub")
@@ -183,25 +183,25 @@ def claimed_consumer(token: str, has_sessions: Mapping[str, bool]) -> str | None
 
 
 def verify_token(
-    token: str | Refusal, issuers: Mapping[str, Issuer], *, now: float, skew: float
-) -> Caller | Refusal:
+    token: str | CredentialRefusal, issuers: Mapping[str, Issuer], *, now: float, skew: float
+) -> Caller | CredentialRefusal:
     """Verify a token and return its caller, or the reason for rejecting it.
 
     `now` is in Unix seconds and `skew` in seconds. Exactly one signature is verified for any input,
     to keep timing uniform.
     """
-    unverified = token if isinstance(token, Refusal) else peek_claims(token)
+    unverified = token if isinstance(token, CredentialRefusal) else peek_claims(token)
     issuer = key = None
-    refusal = unverified if isinstance(unverified, Refusal) else None
+    refusal = unverified if isinstance(unverified, CredentialRefusal) else None
     if isinstance(unverified, UnverifiedClaims):
         issuer = issuers.get(unverified.issuer)
         key = None if issuer is None else issuer.keys.find(unverified.kid)
         if issuer is None:
-            refusal = Refusal.UNKNOWN_ISSUER
+            refusal = CredentialRefusal.UNKNOWN_ISSUER
         elif key is None:
-            refusal = Refusal.UNKNOWN_KEY
+            refusal = CredentialRefusal.UNKNOWN_KEY
         elif unverified.algorithm not in key.algorithms:
-            refusal = Refusal.WRONG_ALGORITHM
+            refusal = CredentialRefusal.WRONG_ALGORITHM
     if (
         refusal is not None
         or key is None
@@ -209,16 +209,16 @@ def verify_token(
         or not isinstance(unverified, UnverifiedClaims)
     ):
         _verify_signature(_DECOY_TOKEN, ED25519, _DECOY_KEY)
-        return refusal or Refusal.MALFORMED
+        return refusal or CredentialRefusal.MALFORMED
     payload = _verify_signature(str(token), unverified.algorithm, key)
     if payload is None:
-        return Refusal.BAD_SIGNATURE
+        return CredentialRefusal.BAD_SIGNATURE
     return _validate_claims(parse_object(payload), issuer, now, skew)
 
 
-def to_caller_refusal(refusal: Refusal) -> CallerRefusal:
+def to_caller_refusal(refusal: CredentialRefusal) -> CallerRefusal:
     """Return the error shown to an app's caller. Only expiry is reported specifically."""
-    expired = refusal is Refusal.EXPIRED
+    expired = refusal is CredentialRefusal.EXPIRED
     return CallerRefusal(Reason.CREDENTIAL_EXPIRED if expired else Reason.UNAUTHORIZED)
 
 
@@ -264,27 +264,27 @@ def _verify_signature(token: str, algorithm: str, key: IssuerKey) -> bytes | Non
 
 def _validate_claims(
     claims: Mapping[str, Any], issuer: Issuer, now: float, skew: float
-) -> Caller | Refusal:
+) -> Caller | CredentialRefusal:
     audience = claims.get("aud")
     audiences = audience if isinstance(audience, list) else [audience]
     if not all(isinstance(entry, str) for entry in audiences) or len(audiences) > _MAX_AUDIENCES:
-        return Refusal.BAD_CLAIMS
+        return CredentialRefusal.BAD_CLAIMS
     expires = _numeric_date(claims.get("exp"))
     not_before, issued = (_numeric_date(claims.get(name, 0)) for name in ("nbf", "iat"))
     subject, session_id = claims.get("sub"), claims.get("sid", claims.get("sub"))
     if expires is None or not_before is None or issued is None:
-        return Refusal.BAD_CLAIMS
+        return CredentialRefusal.BAD_CLAIMS
     if not _is_name(subject) or not _is_name(session_id):
-        return Refusal.BAD_CLAIMS
+        return CredentialRefusal.BAD_CLAIMS
     if issuer.audience not in audiences:
-        return Refusal.WRONG_AUDIENCE
+        return CredentialRefusal.WRONG_AUDIENCE
     if now >= expires + skew:
-        return Refusal.EXPIRED
+        return CredentialRefusal.EXPIRED
     if now < max(not_before, issued) - skew:
-        return Refusal.NOT_YET_VALID
+        return CredentialRefusal.NOT_YET_VALID
     role = _role(claims, issuer.roles)
     if role is None:
-        return Refusal.ROLE_NOT_GRANTED
+        return CredentialRefusal.ROLE_NOT_GRANTED
     try:
         permissions = (
             permissions_from_claims(claims, issuer.granted)
@@ -292,7 +292,7 @@ def _validate_claims(
             else UNRESTRICTED
         )
     except ValueError:
-        return Refusal.BAD_CLAIMS
+        return CredentialRefusal.BAD_CLAIMS
     return Caller(
         role,
         issuer=issuer.name,

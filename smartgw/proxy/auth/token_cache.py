@@ -14,8 +14,8 @@ from smartgw.base.errors import Reason
 from smartgw.base.jwks import NO_KEYS, InvalidKeySet, parse_keys
 from smartgw.proxy.auth.jwt import (
     Caller,
+    CredentialRefusal,
     Issuer,
-    Refusal,
     Role,
     authorize_consumer,
     peek_claims,
@@ -155,9 +155,11 @@ class AppTokens:
         now = time.monotonic()
         unverified = peek_claims(token)
         cached_issuer = (
-            None if isinstance(unverified, Refusal) else self._issuers.get(unverified.issuer)
+            None
+            if isinstance(unverified, CredentialRefusal)
+            else self._issuers.get(unverified.issuer)
         )
-        if cached_issuer is None or isinstance(unverified, Refusal):
+        if cached_issuer is None or isinstance(unverified, CredentialRefusal):
             # Verify anyway, so that response timing reveals nothing.
             return self._authorize(
                 exchange, self._verify_and_cache(token, digest), access, optional=optional
@@ -174,7 +176,7 @@ class AppTokens:
                 return
             verdict = self._verify_and_cache(token, digest)
             refusal: CallerRefusal | None = _UNAVAILABLE
-            if up_to_date or verdict is not Refusal.UNKNOWN_KEY:
+            if up_to_date or verdict is not CredentialRefusal.UNKNOWN_KEY:
                 refusal = self._authorize(exchange, verdict, access, optional=optional)
             self._handler.run(exchange, callback, refusal)
 
@@ -185,15 +187,15 @@ class AppTokens:
     def _authorize(
         self,
         exchange: Exchange,
-        verdict: _VerifiedToken | Refusal,
+        verdict: _VerifiedToken | CredentialRefusal,
         access: AccessPolicy,
         *,
         optional: bool,
     ) -> CallerRefusal | None:
-        if isinstance(verdict, Refusal):
+        if isinstance(verdict, CredentialRefusal):
             return to_caller_refusal(verdict)
         if time.time() >= verdict.caller.ends:
-            return to_caller_refusal(Refusal.EXPIRED)
+            return to_caller_refusal(CredentialRefusal.EXPIRED)
         consumer = verdict.consumer
         if consumer is None or verdict.access is not access or verdict.optional != optional:
             consumer = authorize_consumer(verdict.caller, access, optional=optional)
@@ -210,15 +212,15 @@ class AppTokens:
         exchange.credential = verdict.credential
         return None
 
-    def _verify_and_cache(self, token: str, digest: bytes) -> _VerifiedToken | Refusal:
+    def _verify_and_cache(self, token: str, digest: bytes) -> _VerifiedToken | CredentialRefusal:
         issuers = {name: cached_issuer.issuer for name, cached_issuer in self._issuers.items()}
         caller = verify_token(token, issuers, now=time.time(), skew=self._skew)
-        if isinstance(caller, Refusal):
+        if isinstance(caller, CredentialRefusal):
             return caller
         if len(self._verified) >= _MAX_CACHED_TOKENS:
             self._verified.clear()
         unverified = peek_claims(token)
-        assert not isinstance(unverified, Refusal)
+        assert not isinstance(unverified, CredentialRefusal)
         signer = issuers[caller.issuer].keys.find(unverified.kid)
         assert signer is not None
         credential = ValidCredential(

@@ -11,8 +11,8 @@ from typing import Final
 from smartgw.base.clock import SECOND
 from smartgw.base.table_quota import TableQuota
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
-from smartgw.proxy.limits.window import NEVER, Quota, Window
+from smartgw.proxy.limits.table import WindowTable
+from smartgw.proxy.limits.window import NEVER, QuotaPeriod, Window
 
 REFILL_MS: Final = 60_000
 """Milliseconds for an empty bucket to refill completely."""
@@ -178,14 +178,14 @@ class Refused:
 
 
 @dataclass(frozen=True, slots=True)
-class Unavailable:
+class BudgetsUnavailable:
     """Redis did not reply in time, and may or may not have charged the budgets.
 
     The response is 503.
     """
 
 
-ChargeOutcome = Charged | Refused | Unavailable
+ChargeOutcome = Charged | Refused | BudgetsUnavailable
 
 
 def outcome(budgets: Sequence[Budget], wait: int, results: Sequence[int]) -> Charged | Refused:
@@ -216,11 +216,11 @@ class MemoryBudgets:
     Times are microseconds: `now` is monotonic, `wall` is Unix time.
     """
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: WindowTable) -> None:
         """`table` holds the windows of one length. Other lengths get their own tables."""
         self._tables = {table.span: table}
         self._capacity = table.capacity
-        self._quotas: dict[Hashable, Quota] = {}
+        self._quotas: dict[Hashable, QuotaPeriod] = {}
         self._buckets: dict[Hashable, UnitBucket] = {}
         self._quota_slots = TableQuota(MAX_QUOTAS)
         self._bucket_slots = TableQuota(MAX_QUOTAS)
@@ -228,27 +228,27 @@ class MemoryBudgets:
         self._quota_sweep: deque[tuple[Hashable, str]] = deque()
         self._bucket_sweep: deque[tuple[Hashable, str]] = deque()
 
-    def set_table(self, table: Table) -> None:
+    def set_table(self, table: WindowTable) -> None:
         """Use an existing table for the windows of its length."""
         self._tables[table.span] = table
 
     def charge(self, budgets: Sequence[Budget], now: int, wall: int) -> ChargeOutcome:
         """Charge all of these budgets, or none. Their keys must differ."""
         result = self.charge_raw(budgets, now, wall)
-        return Unavailable() if result is None else outcome(budgets, *result)
+        return BudgetsUnavailable() if result is None else outcome(budgets, *result)
 
     def charge_raw(
         self, budgets: Sequence[Budget], now: int, wall: int
     ) -> tuple[int, Sequence[int]] | None:
         """Like `charge`, but return a Redis-style raw result, or None if the table is full."""
         wait = 0
-        counters: list[tuple[Window, Span] | Quota | UnitBucket] = []
+        counters: list[tuple[Window, Span] | QuotaPeriod | UnitBucket] = []
         for budget in budgets:
             counter = self._find(budget, now, wall)
             if counter is None:
                 return None
             counters.append(counter)
-            if isinstance(counter, Quota):
+            if isinstance(counter, QuotaPeriod):
                 budget_wait = counter.wait(wall, budget.units, budget.limit)
             elif isinstance(counter, UnitBucket):
                 budget_wait = counter.wait(budget.units)
@@ -260,7 +260,7 @@ class MemoryBudgets:
         for index, counter in enumerate(counters):
             budget = budgets[index]
             units = 0 if wait else budget.units
-            if isinstance(counter, Quota):
+            if isinstance(counter, QuotaPeriod):
                 counter.used += units
                 results += (counter.used, counter.reset(wall))
             elif isinstance(counter, UnitBucket):
@@ -285,7 +285,7 @@ class MemoryBudgets:
             counter = self._find(budget, now, wall)
             if isinstance(counter, UnitBucket):
                 self._charge_bucket(budget, counter)
-            elif isinstance(counter, Quota) and (
+            elif isinstance(counter, QuotaPeriod) and (
                 budget.units > 0 or counter.day == counter.last_day(charged_at)
             ):
                 counter.used = max(0, counter.used + budget.units)
@@ -301,7 +301,7 @@ class MemoryBudgets:
 
     def _find(
         self, budget: Budget, now: int, wall: int
-    ) -> tuple[Window, Span] | Quota | UnitBucket | None:
+    ) -> tuple[Window, Span] | QuotaPeriod | UnitBucket | None:
         """Return a budget's current state, or None if the table is full."""
         if budget.refills:
             return self._bucket(budget, now)
@@ -323,12 +323,12 @@ class MemoryBudgets:
         span = Span.of(budget.window)
         table = self._tables.get(span)
         if table is None:
-            table = self._tables[span] = Table(span, self._capacity)
+            table = self._tables[span] = WindowTable(span, self._capacity)
         window = table.find(budget.key, now)
         window.settle(now, span)
         return window, span
 
-    def _quota(self, budget: Budget, wall: int) -> Quota | None:
+    def _quota(self, budget: Budget, wall: int) -> QuotaPeriod | None:
         """Return a budget's current quota, or None if the table is full."""
         quota = self._quotas.get(budget.key)
         if quota is None:
@@ -336,7 +336,7 @@ class MemoryBudgets:
                 _sweep(self._quotas, self._quota_sweep, self._quota_slots, wall)
             if not self._quota_slots.available(budget.tenant):
                 return None
-            quota = self._quotas[budget.key] = Quota(budget.monthly)
+            quota = self._quotas[budget.key] = QuotaPeriod(budget.monthly)
             self._quota_slots.add(budget.tenant)
             self._quota_sweep.append((budget.key, budget.tenant))
         quota.settle(wall)
@@ -346,7 +346,7 @@ class MemoryBudgets:
 
 
 def _sweep(
-    counters: dict[Hashable, Quota] | dict[Hashable, UnitBucket],
+    counters: dict[Hashable, QuotaPeriod] | dict[Hashable, UnitBucket],
     order: deque[tuple[Hashable, str]],
     slots: TableQuota,
     now: int,

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import Final
 
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table, TenantTables
+from smartgw.proxy.limits.table import TenantTables, WindowTable
 from smartgw.transport.exchange import Exchange
 
 _monotonic_ns: Final = time.monotonic_ns
@@ -42,7 +42,7 @@ API_CHARGED_WINDOW: Final = WindowKind(GATEWAY_WINDOW.name, GATEWAY_WINDOW.descr
 CREDENTIAL_WINDOW: Final = WindowKind("signed", "authentication attempts from one address")
 
 
-class Outcome(Enum):
+class CounterOutcome(Enum):
     """A counter's answer to a `Charge`, which holds the figures."""
 
     ADMITTED = auto()
@@ -93,21 +93,21 @@ class Charge:
         self.used = self.reset = self.wait = self.charged_at = 0
         self.is_in_redis = False
 
-    def admit(self, used: int, reset: int) -> Outcome:
+    def admit(self, used: int, reset: int) -> CounterOutcome:
         """Record the usage after an admitted charge."""
         self.used = used
         self.reset = reset
-        return Outcome.ADMITTED
+        return CounterOutcome.ADMITTED
 
-    def reject(self, wait: int, used: int, reset: int) -> Outcome:
+    def reject(self, wait: int, used: int, reset: int) -> CounterOutcome:
         """Record why the charge does not fit."""
         self.wait = wait
         self.used = used
         self.reset = reset
-        return Outcome.REJECTED
+        return CounterOutcome.REJECTED
 
 
-OutcomeCallback = Callable[[Charge, Outcome], None]
+OutcomeCallback = Callable[[Charge, CounterOutcome], None]
 """Receives the outcome of a pending charge. It is called again if that is still `PENDING`."""
 ErrorCallback = Callable[[Exchange, Exception], None]
 """Receives an unexpected error from deciding a pending charge or resuming its request."""
@@ -117,7 +117,7 @@ class Counter(ABC):
     """Counts requests in sliding windows."""
 
     @abstractmethod
-    def charge(self, charge: Charge, now: int) -> Outcome:
+    def charge(self, charge: Charge, now: int) -> CounterOutcome:
         """Count the units if they fit. After `PENDING`, the counter calls its `OutcomeCallback`."""
 
     @abstractmethod
@@ -146,11 +146,11 @@ class LocalCounter(Counter):
         self.span = span
         self.table = self.tables.table("", span)
 
-    def table_of(self, charge: Charge) -> Table:
+    def table_of(self, charge: Charge) -> WindowTable:
         """Return the table that holds a charge's window."""
         return self.tables.table(charge.tenant, self.span) if charge.tenant else self.table
 
-    def charge(self, charge: Charge, now: int) -> Outcome:
+    def charge(self, charge: Charge, now: int) -> CounterOutcome:
         window = self.table_of(charge).find(charge.key, now)
         wait = window.charge(now, charge.units, charge.limit, self.span)
         if charge.kind is API_CHARGED_WINDOW:

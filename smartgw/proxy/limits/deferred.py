@@ -20,7 +20,7 @@ from hashlib import sha1
 from typing import Final
 
 from smartgw.base.clock import SECOND
-from smartgw.proxy.limits.counter import CallerKey, Charge, Counter, Outcome, monotonic_us
+from smartgw.proxy.limits.counter import CallerKey, Charge, Counter, CounterOutcome, monotonic_us
 from smartgw.proxy.limits.redis_counter import RedisCounter
 from smartgw.proxy.limits.window import CHECK_FAILED, Window
 from smartgw.telemetry.counters import Counters
@@ -98,7 +98,7 @@ class DeferredCounter(Counter):
         exact.store.on_failure = self._drop_lease
         exact.on_usage = self.observe
 
-    def charge(self, charge: Charge, now: int) -> Outcome:
+    def charge(self, charge: Charge, now: int) -> CounterOutcome:
         exact = self._exact
         return (
             exact.reject_if_full(charge, now)
@@ -112,7 +112,7 @@ class DeferredCounter(Counter):
     def peek(self, charge: Charge, now: int) -> tuple[int, int]:
         return self._exact.peek(charge, now)
 
-    def _defer(self, charge: Charge, now: int) -> Outcome | None:
+    def _defer(self, charge: Charge, now: int) -> CounterOutcome | None:
         table = self._local.table_of(charge)
         window = table.find(charge.key, now)
         if table.overflows and table.exclusive(charge.key) is None:

@@ -20,8 +20,8 @@ from smartgw.proxy.limits.counter import (
     GATEWAY_WINDOW,
     UNKNOWN,
     Charge,
+    CounterOutcome,
     LocalCounter,
-    Outcome,
     monotonic_us,
 )
 from smartgw.proxy.limits.redis_counter import RedisCounter
@@ -183,7 +183,7 @@ class Limits:
         outcome = self.selector.select(charge, now).charge(charge, now)
         return self._apply(exchange, charge, outcome)
 
-    def _resume(self, charge: Charge, outcome: Outcome) -> None:
+    def _resume(self, charge: Charge, outcome: CounterOutcome) -> None:
         exchange = charge.exchange
         assert exchange is not None
         result = self._apply(exchange, charge, outcome)
@@ -191,13 +191,13 @@ class Limits:
             self._handler.resume(exchange, result)
 
     def _apply(
-        self, exchange: Exchange, charge: Charge, outcome: Outcome
+        self, exchange: Exchange, charge: Charge, outcome: CounterOutcome
     ) -> Reason | FilterAction | None:
-        if outcome is Outcome.PENDING:
+        if outcome is CounterOutcome.PENDING:
             return FilterAction.WAIT
         exchange.limits = self._build_headers(charge, charge.used, charge.reset)
         exchange.charged = charge.charged_at
-        return None if outcome is Outcome.ADMITTED else self._reject(exchange, charge)
+        return None if outcome is CounterOutcome.ADMITTED else self._reject(exchange, charge)
 
     def _reject(self, exchange: Exchange, charge: Charge) -> Reason | None:
         """Reject a request that does not fit in its window.
@@ -230,7 +230,7 @@ class Limits:
         token_id = self.api_tokens.get(sha256(authorization.partition(b" ")[2]).hexdigest())
         caller = token_id or self._caller(exchange.client)
         charge = Charge(CREDENTIAL_WINDOW, "", caller, self._credential_limit)
-        return self.selector.local.charge(charge, monotonic_us()) is Outcome.ADMITTED
+        return self.selector.local.charge(charge, monotonic_us()) is CounterOutcome.ADMITTED
 
     # ---- windows and headers ----
 

@@ -9,10 +9,16 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from smartgw.proxy.limits.budget_counters import BudgetCounters
-from smartgw.proxy.limits.budgets import Budget, ChargeOutcome, MemoryBudgets, Unavailable, outcome
+from smartgw.proxy.limits.budgets import (
+    Budget,
+    BudgetsUnavailable,
+    ChargeOutcome,
+    MemoryBudgets,
+    outcome,
+)
 from smartgw.proxy.limits.counter import monotonic_us
 from smartgw.proxy.limits.shared_counters import Check, CheckCallback, SharedCounters
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.telemetry.counters import Counters
 
@@ -31,7 +37,7 @@ class Meter:
         app_store: the Redis counters for app budgets, which use a longer timeout.
     """
 
-    def __init__(self, table: Table, counters: Counters) -> None:
+    def __init__(self, table: WindowTable, counters: Counters) -> None:
         """`table` holds the windows of the default length."""
         self.store: SharedCounters | None = None
         self.app_store: BudgetCounters | None = None
@@ -39,7 +45,7 @@ class Meter:
         self._counters = counters
         self._wall = 0
 
-    def set_table(self, table: Table) -> None:
+    def set_table(self, table: WindowTable) -> None:
         """Replace the windows of the default length."""
         self._memory.set_table(table)
 
@@ -48,7 +54,7 @@ class Meter:
         store = self.app_store if for_app else self.store
         future: asyncio.Future[RawChargeResult] = asyncio.get_running_loop().create_future()
         wait, results = self._begin(store, budgets, resolve_future, future) or await future
-        return Unavailable() if wait == CHECK_FAILED else outcome(budgets, wait, results)
+        return BudgetsUnavailable() if wait == CHECK_FAILED else outcome(budgets, wait, results)
 
     def begin(
         self, budgets: Sequence[Budget], callback: CheckCallback, context: Any

@@ -11,9 +11,9 @@ from smartgw.proxy.limits.counter import (
     CallerKey,
     Charge,
     Counter,
+    CounterOutcome,
     ErrorCallback,
     LocalCounter,
-    Outcome,
     OutcomeCallback,
     monotonic_us,
 )
@@ -55,7 +55,7 @@ class RedisCounter(Counter):
         self.store.breaker.window = seconds
         self._full_windows.clear()
 
-    def charge(self, charge: Charge, now: int) -> Outcome:
+    def charge(self, charge: Charge, now: int) -> CounterOutcome:
         return self.reject_if_full(charge, now) or self.submit(charge, now)
 
     def record(self, charge: Charge, now: int) -> None:
@@ -79,7 +79,7 @@ class RedisCounter(Counter):
                 return results[0], results[1]
         return 0, 0
 
-    def reject_if_full(self, charge: Charge, now: int) -> Outcome | None:
+    def reject_if_full(self, charge: Charge, now: int) -> CounterOutcome | None:
         """Reject a charge if its window is known to be full, so that a flood spares Redis."""
         if not charge.units:
             return None
@@ -102,14 +102,14 @@ class RedisCounter(Counter):
                     return charge.reject(wait, window.used, window.reset(now, charge.limit, span))
         return None
 
-    def submit(self, charge: Charge, now: int) -> Outcome:
+    def submit(self, charge: Charge, now: int) -> CounterOutcome:
         """Send a charge to Redis, or decide locally if Redis is unavailable."""
         check = self._check(charge, charge.units)
         if self.store.submit((check,), self._on_reply, charge, charge.store_tenant):
-            return Outcome.PENDING
+            return CounterOutcome.PENDING
         return self._fall_back(charge, now)
 
-    def _fall_back(self, charge: Charge, now: int) -> Outcome:
+    def _fall_back(self, charge: Charge, now: int) -> CounterOutcome:
         self._counters.rate_limit_local_fallbacks += 1
         outcome = self.local.charge(charge, now)
         # A refund would go to Redis, which has not counted the request.
@@ -123,7 +123,7 @@ class RedisCounter(Counter):
             assert charge.exchange is not None
             self._on_error(charge.exchange, error)
 
-    def _apply_reply(self, charge: Charge, wait: int, results: Sequence[int]) -> Outcome:
+    def _apply_reply(self, charge: Charge, wait: int, results: Sequence[int]) -> CounterOutcome:
         now = monotonic_us()
         if wait == CHECK_FAILED:
             return self._fall_back(charge, now)

@@ -17,9 +17,9 @@ from smartgw.proxy.limits.counter import (
     UNKNOWN,
     Charge,
     Counter,
+    CounterOutcome,
     ErrorCallback,
     LocalCounter,
-    Outcome,
     OutcomeCallback,
     monotonic_us,
 )
@@ -82,7 +82,7 @@ class CounterSelector:
             return self._deferred
         return self.exact
 
-    def _on_redis_outcome(self, charge: Charge, outcome: Outcome) -> None:
+    def _on_redis_outcome(self, charge: Charge, outcome: CounterOutcome) -> None:
         """Pass a charge that Redis has admitted to the shared table, if that is in use.
 
         For a key without room in the table, this extends its stay in Redis to cover a late reply.

@@ -22,7 +22,7 @@ _MAX_TABLES_VISITED: Final = 1_000
 """Maximum tables visited per `TenantTables.evict_idle` call."""
 
 
-class Table:
+class WindowTable:
     """One tenant's windows of a given length, by key.
 
     Windows are evicted in generations after their keys go unused for a period. The period is at
@@ -173,8 +173,8 @@ class TenantTables:
         """`capacity`: maximum number of windows of one tenant."""
         self.quota = TableQuota(capacity)
         self.overflow_quota = TableQuota(4 * MAX_OVERFLOW_WINDOWS)
-        self._tables: dict[tuple[str, int], Table] = {}
-        self._rotation: deque[Table] = deque()
+        self._tables: dict[tuple[str, int], WindowTable] = {}
+        self._rotation: deque[WindowTable] = deque()
         self._removed_overflows = 0
 
     def __len__(self) -> int:
@@ -186,14 +186,14 @@ class TenantTables:
         """The number of times that a new caller was given an overflow window."""
         return self._removed_overflows + sum([table.overflows for table in self._rotation])
 
-    def table(self, tenant: str, span: Span) -> Table:
+    def table(self, tenant: str, span: Span) -> WindowTable:
         """Return a tenant's table for a window length.
 
         Do not keep the result across calls to `evict_idle`, unless `tenant` is empty.
         """
         table = self._tables.get((tenant, span.length))
         if table is None:
-            table = Table(span, self.quota.capacity, tenant, self)
+            table = WindowTable(span, self.quota.capacity, tenant, self)
             self._tables[tenant, span.length] = table
             self._rotation.append(table)
         return table

@@ -6,9 +6,9 @@ from typing import Final
 from smartgw.proxy.limits.counter import (
     Charge,
     Counter,
+    CounterOutcome,
     ErrorCallback,
     LocalCounter,
-    Outcome,
     OutcomeCallback,
     monotonic_us,
 )
@@ -53,7 +53,7 @@ class TableCounter(Counter):
         self._is_closed = True
         self.table.close()
 
-    def charge(self, charge: Charge, now: int) -> Outcome:
+    def charge(self, charge: Charge, now: int) -> CounterOutcome:
         redis = self.redis
         if (
             not self.table.is_switching(now)
@@ -77,15 +77,15 @@ class TableCounter(Counter):
         wait, used, reset = self.table.peek(charge.key, 0, charge.limit)
         return self._local.peek(charge, now) if wait == SPILLED else (used, reset)
 
-    def _decide(self, charge: Charge, delay: float) -> Outcome:
+    def _decide(self, charge: Charge, delay: float) -> CounterOutcome:
         wait, used, reset = self._try_charge(charge, delay)
         if wait == LOCKED:
-            return Outcome.PENDING
+            return CounterOutcome.PENDING
         if wait and wait != SPILLED:
             return charge.reject(wait, used, reset)
         if charge.is_in_redis and (wait == SPILLED or used <= charge.used):
             # Keep the usage that Redis reported.
-            return Outcome.ADMITTED
+            return CounterOutcome.ADMITTED
         if wait == SPILLED:
             return (self.redis or self._local).charge(charge, monotonic_us())
         return charge.admit(used, reset)

@@ -206,7 +206,7 @@ def last_day_of_month(day: int) -> int:
     return (in_next_month - EPOCH).days - in_next_month.day
 
 
-class Quota:
+class QuotaPeriod:
     """The units that one key has used in a day or month (UTC). `now` is in Unix microseconds.
 
     Attributes:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.client_ip import client_ip_key
 from smartgw.base.fair_share import FairShare
-from smartgw.proxy.plugins.password_failures import Address, FailureCounts, TenantCache
+from smartgw.proxy.plugins.password_failures import FailureCounts, TenantCache, TenantClient
 from smartgw.proxy.plugins.passwords import Busy, CheckPassword, Throttled, Verdict
 from smartgw.proxy.plugins.plugin import ResultCallback
 from smartgw.proxy.plugins.scrypt import verify_password
@@ -38,7 +38,7 @@ _Waiter = Callable[[Verdict], None]
 
 
 @dataclass(eq=False, repr=False)
-class _Check:
+class _PasswordCheck:
     """A password from one address, and the requests that wait for the verdict."""
 
     operation: CheckPassword
@@ -71,7 +71,7 @@ class PasswordChecks:
         self._right_from: TenantCache[tuple[str, bytes], bool] = TenantCache()
         self._wrong_from: TenantCache[tuple[str, bytes], bool] = TenantCache()
         self._admitted: TenantCache[str, bool] = TenantCache()
-        self._pending: dict[Address, dict[bytes, _Check]] = {}
+        self._pending: dict[TenantClient, dict[bytes, _PasswordCheck]] = {}
         self._share = FairShare()
         self._tasks: set[asyncio.Task[None]] = set()
         self._turns: FairQueue[_Turn] = FairQueue()
@@ -83,7 +83,7 @@ class PasswordChecks:
         """Return the verdict on a request's password, or None if `callback` will get it later."""
         vhost = exchange.vhost
         assert vhost is not None
-        address = Address(vhost.tenant, client_ip_key(exchange.client))
+        address = TenantClient(vhost.tenant, client_ip_key(exchange.client))
         return self._submit(address, vhost.app_id, operation, partial(callback, exchange))
 
     async def verify(
@@ -96,7 +96,9 @@ class PasswordChecks:
             if not future.cancelled():
                 future.set_result(verdict)
 
-        verdict = self._submit(Address(tenant, client_ip_key(client)), app_id, operation, resolve)
+        verdict = self._submit(
+            TenantClient(tenant, client_ip_key(client)), app_id, operation, resolve
+        )
         return await future if verdict is None else verdict
 
     async def stop(self) -> None:
@@ -105,7 +107,7 @@ class PasswordChecks:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def _submit(
-        self, address: Address, app_id: str, operation: CheckPassword, waiter: _Waiter
+        self, address: TenantClient, app_id: str, operation: CheckPassword, waiter: _Waiter
     ) -> Verdict | None:
         if seconds := self._failures.known_wait(address):
             return Throttled(seconds)
@@ -125,19 +127,19 @@ class PasswordChecks:
         if check is None:
             if len(checks) >= _MAX_CHECKS_PER_ADDRESS:
                 return Throttled(1)
-            check = checks[key] = _Check(operation, app_id)
+            check = checks[key] = _PasswordCheck(operation, app_id)
         if len(check.waiters) >= _MAX_WAITERS_PER_CHECK:
             return Throttled(1)
         check.waiters.append(waiter)
         return None
 
-    def _known_verdict(self, address: Address, key: bytes) -> bool | None:
+    def _known_verdict(self, address: TenantClient, key: bytes) -> bool | None:
         """Return the verdict that this address has already received, which tells it nothing new."""
         if self._right_from.get(address.tenant, (address.network, key)):
             return True
         return False if self._wrong_from.get(address.tenant, (address.network, key)) else None
 
-    def _has_room(self, address: Address, app_id: str) -> bool:
+    def _has_room(self, address: TenantClient, app_id: str) -> bool:
         tenant = address.tenant
         if not self._share.tenant_usage(tenant):
             return True  # Each tenant gets one place, even if others have filled the queue.
@@ -145,7 +147,7 @@ class PasswordChecks:
             return True  # `Busy` would tell this address, for free, that a guess is wrong.
         return self._share.allows(_MAX_ADDRESSES, tenant, app_id)
 
-    async def _check_in_order(self, address: Address, app_id: str) -> None:
+    async def _check_in_order(self, address: TenantClient, app_id: str) -> None:
         checks = self._pending[address]
         try:
             while checks:
@@ -162,7 +164,7 @@ class PasswordChecks:
                 for waiter in check.waiters:
                     waiter(Busy())
 
-    async def _decide(self, address: Address, key: bytes, check: _Check) -> Verdict:
+    async def _decide(self, address: TenantClient, key: bytes, check: _PasswordCheck) -> Verdict:
         if seconds := await self._failures.wait(address):
             return Throttled(seconds)
         if (known := self._known_verdict(address, key)) is not None:

@@ -29,7 +29,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-class Address(NamedTuple):
+class TenantClient(NamedTuple):
     """A client, as one tenant sees it. `network` is a `client_ip_key`."""
 
     tenant: str
@@ -67,12 +67,12 @@ class FailureCounts:
         self._tables = TenantTables(_MAX_WINDOWS)
         self._blocked_until: TenantCache[str, int] = TenantCache()
 
-    def known_wait(self, address: Address) -> int:
+    def known_wait(self, address: TenantClient) -> int:
         """Return the seconds until an address may try again, as far as this process knows."""
         until = self._blocked_until.get(*address)
         return 0 if until is None else max(0, -((monotonic_us() - until) // SECOND))
 
-    async def wait(self, address: Address) -> int:
+    async def wait(self, address: TenantClient) -> int:
         """Return the seconds until an address may try again, by the cluster's count."""
         if seconds := self.known_wait(address):
             return seconds
@@ -87,7 +87,7 @@ class FailureCounts:
             self._blocked_until.put(*address, now + wait)
         return self.known_wait(address)
 
-    async def count(self, address: Address, fingerprint: str) -> None:
+    async def count(self, address: TenantClient, fingerprint: str) -> None:
         """Count a wrong password, unless another process has counted the same `fingerprint`."""
         status, _ = await self._submit(address, (f" {fingerprint}", 1, 1), ("", _UNLIMITED, 1))
         is_repeated = status > 0
@@ -98,7 +98,7 @@ class FailureCounts:
             window.charge(now, 1, _UNLIMITED, _SPAN)
         await self.wait(address)  # so that `known_wait` includes this failure
 
-    def _local_wait(self, address: Address, now: int) -> int:
+    def _local_wait(self, address: TenantClient, now: int) -> int:
         window = self._tables.table(address.tenant, _SPAN).exclusive(address.network)
         if window is None:
             return 0
@@ -106,7 +106,7 @@ class FailureCounts:
         return window.wait(now, 1, MAX_FAILURES, _SPAN)
 
     async def _submit(
-        self, address: Address, *charges: tuple[str, int, int]
+        self, address: TenantClient, *charges: tuple[str, int, int]
     ) -> tuple[int, Sequence[int]]:
         """Apply all charges in Redis or none. Each is a key suffix, a limit and the units."""
         store = self._store()

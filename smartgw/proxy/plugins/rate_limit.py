@@ -10,7 +10,7 @@ from smartgw.base.errors import Reason
 from smartgw.base.wording import pluralize
 from smartgw.proxy.limits.counter import monotonic_us
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table, TenantTables
+from smartgw.proxy.limits.table import TenantTables, WindowTable
 from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.proxy.plugins.plugin import (
     Outcome,
@@ -33,7 +33,7 @@ _MAX_REQUESTS: Final = 1_000_000
 _MAX_WINDOW_SECONDS: Final = 3_600
 
 
-class Charge(PluginOperation):
+class ChargeOperation(PluginOperation):
     """Charges a request to its caller's window.
 
     The result is the seconds until the next request is allowed, or 0 if this request is allowed.
@@ -65,7 +65,7 @@ class RateLimitPlugin(Plugin):
         seconds = settings.number("window", 1, _MAX_WINDOW_SECONDS)
         key = hashlib.sha256(settings.entry.encode()).hexdigest()[:16]
         self._seconds = seconds
-        self._charge = Charge(key, requests, Span.of(seconds))
+        self._charge = ChargeOperation(key, requests, Span.of(seconds))
 
     def admits(self) -> Admits | None:
         return None  # the limit is the same for every caller
@@ -106,7 +106,9 @@ class PluginLimits:
         if self._timer is not None:
             self._timer.cancel()
 
-    def charge(self, exchange: Exchange, charge: Charge, callback: ResultCallback) -> object:
+    def charge(
+        self, exchange: Exchange, charge: ChargeOperation, callback: ResultCallback
+    ) -> object:
         """Return the result of a charge, or None if `callback` will get it later."""
         span = charge.span
         key = _window_key(exchange, charge)
@@ -123,14 +125,14 @@ class PluginLimits:
                 return None
         return -(-table.find(key, now).charge(now, 1, charge.requests, span) // SECOND)
 
-    def peek(self, exchange: Exchange, charge: Charge) -> int | None:
+    def peek(self, exchange: Exchange, charge: ChargeOperation) -> int | None:
         """Return the seconds to wait, or None if this process's own count is within the limit."""
         table = self._table(exchange, charge)
         return _known_wait(table, _window_key(exchange, charge), charge, monotonic_us()) or None
 
     def _on_reply(
         self,
-        pending: tuple[Exchange, Charge, tuple[str, ...], ResultCallback],
+        pending: tuple[Exchange, ChargeOperation, tuple[str, ...], ResultCallback],
         wait: int,
         results: Sequence[int],
     ) -> None:
@@ -143,7 +145,7 @@ class PluginLimits:
             wait = local_wait if wait == CHECK_FAILED else 0
         callback(exchange, -(-wait // SECOND))
 
-    def _table(self, exchange: Exchange, charge: Charge) -> Table:
+    def _table(self, exchange: Exchange, charge: ChargeOperation) -> WindowTable:
         assert exchange.vhost is not None
         if self._timer is None:
             self._clean_up()
@@ -156,12 +158,12 @@ class PluginLimits:
         )
 
 
-def _window_key(exchange: Exchange, charge: Charge) -> tuple[str, ...]:
+def _window_key(exchange: Exchange, charge: ChargeOperation) -> tuple[str, ...]:
     assert exchange.vhost is not None
     return "rule", exchange.vhost.app_id, charge.key, exchange.caller_key
 
 
-def _known_wait(table: Table, key: tuple[str, ...], charge: Charge, now: int) -> int:
+def _known_wait(table: WindowTable, key: tuple[str, ...], charge: ChargeOperation, now: int) -> int:
     """Return the seconds to wait by the local count, which is a lower bound on the cluster's."""
     # Overflow windows are skipped because they also count other callers.
     window = table.exclusive(key)

@@ -21,7 +21,7 @@ from smartgw.proxy.plugins.plugin import (
     ResultCallback,
 )
 from smartgw.proxy.plugins.python.plugin import CallPython
-from smartgw.proxy.plugins.rate_limit import Charge, PluginLimits
+from smartgw.proxy.plugins.rate_limit import ChargeOperation, PluginLimits
 from smartgw.routing import cors
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
 from smartgw.transport import headers
@@ -141,7 +141,7 @@ class PluginRunner:
             elif isinstance(outcome, PluginOperation):
                 if not dry_run:
                     routed.io_result = self._perform(exchange, outcome, self._on_request_result)
-                elif isinstance(outcome, Charge):
+                elif isinstance(outcome, ChargeOperation):
                     routed.io_result = self._limits.peek(exchange, outcome)
                 if routed.io_result is None:
                     return FilterAction.WAIT
@@ -158,7 +158,7 @@ class PluginRunner:
         self, exchange: Exchange, operation: PluginOperation, callback: ResultCallback
     ) -> object:
         """Return an operation's result, or None if `callback` will get it later."""
-        if isinstance(operation, Charge):
+        if isinstance(operation, ChargeOperation):
             return self._limits.charge(exchange, operation, callback)
         if isinstance(operation, CheckPassword):
             assert exchange.routed is not None

@@ -1,8 +1,8 @@
 """The message channel between the control process and a worker, and its messages.
 
 Both ends are gateway processes of the same version, so they exchange pickled objects. Features do
-not add message types: their topics, events and calls are sent as `Publication`, `Request` and
-`Response`.
+not add message types: their topics, events and calls are sent as `Publication`, `CallRequest` and
+`CallResponse`.
 
 Writes never block. If the other end stops reading, the channel is closed once the write buffer
 reaches a limit.
@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, cast
 
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
-from smartgw.proxy.worker.topics import Event, R, Rpc, T
+from smartgw.proxy.worker.topics import ChannelEvent, R, Rpc, T
 from smartgw.routing.access_policy import (
     AccessPolicy,
     BudgetGroup,
@@ -48,7 +48,7 @@ class Signal(Enum):
     """A message without a value.
 
     After the initial state, a worker is sent `ACCEPT` to accept clients or `STAND_BY` to wait, and
-    responds to both with `STARTED`. `REPORT` requests a `Report`.
+    responds to both with `STARTED`. `REPORT` requests a `WorkerReport`.
     """
 
     ACCEPT = auto()
@@ -73,22 +73,22 @@ class Ack(NamedTuple):
     version: int
 
 
-class Request(NamedTuple):
-    """A call. The `Response` has the same number."""
+class CallRequest(NamedTuple):
+    """A call. The `CallResponse` has the same number."""
 
     name: str
     argument: object
     number: int
 
 
-class Response(NamedTuple):
-    """The result of a `Request`."""
+class CallResponse(NamedTuple):
+    """The result of a `CallRequest`."""
 
     number: int
     value: object
 
 
-class Report(NamedTuple):
+class WorkerReport(NamedTuple):
     """A worker's statistics. `traffic` is reset with each report; the counters are cumulative."""
 
     counters: Mapping[str, Any]
@@ -101,7 +101,9 @@ class Report(NamedTuple):
     cpu: float = 0.0
 
 
-Message = Configure | Signal | DrainStep | Publication | Ack | Request | Response | Report
+Message = (
+    Configure | Signal | DrainStep | Publication | Ack | CallRequest | CallResponse | WorkerReport
+)
 
 
 def _reduce_dataclass(value: Any) -> tuple[type, tuple[object, ...]]:
@@ -210,7 +212,7 @@ class Channel(asyncio.Protocol):
         if transport.get_write_buffer_size() - self._largest_unsent > MAX_UNSENT_BYTES:
             transport.abort()
 
-    def notify(self, event: Event[T], value: T) -> None:
+    def notify(self, event: ChannelEvent[T], value: T) -> None:
         """Send an event."""
         self.send(Publication(event.name, value))
 
@@ -219,7 +221,7 @@ class Channel(asyncio.Protocol):
         number = next(self._numbers)
         response: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         self._calls[number] = response
-        self.send(Request(call.name, argument, number))
+        self.send(CallRequest(call.name, argument, number))
         try:
             return await response
         finally:
@@ -256,7 +258,7 @@ class Channel(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         for message in self._frames.feed(data):
-            if not isinstance(message, Response):
+            if not isinstance(message, CallResponse):
                 self._on_message(message)
             elif (response := self._calls.get(message.number)) and not response.done():
                 response.set_result(message.value)

@@ -15,14 +15,14 @@ from collections.abc import Sequence
 from smartgw.base.os import memory
 from smartgw.proxy.worker.channel import (
     Ack,
+    CallRequest,
+    CallResponse,
     Channel,
     Configure,
     Message,
     Publication,
-    Report,
-    Request,
-    Response,
     Signal,
+    WorkerReport,
 )
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.drain import DrainStep
@@ -120,9 +120,9 @@ class Worker:
                 self._start_deferred(plane)
             case Ack():
                 self._channel.send(message)
-            case Request(name, argument, number):
+            case CallRequest(name, argument, number):
                 response = await plane.handlers.dispatch_async(name, argument)
-                self._channel.send(Response(number, response))
+                self._channel.send(CallResponse(number, response))
             case DrainStep():
                 if self._accept_task is not None:
                     await self._accept_task
@@ -198,7 +198,7 @@ class Worker:
     def _report(self, plane: LocalDataPlane) -> None:
         usage = resource.getrusage(resource.RUSAGE_SELF)
         self._reported_filling = plane.routes.table.filling
-        report = Report(
+        report = WorkerReport(
             counters=export_counters(plane.counters),
             traffic=plane.log.take_traffic(),
             connections=plane.listeners.server.accepted,

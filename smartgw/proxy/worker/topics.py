@@ -1,9 +1,10 @@
 """The typed interface between the control plane and the processes that serve traffic.
 
 The control plane publishes to a `Topic`, and every data plane passes the value to its subscribers.
-A worker that starts later is sent the current value of each topic. An `Event` is not retained and
-may go in either direction, and an `Rpc` has a response. A feature declares its own topics in its
-`data` module. The same code serves one process and several workers, so values must be picklable.
+A worker that starts later is sent the current value of each topic. A `ChannelEvent` is not
+retained and may go in either direction, and an `Rpc` has a response. A feature declares its own
+topics in its `data` module. The same code serves one process and several workers, so values must be
+picklable.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -43,7 +44,7 @@ class Stage(IntEnum):
 
 
 @dataclass(frozen=True, eq=False)
-class Event(Generic[T]):
+class ChannelEvent(Generic[T]):
     """A one-way message with a value of type `T`. The name must be unique."""
 
     name: str
@@ -57,7 +58,7 @@ class Rpc(Generic[T, R]):
 
 
 @dataclass(frozen=True, eq=False)
-class Topic(Event[T]):
+class Topic(ChannelEvent[T]):
     """A value that the control plane publishes. A worker that lags gets only the latest one.
 
     Attributes:
@@ -126,7 +127,7 @@ def partition(changes: Mapping[str, T | None]) -> tuple[list[T], list[str]]:
 class ControlLink(Protocol):
     """A data plane's connection to the control plane, in this process or another."""
 
-    def notify(self, event: Event[T], value: T) -> None:
+    def notify(self, event: ChannelEvent[T], value: T) -> None:
         """Send an event."""
 
     async def call(self, call: Rpc[T, R], argument: T) -> R:
@@ -139,7 +140,7 @@ class Handlers:
     def __init__(self) -> None:
         self._by_name: dict[str, list[Callable[[Any], Any]]] = {}
 
-    def subscribe(self, event: Event[T], subscriber: Callable[[T], object]) -> None:
+    def subscribe(self, event: ChannelEvent[T], subscriber: Callable[[T], object]) -> None:
         """Pass every later value of an event or a topic to a subscriber."""
         self._by_name.setdefault(event.name, []).append(subscriber)
 
@@ -147,7 +148,7 @@ class Handlers:
         """Set the handler that responds to a call."""
         self._by_name[call.name] = [handler]
 
-    def notify(self, event: Event[T], value: T) -> None:
+    def notify(self, event: ChannelEvent[T], value: T) -> None:
         """Pass a value to the subscribers, if there are any."""
         self.dispatch(event.name, value)
 
@@ -195,7 +196,7 @@ API_TOKEN_DIGESTS: Final = KeyedTopic[str]("api token digests", Stage.API_KEYS)
 """The ID of each API token by the hex SHA-256 of its secret. Only rate limits use it."""
 APPS: Final = KeyedTopic[Update]("apps", Stage.APPS, size=_app_bytes, part_bytes=4_096)
 """Registered apps, domains and the platform's plugins. See `DataPlane.register`."""
-APPS_COMMITTED: Final = Event[Sequence[Collection[str]]]("apps committed")
+APPS_COMMITTED: Final = ChannelEvent[Sequence[Collection[str]]]("apps committed")
 """Sent after the last part of an `APPS` change, with the groups of ids that take
 effect together.
 """
@@ -217,14 +218,14 @@ HOST_COUNT: Final = Rpc[str, int]("host count")
 
 # ---- to the control plane ----
 
-HOST_UNREACHABLE: Final = Event[str]("host unreachable")
-API_KEY_USED: Final = Event[str]("api key used")
+HOST_UNREACHABLE: Final = ChannelEvent[str]("host unreachable")
+API_KEY_USED: Final = ChannelEvent[str]("api key used")
 """Carries a key's ID at its first use in a process, and then about once a minute."""
-WRITE_REFUSED: Final = Event[str]("write refused")
+WRITE_REFUSED: Final = ChannelEvent[str]("write refused")
 """Carries the ID of a host whose write guard has responded with 421."""
-CLUSTERS_STALE: Final = Event[None]("clusters stale")
+CLUSTERS_STALE: Final = ChannelEvent[None]("clusters stale")
 """Sent when a host reports a newer cluster list."""
-WORKER_EXITED: Final = Event[str]("worker exited")
+WORKER_EXITED: Final = ChannelEvent[str]("worker exited")
 """Carries the worker's `ProcessConfig.replica_id`. It may be sent more than once."""
 ISSUER_KEYS: Final = Rpc[tuple[str, str | None], tuple[bytes | None, bool]]("issuer keys")
 """The arguments and the result of `IssuerSource.issuer_keys`."""

@@ -32,7 +32,7 @@ class AttemptTarget(IntEnum):
     PEER = auto()
 
 
-class Outcome(IntEnum):
+class AttemptOutcome(IntEnum):
     """The result of an attempt."""
 
     ANSWERED = auto()
@@ -69,41 +69,41 @@ class NextAction(Enum):
 
 
 _FAILURE = (
-    Outcome.NOTHING,
-    Outcome.REFUSED,
-    Outcome.BROKEN,
-    Outcome.SILENT,
-    Outcome.TIMED_OUT,
+    AttemptOutcome.NOTHING,
+    AttemptOutcome.REFUSED,
+    AttemptOutcome.BROKEN,
+    AttemptOutcome.SILENT,
+    AttemptOutcome.TIMED_OUT,
 )
 _RETURN_RESPONSE = {
-    Outcome.ANSWERED: NextAction.RETURN,
-    Outcome.FAILED: NextAction.RETURN,
-    Outcome.SUSPENDED: NextAction.RETURN,
+    AttemptOutcome.ANSWERED: NextAction.RETURN,
+    AttemptOutcome.FAILED: NextAction.RETURN,
+    AttemptOutcome.SUSPENDED: NextAction.RETURN,
 }
 _TRY_NEXT = dict.fromkeys(_FAILURE, NextAction.NEXT)
 # The write may have been processed, and only the client knows whether retrying it is safe.
 _NO_RETRY = dict.fromkeys(_FAILURE, NextAction.END)
 # A forwarded request travels only one hop, so its 421 is not followed.
-_ONE_HOP = {Outcome.MISPLACED: NextAction.END}
-_FOLLOW_OWNER = {Outcome.MISPLACED: NextAction.FOLLOW}
+_ONE_HOP = {AttemptOutcome.MISPLACED: NextAction.END}
+_FOLLOW_OWNER = {AttemptOutcome.MISPLACED: NextAction.FOLLOW}
 
-READ: dict[AttemptTarget, dict[Outcome, NextAction]] = {
+READ: dict[AttemptTarget, dict[AttemptOutcome, NextAction]] = {
     AttemptTarget.LOCAL: _RETURN_RESPONSE | _TRY_NEXT | _FOLLOW_OWNER,
     AttemptTarget.OWNER: _RETURN_RESPONSE | _TRY_NEXT | _ONE_HOP,
     # Another cluster may succeed where a fallback peer failed.
     AttemptTarget.PEER: _RETURN_RESPONSE
-    | {Outcome.FAILED: NextAction.NEXT, Outcome.MISPLACED: NextAction.NEXT}
+    | {AttemptOutcome.FAILED: NextAction.NEXT, AttemptOutcome.MISPLACED: NextAction.NEXT}
     | _TRY_NEXT,
 }
 """The next action for GET, HEAD and OPTIONS."""
-WRITE: dict[AttemptTarget, dict[Outcome, NextAction]] = {
+WRITE: dict[AttemptTarget, dict[AttemptOutcome, NextAction]] = {
     AttemptTarget.LOCAL: _RETURN_RESPONSE | _NO_RETRY | _FOLLOW_OWNER,
     AttemptTarget.OWNER: _RETURN_RESPONSE | _NO_RETRY | _ONE_HOP,
 }
 """The next action for all other methods. The owner is the only peer that receives writes."""
-_RETRY_UNSENT = {Outcome.NOTHING: NextAction.NEXT, Outcome.REFUSED: NextAction.NEXT}
+_RETRY_UNSENT = {AttemptOutcome.NOTHING: NextAction.NEXT, AttemptOutcome.REFUSED: NextAction.NEXT}
 _OWNERLESS = _RETURN_RESPONSE | _NO_RETRY | _ONE_HOP | _RETRY_UNSENT
-OWNERLESS_WRITE: dict[AttemptTarget, dict[Outcome, NextAction]] = {
+OWNERLESS_WRITE: dict[AttemptTarget, dict[AttemptOutcome, NextAction]] = {
     AttemptTarget.LOCAL: _OWNERLESS,
     AttemptTarget.PEER: _OWNERLESS,
 }
@@ -193,7 +193,12 @@ class Breaker:
         return self._generation
 
     def end(
-        self, generation: int, now: float, app_id: str, outcome: Outcome | None, responded: bool
+        self,
+        generation: int,
+        now: float,
+        app_id: str,
+        outcome: AttemptOutcome | None,
+        responded: bool,
     ) -> bool:
         """Record the end of a request. Return whether this opened the breaker.
 
@@ -206,7 +211,7 @@ class Breaker:
             self._last_resort_by_app[app_id] -= 1
         if responded:
             self.record_response()
-        elif same_generation and (outcome is None or outcome is Outcome.TIMED_OUT):
+        elif same_generation and (outcome is None or outcome is AttemptOutcome.TIMED_OUT):
             self._probing = False
         elif same_generation:
             return self._failed(now)
@@ -474,7 +479,7 @@ class RetryPlan:
                         queue.append((AttemptTarget.PEER, name))
         return queue
 
-    def next_action(self, outcome: Outcome) -> NextAction:
+    def next_action(self, outcome: AttemptOutcome) -> NextAction:
         """Return the next action for this outcome of the current attempt."""
         assert self.attempt is not None
         return self._table[self.attempt.target][outcome]
@@ -531,7 +536,7 @@ class RetryPlan:
         self.intended = owner
         return self._begin(AttemptTarget.OWNER, owner, now)
 
-    def end(self, outcome: Outcome | None, now: float, *, responded: bool) -> bool:
+    def end(self, outcome: AttemptOutcome | None, now: float, *, responded: bool) -> bool:
         """End the current attempt. Return whether this opened its cluster's breaker.
 
         See `Breaker.end` for the arguments. Further calls for the same attempt do nothing.

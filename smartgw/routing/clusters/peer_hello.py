@@ -32,7 +32,7 @@ _MAX_IDLE_SECONDS = (1 << 16) - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Handshake:
+class HelloResult:
     """The result of a handshake.
 
     Attributes:
@@ -91,7 +91,7 @@ def accept(
     return key.sender, _encoded(bytes((_VERSION,)) + key.key_id + parameters + proof)
 
 
-def finish(value: bytes, ring: Keyring, peer: str, nonce: bytes) -> Handshake | TokenFault:
+def finish(value: bytes, ring: Keyring, peer: str, nonce: bytes) -> HelloResult | TokenFault:
     """Verify the receiver's response, using the `peer` and `nonce` of the request."""
     raw = _decoded(value)
     if raw is None or len(raw) != _RESPONSE.size or raw[0] != _VERSION:
@@ -102,7 +102,7 @@ def finish(value: bytes, ring: Keyring, peer: str, nonce: bytes) -> Handshake | 
         return TokenFault.UNKNOWN_KEY
     if not key.verify_handshake(nonce, _PARAMETERS.pack(link_nonce, time_ms, idle_timeout), tag):
         return TokenFault.BAD_MAC
-    return Handshake(key, link_nonce, time_ms, idle_timeout)
+    return HelloResult(key, link_nonce, time_ms, idle_timeout)
 
 
 def _encoded(raw: bytes) -> bytes:

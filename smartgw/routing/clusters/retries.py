@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from smartgw.base.errors import Reason
-from smartgw.routing.clusters.failover import Outcome
+from smartgw.routing.clusters.failover import AttemptOutcome
 
 MAX_TUNNEL_FAILURES: Final = 4
 """A request is not retried after tunnels have failed it this many times."""
@@ -38,7 +38,7 @@ class Replay(Enum):
     READY = auto()
 
 
-class Failure(Enum):
+class AttemptFailure(Enum):
     """How an attempt failed."""
 
     UNPROCESSED = auto()
@@ -79,22 +79,24 @@ class RetryRule(NamedTuple):
 
 _ALL: Final = (RequestKind.READ, RequestKind.REPEATABLE, RequestKind.WRITE)
 RULES: Final = {
-    Failure.UNPROCESSED: RetryRule(_ALL, while_uploading=True),
-    Failure.NOT_SERVED: RetryRule(_ALL),
-    Failure.TUNNEL_REFUSED: RetryRule(_ALL, tunnel=True),
-    Failure.TUNNEL_LOST: RetryRule(
+    AttemptFailure.UNPROCESSED: RetryRule(_ALL, while_uploading=True),
+    AttemptFailure.NOT_SERVED: RetryRule(_ALL),
+    AttemptFailure.TUNNEL_REFUSED: RetryRule(_ALL, tunnel=True),
+    AttemptFailure.TUNNEL_LOST: RetryRule(
         (RequestKind.READ, RequestKind.REPEATABLE), budgeted=True, tunnel=True
     ),
-    Failure.CLOSED: RetryRule((RequestKind.READ,), budgeted=True),
-    Failure.SILENT: RetryRule((RequestKind.READ,), budgeted=True),
+    AttemptFailure.CLOSED: RetryRule((RequestKind.READ,), budgeted=True),
+    AttemptFailure.SILENT: RetryRule((RequestKind.READ,), budgeted=True),
     # `RetryPlan.next` charges the budget when it has found another cluster.
-    Failure.CLUSTER_FAILED: RetryRule((RequestKind.READ,)),
-    Failure.MODEL_FAILED: RetryRule((RequestKind.REPEATABLE,), budgeted=True),
-    Failure.CAP_REFUSED: RetryRule((RequestKind.REPEATABLE,)),
+    AttemptFailure.CLUSTER_FAILED: RetryRule((RequestKind.READ,)),
+    AttemptFailure.MODEL_FAILED: RetryRule((RequestKind.REPEATABLE,), budgeted=True),
+    AttemptFailure.CAP_REFUSED: RetryRule((RequestKind.REPEATABLE,)),
 }
 
 
-def may_retry(failure: Failure, kind: RequestKind, replay: Replay, tunnel_failures: int) -> bool:
+def may_retry(
+    failure: AttemptFailure, kind: RequestKind, replay: Replay, tunnel_failures: int
+) -> bool:
     """Return whether a request may be sent again, provided that a destination and budget are left.
 
     Args:
@@ -107,26 +109,26 @@ def may_retry(failure: Failure, kind: RequestKind, replay: Replay, tunnel_failur
 
 
 OUTCOMES: Final = {
-    Reason.NO_UPSTREAM: Outcome.NOTHING,
-    Reason.NOT_READY: Outcome.NOTHING,
-    Reason.SATURATED: Outcome.NOTHING,
-    Reason.OVERLOADED: Outcome.REFUSED,
-    Reason.UPSTREAM_REFUSED: Outcome.REFUSED,
-    Reason.UPSTREAM_UNVERIFIED: Outcome.REFUSED,
-    Reason.FORWARD_REFUSED: Outcome.REFUSED,
-    Reason.UPSTREAM_RESET: Outcome.BROKEN,
-    Reason.UPSTREAM_MALFORMED: Outcome.BROKEN,
-    Reason.CONNECT_TIMEOUT: Outcome.REFUSED,
-    Reason.UPSTREAM_TIMEOUT: Outcome.TIMED_OUT,
-    Reason.PEER_TIMEOUT: Outcome.TIMED_OUT,
-    Reason.UPSTREAM_UNRESPONSIVE: Outcome.SILENT,
-    Reason.PEER_UNRESPONSIVE: Outcome.SILENT,
-    Reason.OWNER_MISMATCH: Outcome.MISPLACED,
-    Reason.OWNER_UNLISTED: Outcome.MISPLACED,
-    Reason.APP_SUSPENDED: Outcome.SUSPENDED,
-    Reason.APP_RETIRED: Outcome.SUSPENDED,
-    Reason.APP_MOVING: Outcome.SUSPENDED,
-    Reason.INTERNAL_ERROR: Outcome.BROKEN,
+    Reason.NO_UPSTREAM: AttemptOutcome.NOTHING,
+    Reason.NOT_READY: AttemptOutcome.NOTHING,
+    Reason.SATURATED: AttemptOutcome.NOTHING,
+    Reason.OVERLOADED: AttemptOutcome.REFUSED,
+    Reason.UPSTREAM_REFUSED: AttemptOutcome.REFUSED,
+    Reason.UPSTREAM_UNVERIFIED: AttemptOutcome.REFUSED,
+    Reason.FORWARD_REFUSED: AttemptOutcome.REFUSED,
+    Reason.UPSTREAM_RESET: AttemptOutcome.BROKEN,
+    Reason.UPSTREAM_MALFORMED: AttemptOutcome.BROKEN,
+    Reason.CONNECT_TIMEOUT: AttemptOutcome.REFUSED,
+    Reason.UPSTREAM_TIMEOUT: AttemptOutcome.TIMED_OUT,
+    Reason.PEER_TIMEOUT: AttemptOutcome.TIMED_OUT,
+    Reason.UPSTREAM_UNRESPONSIVE: AttemptOutcome.SILENT,
+    Reason.PEER_UNRESPONSIVE: AttemptOutcome.SILENT,
+    Reason.OWNER_MISMATCH: AttemptOutcome.MISPLACED,
+    Reason.OWNER_UNLISTED: AttemptOutcome.MISPLACED,
+    Reason.APP_SUSPENDED: AttemptOutcome.SUSPENDED,
+    Reason.APP_RETIRED: AttemptOutcome.SUSPENDED,
+    Reason.APP_MOVING: AttemptOutcome.SUSPENDED,
+    Reason.INTERNAL_ERROR: AttemptOutcome.BROKEN,
 }
 """Maps a failure reason to the attempt's outcome. Other reasons are caused by the client."""
 PEER_REASONS: Final = {

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from smartgw_hosts.ownership.clusters import Cluster, ClusterList, ClusterListReason
+from smartgw_hosts.ownership.clusters import ClusterList, ClusterListReason, DirectoryCluster
 from smartgw_hosts.protocol.identity import PublicKey
 
 Keys = Mapping[str, tuple[PublicKey, ...]]
@@ -55,7 +55,7 @@ class ClusterView:
     own_id: str
     clusters: ClusterList | None = None
     keys: Keys = field(default_factory=dict)
-    peers: Mapping[str, Cluster] = field(init=False, compare=False, repr=False)
+    peers: Mapping[str, DirectoryCluster] = field(init=False, compare=False, repr=False)
     epoch: str | None = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -106,7 +106,7 @@ class ClusterView:
         )
 
     @property
-    def own_cluster(self) -> Cluster | None:
+    def own_cluster(self) -> DirectoryCluster | None:
         """This cluster's entry in the active list, or None."""
         return None if self.clusters is None else self.clusters.get(self.own_id)
 

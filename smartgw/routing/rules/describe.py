@@ -11,15 +11,15 @@ from smartgw.routing.rules.document import (
     UrlUpstream,
 )
 from smartgw.routing.rules.form import pattern_text
-from smartgw.routing.rules.index import Row
+from smartgw.routing.rules.index import MatchRow
 
 
-def match_text(row: Row) -> str:
+def match_text(row: MatchRow) -> str:
     """Describe a match, for example `GET /api/* cookie:beta=1`."""
     return " ".join(_criteria(row))
 
 
-def _criteria(row: Row) -> Iterator[str]:
+def _criteria(row: MatchRow) -> Iterator[str]:
     match = row.match
     if match.methods:
         yield ",".join(method.decode() for method in sorted(match.methods))

@@ -285,7 +285,7 @@ _STEP_BYTES: Final = 128
 """The number of bytes around a variable that can be compared in one step."""
 
 
-class Row:
+class MatchRow:
     """A match paired with one hostname and one SNI name, ranked among all rows.
 
     Attributes:
@@ -357,8 +357,8 @@ class _Branch:
         self.literals: dict[bytes, _Branch] = {}
         self.bare: _Branch | None = None
         self.variables: dict[tuple[int, int], _AffixGroup] = {}
-        self.exact: dict[bytes, list[Row]] = {}
-        self.prefixes: dict[bytes, list[Row]] = {}
+        self.exact: dict[bytes, list[MatchRow]] = {}
+        self.prefixes: dict[bytes, list[MatchRow]] = {}
 
     def child(self, segment: bytes) -> "_Branch":
         """Return the child branch for a pattern segment, creating it if necessary."""
@@ -376,9 +376,9 @@ class _Branch:
 class RouteIndex:
     """Indexes route rows by path and hostname. With `fold`, paths are case-insensitive."""
 
-    def __init__(self, rows: Iterable[Row], *, fold: bool) -> None:
+    def __init__(self, rows: Iterable[MatchRow], *, fold: bool) -> None:
         self._root = _Branch()
-        self.by_regex: dict[Regex, dict[bytes, list[Row]]] = {}
+        self.by_regex: dict[Regex, dict[bytes, list[MatchRow]]] = {}
         for row in rows:
             path, branch = row.match.path, self._root
             for segment in folded(path.segments) if fold else path.segments:
@@ -390,7 +390,7 @@ class RouteIndex:
 
     def find_regex_rows(
         self, path: Segments, values: RequestValues
-    ) -> list[dict[bytes, list[Row]]]:
+    ) -> list[dict[bytes, list[MatchRow]]]:
         """Return the rows whose regular expression matches a path, which `find_rows` omits."""
         values.spend(_ESCAPE_COST * len(path))
         text = regex_input(path)
@@ -398,13 +398,13 @@ class RouteIndex:
 
     def find_rows(
         self, path: Segments, max_steps: int = _UNLIMITED
-    ) -> tuple[list[dict[bytes, list[Row]]], int]:
+    ) -> tuple[list[dict[bytes, list[MatchRow]]], int]:
         """Return sorted lists of the rows that match a path, and the number of steps taken.
 
         `path` may be an exact pattern, in which case the rows match every path that the pattern
         does. The search stops after `max_steps` steps and then returns incomplete results.
         """
-        found: list[dict[bytes, list[Row]]] = []
+        found: list[dict[bytes, list[MatchRow]]] = []
         branches, steps = [self._root], 0
         for segment in path:
             size = len(segment)
@@ -450,7 +450,7 @@ def hostname_keys(name: bytes) -> list[bytes]:
     return found
 
 
-def ranked_rows(routes: Iterable[Route], guards: dict[str, frozenset[str]]) -> list[Row]:
+def ranked_rows(routes: Iterable[Route], guards: dict[str, frozenset[str]]) -> list[MatchRow]:
     """Return one row per match, hostname and SNI name, in precedence order.
 
     `guards` has the guards of each route, by its name.
@@ -461,13 +461,13 @@ def ranked_rows(routes: Iterable[Route], guards: dict[str, frozenset[str]]) -> l
     return rows
 
 
-def _rows(routes: Iterable[Route], guards: dict[str, frozenset[str]]) -> Iterator[Row]:
+def _rows(routes: Iterable[Route], guards: dict[str, frozenset[str]]) -> Iterator[MatchRow]:
     for route in routes:
         for match in route.matches:
             checks = checks_of(match)
             clients = _clients_of(match)
             for host, sni in product(match.hosts or (b"",), match.sni or (b"",)):
-                yield Row(route, match, host, sni, guards[route.name], checks, clients)
+                yield MatchRow(route, match, host, sni, guards[route.name], checks, clients)
 
 
 def _clients_of(match: RouteMatch) -> Networks | None:
@@ -482,7 +482,7 @@ def _clients_of(match: RouteMatch) -> Networks | None:
 _Rank = tuple[int, list[tuple[int, int]], tuple[int, int], tuple[int, int], bool, int, int, bool]
 
 
-def _rank(row: Row) -> _Rank:
+def _rank(row: MatchRow) -> _Rank:
     """Return a row's sort key. Document order breaks ties."""
     match = row.match
     path = [_segment_rank(segment) for segment in match.path.segments]

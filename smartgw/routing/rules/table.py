@@ -21,10 +21,10 @@ from smartgw.routing.rules.document import (
 from smartgw.routing.rules.index import (
     MATCH_BUDGET,
     MatchBudgetExceededError,
+    MatchRow,
     ReferencedNames,
     RequestValues,
     RouteIndex,
-    Row,
     choose_trigrams,
     hostname_keys,
     ranked_rows,
@@ -43,7 +43,7 @@ from smartgw.routing.rules.paths import (
 )
 
 _ANY_HOST: Final = [b""]
-_RowsByHost = dict[bytes, list[Row]]
+_RowsByHost = dict[bytes, list[MatchRow]]
 """The rows that match a path, by hostname."""
 _STEP_COST: Final = 4
 """Work units per step in the index."""
@@ -112,15 +112,15 @@ class _RouteLookup:
         self.values.spend(_STEP_COST * steps + len(found) * (_STEP_COST + len(self.hosts)))
         return found
 
-    def rows(self, candidates: list[_RowsByHost]) -> list[Row]:
+    def rows(self, candidates: list[_RowsByHost]) -> list[MatchRow]:
         """Return the candidate rows for the request's hostname."""
         rows = [row for ends in candidates for host in self.hosts for row in ends.get(host, [])]
         self.values.spend(_STEP_COST * len(rows))
         return rows
 
-    def first(self, candidates: list[_RowsByHost]) -> Row | None:
+    def first(self, candidates: list[_RowsByHost]) -> MatchRow | None:
         """Return the highest-precedence candidate row that matches the request."""
-        best: Row | None = None
+        best: MatchRow | None = None
         for ends in candidates:
             for host in self.hosts:
                 rows = ends.get(host)
@@ -128,7 +128,7 @@ class _RouteLookup:
                     best = self._best_match(rows, best)
         return best
 
-    def _best_match(self, rows: list[Row], best: Row | None) -> Row | None:
+    def _best_match(self, rows: list[MatchRow], best: MatchRow | None) -> MatchRow | None:
         for row in rows:
             if best is not None and row.position > best.position:
                 break
@@ -350,7 +350,11 @@ class RouteTable:
         return FoundRoute(row.route, row.match, variables, len(pattern.segments))
 
     def _bypasses_guard(
-        self, row: Row, variants: Iterable[Segments], lookup: _RouteLookup, tried: list[_RowsByHost]
+        self,
+        row: MatchRow,
+        variants: Iterable[Segments],
+        lookup: _RouteLookup,
+        tried: list[_RowsByHost],
     ) -> bool:
         """Return whether a host could interpret the path as a route with additional guards.
 
@@ -383,7 +387,7 @@ class RouteTable:
         return False
 
     def _hides_guard(
-        self, row: Row, path: Segments, lookup: _RouteLookup, caseless: list[_RowsByHost]
+        self, row: MatchRow, path: Segments, lookup: _RouteLookup, caseless: list[_RowsByHost]
     ) -> bool:
         """Return whether only its case keeps a path from matching a route with additional guards.
 
@@ -399,13 +403,13 @@ class RouteTable:
         return lookup.first(hidden) is not None
 
 
-def _has_cased_regex(row: Row) -> bool:
+def _has_cased_regex(row: MatchRow) -> bool:
     regex = row.match.path.regex
     return regex is not None and regex.caseless is not regex
 
 
 def _is_exempt(
-    row: Row, guard: Row, lookup: _RouteLookup, index: RouteIndex, path: Segments
+    row: MatchRow, guard: MatchRow, lookup: _RouteLookup, index: RouteIndex, path: Segments
 ) -> bool:
     """Return whether `row` overrides `guard` for this path with or without a trailing slash.
 

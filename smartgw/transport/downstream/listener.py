@@ -28,7 +28,7 @@ from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.headers import bounds_for_peers
 from smartgw.transport.scheduling import FairScheduler
 from smartgw.transport.timeouts import DeadlineChecker, Timeouts, Timing
-from smartgw.transport.upgrade import Relay
+from smartgw.transport.upgrade import UpgradeRelay
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.ticks import until_tick
@@ -112,7 +112,7 @@ class Listener(Timing):
         """The Strict-Transport-Security max-age of all HTTPS ports, in seconds."""
         self.retiring = False
         """Whether every response has `Connection: close`."""
-        self.relays: set[Relay] = set()
+        self.relays: set[UpgradeRelay] = set()
         self.peer_connections: set[ClientConnection] = set()
         """Connections that gateways of other clusters have opened."""
         self.windows = WindowBudget()
@@ -261,9 +261,9 @@ class Listener(Timing):
 
     def new_relay(
         self, connection: ClientConnection, upstream: UpstreamStream, exchange: Exchange
-    ) -> Relay:
+    ) -> UpgradeRelay:
         """Return a relay between two connections. The listener watches and closes it."""
-        relay = Relay(
+        relay = UpgradeRelay(
             self.loop,
             checker=self.checker,
             idle=self.timeouts.websocket,
@@ -282,7 +282,7 @@ class Listener(Timing):
         self.checker.discard(connection)
         return relay
 
-    def _relay_ended(self, relay: Relay) -> None:
+    def _relay_ended(self, relay: UpgradeRelay) -> None:
         self.relays.discard(relay)
         self.handler.counters.upgraded_connections -= 1
 

@@ -30,11 +30,11 @@ from smartgw.transport.headers import (
     response_names,
 )
 from smartgw.transport.timeouts import DeadlineChecker
-from smartgw.transport.upstream.http1_client import ForwardSigner, Handshake, UpstreamConnection
+from smartgw.transport.upstream.http1_client import ForwardSigner, KeyHandshake, UpstreamConnection
 from smartgw.transport.upstream.issue_clock import IssueClock
 from smartgw_hosts.http.heads import HeaderClassifier, HeadLimits
 from smartgw_hosts.http.tls_client import TlsClient
-from smartgw_hosts.ownership.clusters import Gateway
+from smartgw_hosts.ownership.clusters import GatewayAddress
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import (
     AddressRefused,
@@ -90,7 +90,7 @@ class ConnectFailed(Exception):
 
 
 class HostHandshake:
-    """The handshake in which a host proves its key. See `http1_client.Handshake`."""
+    """The handshake in which a host proves its key. See `http1_client.KeyHandshake`."""
 
     def __init__(self, challenge: Challenge, request_bytes: bytes) -> None:
         self._challenge = challenge
@@ -214,9 +214,9 @@ class Dialer:
 
     async def dial_gateway(
         self,
-        gateway: Gateway,
+        gateway: GatewayAddress,
         tls: ssl.SSLContext | None,
-        handshake: Handshake,
+        handshake: KeyHandshake,
         signer: ForwardSigner,
     ) -> UpstreamConnection:
         """Open a verified connection to a gateway of the directory.
@@ -502,7 +502,7 @@ class Dialer:
     def _connection(
         self,
         names: HeaderClassifier,
-        handshake: Handshake | None,
+        handshake: KeyHandshake | None,
         proven: VerdictFuture,
         signer: ForwardSigner | None = None,
     ) -> UpstreamConnection:

@@ -65,7 +65,7 @@ _BUSY: Final[State] = State.BUSY
 _CLOSED: Final[State] = State.CLOSED
 
 
-class Handshake(Protocol):
+class KeyHandshake(Protocol):
     """The first request on a new connection, whose response proves the other side's key."""
 
     def build_request(self, transport: asyncio.Transport) -> bytes | Verdict:
@@ -116,7 +116,7 @@ class ConnectionOwner(ABC):
 
 
 class HandshakeResponse:
-    """Buffers the response to a `Handshake`."""
+    """Buffers the response to a `KeyHandshake`."""
 
     __slots__ = ("_bounds", "_buffer", "_end", "_names")
 
@@ -212,7 +212,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         checker: DeadlineChecker,
         bounds: HeadLimits,
         names: HeaderClassifier,
-        handshake: Handshake | None,
+        handshake: KeyHandshake | None,
         on_proof: Callable[["UpstreamConnection", Verdict], None],
         on_lost: Callable[[], None],
         signer: ForwardSigner | None = None,

@@ -21,7 +21,7 @@ from smartgw.routing.clusters.forward_tokens import (
     Keyring,
     TokenSigner,
 )
-from smartgw.routing.clusters.peer_hello import PATH, Handshake, finish, hello
+from smartgw.routing.clusters.peer_hello import PATH, HelloResult, finish, hello
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.rules.document import HostSubset
@@ -33,7 +33,7 @@ from smartgw.transport.upstream.http1_client import ForwardSigner, UpstreamConne
 from smartgw.transport.upstream.pool import REASON_FOR_PROOF, ExchangePool, PoolEndpoint, Pools
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.ownership.clusters import Cluster, Gateway
+from smartgw_hosts.ownership.clusters import DirectoryCluster, GatewayAddress
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.system import use_bbr_if_distant
@@ -67,8 +67,8 @@ class PeerHandshake(ForwardSigner):
 
     def __init__(
         self,
-        cluster: Cluster,
-        gateway: Gateway,
+        cluster: DirectoryCluster,
+        gateway: GatewayAddress,
         keyring: Keyring,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
@@ -107,7 +107,7 @@ class PeerHandshake(ForwardSigner):
             )
             return Verdict(Proof.BAD_STATUS, f"status {status}{hint if status == 404 else ''}")
         result = finish(body.strip(), self._keyring, self._cluster.id, self._nonce)
-        if not isinstance(result, Handshake):
+        if not isinstance(result, HelloResult):
             return Verdict(
                 Proof.BAD_SIGNATURE,
                 f"the peer failed to prove that it holds its cluster's key: {result.value}",
@@ -237,7 +237,7 @@ class GatewayEndpoint(PoolEndpoint):
 
     __slots__ = ("failing", "gateway", "probed", "probing", "window")
 
-    def __init__(self, pool: "PeerPool", gateway: Gateway) -> None:
+    def __init__(self, pool: "PeerPool", gateway: GatewayAddress) -> None:
         super().__init__(pool)
         self.gateway = gateway
         self.failing = ""
@@ -265,7 +265,11 @@ class PeerPool(ExchangePool):
     )
 
     def __init__(
-        self, peer_pools: "PeerPools", cluster: Cluster, keyring: Keyring, excluded: frozenset[str]
+        self,
+        peer_pools: "PeerPools",
+        cluster: DirectoryCluster,
+        keyring: Keyring,
+        excluded: frozenset[str],
     ) -> None:
         super().__init__(peer_pools.pools, cluster_id=cluster.id)
         self.excluded = excluded
@@ -540,7 +544,7 @@ class PeerPool(ExchangePool):
 
     # ---- directory changes ----
 
-    def update(self, cluster: Cluster, keyring: Keyring) -> None:
+    def update(self, cluster: DirectoryCluster, keyring: Keyring) -> None:
         """Apply a new list of clusters.
 
         Connections to removed gateways, or with removed keys, finish their requests and get no new
@@ -630,7 +634,7 @@ class PeerPools:
         self.siblings = SiblingTable({})
         self._own_id = ""
         self._pools_by_cluster: dict[str, PeerPool] = {}
-        self._peers: Mapping[str, Cluster] = {}
+        self._peers: Mapping[str, DirectoryCluster] = {}
         self._keyring: Keyring | None = None
         self.tls = pinned_tls.pinned_client_context()
 

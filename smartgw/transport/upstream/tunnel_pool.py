@@ -49,7 +49,7 @@ _MAX_MISSED_PINGS_WITH_REQUESTS: Final = 6
 turn a ten-second gap in the network into 20 seconds of silence after the first PING.
 """
 _SILENT_SECONDS: Final = PING_SECONDS + _REPLY_SECONDS + 1
-"""The age of `TunnelClient.heard_at` at which a host has certainly missed a PING."""
+"""The age of `TunnelHttp2Client.heard_at` at which a host has certainly missed a PING."""
 _TIMER_SLACK: Final = 0.01
 """Timers may fire slightly early."""
 _HANDSHAKE_TIMEOUT: Final = 10.0
@@ -61,20 +61,20 @@ _BACKLOG_SECONDS: Final = 0.25
 _REPLICAS_PATH: Final = b"/.well-known/smartgw/replicas"
 
 
-class TunnelOwner(ClientOwner, Protocol):
+class TunnelEvents(ClientOwner, Protocol):
     """Receives the events of a tunnel. Implemented by the pool of its host."""
 
-    def joined(self, tunnel: "TunnelClient") -> None:
+    def joined(self, tunnel: "TunnelHttp2Client") -> None:
         """Start using a tunnel that has become ready for requests."""
 
     def check_tunnels(self) -> None:
         """Handle a tunnel that no longer accepts requests."""
 
-    def on_unresponsive(self, tunnel: "TunnelClient") -> None:
+    def on_unresponsive(self, tunnel: "TunnelHttp2Client") -> None:
         """Handle a host that does not answer a PING while requests are waiting."""
 
 
-class TunnelClient(Http2Client):
+class TunnelHttp2Client(Http2Client):
     """A tunnel. The host receives the list of replicas first, and requests only after it responds.
 
     Attributes:
@@ -123,7 +123,7 @@ class TunnelClient(Http2Client):
     def __init__(
         self,
         connection: VerifiedConnection,
-        owner: TunnelOwner,
+        owner: TunnelEvents,
         admitted: AdmittedTunnel,
         windows: WindowBudget,
         replicas: bytes,
@@ -202,7 +202,7 @@ class TunnelClient(Http2Client):
         is_downloading = self.loop.time() < self._backlog_until
         return len(self.streams) > self.own_streams and (self._write_paused or is_downloading)
 
-    def is_less_loaded_than(self, other: "TunnelClient") -> bool:
+    def is_less_loaded_than(self, other: "TunnelHttp2Client") -> bool:
         """Compare by whether a stream is free, then by backlog, and then by open streams."""
         if (self.free_streams > 0) != (other.free_streams > 0):
             return self.free_streams > 0
@@ -228,7 +228,7 @@ class TunnelClient(Http2Client):
         """The number of streams that the host still allows."""
         return self._max_streams - len(self.streams)
 
-    def container_stream(self, pool: "ContainerPool") -> "ContainerStream":
+    def container_stream(self, pool: "TunneledContainerPool") -> "ContainerStream":
         """Return a stream for a request to a container. Call `can_open_stream` first."""
         return ContainerStream(self, self._h2, pool)
 
@@ -468,7 +468,7 @@ class ControlStream(ClientStream):
 
     __slots__ = ("_tunnel",)
 
-    def __init__(self, tunnel: TunnelClient, h2: http2_library.Connection) -> None:
+    def __init__(self, tunnel: TunnelHttp2Client, h2: http2_library.Connection) -> None:
         super().__init__(tunnel, h2)
         self._tunnel = tunnel
 
@@ -503,7 +503,7 @@ class InventoryStream(ControlStream):
 
     __slots__ = ("_body",)
 
-    def __init__(self, tunnel: TunnelClient, h2: http2_library.Connection) -> None:
+    def __init__(self, tunnel: TunnelHttp2Client, h2: http2_library.Connection) -> None:
         super().__init__(tunnel, h2)
         self._body = bytearray()
 
@@ -536,7 +536,7 @@ class ContainerStream(ClientStream):
     __slots__ = ("_pool", "holder")
 
     def __init__(
-        self, tunnel: TunnelClient, h2: http2_library.Connection, pool: "ContainerPool"
+        self, tunnel: TunnelHttp2Client, h2: http2_library.Connection, pool: "TunneledContainerPool"
     ) -> None:
         super().__init__(tunnel, h2)
         self.speaks_grpc = pool.http2
@@ -593,11 +593,11 @@ class TunnelPool(StreamPool):
     def __init__(self, pools: Pools, host: HostEntry) -> None:
         super().__init__(pools, host)
         self.tunneled = True
-        self.blocked: dict[ContainerPool, None] = {}
-        self.containers: dict[ContainerPool, None] = {}
+        self.blocked: dict[TunneledContainerPool, None] = {}
+        self.containers: dict[TunneledContainerPool, None] = {}
         self.share = FairShare()
         self._shares: Shares[ClientStream] = Shares()
-        self._tunnels: dict[TunnelClient, None] = {}
+        self._tunnels: dict[TunnelHttp2Client, None] = {}
         self._heard_at = 0.0  # on the tunnels that have closed
         self._reconnect_deadline = 0.0
         self._await_reconnect(pools.tunnels_due)
@@ -628,7 +628,7 @@ class TunnelPool(StreamPool):
         missed_ping = 0 < heard_at <= self.pools.loop.time() - _SILENT_SECONDS
         return missed_ping or (self.is_disconnected() and not self.is_reconnecting())
 
-    def agent_tunnels(self) -> list[TunnelClient]:
+    def agent_tunnels(self) -> list[TunnelHttp2Client]:
         """Return the tunnels that accept requests for containers."""
         return [tunnel for tunnel in self._tunnels if tunnel.agent and tunnel.is_usable]
 
@@ -659,7 +659,7 @@ class TunnelPool(StreamPool):
     def open_stream(self, exchange: Exchange) -> ClientStream | None:
         """Return a stream on the least loaded tunnel, or None if the app may not have one."""
         while True:
-            best: TunnelClient | None = None
+            best: TunnelHttp2Client | None = None
             for tunnel in self._tunnels:
                 if tunnel.has_stream and (best is None or tunnel.is_less_loaded_than(best)):
                     best = tunnel
@@ -713,11 +713,11 @@ class TunnelPool(StreamPool):
 
     # ---- tunnels ----
 
-    def add(self, tunnel: TunnelClient) -> None:
+    def add(self, tunnel: TunnelHttp2Client) -> None:
         """Add a new tunnel that is not ready for requests yet."""
         self._tunnels[tunnel] = None
 
-    def joined(self, tunnel: TunnelClient) -> None:
+    def joined(self, tunnel: TunnelHttp2Client) -> None:
         """Start using a new tunnel, and drain the tunnels from the host's earlier processes."""
         self._set_state(suspect=False, error="")
         for other in list(self._tunnels):
@@ -782,7 +782,7 @@ class TunnelPool(StreamPool):
             tunnel.check_liveness(now, self.pools.silence)
         return now + self.pools.probe_after
 
-    def on_unresponsive(self, tunnel: TunnelClient) -> None:
+    def on_unresponsive(self, tunnel: TunnelHttp2Client) -> None:
         """Retry the requests of an unresponsive tunnel elsewhere, where that is safe."""
         if self.deprioritize():
             self._update_containers()
@@ -802,7 +802,7 @@ class TunnelPool(StreamPool):
             self._update_containers()
 
 
-class ContainerPool(StreamPool):
+class TunneledContainerPool(StreamPool):
     """The requests to one container, which travel on its agent's tunnels.
 
     Load, failures and the request limit are the container's own. The streams that the agent allows
@@ -856,8 +856,8 @@ class ContainerPool(StreamPool):
                 return tunnel.container_stream(self)
         return None
 
-    def _next_tunnel(self) -> TunnelClient | None:
-        best: TunnelClient | None = None
+    def _next_tunnel(self) -> TunnelHttp2Client | None:
+        best: TunnelHttp2Client | None = None
         free = 0
         max_requests = 0
         for tunnel in self._agent.agent_tunnels():
@@ -954,4 +954,4 @@ def create_tunnel_pool(pools: Pools, host: HostEntry) -> HostPool:
         return TunnelPool(pools, host)
     agent = pools.matching_pool(HostEntry(agent_id, TUNNEL, host.key, weight=1))
     assert isinstance(agent, TunnelPool)
-    return ContainerPool(pools, host, agent, name)
+    return TunneledContainerPool(pools, host, agent, name)

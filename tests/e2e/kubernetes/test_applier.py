@@ -15,13 +15,13 @@ from smartgw.kubernetes.admin_client import AdminClient
 from smartgw.kubernetes.applier import Applier
 from smartgw.kubernetes.model import (
     CONTROLLER_NAME,
+    ApplyOutcome,
     Certificate,
     IngressClass,
-    Outcome,
-    Policy,
     Port,
     Source,
     Translation,
+    TranslationSettings,
 )
 from smartgw.kubernetes.translation import translate
 from tests.support.config_changes import apply, call
@@ -68,7 +68,7 @@ class Side:
 
     def __init__(self, gateway: Gateway) -> None:
         self.gateway = gateway
-        self.policy = Policy(
+        self.policy = TranslationSettings(
             classes={"ours": IngressClass(address="shared")}, base_domains=(BASE_DOMAIN,)
         )
         self.restart()
@@ -77,7 +77,7 @@ class Side:
         client = ApiClient(ApiEndpoint(f"127.0.0.1:{self.gateway.internal_port}"))
         self.applier = Applier(AdminClient(lambda: client), holder=self.gateway.cluster.cluster_id)
 
-    def sync(self, *objects: Object, refresh: bool = True) -> Outcome:
+    def sync(self, *objects: Object, refresh: bool = True) -> ApplyOutcome:
         """Make these the cluster's objects."""
         if refresh:
             apply(self.gateway)  # waits for the other cluster's writes
@@ -89,7 +89,7 @@ class Side:
         apply(self.gateway)
         return outcome
 
-    def apply(self, translation: Translation) -> Outcome:
+    def apply(self, translation: Translation) -> ApplyOutcome:
         return asyncio.run(self.applier.apply(translation, self.policy))
 
     def etags(self) -> dict[str, str]:
@@ -128,7 +128,7 @@ def ingress(
     }
 
 
-def reasons(outcome: Outcome) -> dict[str, str]:
+def reasons(outcome: ApplyOutcome) -> dict[str, str]:
     return {source.name: verdict.reason for source, verdict in outcome.failures.items()}
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from smartgw.kubernetes.compiler import DesiredApp, compile_backend, compile_site
 from smartgw.kubernetes.ingress import translate_ingresses
-from smartgw.kubernetes.model import DEFAULT_TENANT, Backend, IngressClass, Policy
+from smartgw.kubernetes.model import DEFAULT_TENANT, Backend, IngressClass, TranslationSettings
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.dns.system_resolver import (
     NEEDS_ROOT,
@@ -115,7 +115,7 @@ class Site:
         self._objects.append(ingress(name, paths, annotations, host=self.hostname, **options))
 
     def serve(self, *others: Object) -> None:
-        policy = Policy(classes={CLASS_NAME: IngressClass(address="shared")})
+        policy = TranslationSettings(classes={CLASS_NAME: IngressClass(address="shared")})
         [site] = translate_ingresses(objects_of([*self._objects, *others]), policy).sites
         desired = compile_site(site, policy)
         assert not desired.failures

@@ -20,10 +20,10 @@ from smartgw.kubernetes.connection import connect_pinned
 from smartgw.kubernetes.ingress_classes import read_classes
 from smartgw.kubernetes.model import (
     IngressClass,
-    Policy,
     Port,
     Source,
     Translation,
+    TranslationSettings,
 )
 from smartgw.kubernetes.translation import translate
 from smartgw.machine.supervisor.token_store import TokenSharing
@@ -45,7 +45,7 @@ from tests.support.upstreams import Upstream
 
 API = f"https://api.{DOMAIN}"
 TENANTS = {"shop": "acme", "rival": "guest"}
-POLICY = Policy(
+POLICY = TranslationSettings(
     classes={CLASS_NAME: IngressClass(address="shared")}, tenants=TENANTS, base_domains=(DOMAIN,)
 )
 ALLOWLIST = {"whitelist-source-range": "192.0.2.0/24"}
@@ -65,7 +65,7 @@ class Controller:
         token = (self.store / "controller").read_text().strip()
         return ApiClient(ApiEndpoint(API, token, connect=connect))
 
-    def sync(self, *items: Object, policy: Policy = POLICY) -> dict[str, str]:
+    def sync(self, *items: Object, policy: TranslationSettings = POLICY) -> dict[str, str]:
         """Make these the cluster's objects, and return the problem of each refused one."""
         asyncio.run(self.applier.refresh())
         services = [service("web", namespace) for namespace in (*TENANTS, "hr")]

@@ -18,7 +18,7 @@ from smartgw.features.apps.access_policy import LlmSpec
 from smartgw.features.traffic.feature import TrafficFeature
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.settings.core import AuthConfig
-from smartgw.telemetry.recent_requests import RecentRequest
+from smartgw.telemetry.recent_requests import FinishedRequest
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.api.fakes import REJECTED_EXPLANATION, FakeGateway, FakeHost
 from tests.support.api.server import serving
@@ -370,7 +370,7 @@ async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> 
     request_details = ("203.0.113.7", "GET", "shop.smart-app.test", "/")
     gateway.monitor.requests.add(
         [
-            RecentRequest(
+            FinishedRequest(
                 "app_error",
                 "4be1-2a",
                 1.0,
@@ -525,10 +525,10 @@ async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
     request_details = ("203.0.113.7", "GET", "shop.smart-app.test", "/cart")
     gateway.monitor.requests.add(
         [
-            RecentRequest(
+            FinishedRequest(
                 "no_upstream", "4be1-2a", 1.0, 0.25, *request_details, 503, "shop", "", "", "", 1
             ),
-            RecentRequest(
+            FinishedRequest(
                 "no_upstream", "4be1-2b", 2.0, 0.25, *request_details, 503, "shop", "", "", "", 1
             ),
         ]

@@ -23,7 +23,7 @@ from smartgw.machine.ports import check_listen_ports
 from smartgw.machine.supervisor import address_change, config, nat
 from smartgw.machine.supervisor.address_change import GRACE_SECONDS, AddressFollower
 from smartgw.machine.supervisor.plan import MachinePlan
-from smartgw.machine.supervisor.steps import LocalMachine, Services
+from smartgw.machine.supervisor.steps import LocalMachine, SupervisedServices
 from tests.support.programs import run
 
 OLD = "10.0.0.5"
@@ -40,7 +40,7 @@ class Rig:
         self.membership = create_first_machine(self.directory, plan, installation, cluster="east")
         self.record = self.membership.machines[0]
         self.follower = AddressFollower(self.membership, self.record)
-        self.services = create_autospec(Services, instance=True)
+        self.services = create_autospec(SupervisedServices, instance=True)
         self.nats_has_moved = True
         self.interfaces = {OLD, NEW, "127.0.0.1", "127.0.0.2"}
 

@@ -32,7 +32,7 @@ from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.proxy.limits.shared_counters import SharedCounters
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.telemetry.counters import Counters
 from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.nats_machines import Processes
@@ -47,7 +47,7 @@ LIMIT = 1_000
 def meter_at(path: Path) -> Meter:
     counters = Counters()
     target = RedisTarget("standalone", (RedisAddress(path=str(path)),))
-    meter = Meter(Table(Span.of(60), 1_000), counters)
+    meter = Meter(WindowTable(Span.of(60), 1_000), counters)
     meter.app_store = BudgetCounters(SharedCounters(target, "east", 1, 60, counters), WAIT_TIMEOUT)
     return meter
 

@@ -82,7 +82,7 @@ PURE_PARTS = {
     "smartgw.telemetry.recent_requests.OK",
     "smartgw.telemetry.recent_requests.RULE_REFUSED",
     "smartgw.telemetry.recent_requests.SLOW_REQUEST_SECONDS",
-    "smartgw.telemetry.recent_requests.RecentRequest",
+    "smartgw.telemetry.recent_requests.FinishedRequest",
     "smartgw.telemetry.recent_requests.RecentRequestLog",
     "smartgw.transport.exchange.PricedCall",
     "smartgw.transport.exchange.CallCost",

@@ -18,7 +18,7 @@ from smartgw.proxy.plugins.python.process import PythonProcess
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import Exchange
-from smartgw.transport.upgrade import Relay
+from smartgw.transport.upgrade import UpgradeRelay
 from smartgw_hosts.http.heads import HeadLimits
 from tests.support.cases.models import Client
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
@@ -101,7 +101,7 @@ async def test_long_lived_connections_leave_room_for_other_tenants(
         )
         gateway.put_app("shop", "quiet")
         gateway.put_app("chat", "noisy")
-        relays: list[Relay] = []
+        relays: list[UpgradeRelay] = []
         for _ in range(100):
             exchange = start(gateway, "chat")
             if await gateway.outcome(exchange) != ADMITTED:

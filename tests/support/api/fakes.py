@@ -39,7 +39,7 @@ from smartgw.features.hosts.status import host_sections, hosts_by_state
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.settings.core import AuthConfig, RateLimitsConfig, Settings
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import StateStore
@@ -139,7 +139,7 @@ SETTINGS = Settings.model_validate(
 
 def memory_meter() -> Meter:
     """Return a meter for a single process."""
-    return Meter(Table(Span.of(60), 1_000), Counters())
+    return Meter(WindowTable(Span.of(60), 1_000), Counters())
 
 
 @dataclass(slots=True)

@@ -12,8 +12,8 @@ from smartgw.base.jwks import parse_keys
 from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.proxy.auth.api_keys import ApiKey, parse_key_id, scopes_allow, verify_key
 from smartgw.proxy.auth.jwt import (
+    CredentialRefusal,
     Issuer,
-    Refusal,
     Role,
     authorize_consumer,
     to_caller_refusal,
@@ -92,7 +92,7 @@ def tokens(file: Path) -> Iterator[Outcome]:
         caller = verify_token(case["token"], issuers, now=case["now"], skew=SKEW)
         result = (
             to_caller_refusal(caller)
-            if isinstance(caller, Refusal)
+            if isinstance(caller, CredentialRefusal)
             else authorize_consumer(caller, access, optional=False)
         )
         if isinstance(result, CallerRefusal):

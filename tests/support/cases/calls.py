@@ -17,7 +17,7 @@ from smartgw.features.models.data.usage import UsageReader, is_event_stream, set
 from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused, outcome
 from smartgw.proxy.limits.meter import to_redis_check
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.routing.access_policy import UnitBudgets
 from tests.support.cases.files import Outcome, lines
 from tests.support.cases.reasons import with_current_reason
@@ -112,7 +112,7 @@ class BudgetSteps:
     """Runs a case against in-memory budgets or real Valkey, using the case's clock."""
 
     def __init__(self, case: Mapping[str, Any], script: Script | None) -> None:
-        self._memory = MemoryBudgets(Table(Span.of(60), 1_000))
+        self._memory = MemoryBudgets(WindowTable(Span.of(60), 1_000))
         self._script = script
         self._case = case
         self._limits = case["budgets"]

@@ -18,7 +18,7 @@ from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.requested_model import is_form, requested_model
 from smartgw.features.models.data.salts import salts_of
-from smartgw.routing.clusters.retries import RULES, Failure, Replay, RequestKind, may_retry
+from smartgw.routing.clusters.retries import RULES, AttemptFailure, Replay, RequestKind, may_retry
 from smartgw.routing.model_catalog import AppAvailability, Deployment, candidates
 from smartgw.routing.tunnels import HandshakeNonce
 from smartgw.telemetry.outcomes import outcome_of
@@ -36,9 +36,9 @@ _NAMES = HeaderClassifier(lambda _: PASS)
 _READS = ("GET", "HEAD", "OPTIONS")
 _FAILURES = {
     **dict.fromkeys(
-        ("no_stream", "unsent", "goaway_lower", "refused_stream"), Failure.TUNNEL_REFUSED
+        ("no_stream", "unsent", "goaway_lower", "refused_stream"), AttemptFailure.TUNNEL_REFUSED
     ),
-    **dict.fromkeys(("lost", "reset_internal", "reset_cancel"), Failure.TUNNEL_LOST),
+    **dict.fromkeys(("lost", "reset_internal", "reset_cancel"), AttemptFailure.TUNNEL_LOST),
 }
 
 
@@ -132,7 +132,8 @@ def retries(file: Path) -> Iterator[Outcome]:
         elif method in _READS:
             found = "502"
         else:
-            found = f"502:{'none' if failure is Failure.TUNNEL_REFUSED and began == 'no' else left}"
+            never_sent = failure is AttemptFailure.TUNNEL_REFUSED and began == "no"
+            found = f"502:{'none' if never_sent else left}"
         yield f"{request} {event}: {description}", then, found
 
 

@@ -12,7 +12,11 @@ from contextlib import contextmanager
 import pytest
 import uvloop
 
-from smartgw.features.hosts.tunnels.admission import Admission, TunnelTrust, authorize_handshake
+from smartgw.features.hosts.tunnels.admission import (
+    AcceptedTunnel,
+    TunnelTrust,
+    authorize_handshake,
+)
 from smartgw.routing.tunnels import HandshakeNonce
 from smartgw_hosts.http.heads import PASS, HeaderClassifier, HeadLimits, parse_request
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -56,7 +60,7 @@ class FakeTunnelGateway:
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.listener.settimeout(WAIT_TIMEOUT)
         self.replica = "0123456789abcdef"
-        self.admissions: list[Admission] = []
+        self.admissions: list[AcceptedTunnel] = []
         self._accepted: AcceptedConnection | None = None
 
     @property
@@ -78,7 +82,7 @@ class FakeTunnelGateway:
         accepted.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body), body)
         return accepted, greeting
 
-    def admit(self) -> tuple[AcceptedConnection, Admission]:
+    def admit(self) -> tuple[AcceptedConnection, AcceptedTunnel]:
         """Accept a connection and validate its handshake."""
         accepted, greeting = self.greet()
         length = handshake_length(parse_request(accepted.request_head(), _NAMES, HeadLimits()))

@@ -19,9 +19,9 @@ from smartgw.kubernetes.admin_client import AdminClient
 from smartgw.kubernetes.applier import Applier
 from smartgw.kubernetes.compiler import backend_id
 from smartgw.kubernetes.ingress_status import IngressStatuses
-from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, Outcome, Policy
+from smartgw.kubernetes.model import CONTROLLER_NAME, ApplyOutcome, Backend, TranslationSettings
 from smartgw.kubernetes.objects import parse
-from smartgw.kubernetes.status import Statuses
+from smartgw.kubernetes.status import ObjectStatuses
 from smartgw.kubernetes.translation import translate
 from smartgw_hosts.containers.kubernetes.backends import find_port
 from smartgw_hosts.containers.model import Container
@@ -114,13 +114,13 @@ class LocalTarget(Target):
         if not self._changed:
             return
         self._changed = False
-        policy = Policy(
+        policy = TranslationSettings(
             base_domains=(BASE_DOMAIN,),
             site_tenants=self._applier.site_tenants(),
             site_certificates=self._applier.site_certificates(),
         )
         translation = translate(objects_of(self._items.values()), policy)
-        outcome = Outcome(pending=True)
+        outcome = ApplyOutcome(pending=True)
         while outcome.pending:
             applying = self._applier.apply(translation, policy)
             outcome = asyncio.run_coroutine_threadsafe(applying, self._loop).result()
@@ -135,7 +135,7 @@ class LocalTarget(Target):
             self._containers |= {item.app: item for item in self._containers_of(backend)}
         if self._containers != known:
             self._agent.publish(*self._containers.values())
-        statuses = Statuses(
+        statuses = ObjectStatuses(
             translation,
             outcome,
             addresses={port.owner: (_ADDRESS,) for port in translation.ports},

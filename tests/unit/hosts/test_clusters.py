@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from smartgw_hosts.ownership.clusters import (
     MAX_BYTES,
     MAX_CLUSTERS,
-    Cluster,
     ClusterList,
     ClusterListReason,
     ClusterState,
-    Gateway,
+    DirectoryCluster,
+    GatewayAddress,
     ListRefused,
     epoch,
     owner,
@@ -60,18 +60,18 @@ def test_all_cluster_fields_are_parsed() -> None:
         )
     )
     assert found.clusters == (
-        Cluster(
+        DirectoryCluster(
             "eu",
-            (Gateway("https://10.0.0.1:8443", "10.0.0.1", 8443),),
+            (GatewayAddress("https://10.0.0.1:8443", "10.0.0.1", 8443),),
             (key(1),),
             ClusterState.ACTIVE,
             plain=False,
         ),
-        Cluster(
+        DirectoryCluster(
             "us",
             (
-                Gateway("http://[2001:db8::1]:80", "2001:db8::1", 80),
-                Gateway("http://gw.example-1:80", "gw.example-1", 80),
+                GatewayAddress("http://[2001:db8::1]:80", "2001:db8::1", 80),
+                GatewayAddress("http://gw.example-1:80", "gw.example-1", 80),
             ),
             (key(2), key(3)),
             ClusterState.DRAINING,

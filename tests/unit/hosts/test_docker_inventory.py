@@ -11,7 +11,7 @@ from smartgw_hosts.containers.docker_inventory import (
     STOP_TIMEOUT,
     AgentLocation,
     Details,
-    Endpoint,
+    NetworkEndpoint,
     build_inventory,
     own_container_id,
 )
@@ -21,8 +21,8 @@ from smartgw_hosts.containers.model import Inventory
 STARTED_AT = 1000.0
 MACHINE = AgentLocation()
 ROOTLESS = AgentLocation(isolated=True)
-ON_FRONT = AgentLocation(networks={"site_front": Endpoint("10.2.0.9", "10.2.0.1")})
-ELSEWHERE = AgentLocation(networks={"other": Endpoint("10.9.0.9", "10.9.0.1")})
+ON_FRONT = AgentLocation(networks={"site_front": NetworkEndpoint("10.2.0.9", "10.2.0.1")})
+ELSEWHERE = AgentLocation(networks={"other": NetworkEndpoint("10.9.0.9", "10.9.0.1")})
 
 
 def details(

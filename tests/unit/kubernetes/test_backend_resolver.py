@@ -8,14 +8,16 @@ import pytest
 
 from smartgw.kubernetes.backend_tls import TlsPolicies
 from smartgw.kubernetes.backends import BackendResolver, connections
-from smartgw.kubernetes.model import Backend, BackendOptions, Policy
+from smartgw.kubernetes.model import Backend, BackendOptions, TranslationSettings
 from smartgw.kubernetes.objects import Objects
 from smartgw.kubernetes.references import Invalid
 from smartgw_hosts.containers.kubernetes.backends import Connection, encode_backends, parse_backends
 from smartgw_hosts.containers.model import BackendTls
 from tests.support.kubernetes.ingresses import Object, objects_of, service
 
-POLICY = Policy(tenants={"rival": "rival"}, external_networks=(ip_network("10.0.0.0/24"),))
+POLICY = TranslationSettings(
+    tenants={"rival": "rival"}, external_networks=(ip_network("10.0.0.0/24"),)
+)
 
 
 def tls_policy(name: str, section: str | None = None, **validation: Any) -> Object:

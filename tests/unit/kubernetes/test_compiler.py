@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from smartgw.kubernetes.compiler import DesiredApp, backends_in, compile_site, site_id
-from smartgw.kubernetes.model import Backend, Match, Policy, Rule, Site, Source, plugin
+from smartgw.kubernetes.model import Backend, Match, Rule, Site, Source, TranslationSettings, plugin
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.routing.rules.table import FoundRoute, RouteTable
@@ -25,7 +25,7 @@ def rule(name: str, path: str, *plugins: str, created: str = "", exact: bool = F
 
 
 def compiled(*rules: Rule) -> DesiredApp:
-    return compile_site(Site(None, "shop.example", "default", rules), Policy())
+    return compile_site(Site(None, "shop.example", "default", rules), TranslationSettings())
 
 
 def outcomes(app: DesiredApp, *paths: str) -> list[str]:

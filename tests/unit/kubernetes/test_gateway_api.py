@@ -14,16 +14,16 @@ from smartgw.kubernetes.gateway_api import SUPPORTED_FEATURES
 from smartgw.kubernetes.gateways import listener_name
 from smartgw.kubernetes.model import (
     CONTROLLER_NAME,
+    ApplyOutcome,
     Backend,
     Match,
-    Outcome,
-    Policy,
+    ObjectCondition,
     Rule,
     Source,
-    Verdict,
+    TranslationSettings,
 )
 from smartgw.kubernetes.objects import parse
-from smartgw.kubernetes.status import Statuses
+from smartgw.kubernetes.status import ObjectStatuses
 from smartgw.kubernetes.translation import translate
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from smartgw_hosts.protocol.ids import ID_PATTERN
@@ -32,7 +32,7 @@ from tests.support.kubernetes.scenarios import Object, base_objects, expand
 from tests.support.paths import REPO
 
 NOW = datetime(2027, 1, 31, 12, tzinfo=UTC)
-TENANTS = Policy(tenants={"site": "acme", "jobs": "globex"})
+TENANTS = TranslationSettings(tenants={"site": "acme", "jobs": "globex"})
 
 
 def expanded(short: Object) -> Object:
@@ -45,7 +45,11 @@ BASE = [expanded(short) for short in base_objects()]
 class Cluster:
     """The translation of the base objects and some others, which are listed oldest first."""
 
-    def __init__(self, *objects: Object, policy: Policy = Policy()) -> None:  # noqa: B008
+    def __init__(
+        self,
+        *objects: Object,
+        policy: TranslationSettings = TranslationSettings(),  # noqa: B008
+    ) -> None:
         items = [expanded(short) for short in objects]
         for age, item in enumerate(items):
             item["metadata"] |= {
@@ -63,7 +67,7 @@ class Cluster:
     def routes(self, hostname: str = "*") -> list[str]:
         return [rule.source.name for rule in self.rules(hostname)]
 
-    def verdict(self, name: str, kind: str, scope: str | int | None = None) -> Verdict:
+    def verdict(self, name: str, kind: str, scope: str | int | None = None) -> ObjectCondition:
         (found,) = (
             entry
             for entry in self.translation.verdicts
@@ -81,14 +85,14 @@ class Cluster:
         name: str,
         current: Mapping[str, Any] | None = None,
         *,
-        outcome: Outcome | None = None,
+        outcome: ApplyOutcome | None = None,
         addresses: Sequence[str] = ("192.0.2.1",),
         now: datetime = NOW,
     ) -> Any:
         ports = dict.fromkeys(self.translation.ports, 10_000)
-        statuses = Statuses(
+        statuses = ObjectStatuses(
             self.translation,
-            outcome or Outcome(ports=ports),
+            outcome or ApplyOutcome(ports=ports),
             addresses=dict.fromkeys(self.translation.listeners, addresses),
             now=now,
         )
@@ -300,7 +304,7 @@ def test_a_gateway_with_an_unsupported_field_serves_nothing(fields: Object, reas
 
 
 def test_a_gateway_passes_on_what_the_operator_allows() -> None:
-    policy = Policy(
+    policy = TranslationSettings(
         gateway_annotations=("lb.test/*",), gateway_labels=("*",), gateway_addresses=("10.0.0.0/8",)
     )
     allowed = {"annotations": {"lb.test/internal": "true"}, "labels": {"pool": "lan"}}
@@ -450,7 +454,7 @@ def test_only_a_change_of_status_moves_the_transition_time() -> None:
 
 
 def test_an_exhausted_pool_is_reported() -> None:
-    status = Cluster(gateway()).status("main", outcome=Outcome())
+    status = Cluster(gateway()).status("main", outcome=ApplyOutcome())
     assert reasons(status)["Programmed"] == "False/NoResources"
     assert reasons(status["listeners"][0])["Programmed"] == "False/Pending"
 
@@ -458,7 +462,7 @@ def test_an_exhausted_pool_is_reported() -> None:
 def test_a_route_that_cannot_be_applied_is_not_accepted_or_counted() -> None:
     cluster = Cluster(gateway(), route("r"))
     source = cluster.observed["r"].manifest.source
-    outcome = Outcome(failures={source: rejection(source, "Conflicted", "west differs")})
+    outcome = ApplyOutcome(failures={source: rejection(source, "Conflicted", "west differs")})
     (parent,) = cluster.status("r", outcome=outcome)["parents"]
     assert reasons(parent)["Accepted"] == "False/Conflicted"
     assert cluster.status("main", outcome=outcome)["listeners"][0]["attachedRoutes"] == 0

@@ -11,7 +11,7 @@ from smartgw.cli import main
 from smartgw.kubernetes.annotations import PREFIX
 from smartgw.kubernetes.importer.items import read_items
 from smartgw.kubernetes.importer.report import report
-from smartgw.kubernetes.model import CONTROLLER_NAME, Policy
+from smartgw.kubernetes.model import CONTROLLER_NAME, TranslationSettings
 from smartgw.kubernetes.objects import KINDS
 from smartgw.kubernetes.translation import translate
 from tests.support.kubernetes.ingresses import objects_of
@@ -303,7 +303,7 @@ def test_the_controller_closes_a_route_until_its_envoy_guard_is_replaced(
             item("Service", "app", {"ports": [{"port": 80}]}),
             item(kind, "old", spec | target, namespace=namespace),
         ]
-        policy = Policy(named_policies={("default", "staff"): False})
+        policy = TranslationSettings(named_policies={("default", "staff"): False})
         (site,) = translate(objects_of([*items, gateway(), wiki]), policy).sites
         return bool(site.rules[0].targets)
 

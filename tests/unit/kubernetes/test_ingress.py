@@ -10,7 +10,14 @@ from smartgw.kubernetes import limits
 from smartgw.kubernetes.compiler import compile_site, rejection
 from smartgw.kubernetes.ingress import missing_secrets, translate_ingresses
 from smartgw.kubernetes.ingress_status import IngressStatuses
-from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, IngressClass, Outcome, Policy, Site
+from smartgw.kubernetes.model import (
+    CONTROLLER_NAME,
+    ApplyOutcome,
+    Backend,
+    IngressClass,
+    Site,
+    TranslationSettings,
+)
 from smartgw.kubernetes.objects import parse
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.regex import MAX_REGEXES
@@ -29,7 +36,9 @@ from tests.support.kubernetes.ingresses import (
     tls_secret,
 )
 
-POLICY = Policy(classes={CLASS_NAME: IngressClass(address="shared")}, tenants={"rival": "rival"})
+POLICY = TranslationSettings(
+    classes={CLASS_NAME: IngressClass(address="shared")}, tenants={"rival": "rival"}
+)
 GUARD = {"allowlist-source-range": "192.0.2.0/24"}
 REGEX = {"use-regex": "true"}
 BASIC = {"auth-type": "basic", "auth-secret": "users"}
@@ -40,7 +49,7 @@ CHALLENGE = "/.well-known/acme-challenge/token"
 class Result:
     """A translation, with the route table that a gateway would build from it."""
 
-    def __init__(self, *items: Object, policy: Policy = POLICY) -> None:
+    def __init__(self, *items: Object, policy: TranslationSettings = POLICY) -> None:
         services = [service(name, space) for name in "abc" for space in ("shop", "rival")]
         self.translation = translate_ingresses(objects_of([*services, *items]), policy)
         self.sites = {site.hostname: site for site in self.translation.sites}
@@ -506,7 +515,7 @@ def test_status() -> None:
     refused = ingress("refused", {"/a": "a"})
     rejected = ingress("rejected", {"/b": "a"}, {"configuration-snippet": "x"})
     source = parse("Ingress", refused).manifest.source
-    outcome = Outcome(failures={source: rejection(source, "Refused", "")})
+    outcome = ApplyOutcome(failures={source: rejection(source, "Refused", "")})
     translation = Result(served, refused, rejected).translation
     statuses = IngressStatuses(translation, outcome, ["192.0.2.1", "lb.example"], {})
     status = statuses.of(parse("Ingress", served))

@@ -9,7 +9,7 @@ from smartgw.kubernetes.annotations import PREFIX
 from smartgw.kubernetes.ingress import missing_secrets
 from smartgw.kubernetes.ingress_classes import Classes, read_classes
 from smartgw.kubernetes.ingress_status import IngressStatuses
-from smartgw.kubernetes.model import CONTROLLER_NAME, Outcome, Policy, Translation
+from smartgw.kubernetes.model import CONTROLLER_NAME, ApplyOutcome, Translation, TranslationSettings
 from smartgw.kubernetes.objects import Objects, parse
 from smartgw.kubernetes.translation import translate
 from tests.support.kubernetes.ingresses import (
@@ -26,11 +26,13 @@ ALLOWLIST = {"whitelist-source-range": "10.0.0.0/8"}
 LOGIN = {"auth-url": "https://login.example/check", "auth-signin": "https://login.example/"}
 
 
-def policy_with(**settings: object) -> Policy:
-    return Policy(classes=read_classes(["smartgw", f"{CLASS_NAME}={json.dumps(settings)}"]))
+def policy_with(**settings: object) -> TranslationSettings:
+    return TranslationSettings(
+        classes=read_classes(["smartgw", f"{CLASS_NAME}={json.dumps(settings)}"])
+    )
 
 
-def translated(policy: Policy, *items: Object) -> Translation:
+def translated(policy: TranslationSettings, *items: Object) -> Translation:
     return translate(objects_of([service("web", "shop"), *items]), policy)
 
 
@@ -40,7 +42,7 @@ def test_a_class_never_falls_back_to_the_shared_address(local_gateways: bool) ->
     translation = translated(replace(policy_with(), local_gateways=local_gateways), item)
     assert all(site.listener for site in translation.sites)
     assert bool(translation.ports) is local_gateways
-    statuses = IngressStatuses(translation, Outcome(), ["192.0.2.1"], {})
+    statuses = IngressStatuses(translation, ApplyOutcome(), ["192.0.2.1"], {})
     status = json.dumps(statuses.of(parse("Ingress", item)))
     assert "NoAddress" in status
     assert "192.0.2.1" not in status
@@ -54,7 +56,7 @@ def test_of_two_default_classes_the_shared_one_loses() -> None:
         for name in ("smartgw", "vpn")
     ]
     item = ingress("wiki", {"/": "web"}, ingressClassName=None)
-    (site,) = translated(Policy(), *classes, item).sites
+    (site,) = translated(TranslationSettings(), *classes, item).sites
     assert site.listener is not None
 
 

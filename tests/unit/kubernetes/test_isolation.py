@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from smartgw.kubernetes import limits
 from smartgw.kubernetes.compiler import compile_site
 from smartgw.kubernetes.ingress import missing_secrets
-from smartgw.kubernetes.model import CONTROLLER_NAME, IngressClass, Policy
+from smartgw.kubernetes.model import CONTROLLER_NAME, IngressClass, TranslationSettings
 from smartgw.kubernetes.translation import translate
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from tests.support.kubernetes.ingresses import (
@@ -27,7 +27,7 @@ OWN = ("pay.corp.test", "pay.apps.test")
 """The hostnames of the namespace `hr`."""
 LOGINS = ("http://login.hr.svc/a", "https://sso.test/a", "https://$host/a")
 HOSTILE = ("login.hr.svc", "sso.test", *OWN, "pay.alias.test", "*.corp.test", "*.test", None)
-POLICY = Policy(
+POLICY = TranslationSettings(
     classes={CLASS_NAME: IngressClass(address="shared")}, base_domains=("apps.test", "alias.test")
 )
 RESERVED = replace(POLICY, namespaces=Namespaces(["hr=pay.corp.test,pay.apps.test"]))
@@ -105,7 +105,7 @@ def objects_in(draw: st.DrawFn, namespace: str, hostnames: tuple[str | None, ...
     return items
 
 
-def served(namespace: str, items: list[Object], policy: Policy) -> dict[str, object]:
+def served(namespace: str, items: list[Object], policy: TranslationSettings) -> dict[str, object]:
     """Return all that is served and reported for a namespace."""
     result, excess = limits.within_limits(translate(objects_of([*COMMON, *items]), policy))
     sites = [
@@ -132,12 +132,12 @@ def served(namespace: str, items: list[Object], policy: Policy) -> dict[str, obj
 @settings(max_examples=300, deadline=None)
 @given(objects_in("hr", OWN), objects_in("rival", HOSTILE), st.sampled_from(POLICIES))
 def test_added_objects_never_change_an_isolated_namespace(
-    own: list[Object], added: list[Object], policy: Policy
+    own: list[Object], added: list[Object], policy: TranslationSettings
 ) -> None:
     assert served("hr", own + added, policy) == served("hr", own, policy)
 
 
-def rejections(policy: Policy, *items: Object) -> str:
+def rejections(policy: TranslationSettings, *items: Object) -> str:
     verdicts = translate(objects_of([*COMMON, *items]), policy).verdicts
     return " ".join(each.message for each in verdicts if each.type == "Accepted" and not each.ok)
 

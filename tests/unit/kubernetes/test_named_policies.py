@@ -3,12 +3,18 @@
 import pytest
 
 from smartgw.kubernetes.compiler import compile_site
-from smartgw.kubernetes.model import CONTROLLER_NAME, Backend, IngressClass, Policy, plugin
+from smartgw.kubernetes.model import (
+    CONTROLLER_NAME,
+    Backend,
+    IngressClass,
+    TranslationSettings,
+    plugin,
+)
 from smartgw.kubernetes.references import names_unknown_policy
 from smartgw.kubernetes.translation import translate
 from tests.support.kubernetes.ingresses import CLASS_NAME, Object, ingress, objects_of, service
 
-POLICY = Policy(
+POLICY = TranslationSettings(
     classes={CLASS_NAME: IngressClass(address="shared")},
     named_policies={
         ("default", "staff"): False,

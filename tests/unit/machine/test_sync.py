@@ -13,7 +13,7 @@ from smartgw.features.gateways import service
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Cluster, Installation, Machine, MachineKeys, Ports
-from smartgw.machine.supervisor.sync import MembershipSync, Verdict, evaluate
+from smartgw.machine.supervisor.sync import MembershipSync, SyncDecision, evaluate
 from smartgw.state.config_state import ConfigState, Draft, parse_bundle_value
 
 INSTALLATION = Installation(id="one", domain="apps.test", nats_account="A", nats_system_account="S")
@@ -46,23 +46,33 @@ FOREIGN = replace(members(OTHER, revision=20), installation=replace(INSTALLATION
 @pytest.mark.parametrize(
     ("saved", "seen", "live", "state_revision", "expected"),
     [
-        (SAVED, members(LOCAL, revision=9), True, 11, Verdict.ADOPT),
-        (SAVED, members(LOCAL, revision=9), False, 9, Verdict.IGNORE),
-        (SAVED, members(LOCAL, revision=12), False, 12, Verdict.ADOPT),
-        (SAVED, None, False, 0, Verdict.IGNORE),
-        (SAVED, members(OTHER, revision=10), True, 11, Verdict.LEAVE),
-        (SAVED, members(OTHER, revision=10), False, 11, Verdict.LEAVE),
-        (SAVED, members(OTHER, revision=5), True, 9, Verdict.IGNORE),
-        (SAVED, members(replace(LOCAL, state="removed"), revision=11), True, 11, Verdict.LEAVE),
-        (SAVED, members(replace(LOCAL, joined_at=3.0), revision=11), True, 11, Verdict.LEAVE),
-        (FRESH, None, True, 0, Verdict.SEED),
-        (FRESH, None, False, 0, Verdict.IGNORE),
-        (FRESH, members(OTHER, revision=50), True, 50, Verdict.SEED),
-        (FRESH, members(LOCAL, revision=3), True, 3, Verdict.ADOPT),
+        (SAVED, members(LOCAL, revision=9), True, 11, SyncDecision.ADOPT),
+        (SAVED, members(LOCAL, revision=9), False, 9, SyncDecision.IGNORE),
+        (SAVED, members(LOCAL, revision=12), False, 12, SyncDecision.ADOPT),
+        (SAVED, None, False, 0, SyncDecision.IGNORE),
+        (SAVED, members(OTHER, revision=10), True, 11, SyncDecision.LEAVE),
+        (SAVED, members(OTHER, revision=10), False, 11, SyncDecision.LEAVE),
+        (SAVED, members(OTHER, revision=5), True, 9, SyncDecision.IGNORE),
+        (
+            SAVED,
+            members(replace(LOCAL, state="removed"), revision=11),
+            True,
+            11,
+            SyncDecision.LEAVE,
+        ),
+        (SAVED, members(replace(LOCAL, joined_at=3.0), revision=11), True, 11, SyncDecision.LEAVE),
+        (FRESH, None, True, 0, SyncDecision.SEED),
+        (FRESH, None, False, 0, SyncDecision.IGNORE),
+        (FRESH, members(OTHER, revision=50), True, 50, SyncDecision.SEED),
+        (FRESH, members(LOCAL, revision=3), True, 3, SyncDecision.ADOPT),
     ],
 )
 def test_verdict(
-    saved: Membership, seen: Membership | None, live: bool, state_revision: int, expected: Verdict
+    saved: Membership,
+    seen: Membership | None,
+    live: bool,
+    state_revision: int,
+    expected: SyncDecision,
 ) -> None:
     assert evaluate(LOCAL, saved, seen, live=live, state_revision=state_revision) is expected
 

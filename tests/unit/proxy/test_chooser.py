@@ -4,8 +4,8 @@ import pytest
 
 from smartgw.base.errors import Reason
 from smartgw.proxy.chooser import MAX_HOSTS_TRIED
-from smartgw.routing.clusters.failover import Outcome
-from smartgw.routing.clusters.retries import Failure
+from smartgw.routing.clusters.failover import AttemptOutcome
+from smartgw.routing.clusters.retries import AttemptFailure
 from tests.support.scripted_router import Scenario, Script, ScriptedPool
 
 
@@ -36,21 +36,21 @@ def test_a_sibling_replaces_only_a_suspect_host(suspect: int, siblings: int, clu
 def test_a_lost_tunnel_keeps_its_host_while_another_tunnel_is_expected() -> None:
     script = Script(Scenario(b"GET", tunneled=True))
     chooser, (current, other) = script.targets.chooser, current_and_other(script)
-    assert chooser.retry_pool(script.exchange, Failure.TUNNEL_LOST) is current
+    assert chooser.retry_pool(script.exchange, AttemptFailure.TUNNEL_LOST) is current
     current.ejected = current.reconnecting = True
-    assert chooser.retry_pool(script.exchange, Failure.TUNNEL_LOST) is current
+    assert chooser.retry_pool(script.exchange, AttemptFailure.TUNNEL_LOST) is current
     current.reconnecting = False
-    assert chooser.retry_pool(script.exchange, Failure.TUNNEL_LOST) is other
+    assert chooser.retry_pool(script.exchange, AttemptFailure.TUNNEL_LOST) is other
     other.ejected = True
-    assert chooser.retry_pool(script.exchange, Failure.TUNNEL_LOST) is None
+    assert chooser.retry_pool(script.exchange, AttemptFailure.TUNNEL_LOST) is None
 
 
 def test_a_silent_host_is_replaced_only_by_one_that_has_responded_recently() -> None:
     script = Script(Scenario(b"GET"))
     _, other = current_and_other(script)
-    assert script.targets.chooser.retry_pool(script.exchange, Failure.SILENT) is other
+    assert script.targets.chooser.retry_pool(script.exchange, AttemptFailure.SILENT) is other
     other.last_response = -60
-    assert script.targets.chooser.retry_pool(script.exchange, Failure.SILENT) is None
+    assert script.targets.chooser.retry_pool(script.exchange, AttemptFailure.SILENT) is None
 
 
 @pytest.mark.parametrize("forwarded", [False, True])
@@ -64,14 +64,14 @@ def test_a_request_travels_only_one_hop(forwarded: bool) -> None:
 @pytest.mark.parametrize(
     ("method", "outcome", "moves_on"),
     [
-        (b"GET", Outcome.REFUSED, True),
-        (b"GET", Outcome.SUSPENDED, False),
+        (b"GET", AttemptOutcome.REFUSED, True),
+        (b"GET", AttemptOutcome.SUSPENDED, False),
         (b"GET", None, False),
-        (b"POST", Outcome.REFUSED, False),
+        (b"POST", AttemptOutcome.REFUSED, False),
     ],
 )
 def test_the_outcome_and_not_the_error_decides_on_failover(
-    method: bytes, outcome: Outcome | None, moves_on: bool
+    method: bytes, outcome: AttemptOutcome | None, moves_on: bool
 ) -> None:
     script = Script(Scenario(method))
     attempt = script.targets.chooser.next_cluster(

@@ -5,7 +5,7 @@ from typing import Any
 
 from smartgw.base.errors import Reason
 from smartgw.proxy.explain import ExplainRequest, Explanation
-from smartgw.proxy.hooks import Filter, Recorder
+from smartgw.proxy.hooks import ExplanationRecorder, Filter
 from smartgw.transport.exchange import Exchange
 from smartgw_hosts.http.heads import HeadLimits
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
@@ -26,7 +26,7 @@ async def test_an_added_filter_runs_and_is_explained_at_its_position() -> None:
         ran.append(exchange)
         return Reason.NOT_ALLOWED
 
-    def record(recorder: Recorder, exchange: Exchange) -> bool:
+    def record(recorder: ExplanationRecorder, exchange: Exchange) -> bool:
         recorder.refuse("deny", Reason.NOT_ALLOWED)
         return False
 

@@ -17,14 +17,14 @@ from smartgw.proxy.log_line import (
 from smartgw.telemetry.recent_requests import (
     MAX_FAILURES,
     MAX_SUCCESSES,
-    RecentRequest,
+    FinishedRequest,
     RecentRequestLog,
 )
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.access_log import entry
 
 
-def kept(entries: Iterable[Entry]) -> list[RecentRequest]:
+def kept(entries: Iterable[Entry]) -> list[FinishedRequest]:
     sampler = RequestSampler()
     count(entries, TrafficCounts(), sampler)
     return sampler.summaries()

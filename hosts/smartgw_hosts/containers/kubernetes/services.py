@@ -55,7 +55,7 @@ class Service:
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
+class PodEndpoint:
     """A pod that passes its readiness probe. It may be terminating."""
 
     pod: str
@@ -78,7 +78,7 @@ class EndpointSlice:
     service: str
     family: str
     ports: Mapping[str, int]
-    endpoints: tuple[Endpoint, ...]
+    endpoints: tuple[PodEndpoint, ...]
     pod_addresses: tuple[str, ...]
 
 
@@ -185,7 +185,7 @@ def parse_slice(item: Mapping[str, Any]) -> EndpointSlice | None:
             continue
         address = endpoint["addresses"][0]
         endpoints.append(
-            Endpoint(
+            PodEndpoint(
                 pod=(endpoint.get("targetRef") or {}).get("name") or address,
                 address=address,
                 node=endpoint.get("nodeName", ""),
@@ -304,7 +304,7 @@ class PodSelector:
         self._served = {container.name for container in containers}
         return Inventory(containers=containers, problems=tuple(dict.fromkeys(problems)))
 
-    def _sharers(self, service: Service, endpoint: Endpoint, agents: Collection[str]) -> int:
+    def _sharers(self, service: Service, endpoint: PodEndpoint, agents: Collection[str]) -> int:
         """Return how many agents serve an endpoint elsewhere, or 0 if this agent does not."""
         if endpoint.node and (not agents or endpoint.node in agents):
             return 0
@@ -338,14 +338,14 @@ class PodSelector:
             family=service.family,
             ports={service.port_name: port},
             endpoints=tuple(
-                Endpoint(each, each, node="", zone="", terminating=False) for each in addresses
+                PodEndpoint(each, each, node="", zone="", terminating=False) for each in addresses
             ),
             pod_addresses=(),
         )
         return [part], []
 
 
-def _pods(service: Service, slices: Sequence[EndpointSlice]) -> dict[str, tuple[Endpoint, int]]:
+def _pods(service: Service, slices: Sequence[EndpointSlice]) -> dict[str, tuple[PodEndpoint, int]]:
     """Return each pod once with its port, by container name. A pod can be in several slices."""
     pods = {}
     suffix = f"/{service.namespace}/{service.name}"

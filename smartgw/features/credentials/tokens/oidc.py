@@ -138,7 +138,7 @@ def _without_unverified_email(claims: Claims, config: OidcConfig) -> Claims:
     return {name: value for name, value in claims.items() if name != "email"}
 
 
-class Provider:
+class OidcProvider:
     """The identity provider of one version of the settings."""
 
     def __init__(self, config: OidcConfig, client_secret: str | None = None) -> None:

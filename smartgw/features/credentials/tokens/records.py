@@ -21,7 +21,7 @@ from smartgw.base.permissions import Permission, Permissions
 from smartgw.control.api.authentication import API_TOKEN_ISSUER, API_TOKEN_PREFIX, SESSION_ISSUER
 from smartgw.control.api.models import Id
 from smartgw.features.hosts.records import StoredPublicKey
-from smartgw.proxy.auth.jwt import Caller, Refusal, Role
+from smartgw.proxy.auth.jwt import Caller, CredentialRefusal, Role
 from smartgw.state.config_state import ConfigState
 from smartgw.state.credentials import Digest, StoredCreator
 from smartgw.state.kinds import Credential
@@ -188,14 +188,14 @@ def digest_of(token: str) -> str:
 
 def verify_api_token(
     state: ConfigState, token: str, grant_ids: frozenset[str], now: float
-) -> Caller | Refusal:
+) -> Caller | CredentialRefusal:
     """Return the service or person that a token identifies, or the reason for rejecting it."""
     name = token.removeprefix(API_TOKEN_PREFIX).partition("_")[2]
     record = state.get(token_key(name), ApiToken)
     if record is None or not record.accepts(digest_of(token), now):
-        return Refusal.UNKNOWN_KEY
+        return CredentialRefusal.UNKNOWN_KEY
     if record.role is TokenRole.GATEWAY:
-        return Refusal.NOT_A_SERVICE
+        return CredentialRefusal.NOT_A_SERVICE
     if record.role is TokenRole.SESSION and record.grant not in grant_ids:
-        return Refusal.ROLE_NOT_GRANTED
-    return record.caller if now < record.ends else Refusal.EXPIRED
+        return CredentialRefusal.ROLE_NOT_GRANTED
+    return record.caller if now < record.ends else CredentialRefusal.EXPIRED

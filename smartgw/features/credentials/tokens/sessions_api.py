@@ -35,7 +35,7 @@ from smartgw.control.api.responses import (
     unavailable,
 )
 from smartgw.control.context import Context
-from smartgw.features.credentials.tokens.oidc import InvalidSignIn, Provider, ProviderError
+from smartgw.features.credentials.tokens.oidc import InvalidSignIn, OidcProvider, ProviderError
 from smartgw.features.credentials.tokens.records import ApiToken, TokenRole, token_key, tokens_in
 from smartgw.features.credentials.tokens.sessions import (
     Claims,
@@ -45,7 +45,7 @@ from smartgw.features.credentials.tokens.sessions import (
     subject_of,
 )
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
@@ -105,7 +105,7 @@ class AttemptLimiter:
     def __init__(self, per_minute: int = ATTEMPTS_PER_MINUTE) -> None:
         self._per_minute = per_minute
         self._span = Span.of(60.0)
-        self._clients = Table(self._span, _MAX_CLIENTS)
+        self._clients = WindowTable(self._span, _MAX_CLIENTS)
         self._running = 0
 
     @contextmanager
@@ -145,7 +145,7 @@ def reporting_failures(log: RateLimitedLogger) -> Iterator[None]:
 class SessionsApi(Endpoints, tag="tokens"):
     """The sign-in and session endpoints. `provider` returns the configured provider, or None."""
 
-    def __init__(self, context: Context, provider: Callable[[], Provider | None]) -> None:
+    def __init__(self, context: Context, provider: Callable[[], OidcProvider | None]) -> None:
         self._context = context
         self._provider = provider
         self._limiter = AttemptLimiter()
@@ -254,14 +254,14 @@ class SessionsApi(Endpoints, tag="tokens"):
             self._audit(call, "session.end", caller.subject, {"id": caller.session_id})
         return Reply(None, 204)
 
-    def _offered_provider(self, call: ApiRequest) -> Provider | None:
+    def _offered_provider(self, call: ApiRequest) -> OidcProvider | None:
         provider = self._provider()
         # Without grants, the provider is only for apps.
         if provider is None or not provider.config.grants or call.request.app[IS_INTERNAL]:
             return None
         return provider
 
-    def _require_provider(self, call: ApiRequest) -> Provider:
+    def _require_provider(self, call: ApiRequest) -> OidcProvider:
         provider = self._offered_provider(call)
         if provider is None:
             raise ApiError(

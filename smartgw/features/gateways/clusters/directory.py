@@ -50,7 +50,7 @@ TIMEOUT = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class SourceFailure:
     """A failed read of a source, with a reason code and a human-readable message."""
 
     reason: SourceFailureReason | ClusterListReason
@@ -63,8 +63,8 @@ class Source(Protocol):
     @property
     def name(self) -> str: ...
 
-    async def read(self) -> FetchedList | Failure:
-        """Read the source once. While a file is unchanged, return the same `Failure` object."""
+    async def read(self) -> FetchedList | SourceFailure:
+        """Read the source once. While a file is unchanged, return the same failure object."""
 
 
 class ListFile:
@@ -79,14 +79,14 @@ class ListFile:
         self._path = path
         self._watch = FileWatch(path)
         self._is_stable = False
-        self._latest: FetchedList | Failure | None = None
-        self._reported: FetchedList | Failure | None = None
+        self._latest: FetchedList | SourceFailure | None = None
+        self._reported: FetchedList | SourceFailure | None = None
 
-    async def read(self) -> FetchedList | Failure:
+    async def read(self) -> FetchedList | SourceFailure:
         # Read in a thread so that a slow disk does not block traffic.
         return await asyncio.to_thread(self._poll_file)
 
-    def _poll_file(self) -> FetchedList | Failure:
+    def _poll_file(self) -> FetchedList | SourceFailure:
         changed = self._watch.changed() or self._latest is None
         if changed or not self._is_stable:
             # Read twice, because two writes within one file system clock tick have the same
@@ -100,14 +100,16 @@ class ListFile:
             self._reported = self._latest
         return self._reported
 
-    def _parse_file(self) -> FetchedList | Failure:
+    def _parse_file(self) -> FetchedList | SourceFailure:
         try:
             with open(self._path, "rb") as file:
                 return FetchedList(parse(file.read(MAX_BYTES + 1), strict=True), 0.0)
         except OSError as error:
-            return Failure(SourceFailureReason.UNREACHABLE, f"cannot be read: {error.strerror}")
+            return SourceFailure(
+                SourceFailureReason.UNREACHABLE, f"cannot be read: {error.strerror}"
+            )
         except ListRefused as error:
-            return Failure(error.reason, str(error))
+            return SourceFailure(error.reason, str(error))
 
 
 class Validator:
@@ -121,24 +123,24 @@ class Validator:
         self._resolver = CachingResolver()
         self._cached: tuple[bytes, ClusterList] = (b"", ClusterList(()))
 
-    async def read(self) -> FetchedList | Failure:
+    async def read(self) -> FetchedList | SourceFailure:
         try:
             # Don't follow redirects, because only configured sources may define the clusters.
             status, data, age = await fetch(
                 self._url, self._resolver, max_bytes=MAX_BYTES, seconds=TIMEOUT, tls=self._tls
             )
         except TimeoutError:
-            return Failure(
+            return SourceFailure(
                 SourceFailureReason.TIMED_OUT, f"no complete response within {TIMEOUT:g} s"
             )
         except (aiohttp.ClientError, OSError, ValueError) as error:
             os_message = error.strerror if isinstance(error, OSError) else None
             text = os_message or str(error) or type(error).__name__
-            return Failure(SourceFailureReason.UNREACHABLE, ascii(text[:200]).strip("'\""))
+            return SourceFailure(SourceFailureReason.UNREACHABLE, ascii(text[:200]).strip("'\""))
         if status != 200:
-            return Failure(SourceFailureReason.STATUS, f"returned status {status}")
+            return SourceFailure(SourceFailureReason.STATUS, f"returned status {status}")
         if len(data) > MAX_BYTES:
-            return Failure(
+            return SourceFailure(
                 ClusterListReason.TOO_LARGE, f"the response is larger than {MAX_BYTES} bytes"
             )
         if data != self._cached[0]:
@@ -146,7 +148,7 @@ class Validator:
                 # Parse in a thread, because a large list would block traffic for too long.
                 self._cached = data, await asyncio.to_thread(parse, data)
             except ListRefused as error:
-                return Failure(error.reason, str(error))
+                return SourceFailure(error.reason, str(error))
         return FetchedList(self._cached[1], parse_age(age))
 
 
@@ -180,7 +182,7 @@ class DirectoryFollower:
         self._directory: Directory | None = None
         self._sources: Sequence[Source] = ()
         self._source = ""
-        self._failures: dict[str, Failure] = {}
+        self._failures: dict[str, SourceFailure] = {}
         self._mode_transitions = dict.fromkeys(Mode, 0)
         self._log = RateLimitedLogger(60.0, _log)
         self._wake = asyncio.Event()
@@ -346,10 +348,10 @@ class DirectoryFollower:
             result = await source.read()
             if directory is not self._directory or source not in self._sources:
                 return  # the settings changed during the read
-            if not isinstance(result, Failure) and directory.too_old(result.age):
+            if not isinstance(result, SourceFailure) and directory.too_old(result.age):
                 text = f"its list was last confirmed {result.age:g} s ago"
-                result = Failure(SourceFailureReason.STALE, text)
-            if isinstance(result, Failure):
+                result = SourceFailure(SourceFailureReason.STALE, text)
+            if isinstance(result, SourceFailure):
                 self._record_failure(directory, source, result)
                 continue
             self._record_success(source)
@@ -359,7 +361,7 @@ class DirectoryFollower:
             directory.failed(time.monotonic())
         self._publish_view()
 
-    def _record_failure(self, directory: Directory, source: Source, failure: Failure) -> None:
+    def _record_failure(self, directory: Directory, source: Source, failure: SourceFailure) -> None:
         if self._failures.get(source.name) is failure:
             return
         directory.record_rejection(failure.reason)

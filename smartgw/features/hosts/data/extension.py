@@ -14,7 +14,7 @@ from smartgw.base.errors import Reason
 from smartgw.base.fair_share import FairShare
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
-from smartgw.proxy.worker.topics import CLUSTERS, Event, Rpc, Stage, Topic
+from smartgw.proxy.worker.topics import CLUSTERS, ChannelEvent, Rpc, Stage, Topic
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import (
@@ -56,26 +56,26 @@ from smartgw_hosts.tunnel.handshake import (
 )
 
 if TYPE_CHECKING:
-    from smartgw.transport.upstream.tunnel_pool import TunnelClient
+    from smartgw.transport.upstream.tunnel_pool import TunnelHttp2Client
 
 REPLICAS: Final = Topic[Sequence[TunnelReplica]]("tunnel places", Stage.IMMEDIATE)
 """The processes that need tunnels."""
-HANDOVER_BEGAN: Final = Event[None]("tunnel handover began")
+HANDOVER_BEGAN: Final = ChannelEvent[None]("tunnel handover began")
 """Signals that a handover has begun, so requests should wait longer for a host's first tunnel."""
 ADMIT: Final = Rpc[HandshakeRequest, AdmittedTunnel | RefusedTunnel]("admit tunnel")
 CHECK_IN: Final = Rpc[HandshakeRequest, bytes | RefusedTunnel]("check in")
 """Returns the body of the response to a host's check-in."""
-NOTICE: Final = Event[tuple[str, str]]("placement notice")
+NOTICE: Final = ChannelEvent[tuple[str, str]]("placement notice")
 """A host ID and the new notice of placements for that host."""
-POLL: Final = Event[PollCommand]("poll agent")
+POLL: Final = ChannelEvent[PollCommand]("poll agent")
 POLLED: Final = Rpc[PollResult, None]("agent polled")
 """A call instead of an event, so that large inventories reach the control plane one at a time."""
-DRAINING: Final = Event[tuple[str, int]]("tunnel draining")
+DRAINING: Final = ChannelEvent[tuple[str, int]]("tunnel draining")
 """The replica ID and the number of a tunnel that is only finishing its requests."""
-ENDED: Final = Event[EndedTunnel]("tunnel ended")
-LINKS: Final = Event[tuple[str, Mapping[int, TunnelLink]]]("tunnel links")
+ENDED: Final = ChannelEvent[EndedTunnel]("tunnel ended")
+LINKS: Final = ChannelEvent[tuple[str, Mapping[int, TunnelLink]]]("tunnel links")
 """Reports a replica ID and the links of its recently used tunnels, keyed by tunnel number."""
-ROUND_TRIPS: Final = Event[tuple[str, Mapping[int, float]]]("tunnel round trips")
+ROUND_TRIPS: Final = ChannelEvent[tuple[str, Mapping[int, float]]]("tunnel round trips")
 """Reports a replica ID and the round-trip time in seconds of each of its tunnels, keyed by tunnel
 number.
 """
@@ -99,7 +99,7 @@ class _AcceptedConnection:
         self.idle_timeout = PING_SECONDS
         self.loop = tunnels.pools.loop
         self.names = tunnels.names
-        self.tunnel: TunnelClient | None = None
+        self.tunnel: TunnelHttp2Client | None = None
         self._tunnels = tunnels
         self._downstream = downstream
         self._number = number
@@ -150,7 +150,7 @@ class Tunnels(Extension):
         self._handshakes: set[asyncio.Task[None]] = set()
         self._poll_results: dict[int, PollResult] = {}
         self._reporting: asyncio.Task[None] | None = None
-        self._tunnels: dict[int, TunnelClient] = {}
+        self._tunnels: dict[int, TunnelHttp2Client] = {}
         self._notices: dict[int, tuple[str, str]] = {}
         self._count = 0
         self._rtt_timer: asyncio.TimerHandle | None = None
@@ -352,7 +352,7 @@ class Tunnels(Extension):
         self, exchange: Exchange, downstream: Http1Downstream, number: int, admitted: AdmittedTunnel
     ) -> None:
         # Imported lazily, because most gateways have no tunneled hosts.
-        from smartgw.transport.upstream.tunnel_pool import TunnelClient, TunnelPool
+        from smartgw.transport.upstream.tunnel_pool import TunnelHttp2Client, TunnelPool
 
         pool = self.pools.pool_for(
             HostEntry(admitted.host_id, TUNNEL, admitted.key, admitted.weight, http2=admitted.http2)
@@ -361,7 +361,7 @@ class Tunnels(Extension):
         use_bbr_if_distant(downstream.transport.get_extra_info("socket"))
         accepted = _AcceptedConnection(self, downstream, number, admitted)
         self._notices[number] = admitted.host_id, admitted.notice
-        tunnel = TunnelClient(
+        tunnel = TunnelHttp2Client(
             connection=accepted,
             owner=pool,
             admitted=admitted,

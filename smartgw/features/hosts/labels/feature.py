@@ -21,12 +21,12 @@ from smartgw.control.health.heartbeat import MAX_UNUSED_HOSTNAMES
 from smartgw.features.apps.labeled_hostnames import KIND, LabeledHostname
 from smartgw.features.apps.records import LABELED_HOSTNAMES, app_key
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.hosts.labels.paths import AppUpdate, PathPlanner
+from smartgw.features.hosts.labels.paths import LabelUpdate, PathPlanner
 from smartgw.features.hosts.labels.plan import (
     Agent,
-    Plan,
-    Policy,
-    Request,
+    ContainerWrite,
+    LabelPlan,
+    LabelSettings,
     UnusedHostnames,
     Write,
     claim,
@@ -80,11 +80,11 @@ class LabelsFeature(Feature):
         self._hosts = hosts.dialed
         self._tunnels = tunnels.service
         self._registrar = hosts.registrar
-        self._inputs: tuple[Sequence[Agent], Policy] | None = None
+        self._inputs: tuple[Sequence[Agent], LabelSettings] | None = None
         self._state: ConfigState | None = None
-        self._plan = Plan()
+        self._plan = LabelPlan()
         self._paths = PathPlanner()
-        self._updates: Mapping[str, AppUpdate] = {}
+        self._updates: Mapping[str, LabelUpdate] = {}
         self._timers = UnusedHostnames()
         self._failures: dict[Write, tuple[str, float]] = {}
         self._writer: asyncio.Task[None] | None = None
@@ -146,16 +146,16 @@ class LabelsFeature(Feature):
             if agent_id in self._hosts.boots
         ]
 
-    def _policy(self) -> Policy:
+    def _policy(self) -> LabelSettings:
         settings = self.context.settings
         view = self.context.view
-        return Policy(
+        return LabelSettings(
             cluster=settings.cluster,
             reserved=Reserved.of(settings.base_domains, settings.hostnames),
             peers=None if view.clusters is None else frozenset(view.peers),
         )
 
-    def _report(self, agents: Sequence[Agent], writes: Mapping[Write, Request]) -> None:
+    def _report(self, agents: Sequence[Agent], writes: Mapping[Write, ContainerWrite]) -> None:
         """Tell each agent which of its labels are not applied."""
         problems = {
             agent.agent_id: [*self._plan.problems.get(agent.agent_id, ())] for agent in agents
@@ -177,7 +177,7 @@ class LabelsFeature(Feature):
         )
 
     async def _write(
-        self, store: StateStore, writes: Mapping[Write, Request], policy: Policy
+        self, store: StateStore, writes: Mapping[Write, ContainerWrite], policy: LabelSettings
     ) -> None:
         try:
             await self._release(store, policy)
@@ -209,7 +209,9 @@ class LabelsFeature(Feature):
         else:
             self._failures.pop(write, None)
 
-    async def _claim(self, store: StateStore, hostname: str, app_id: str, request: Request) -> None:
+    async def _claim(
+        self, store: StateStore, hostname: str, app_id: str, request: ContainerWrite
+    ) -> None:
         plan = partial(
             claim,
             hostname=hostname,
@@ -225,7 +227,7 @@ class LabelsFeature(Feature):
         if update is not None and (await store.commit(update.change)).change:
             _log.info("the label smartgw.%s changed app %a", update.label, app_id)
 
-    async def _release(self, store: StateStore, policy: Policy) -> None:
+    async def _release(self, store: StateStore, policy: LabelSettings) -> None:
         siblings = self._tunnels.siblings
         if not siblings.all_reporting:
             return  # the agent may be connected to a gateway that is not reporting

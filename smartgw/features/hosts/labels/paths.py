@@ -27,7 +27,7 @@ from smartgw.features.apps.records import (
     policy_key,
     rules_key,
 )
-from smartgw.features.hosts.labels.plan import Agent, Plan, Request
+from smartgw.features.hosts.labels.plan import Agent, ContainerWrite, LabelPlan
 from smartgw.features.hosts.labels.policies import (
     Choice,
     PolicyChooser,
@@ -42,12 +42,12 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.kinds import claims_of
 from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem
 
-_Wanted = Mapping[LabeledPath, Set[Request]]
+_Wanted = Mapping[LabeledPath, Set[ContainerWrite]]
 """The containers of an app by their path, which is empty for those without the label."""
 
 
 @dataclass(frozen=True, slots=True)
-class AppUpdate:
+class LabelUpdate:
     """A change to an app or its rules. A failure is reported for `label` and `request`."""
 
     app: App
@@ -55,7 +55,7 @@ class AppUpdate:
     old_history: PolicyHistory
     records: StateChange
     label: str
-    request: Request
+    request: ContainerWrite
 
     def change(self, state: ConfigState) -> StateChange:
         """Return the change, which is empty if the app or its rules have changed meanwhile."""
@@ -66,13 +66,13 @@ class AppUpdate:
 
 
 def _update(
-    state: ConfigState, app: App, records: StateChange, label: str, request: Request
-) -> AppUpdate:
+    state: ConfigState, app: App, records: StateChange, label: str, request: ContainerWrite
+) -> LabelUpdate:
     rules, history = get_rules(state, app.app_id), get_history(state, app.app_id)
-    return AppUpdate(app, rules, history, records, label, request)
+    return LabelUpdate(app, rules, history, records, label, request)
 
 
-def _with_history(update: AppUpdate, entries: Iterable[ContainerEntry]) -> AppUpdate:
+def _with_history(update: LabelUpdate, entries: Iterable[ContainerEntry]) -> LabelUpdate:
     """Store the labels in the same change as their policies."""
     app_id, history = update.app.app_id, update.old_history
     app, head = update.records.get(app_key(app_id)), update.records.get(rules_key(app_id))
@@ -95,11 +95,13 @@ class PathPlanner:
     _requesters: dict[str, _Wanted] = field(default_factory=dict)
     _policies: PolicyChooser = field(default_factory=PolicyChooser)
 
-    def plan(self, agents: Iterable[Agent], state: ConfigState, plan: Plan) -> dict[str, AppUpdate]:
+    def plan(
+        self, agents: Iterable[Agent], state: ConfigState, plan: LabelPlan
+    ) -> dict[str, LabelUpdate]:
         """Return the changes by app ID, and add the rejected labels to `plan.problems`."""
         by_id = {agent.agent_id: agent for agent in agents}
         updates = self._updates(by_id, state, plan)
-        unchanged: dict[str, AppUpdate] = {}
+        unchanged: dict[str, LabelUpdate] = {}
         entries = defaultdict[str, list[ContainerEntry]](list)
         for app, entry, request in labeled_containers(by_id.values(), state):
             entries[app.app_id].append(entry)
@@ -112,8 +114,8 @@ class PathPlanner:
         return updates
 
     def _updates(
-        self, by_id: Mapping[str, Agent], state: ConfigState, plan: Plan
-    ) -> dict[str, AppUpdate]:
+        self, by_id: Mapping[str, Agent], state: ConfigState, plan: LabelPlan
+    ) -> dict[str, LabelUpdate]:
         switches = self._policies.switches(by_id.values(), state)
         updates = {}
         for (app_id, path), choice in switches.items():
@@ -153,7 +155,7 @@ class PathPlanner:
 
     def _find_dropped(self, app_id: str, stored: Iterable[LabeledPath], wanted: _Wanted) -> _Wanted:
         """Return the containers that now run with other labels, by the route they left unused."""
-        running = set[Request]().union(*wanted.values())
+        running = set[ContainerWrite]().union(*wanted.values())
         before = self._requesters.pop(app_id, {})
         requesters = {route: wanted.get(route) or before.get(route, set()) for route in stored}
         if requesters:
@@ -177,7 +179,9 @@ class _Routes:
     dropped: _Wanted
     switches: Mapping[Scope, Choice]
 
-    def update(self, wanted: _Wanted, agents: Mapping[str, Agent]) -> list[tuple[Request, str]]:
+    def update(
+        self, wanted: _Wanted, agents: Mapping[str, Agent]
+    ) -> list[tuple[ContainerWrite, str]]:
         """Apply the labels, and return the containers that get no requests, with the reasons."""
         wanted_paths = {route.path for route in wanted}
         for route, requests in self.dropped.items():
@@ -246,19 +250,19 @@ class _Routes:
 def _wanted_paths(
     agents: Iterable[Agent], apps: Set[str], state: ConfigState
 ) -> Mapping[str, _Wanted]:
-    wanted: dict[str, dict[LabeledPath, set[Request]]] = {app_id: {} for app_id in apps}
+    wanted: dict[str, dict[LabeledPath, set[ContainerWrite]]] = {app_id: {} for app_id in apps}
     for agent in agents:
         grant = host_grant(agent.granted)
         for entry in agent.containers:
             app = get_app(state, entry.app) if entry.app in apps else None
             if app is not None and grant.covers(app.app_id, app.effective_tenant):
                 route = LabeledPath(entry.path, entry.policy, entry.strip_path)
-                request = Request(agent.agent_id, agent.grantor, entry.source)
+                request = ContainerWrite(agent.agent_id, agent.grantor, entry.source)
                 wanted[entry.app].setdefault(route, set()).add(request)
     return wanted
 
 
-def _labeled_hostnames(state: ConfigState, plan: Plan) -> defaultdict[str, set[str]]:
+def _labeled_hostnames(state: ConfigState, plan: LabelPlan) -> defaultdict[str, set[str]]:
     """Return the hostnames that labels hold or are about to claim, by app ID."""
     hostnames = defaultdict[str, set[str]](set)
     for held in state.listed_records(LABELED_HOSTNAMES, LabeledHostname):
@@ -276,7 +280,7 @@ def _custom_domains(state: ConfigState) -> Mapping[str, Set[str]]:
     return domains
 
 
-def _unrouted(document: bytes | None, wanted: _Wanted) -> list[tuple[Request, str]]:
+def _unrouted(document: bytes | None, wanted: _Wanted) -> list[tuple[ContainerWrite, str]]:
     """Return the containers with a path that the operator's own rules do not select."""
     upstreams = readable_rules(document).upstreams
     selected = {upstream.group for _, upstream in upstreams if isinstance(upstream, HostSubset)}

@@ -57,7 +57,7 @@ class Agent:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Policy:
+class LabelSettings:
     """The gateway's settings that affect labels.
 
     Attributes:
@@ -69,7 +69,7 @@ class Policy:
     peers: Set[str] | None = None
 
 
-class Request(NamedTuple):
+class ContainerWrite(NamedTuple):
     """A container that needs a write."""
 
     agent_id: str
@@ -78,7 +78,7 @@ class Request(NamedTuple):
 
 
 @dataclass(slots=True)
-class Plan:
+class LabelPlan:
     """What the current labels require.
 
     Attributes:
@@ -90,13 +90,13 @@ class Plan:
 
     apps: set[str] = field(default_factory=set)
     hostnames: set[tuple[str, str]] = field(default_factory=set)
-    to_claim: dict[tuple[str, str], Request] = field(default_factory=dict)
+    to_claim: dict[tuple[str, str], ContainerWrite] = field(default_factory=dict)
     problems: dict[str, list[ContainerProblem]] = field(default_factory=dict)
 
 
-def plan_labels(agents: Iterable[Agent], state: ConfigState, policy: Policy) -> Plan:
+def plan_labels(agents: Iterable[Agent], state: ConfigState, policy: LabelSettings) -> LabelPlan:
     """Compare the labels of all agents with the shared state."""
-    plan = Plan()
+    plan = LabelPlan()
     deployments = cache(partial(_deployments, state))  # needed only if a container has the label
     for agent in agents:
         problems = _plan_agent(plan, agent, state, policy)
@@ -135,7 +135,7 @@ def _unused_deployments(
 
 
 def _plan_agent(
-    plan: Plan, agent: Agent, state: ConfigState, policy: Policy
+    plan: LabelPlan, agent: Agent, state: ConfigState, policy: LabelSettings
 ) -> list[ContainerProblem]:
     """Add an agent's needs to the plan. Replicas are checked, and reported, only once."""
     apps: dict[str, str] = {}
@@ -174,7 +174,7 @@ def _plan_agent(
         if error := error or _hostname_error(hostname, app_id, agent.token, state, policy):
             problems.append(ContainerProblem(source, f"smartgw.hostnames: {error}"))
         elif app_id not in agent.refused:
-            request = Request(agent.agent_id, agent.grantor, source)
+            request = ContainerWrite(agent.agent_id, agent.grantor, source)
             plan.hostnames.add((hostname, app_id))
             held = state.get(hostname_key(hostname, app_id), LabeledHostname)
             if held is None or policy.cluster not in held.clusters:
@@ -200,7 +200,9 @@ def _parse_hostname(name: str) -> tuple[str, str]:
         return "", str(error)
 
 
-def _has_by_other_means(app_id: str, hostname: str, state: ConfigState, policy: Policy) -> bool:
+def _has_by_other_means(
+    app_id: str, hostname: str, state: ConfigState, policy: LabelSettings
+) -> bool:
     """Return whether a hostname is the app's subdomain, or registered for it by an operator."""
     label, dot, parent = hostname.partition(".")
     if dot + parent in policy.reserved.zones:
@@ -211,7 +213,11 @@ def _has_by_other_means(app_id: str, hostname: str, state: ConfigState, policy: 
 
 
 def _hostname_error(
-    hostname: str, app_id: str, token: EnrollmentToken | None, state: ConfigState, policy: Policy
+    hostname: str,
+    app_id: str,
+    token: EnrollmentToken | None,
+    state: ConfigState,
+    policy: LabelSettings,
 ) -> str:
     """Return why an agent's container cannot have a hostname, or ""."""
     if policy.reserved.has_hostname(hostname):
@@ -245,7 +251,7 @@ def _holder_error(hostname: str, app_id: str, state: ConfigState) -> str:
 
 
 def fair_order(
-    writes: Mapping[Write, Request], retry_at: Mapping[Write, float], now: float
+    writes: Mapping[Write, ContainerWrite], retry_at: Mapping[Write, float], now: float
 ) -> list[Write]:
     """Return the writes that are due, in an order in which failing writes cannot starve others.
 
@@ -278,7 +284,7 @@ def claim(
     return {held.key: replace(held, clusters=tuple(sorted({*held.clusters, cluster})))}
 
 
-def release(state: ConfigState, *, key: str, policy: Policy) -> StateChange:
+def release(state: ConfigState, *, key: str, policy: LabelSettings) -> StateChange:
     """Return the change with which this cluster gives up a hostname."""
     held = state.get(key, LabeledHostname)
     if held is None:
@@ -287,7 +293,7 @@ def release(state: ConfigState, *, key: str, policy: Policy) -> StateChange:
     return {key: replace(held, clusters=others) if others else None}
 
 
-def _other_clusters(held: LabeledHostname, policy: Policy) -> tuple[str, ...]:
+def _other_clusters(held: LabeledHostname, policy: LabelSettings) -> tuple[str, ...]:
     """Return the other clusters that hold a hostname, omitting those that have been removed."""
     peers = policy.peers
     return tuple(
@@ -304,7 +310,7 @@ class UnusedHostnames:
         self._since: dict[str, tuple[float, float]] = {}
 
     def due(
-        self, plan: Plan, state: ConfigState, policy: Policy, now: float
+        self, plan: LabelPlan, state: ConfigState, policy: LabelSettings, now: float
     ) -> Collection[LabeledHostname]:
         """Return the hostnames to release. Call this regularly, with monotonic seconds."""
         previous = self._since

@@ -15,7 +15,7 @@ from smartgw.features.apps.labeled_paths import read_paths
 from smartgw.features.apps.policy_history import AppliedLabel, PolicyHistory, get_history
 from smartgw.features.apps.queries import get_app, get_rules, is_tenant_suspended
 from smartgw.features.apps.records import App
-from smartgw.features.hosts.labels.plan import Agent, Request
+from smartgw.features.hosts.labels.plan import Agent, ContainerWrite
 from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState
@@ -37,7 +37,7 @@ class Choice(NamedTuple):
     created: int
     is_attached: bool
     policy: str
-    request: Request
+    request: ContainerWrite
 
 
 @dataclass(slots=True)
@@ -65,13 +65,13 @@ class PolicyChooser:
 
 def labeled_containers(
     agents: Iterable[Agent], state: ConfigState
-) -> Iterator[tuple[App, ContainerEntry, Request]]:
+) -> Iterator[tuple[App, ContainerEntry, ContainerWrite]]:
     """Yield the containers whose labels may choose a policy."""
     for agent in agents:
         for entry in agent.containers:
             app = get_app(state, entry.app) if entry.policy else None
             if app is not None and _may_choose(agent, app, state):
-                yield app, entry, Request(agent.agent_id, agent.grantor, entry.source)
+                yield app, entry, ContainerWrite(agent.agent_id, agent.grantor, entry.source)
 
 
 def remember_labels(

@@ -36,7 +36,7 @@ class CheckIds:
         return self.last
 
 
-class _Check:
+class _HealthCheck:
     __slots__ = ("failures", "passes", "started", "ticket")
 
     def __init__(self) -> None:
@@ -57,7 +57,7 @@ class HealthCheckSchedule:
     def __init__(self, tickets: CheckIds) -> None:
         self._tickets = tickets
         self._schedule = Timers()
-        self._by_host: dict[str, _Check] = {}
+        self._by_host: dict[str, _HealthCheck] = {}
         self._by_ticket: dict[int, str] = {}
 
     def begin(self, host_id: str, address: str, now: float) -> int | None:
@@ -66,7 +66,7 @@ class HealthCheckSchedule:
         Return None if a check is already in progress, or if the previous check was too recent, in
         which case a later check is scheduled.
         """
-        check = self._by_host.setdefault(host_id, _Check())
+        check = self._by_host.setdefault(host_id, _HealthCheck())
         if check.ticket is not None:
             return None
         check.started = {
@@ -102,7 +102,7 @@ class HealthCheckSchedule:
 
     def record_success(self, host_id: str, interval: float, now: float) -> None:
         """Schedule the next check after a success: after `interval`, less some jitter."""
-        check = self._by_host.setdefault(host_id, _Check())
+        check = self._by_host.setdefault(host_id, _HealthCheck())
         check.failures = 0
         check.passes += 1
         self._schedule.set(
@@ -126,7 +126,7 @@ class HealthCheckSchedule:
 
     def hold(self, host_id: str, now: float) -> None:
         """Invalidate the check in progress, and postpone the next scheduled check."""
-        check = self._by_host.setdefault(host_id, _Check())
+        check = self._by_host.setdefault(host_id, _HealthCheck())
         self._by_ticket.pop(check.ticket or 0, None)
         check.ticket = None
         self._schedule.set(
@@ -136,7 +136,7 @@ class HealthCheckSchedule:
     def take_over(self, host_id: str, other: "HealthCheckSchedule") -> None:
         """Take over a host's checks from `other`, which keeps only the time of its last check."""
         self.cancel(host_id)
-        previous = self._by_host.pop(host_id, _Check())
+        previous = self._by_host.pop(host_id, _HealthCheck())
         check = self._by_host[host_id] = other._by_host.pop(host_id)
         other._by_host[host_id] = previous
         if check.ticket is not None:

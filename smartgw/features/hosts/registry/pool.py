@@ -22,7 +22,7 @@ from smartgw.features.hosts.registry.leases import Leases
 from smartgw.features.hosts.registry.records import (
     TRANSITIONS,
     Action,
-    Event,
+    HostEvent,
     HostRecord,
     HostState,
     Ignored,
@@ -273,7 +273,9 @@ class Pool:
                 self._challenge_silent_host(self._hosts[host_id], now)
                 continue
             missed = f"missed {self.settings.missed} heartbeats"
-            self._transition(self._hosts[host_id], Event.LEASE_OVER, "lease_expired", now, missed)
+            self._transition(
+                self._hosts[host_id], HostEvent.LEASE_OVER, "lease_expired", now, missed
+            )
         if was_down and not self._leases.nats_down:
             self._spread_overdue_checks(now)
         return self._flush()
@@ -309,7 +311,9 @@ class Pool:
             host.sequence = message.sequence
             host.last_seen = now
             self._change(host, boot=message.boot)
-            self._transition(host, Event.LEFT if host.trusted else Event.FORGOTTEN, "left", now)
+            self._transition(
+                host, HostEvent.LEFT if host.trusted else HostEvent.FORGOTTEN, "left", now
+            )
         host.time_ms = message.time_ms
 
     def _add_host(
@@ -464,7 +468,7 @@ class Pool:
     def _withdraw(self, host: Host, now: float) -> None:
         """Stop routing to a host that has reported its app as not ready."""
         reason = host.description.unready_reason
-        self._transition(host, Event.UNREADY, reason, now, UNREADY_REASONS[reason])
+        self._transition(host, HostEvent.UNREADY, reason, now, UNREADY_REASONS[reason])
 
     def _check_move(self, host: Host, now: float) -> None:
         record, address = host.record, host.record.pending_address
@@ -476,7 +480,7 @@ class Pool:
             self._mark_verified(host, now)
             return
         reason = f"verification: {verdict.reason}"
-        self._transition(host, Event.DISPROVED, reason, now, verdict.detail)
+        self._transition(host, HostEvent.DISPROVED, reason, now, verdict.detail)
         if host.record.pending_address is None:
             self._checks.record_failure(host.record.host_id, now)
         else:
@@ -500,7 +504,7 @@ class Pool:
             return
         # This does not affect routing, so it is not reported as a change.
         host.record = replace(host.record, verified_at=now)
-        self._transition(host, Event.VERIFIED, "verified", now)
+        self._transition(host, HostEvent.VERIFIED, "verified", now)
         self._checks.record_success(host.record.host_id, self.settings.reverify, now)
 
     def _spread_overdue_checks(self, now: float) -> None:
@@ -537,7 +541,7 @@ class Pool:
         if isinstance(grant, RejectionReason):
             if host.trusted:
                 host.trusted = False
-                self._transition(host, Event.UNTRUSTED, str(grant), now)
+                self._transition(host, HostEvent.UNTRUSTED, str(grant), now)
             elif host.record.state is _PROVISIONAL:
                 self._change(host, reason=str(grant))
             self._set_apps(host, grant)
@@ -549,10 +553,12 @@ class Pool:
             if is_running and host.record.state is not _HEALTHY:
                 self._check(host, now)
         elif host.record.state is _PROVISIONAL:
-            self._transition(host, Event.FORGOTTEN, "", now)
+            self._transition(host, HostEvent.FORGOTTEN, "", now)
         else:
             detail = f"key {grant.key.key_id} is enrolled"
-            self._transition(host, Event.UNTRUSTED, str(RejectionReason.KEY_CHANGED), now, detail)
+            self._transition(
+                host, HostEvent.UNTRUSTED, str(RejectionReason.KEY_CHANGED), now, detail
+            )
             self._set_apps(host, RejectionReason.KEY_CHANGED)
 
     def _trust(self, host: Host, grant: Enrollment) -> None:
@@ -592,7 +598,7 @@ class Pool:
     # Changes.
 
     def _transition(
-        self, host: Host, event: Event, reason: str, now: float, detail: str = ""
+        self, host: Host, event: HostEvent, reason: str, now: float, detail: str = ""
     ) -> None:
         """Change a host's state as TRANSITIONS defines for this event."""
         record = host.record
@@ -610,7 +616,7 @@ class Pool:
         self._silent.discard(record.host_id)
         self._leases.drop(record.host_id)
         self._removals.set(record.host_id, self._removal_time(host))
-        if event is not Event.DISPROVED:
+        if event is not HostEvent.DISPROVED:
             self._checks.cancel(record.host_id)
             self._drop_move(host)
 
@@ -622,7 +628,7 @@ class Pool:
                 # A message arrived since. The timer is updated lazily, to keep messages cheap.
                 self._removals.set(host_id, remove_at)
             else:
-                self._transition(host, Event.FORGOTTEN, "", now)
+                self._transition(host, HostEvent.FORGOTTEN, "", now)
 
     def _removal_time(self, host: Host) -> float:
         """Return the time at which an inactive host is removed."""

@@ -141,7 +141,7 @@ class Ignored:
 Action = Verify | Update | Remove | PingNats | Ignored
 
 
-class Event(StrEnum):
+class HostEvent(StrEnum):
     """An event that can change the state of a known host."""
 
     VERIFIED = "verified"
@@ -155,35 +155,35 @@ class Event(StrEnum):
 
 _PROVISIONAL, _HEALTHY, _UNHEALTHY = HostState.PROVISIONAL, HostState.HEALTHY, HostState.UNHEALTHY
 
-TRANSITIONS: dict[tuple[HostState, Event], HostState | None] = {
+TRANSITIONS: dict[tuple[HostState, HostEvent], HostState | None] = {
     # The only way to become healthy. The verification is always fresh: a verdict needs a valid
     # ticket, and every transition to unhealthy either consumes the ticket (DISPROVED) or
     # invalidates all of them. After DISPROVED at an old address, the new address's ticket stays
     # valid.
-    (_PROVISIONAL, Event.VERIFIED): _HEALTHY,
-    (_HEALTHY, Event.VERIFIED): _HEALTHY,
-    (_UNHEALTHY, Event.VERIFIED): _HEALTHY,
+    (_PROVISIONAL, HostEvent.VERIFIED): _HEALTHY,
+    (_HEALTHY, HostEvent.VERIFIED): _HEALTHY,
+    (_UNHEALTHY, HostEvent.VERIFIED): _HEALTHY,
     # Retried with backoff for as long as the host keeps sending messages.
-    (_PROVISIONAL, Event.DISPROVED): _UNHEALTHY,
-    (_HEALTHY, Event.DISPROVED): _UNHEALTHY,
-    (_UNHEALTHY, Event.DISPROVED): _UNHEALTHY,
+    (_PROVISIONAL, HostEvent.DISPROVED): _UNHEALTHY,
+    (_HEALTHY, HostEvent.DISPROVED): _UNHEALTHY,
+    (_UNHEALTHY, HostEvent.DISPROVED): _UNHEALTHY,
     # The record is kept to detect replays of earlier messages, and to show the reason in the
     # status.
-    (_PROVISIONAL, Event.LEFT): _UNHEALTHY,
-    (_HEALTHY, Event.LEFT): _UNHEALTHY,
-    (_UNHEALTHY, Event.LEFT): _UNHEALTHY,
+    (_PROVISIONAL, HostEvent.LEFT): _UNHEALTHY,
+    (_HEALTHY, HostEvent.LEFT): _UNHEALTHY,
+    (_UNHEALTHY, HostEvent.LEFT): _UNHEALTHY,
     # The app is not accepting connections. The host is verified again once it recovers.
-    (_PROVISIONAL, Event.UNREADY): _UNHEALTHY,
-    (_HEALTHY, Event.UNREADY): _UNHEALTHY,
-    (_UNHEALTHY, Event.UNREADY): _UNHEALTHY,
+    (_PROVISIONAL, HostEvent.UNREADY): _UNHEALTHY,
+    (_HEALTHY, HostEvent.UNREADY): _UNHEALTHY,
+    (_UNHEALTHY, HostEvent.UNREADY): _UNHEALTHY,
     # Only a healthy host has a lease.
-    (_HEALTHY, Event.LEASE_OVER): _UNHEALTHY,
+    (_HEALTHY, HostEvent.LEASE_OVER): _UNHEALTHY,
     # The enrollment was removed, expired or changed key. Routing stops immediately.
-    (_PROVISIONAL, Event.UNTRUSTED): _UNHEALTHY,
-    (_HEALTHY, Event.UNTRUSTED): _UNHEALTHY,
-    (_UNHEALTHY, Event.UNTRUSTED): _UNHEALTHY,
+    (_PROVISIONAL, HostEvent.UNTRUSTED): _UNHEALTHY,
+    (_HEALTHY, HostEvent.UNTRUSTED): _UNHEALTHY,
+    (_UNHEALTHY, HostEvent.UNTRUSTED): _UNHEALTHY,
     # The host has been silent too long, or is unenrolled and either left or lost its id to an
     # enrolled key.
-    (_PROVISIONAL, Event.FORGOTTEN): None,
-    (_UNHEALTHY, Event.FORGOTTEN): None,
+    (_PROVISIONAL, HostEvent.FORGOTTEN): None,
+    (_UNHEALTHY, HostEvent.FORGOTTEN): None,
 }

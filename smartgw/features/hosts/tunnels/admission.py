@@ -45,7 +45,7 @@ class TunnelTrust:
 
 
 @dataclass(frozen=True, slots=True)
-class Admission:
+class AcceptedTunnel:
     """An accepted tunnel.
 
     Attributes:
@@ -67,7 +67,7 @@ def authorize_handshake(
     trust: TunnelTrust,
     now: float,
     wall: float,
-) -> Admission:
+) -> AcceptedTunnel:
     """Validate a handshake. Raises HandshakeRefused for the first failed check.
 
     Args:
@@ -118,7 +118,7 @@ def authorize_handshake(
             HandshakeReason.EXPIRED_ENROLLMENT, "the host's enrollment has expired"
         )
     _check_policy(handshake, trust, enrollment)
-    return Admission(handshake, allowed_apps(enrollment, description), token, unconfirmed)
+    return AcceptedTunnel(handshake, allowed_apps(enrollment, description), token, unconfirmed)
 
 
 def allowed_apps(enrollment: Enrollment, description: Description) -> tuple[str, ...]:

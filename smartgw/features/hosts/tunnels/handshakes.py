@@ -19,7 +19,7 @@ from smartgw.features.hosts.registry.precedence import is_elsewhere
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tunnels.addresses import ClusterAddresses
 from smartgw.features.hosts.tunnels.admission import (
-    Admission,
+    AcceptedTunnel,
     TunnelTrust,
     allowed_apps,
     authorize_handshake,
@@ -29,7 +29,7 @@ from smartgw.features.hosts.tunnels.anonymous_limit import HandshakeLimiter
 from smartgw.features.hosts.tunnels.enrollments import HostGrants, JoinTokens
 from smartgw.features.hosts.tunnels.joining import (
     HostClaim,
-    JoinRequest,
+    HostJoinRequest,
     JoinWriter,
 )
 from smartgw.features.hosts.tunnels.keys import KeyTracker, ReportedPins
@@ -290,7 +290,7 @@ class TunnelAdmission:
 
     async def _authenticate(
         self, pending: HandshakeRequest, trust: TunnelTrust
-    ) -> Admission | RefusedTunnel:
+    ) -> AcceptedTunnel | RefusedTunnel:
         """Verify a host's handshake, and enroll the host if it has a valid token."""
         handshake, caller = pending.opening, client_ip_key(pending.client)
         claims, description = handshake.claims, handshake.description
@@ -311,7 +311,7 @@ class TunnelAdmission:
                     raise not_enrolled()  # the ID belongs to a host confirmed by the verifier
                 durable = self._gateway.store
                 assert durable is not None, "tokens require a state store"
-                request = JoinRequest(
+                request = HostJoinRequest(
                     token=admission.token,
                     host_id=claims.host_id,
                     key=description.key,

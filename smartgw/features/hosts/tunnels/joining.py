@@ -179,7 +179,7 @@ _MAX_BACKOFF_SECONDS: Final = 0.1
 
 
 @dataclass(slots=True, eq=False)
-class JoinRequest:
+class HostJoinRequest:
     """A host that has proved its key and presented a valid token."""
 
     token: EnrollmentToken
@@ -203,10 +203,10 @@ class JoinWriter:
         enrollments: Callable[[], Mapping[str, Enrollment]],
     ) -> None:
         self._enrollments = enrollments
-        self._waiting: list[JoinRequest] = []
+        self._waiting: list[HostJoinRequest] = []
         self._writing = asyncio.Lock()
 
-    async def join(self, durable: StateStore, request: JoinRequest) -> None:
+    async def join(self, durable: StateStore, request: HostJoinRequest) -> None:
         """Enroll a host.
 
         Raises:
@@ -237,7 +237,9 @@ class JoinWriter:
         for request in batch:
             request.decided = True
 
-    async def _enroll(self, durable: StateStore, key: str, batch: Sequence[JoinRequest]) -> None:
+    async def _enroll(
+        self, durable: StateStore, key: str, batch: Sequence[HostJoinRequest]
+    ) -> None:
         """Store a batch of enrollments, and set `refusal` on each rejected request.
 
         Raises ChangeRefused or StateUnavailable.
@@ -268,7 +270,7 @@ class JoinWriter:
 
 def _with_host(
     token: EnrollmentToken,
-    request: JoinRequest,
+    request: HostJoinRequest,
     enrollments: Mapping[str, Enrollment],
     *,
     now: float,

@@ -24,7 +24,7 @@ from smartgw.features.models.data.layouts import (
     PLAIN,
     ROUTING,
     TOP_LEVEL_ONLY,
-    Layout,
+    BodyLayout,
     fold,
 )
 from smartgw.routing.access_policy import LlmPolicy
@@ -121,7 +121,7 @@ class _Container:
         "names",
     )
 
-    def __init__(self, names: set[bytes] | None, layout: Layout) -> None:
+    def __init__(self, names: set[bytes] | None, layout: BodyLayout) -> None:
         self.names = names
         self.layout = layout
         self.name = b""
@@ -200,7 +200,7 @@ class BodyReader:
         "text",
     )
 
-    def __init__(self, layout: Layout = PLAIN) -> None:
+    def __init__(self, layout: BodyLayout = PLAIN) -> None:
         self._layout = layout
         self._values = 0
         self.entries: dict[bytes, int] = {}

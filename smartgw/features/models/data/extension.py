@@ -14,7 +14,7 @@ from smartgw.features.models.data.response_ids import ResponseKeys
 from smartgw.features.models.data.spending import Spent
 from smartgw.features.models.data.stored_responses import StoredResponses
 from smartgw.proxy.explain import explain_body_limit
-from smartgw.proxy.hooks import Filter, Recorder
+from smartgw.proxy.hooks import ExplanationRecorder, Filter
 from smartgw.proxy.limits.budgets import Charged
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
@@ -62,7 +62,7 @@ class Metering(Extension):
         self.calls.configure(settings)
         self._catalogs.configure(settings)
 
-    def _explain(self, recorder: Recorder, exchange: Exchange) -> bool:
+    def _explain(self, recorder: ExplanationRecorder, exchange: Exchange) -> bool:
         """Record the price and, for a catalog, the deployments of its default or first model."""
         if exchange.request.target == BUDGETS_PATH:
             recorder.step("response", "the gateway responds with the caller's remaining budgets")
@@ -96,7 +96,7 @@ class Metering(Extension):
         return reason is None
 
     async def _explain_budgets(
-        self, recorder: Recorder, exchange: Exchange, call: MeteredCall
+        self, recorder: ExplanationRecorder, exchange: Exchange, call: MeteredCall
     ) -> None:
         """Record the caller's remaining budgets, which are read by charging zero units."""
         result = recorder.result

@@ -85,7 +85,7 @@ from smartgw.routing.access_policy import (
     LlmPolicy,
     TokenWeights,
 )
-from smartgw.routing.clusters.retries import Failure
+from smartgw.routing.clusters.retries import AttemptFailure
 from smartgw.routing.consumer import Consumer, may_use_model
 from smartgw.routing.model_catalog import ModelCatalog
 from smartgw.routing.wellknown import BUDGETS_PATH
@@ -667,7 +667,7 @@ class CallMeter(CallHandler):
             cap=planned.cap,
             now=time.monotonic(),
         )
-        if not exchange.may_retry(Failure.CAP_REFUSED):
+        if not exchange.may_retry(AttemptFailure.CAP_REFUSED):
             # Only the client may retry a call that stores state. Its retry gets the corrected cap.
             if first_value(refusal.head.lines, SHOULD_RETRY.lower()) is None:
                 refusal.head.lines.append(b"%b: true" % SHOULD_RETRY)

@@ -8,7 +8,7 @@ from typing import Final
 
 from smartgw.features.models.data.body_reader import BadCall, BodyReader
 from smartgw.features.models.data.decompression import Coding, max_content_bytes
-from smartgw.features.models.data.layouts import PLAIN, Layout
+from smartgw.features.models.data.layouts import PLAIN, BodyLayout
 from smartgw.routing.access_policy import LlmPolicy
 
 MISSING: Final = object()
@@ -52,7 +52,7 @@ class HeldBody:
         self,
         *,
         is_json: bool = True,
-        layout: Layout = PLAIN,
+        layout: BodyLayout = PLAIN,
         content_type: bytes = b"",
         coding: Coding | None = None,
     ) -> None:

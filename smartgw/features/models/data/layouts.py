@@ -83,7 +83,7 @@ def fold(name: bytes) -> bytes:
     return name[:1] + name[1:].translate(None, b"_-")
 
 
-class Layout:
+class BodyLayout:
     """What the gateway knows about one position in a JSON body.
 
     Attributes:
@@ -100,9 +100,9 @@ class Layout:
 
     def __init__(
         self,
-        fields: Mapping[str, "Layout"] | None = None,
+        fields: Mapping[str, "BodyLayout"] | None = None,
         *,
-        item: "Layout | None" = None,
+        item: "BodyLayout | None" = None,
         carriers: Mapping[str, str] | None = None,
         is_data: bool = False,
         is_item: bool = False,
@@ -111,60 +111,60 @@ class Layout:
         self.carriers: dict[bytes, bytes] | None = None
         if carriers is not None:
             self.carriers = {kind.encode(): name.encode() for kind, name in carriers.items()}
-            self.fields[b"type"] = Layout()
+            self.fields[b"type"] = BodyLayout()
         self.spellings = {fold(name): name for name in self.fields}
         self.item = item
         self.is_data = is_data
         self.is_item = is_item
 
 
-PLAIN: Final = Layout()
+PLAIN: Final = BodyLayout()
 """A value that contains no files and no fields that the gateway reads."""
-TOP_LEVEL_ONLY: Final = Layout()
+TOP_LEVEL_ONLY: Final = BodyLayout()
 """A field that must not appear at this position."""
-ROUTING: Final = Layout()
+ROUTING: Final = BodyLayout()
 """A field that would bypass a key's model restrictions and the model's price."""
-BARE_FILE: Final = Layout(is_data=True)
+BARE_FILE: Final = BodyLayout(is_data=True)
 """A string that is a file by itself, without an object that describes it."""
 
 
-def _plain(names: Iterable[str]) -> dict[str, Layout]:
+def _plain(names: Iterable[str]) -> dict[str, BodyLayout]:
     return dict.fromkeys(names, PLAIN)
 
 
-def _content(part: Layout) -> Layout:
+def _content(part: BodyLayout) -> BodyLayout:
     """Return the layout of a message whose `content` is a list of parts."""
-    return Layout({"content": Layout(item=part)})
+    return BodyLayout({"content": BodyLayout(item=part)})
 
 
-_DATA: Final = Layout(is_data=True)
-_URL: Final = Layout({"url": _DATA}, is_data=True)
+_DATA: Final = BodyLayout(is_data=True)
+_URL: Final = BodyLayout({"url": _DATA}, is_data=True)
 
 _CHAT_FILES: Final = {
     "image_url": _URL,
     "audio_url": _URL,
     "video_url": _URL,
-    "input_audio": Layout({"data": _DATA}),
-    "input_video": Layout({"data": _DATA}),
-    "file": Layout({"file_data": _DATA}),
+    "input_audio": BodyLayout({"data": _DATA}),
+    "input_video": BodyLayout({"data": _DATA}),
+    "file": BodyLayout({"file_data": _DATA}),
 }
-_CHAT_PART: Final = Layout(_CHAT_FILES, carriers={name: name for name in _CHAT_FILES})
-_CHAT_MESSAGES: Final = Layout(item=_content(_CHAT_PART))
+_CHAT_PART: Final = BodyLayout(_CHAT_FILES, carriers={name: name for name in _CHAT_FILES})
+_CHAT_MESSAGES: Final = BodyLayout(item=_content(_CHAT_PART))
 
-_RESPONSES_PART: Final = Layout(
-    {"image_url": _URL, "file_data": _DATA, "input_audio": Layout({"data": _DATA})},
+_RESPONSES_PART: Final = BodyLayout(
+    {"image_url": _URL, "file_data": _DATA, "input_audio": BodyLayout({"data": _DATA})},
     carriers={"input_image": "image_url", "input_file": "file_data", "input_audio": "input_audio"},
 )
-_RESPONSES_ITEM: Final = Layout(
+_RESPONSES_ITEM: Final = BodyLayout(
     {
         "id": PLAIN,
-        "content": Layout(item=_RESPONSES_PART),
-        "output": Layout(
+        "content": BodyLayout(item=_RESPONSES_PART),
+        "output": BodyLayout(
             {"image_url": _DATA},
             item=_RESPONSES_PART,
             carriers={"computer_screenshot": "image_url"},
         ),
-        "outputs": Layout(item=Layout({"url": _DATA}, carriers={"image": "url"})),
+        "outputs": BodyLayout(item=BodyLayout({"url": _DATA}, carriers={"image": "url"})),
         "result": _DATA,
     },
     carriers={
@@ -179,19 +179,20 @@ _RESPONSES_ITEM: Final = Layout(
     is_item=True,
 )
 
-_IMAGE_BLOCK: Final = Layout(
-    {"source": Layout({"data": _DATA}, carriers={"base64": "data"})}, carriers={"image": "source"}
+_IMAGE_BLOCK: Final = BodyLayout(
+    {"source": BodyLayout({"data": _DATA}, carriers={"base64": "data"})},
+    carriers={"image": "source"},
 )
-_SOURCE: Final = Layout(
-    {"data": _DATA, "url": _DATA, "content": Layout(item=_IMAGE_BLOCK)},
+_SOURCE: Final = BodyLayout(
+    {"data": _DATA, "url": _DATA, "content": BodyLayout(item=_IMAGE_BLOCK)},
     carriers={"base64": "data", "url": "url", "content": "content"},
 )
 _FILE_BLOCKS: Final = {"image": "source", "document": "source"}
-_FILE_BLOCK: Final = Layout({"source": _SOURCE}, carriers=_FILE_BLOCKS)
-_TOOL_RESULT: Final = Layout(
+_FILE_BLOCK: Final = BodyLayout({"source": _SOURCE}, carriers=_FILE_BLOCKS)
+_TOOL_RESULT: Final = BodyLayout(
     {"content": _FILE_BLOCK}, item=_FILE_BLOCK, carriers={"web_fetch_result": "content"}
 )
-_BLOCK: Final = Layout(
+_BLOCK: Final = BodyLayout(
     {"source": _SOURCE, "content": _TOOL_RESULT},
     carriers={**_FILE_BLOCKS, "tool_result": "content", "web_fetch_tool_result": "content"},
 )
@@ -202,7 +203,7 @@ _STORED_STATE: Final = ("previous_response_id", "conversation", "request_id")
 _INPUTS: Final = ("input", "messages", "prompt", "prompt_embeds")
 _ROUTING: Final = dict.fromkeys(_ROUTING_FIELDS, ROUTING)
 # Proxies such as LiteLLM merge this object into the top level, after the gateway has checked it.
-_EXTRA_BODY: Final = Layout(
+_EXTRA_BODY: Final = BodyLayout(
     {
         **_OPTIONS,
         **_ROUTING,
@@ -214,34 +215,38 @@ _EXTRA_BODY: Final = Layout(
 _EVERY_CALL: Final = {
     **_plain(_SETTINGS),
     **_ROUTING,
-    "stream_options": Layout(_plain(("include_usage",))),
+    "stream_options": BodyLayout(_plain(("include_usage",))),
     "extra_body": _EXTRA_BODY,
 }
-_GENERATION: Final = {**_OPTIONS, **dict.fromkeys(OPTION_GROUPS, Layout(_OPTIONS)), **_EVERY_CALL}
-_DOCUMENTS: Final = Layout({"content": Layout(item=_CHAT_PART)}, item=_content(_CHAT_PART))
+_GENERATION: Final = {
+    **_OPTIONS,
+    **dict.fromkeys(OPTION_GROUPS, BodyLayout(_OPTIONS)),
+    **_EVERY_CALL,
+}
+_DOCUMENTS: Final = BodyLayout({"content": BodyLayout(item=_CHAT_PART)}, item=_content(_CHAT_PART))
 
-FIXED_COST: Final = Layout({**_ROUTING, "extra_body": _EXTRA_BODY})
-CHAT: Final = Layout({**_GENERATION, "messages": _CHAT_MESSAGES})
-COMPLETIONS: Final = Layout({**_GENERATION, **_plain(("prompt", "prompt_embeds"))})
-RESPONSES: Final = Layout(
-    {**_GENERATION, **_plain(_STORED_STATE), "input": Layout(item=_RESPONSES_ITEM)}
+FIXED_COST: Final = BodyLayout({**_ROUTING, "extra_body": _EXTRA_BODY})
+CHAT: Final = BodyLayout({**_GENERATION, "messages": _CHAT_MESSAGES})
+COMPLETIONS: Final = BodyLayout({**_GENERATION, **_plain(("prompt", "prompt_embeds"))})
+RESPONSES: Final = BodyLayout(
+    {**_GENERATION, **_plain(_STORED_STATE), "input": BodyLayout(item=_RESPONSES_ITEM)}
 )
-MESSAGES: Final = Layout({**_GENERATION, "messages": Layout(item=_content(_BLOCK))})
-EMBEDDINGS: Final = Layout({**_EVERY_CALL, "input": PLAIN, "messages": _CHAT_MESSAGES})
-MODERATIONS: Final = Layout({**_EVERY_CALL, "input": Layout(item=_CHAT_PART)})
-RERANK: Final = Layout(
+MESSAGES: Final = BodyLayout({**_GENERATION, "messages": BodyLayout(item=_content(_BLOCK))})
+EMBEDDINGS: Final = BodyLayout({**_EVERY_CALL, "input": PLAIN, "messages": _CHAT_MESSAGES})
+MODERATIONS: Final = BodyLayout({**_EVERY_CALL, "input": BodyLayout(item=_CHAT_PART)})
+RERANK: Final = BodyLayout(
     {**_EVERY_CALL, **dict.fromkeys(("query", "documents", "texts"), _DOCUMENTS)}
 )
-SCORE: Final = Layout({**_EVERY_CALL, **dict.fromkeys(("text_1", "text_2"), _DOCUMENTS)})
+SCORE: Final = BodyLayout({**_EVERY_CALL, **dict.fromkeys(("text_1", "text_2"), _DOCUMENTS)})
 
 OLLAMA_SERVER_FIELDS: Final = ("keep_alive", "shift", "_debug_render_only")
 """Fields that make Ollama unload or reload a model, or reveal its system prompt."""
-_IMAGES: Final = Layout(item=BARE_FILE)
-OLLAMA: Final = Layout(
+_IMAGES: Final = BodyLayout(item=BARE_FILE)
+OLLAMA: Final = BodyLayout(
     {
         **_GENERATION,
         **_plain((*OLLAMA_SERVER_FIELDS, "template", "input")),
         "images": _IMAGES,
-        "messages": Layout(item=Layout({"images": _IMAGES})),
+        "messages": BodyLayout(item=BodyLayout({"images": _IMAGES})),
     }
 )

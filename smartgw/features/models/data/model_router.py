@@ -19,9 +19,9 @@ from smartgw.features.models.data.response_ids import NO_CLUSTER, tag_of
 from smartgw.proxy.chooser import MAX_HOSTS_TRIED
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.selection import Selector
-from smartgw.routing.clusters.failover import Outcome, RetryPlan
+from smartgw.routing.clusters.failover import AttemptOutcome, RetryPlan
 from smartgw.routing.clusters.forward_status import parse
-from smartgw.routing.clusters.retries import PEER_REASONS, Failure
+from smartgw.routing.clusters.retries import PEER_REASONS, AttemptFailure
 from smartgw.routing.rules.document import HOSTS
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.telemetry.counters import FallbackCause
@@ -210,7 +210,7 @@ class ModelRouter(Selector):
                 deployed.others = [*deployed.others, *fallback.abandoned]
         if not self._take_retry(exchange, FallbackCause.RESET):
             return False
-        self._proxy.chooser.end_attempt(exchange, Outcome.BROKEN, peer_replied=peer_replied)
+        self._proxy.chooser.end_attempt(exchange, AttemptOutcome.BROKEN, peer_replied=peer_replied)
         fallback.reset_locally = exchange.forward is None
         fallback.reset = reason if peer_replied or fallback.reset_locally else PEER_REASONS[reason]
         self.fall_back(exchange)
@@ -269,10 +269,12 @@ class ModelRouter(Selector):
         """
         assert exchange.vhost is not None
         if (
-            not exchange.may_retry(Failure.MODEL_FAILED)
+            not exchange.may_retry(AttemptFailure.MODEL_FAILED)
             or self._router.is_overdue(exchange)
             or not self._has_next_server(exchange, exchange.pool)
-            or not self._router.take_retry(exchange, Failure.MODEL_FAILED, exchange.vhost.app_id)
+            or not self._router.take_retry(
+                exchange, AttemptFailure.MODEL_FAILED, exchange.vhost.app_id
+            )
         ):
             return False
         self._proxy.counters.retries += 1
@@ -300,7 +302,7 @@ class ModelRouter(Selector):
     def exhausted(self, exchange: Exchange, reason: Reason, detail: str) -> bool:
         """Try the next deployment. After the last one, return a server's last response, if any."""
         router, fallback, routed = self._router, _fallback_of(exchange), exchange.routed
-        unsent = exchange.sent is Sent.NONE and exchange.may_retry(Failure.NOT_SERVED)
+        unsent = exchange.sent is Sent.NONE and exchange.may_retry(AttemptFailure.NOT_SERVED)
         if not unsent or router.is_overdue(exchange) or reason not in UNSERVED:
             return False
         if fallback.failure is None and reason is not Reason.NO_UPSTREAM:

@@ -25,10 +25,10 @@ from smartgw.routing.consumer import Consumer, may_use_model
 from smartgw.routing.model_catalog import (
     ANY_MODEL,
     AppAvailability,
-    Candidate,
     Deployment,
+    DeploymentCandidate,
     ModelCatalog,
-    Provider,
+    ModelProvider,
     candidates,
     find_price,
     model_list_entry,
@@ -121,7 +121,7 @@ class Catalogs:
                 return Reason.SATURATED
             # The router decides whether the call waits for a host that is restarting.
             order = [
-                Candidate(deployment, remote=False)
+                DeploymentCandidate(deployment, remote=False)
                 for deployment in sorted(deployments, key=lambda entry: entry.priority)
                 if deployment.deployment_id in standings
             ]
@@ -143,14 +143,14 @@ class Catalogs:
         return None
 
     def _postpone_cooling(
-        self, catalog: VirtualHost, model: str, caller: str, order: Sequence[Candidate]
+        self, catalog: VirtualHost, model: str, caller: str, order: Sequence[DeploymentCandidate]
     ) -> list[DeployedCall]:
         """Return the attempts for these candidates, with servers that are cooling down last."""
         now = self._targets.pools.loop.time()
         ready: list[DeployedCall] = []
         last_resort: list[DeployedCall] = []
 
-        def attempt(candidate: Candidate, skipped: frozenset[str]) -> DeployedCall:
+        def attempt(candidate: DeploymentCandidate, skipped: frozenset[str]) -> DeployedCall:
             deployed = self._attempt(catalog, model, candidate.deployment)
             deployed.local = not candidate.remote
             deployed.remote = candidate.remote
@@ -170,7 +170,7 @@ class Catalogs:
                 last_resort.append(attempt(candidate, skipped=others))
         return ready + last_resort
 
-    def _servers(self, catalog: VirtualHost, candidate: Candidate) -> frozenset[str]:
+    def _servers(self, catalog: VirtualHost, candidate: DeploymentCandidate) -> frozenset[str]:
         """Return the ids of a candidate's hosts or peer clusters."""
         if candidate.remote:
             return frozenset(self._targets.view.peers)
@@ -187,7 +187,7 @@ class Catalogs:
             return None
         return app.for_deployment(deployment.deployment_id)
 
-    def _key_lines(self, catalog: VirtualHost, provider: Provider) -> list[bytes]:
+    def _key_lines(self, catalog: VirtualHost, provider: ModelProvider) -> list[bytes]:
         secret = (catalog.policy.provider_secrets or {}).get(provider.secret or "")
         line = None if secret is None else self._key_line(secret, provider.header)
         return [] if line is None else [line]

@@ -7,7 +7,7 @@ from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from smartgw.features.models.data import layouts
-from smartgw.features.models.data.layouts import Layout
+from smartgw.features.models.data.layouts import BodyLayout
 from smartgw.proxy.auth.api_keys import is_ambiguous_path
 from smartgw.routing.access_policy import AccessPolicy, AppProtocol
 from smartgw.routing.rules.routed import Routed
@@ -41,7 +41,7 @@ class CallFormat:
     """
 
     name: str
-    layout: Layout
+    layout: BodyLayout
     caps: tuple[str, ...] = ()
     cap: str = ""
     requests_usage: bool = False

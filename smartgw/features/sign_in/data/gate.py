@@ -84,7 +84,7 @@ class Gate(Plugin):
                     kept.append(type(line)(b"Cookie: " + "; ".join(others).encode("latin-1")))
         replaced = _REPLACED_AND_PASSWORD if _must_hide_password(exchange, routed) else _REPLACED
         change_request(exchange, routed, HeaderChanges(replaced, [], kept))
-        visit = routed.visit = Visit(self._proxy, self._sessions, cookies)
+        visit = routed.visit = GateVisit(self._proxy, self._sessions, cookies)
         if exchange.request.target.startswith(SIGN_IN_PATHS):
             return Decide(partial(visit.serve_endpoint, exchange))
         return None
@@ -95,14 +95,14 @@ class Gate(Plugin):
             for line in response.lines
             if LINE_NAMES[line] != b"set-cookie" or _COOKIE_PREFIX not in line.lower()
         ]
-        visit = cast("Visit | None", routed.visit)
+        visit = cast("GateVisit | None", routed.visit)
         if visit is not None:
             for cookie in visit.new_cookies:
                 lines.append(b"Set-Cookie: " + cookie.encode())
         response.lines = lines
 
 
-class Visit:
+class GateVisit:
     """The sign-in state of one request.
 
     Attributes:

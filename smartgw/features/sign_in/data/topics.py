@@ -4,7 +4,7 @@ from typing import Final, NamedTuple
 
 from smartgw.features.sign_in.data.sign_outs import SignOut
 from smartgw.proxy.plugins.passwords import CheckPassword
-from smartgw.proxy.worker.topics import Event, KeyedTopic, Rpc, Stage
+from smartgw.proxy.worker.topics import ChannelEvent, KeyedTopic, Rpc, Stage
 
 
 class UserQuery(NamedTuple):
@@ -34,7 +34,7 @@ FIND_USER: Final = Rpc[UserQuery, UserHash | None]("find user")
 """Asks a data plane, which has the rules with their secrets. None if the entry no longer exists."""
 CLAIM_CODE: Final = Rpc[str, bool]("claim sign-in code")
 """Marks a code as used on all gateways. Returns whether this is its first use."""
-DENIED: Final = Event[dict[str, str]]("sign-in denied")
+DENIED: Final = ChannelEvent[dict[str, str]]("sign-in denied")
 """The audit fields of a visitor whom a rule has rejected."""
 SIGN_OUT: Final = Rpc[SignOut, bool]("sign out")
 """Ends a session on all gateways. Returns False if that could not be stored."""

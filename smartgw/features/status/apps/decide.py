@@ -24,13 +24,13 @@ from smartgw.features.apps.queries import (
     policy_problem,
 )
 from smartgw.features.apps.records import App
-from smartgw.features.status.apps.routes import Destination, Hosts, Target, Url
+from smartgw.features.status.apps.routes import Hosts, RouteOrModel, Target, Url
 from smartgw.routing.clusters.failover import owner_elsewhere
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.document import StatusUpstream, glob_matches
 from smartgw.state.config_state import ConfigState
-from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR, Outcomes, Requests, path_digest
+from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR, Outcomes, RequestGroup, path_digest
 from smartgw.telemetry.status_reasons import AppReason
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
@@ -202,7 +202,7 @@ class Facts:
     enrolled: Collection[str]
 
 
-def serving_status(app: App, destinations: Sequence[Destination] | None, facts: Facts) -> Status:
+def serving_status(app: App, destinations: Sequence[RouteOrModel] | None, facts: Facts) -> Status:
     """Return whether an app serves the requests that reach a gateway.
 
     It is down if its default route fails or no upstream works, and degraded if another route fails.
@@ -241,10 +241,10 @@ def with_outcomes(
     served = outcomes.served
     by_reason = dict(outcomes.failed)
     # Anyone can abandon requests, so they count only if no client gets a response.
-    abandoned = by_reason.get(ABANDONED, Requests())
+    abandoned = by_reason.get(ABANDONED, RequestGroup())
     if served.newest < WINDOW_SECONDS or abandoned.oldest < _ABANDONED_SECONDS:
         by_reason.pop(ABANDONED, None)
-    failed = Requests()
+    failed = RequestGroup()
     for requests in by_reason.values():
         failed.add(requests)
     if serving.live and failed.newest > routable_seconds - _COUNTING_SECONDS:
@@ -264,7 +264,7 @@ def with_outcomes(
 
 
 def _verdict(
-    served: Requests, failed: Requests, reasons: Collection[str]
+    served: RequestGroup, failed: RequestGroup, reasons: Collection[str]
 ) -> tuple[LiveState, AppReason | None]:
     """Return an app's state, and the reason unless it is live."""
     rate = failed.count / max(1, failed.count + served.count)
@@ -314,7 +314,7 @@ def _unusable_rules(app: App, state: ConfigState) -> Status:
     return fault("rules_unreadable", app.app_id)
 
 
-def _is_fixed(destination: Destination) -> bool:
+def _is_fixed(destination: RouteOrModel) -> bool:
     return {type(target) for target in destination.targets} == {StatusUpstream}
 
 
@@ -325,7 +325,7 @@ def _inactive(app: App, facts: Facts) -> Status | None:
     return None if app.state is AppState.ACTIVE else fault(reason, app.app_id)
 
 
-def _destination(app: App, destination: Destination, facts: Facts) -> Status:
+def _destination(app: App, destination: RouteOrModel, facts: Facts) -> Status:
     # A fixed status is never a fallback for another upstream.
     proxied = [item for item in destination.targets if not isinstance(item, StatusUpstream)]
     best = min(

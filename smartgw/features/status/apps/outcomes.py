@@ -21,7 +21,7 @@ from smartgw.features.status.apps.decide import (
     SUSTAINED_SECONDS,
     WINDOW_SECONDS,
 )
-from smartgw.telemetry.app_outcomes import Outcomes, Requests
+from smartgw.telemetry.app_outcomes import Outcomes, RequestGroup
 from smartgw.telemetry.traffic_counts import MAX_KEYS, TrafficCounts
 
 _STEP_SECONDS: Final = 5
@@ -120,7 +120,7 @@ class RecentOutcomes:
             total.add(earlier)
         if not total.served.count and app_id in self._last_served:
             at, paths, seconds = self._last_served[app_id]
-            total.served = Requests(paths=set(paths), seconds=seconds, newest=now - at)
+            total.served = RequestGroup(paths=set(paths), seconds=seconds, newest=now - at)
         return total
 
     def _has_failures(self, app_id: str) -> bool:

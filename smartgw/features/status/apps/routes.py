@@ -41,7 +41,7 @@ class Url(NamedTuple):
 Target = Hosts | Url | StatusUpstream
 
 
-class Destination(NamedTuple):
+class RouteOrModel(NamedTuple):
     """A route or a model, which works if any of its targets does.
 
     Attributes:
@@ -59,15 +59,15 @@ def url_key(tenant: str, url: str) -> str:
     return "\n" + hashlib.blake2b(f"{tenant} {url}".encode(), digest_size=8).hexdigest()
 
 
-def destinations(app: App, document: bytes | None) -> tuple[Destination, ...] | None:
+def destinations(app: App, document: bytes | None) -> tuple[RouteOrModel, ...] | None:
     """Return the destinations of an app with these rules, or None if they are unreadable."""
     if (rules := parse_rules(document)) is None:
         return None
     if answer := _fixed_answer(rules.plugins):
-        return (Destination("", (answer,)),)
+        return (RouteOrModel("", (answer,)),)
     if app.access is not None and app.access.catalog is not None:
         return tuple(
-            Destination(
+            RouteOrModel(
                 f'Model "{model}"',
                 tuple(
                     deployment_target(app, deployment)
@@ -78,12 +78,12 @@ def destinations(app: App, document: bytes | None) -> tuple[Destination, ...] | 
             for model, deployments in app.access.catalog.models.items()
         )
     # Thousands of routes usually share a few upstreams, so the first stands for the others.
-    distinct: dict[object, Destination] = {}
+    distinct: dict[object, RouteOrModel] = {}
     for route in rules.routes or (_IMPLICIT_ROUTE,):
         targets = tuple(_targets(app, rules, route))
         is_default = _ANY_REQUEST in route.matches
         label = route.name and f'Route "{route.name}"'
-        distinct.setdefault((targets, is_default), Destination(label, targets, is_default))
+        distinct.setdefault((targets, is_default), RouteOrModel(label, targets, is_default))
     return tuple(distinct.values())
 
 

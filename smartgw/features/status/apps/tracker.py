@@ -24,8 +24,8 @@ from smartgw.features.status.apps.enrolled import EnrolledApps
 from smartgw.features.status.apps.findings import app_findings
 from smartgw.features.status.apps.outcomes import RecentOutcomes
 from smartgw.features.status.apps.routes import (
-    Destination,
     Hosts,
+    RouteOrModel,
     Url,
     deployment_target,
     destinations,
@@ -51,7 +51,7 @@ class _Routing:
 
     app: App
     rules: object
-    destinations: tuple[Destination, ...] | None
+    destinations: tuple[RouteOrModel, ...] | None
 
     def dependencies(self) -> Iterator[str]:
         for destination in self.destinations or ():
@@ -147,7 +147,7 @@ class AppStatuses(BackgroundService):
         """Return the status that a catalog would have with only this deployment."""
         if (app := get_app(self._context.state, app_id)) is None:
             return self.status(app_id)
-        destination = Destination("", (deployment_target(app, deployment),))
+        destination = RouteOrModel("", (deployment_target(app, deployment),))
         return decide.serving_status(app, [destination], self._facts())
 
     def metric(self) -> Family:

@@ -17,9 +17,9 @@ from smartgw.features.traffic import messages, models
 from smartgw.features.traffic.history import HANDLED, TIERS, SeriesKey
 from smartgw.features.traffic.messages import MAX_RANKED
 from smartgw.features.traffic.peers import Peers
-from smartgw.features.traffic.recorder import Recorder, Table, part_key
+from smartgw.features.traffic.recorder import Recorder, TallyTable, part_key
 from smartgw.features.traffic.tally import Tally
-from smartgw.telemetry.recent_requests import APP_REFUSED, MESSAGES, RecentRequest
+from smartgw.telemetry.recent_requests import APP_REFUSED, MESSAGES, FinishedRequest
 
 _HOSTS_MAX_AGE_SECONDS = 60
 """Hosts are listed again at least this often, because clock skew is shown without a change."""
@@ -87,7 +87,9 @@ class LocalAnswers:
     async def _deployments(self, query: messages.DeploymentsQuery) -> messages.Deployments:
         rows = []
         async for name in slices.sliced(query.names):
-            minute = self._recorder.minute.rows(Table.DEPLOYMENTS, query.key).get(name, Tally())
+            minute = self._recorder.minute.rows(TallyTable.DEPLOYMENTS, query.key).get(
+                name, Tally()
+            )
             hour = self._recorder.deployment_hour(query.key, name, time.time())
             if hour.requests:
                 rows.append((name, minute.pack(), hour.pack()))
@@ -146,7 +148,7 @@ class LocalAnswers:
         return messages.Requests(requests=requests)
 
 
-def _describe(request: RecentRequest, gateway: str) -> models.RecentRequest:
+def _describe(request: FinishedRequest, gateway: str) -> models.RecentRequest:
     message = MESSAGES[request.kind]
     if request.status in _DENIED and request.kind != APP_REFUSED:
         message = f"The gateway refused this request. {message}"

@@ -36,7 +36,7 @@ from smartgw.features.apps.queries import ORPHANS, get_app, name_holder, serving
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.status import HOST_BATCH_SIZE
 from smartgw.proxy.explain import ExplainRequest
-from smartgw.proxy.hooks import Recorder
+from smartgw.proxy.hooks import ExplanationRecorder
 from smartgw_hosts.protocol.ids import ID_PATTERN
 
 
@@ -316,7 +316,7 @@ class ExplainApi(Endpoints, tag="gateway"):
         result = await self._explain(query, for_tenant=True)
         # A request may be refused before it is matched, for example because the app is suspended.
         if not is_own(result["app_id"] or self._app_named(hostname)):
-            recorder = Recorder()
+            recorder = ExplanationRecorder()
             recorder.refuse("match", Reason.UNKNOWN_HOST, "none of your apps has this hostname")
             recorder.result["steps"] += (
                 self._gateway.explain_claims(hostname, is_own) if hostname else []

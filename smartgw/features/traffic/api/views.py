@@ -26,7 +26,7 @@ from smartgw.features.traffic.peers import MAX_CACHE_SECONDS, Peers
 from smartgw.features.traffic.recorder import (
     STEP_SECONDS,
     Part,
-    Table,
+    TallyTable,
     deployment_name,
     minute_seconds,
 )
@@ -99,14 +99,16 @@ class View:
         hosts = HostCount()
         async for key in slices.sliced(await self._visible_hosts()):
             hosts.add(self._hosts.hosts[key])
-        entered = await self._traffic(self._minute_query(Table.TOTAL, *self._total_keys()))
+        entered = await self._traffic(self._minute_query(TallyTable.TOTAL, *self._total_keys()))
         handled: dict[str, Tally] = {}
         forwards: Mapping[Key, Tally] = {}
         if self._tenants is None:
-            answers = await self._query(messages.MINUTE, self._minute_query(Table.TOTAL, HANDLED))
+            answers = await self._query(
+                messages.MINUTE, self._minute_query(TallyTable.TOTAL, HANDLED)
+            )
             for name, answer in sorted(answers.items()):
                 handled[name] = Tally.sum(Tally.unpack(packed) for _, packed in answer.rows)
-            forwards = await self._traffic(self._minute_query(Table.FORWARDS, HANDLED))
+            forwards = await self._traffic(self._minute_query(TallyTable.FORWARDS, HANDLED))
         return {
             "coverage": self._coverage(),
             "stats": self._stats(Tally.sum(entered.values())),
@@ -183,12 +185,12 @@ class View:
         if RANGES[query.range][0]:
             raise bad_parameter("range", "range: must be 15m or 1h for a host or a reason")
         if not query.host:
-            return Table.ERRORS, query.reason
+            return TallyTable.ERRORS, query.reason
         if query.reason or not query.app:
             raise bad_parameter("host", "host: requires app, and cannot be combined with reason")
         if self._tenants is not None and self._context.apps.uses_foreign_hosts(query.app):
             raise bad_parameter("host", "host: omit it, because this app uses shared hosts")
-        return Table.HOSTS, query.host
+        return TallyTable.HOSTS, query.host
 
     def _total_keys(self) -> tuple[SeriesKey, ...]:
         if self._tenants is None:
@@ -209,7 +211,7 @@ class View:
             found = await slices.select(found, lambda app: text in app.text or app.app_id == served)
         if not query.sort:
             found = await slices.rank(found, self._urgency)
-        busiest = messages.MinuteQuery(tables=(Table.TOTAL,), tenants=self._tenants)
+        busiest = messages.MinuteQuery(tables=(TallyTable.TOTAL,), tenants=self._tenants)
         page = await self._page(found, query, busiest, _series_key)
         rows = [self._app_row(app.app_id, tally) async for app, tally in slices.sliced(page)]
         await self._access.add_to(rows, self._state, self._permissions.tenants)
@@ -221,8 +223,8 @@ class View:
         await self._load_hosts()
         if self._tenant_of(app_id) is None and app_id not in self._hosts.by_app:
             raise unknown("app", app_id)
-        traffic = await self._traffic(self._minute_query(Table.TOTAL, key))
-        by_cluster = await self._traffic(self._minute_query(Table.ERRORS, key))
+        traffic = await self._traffic(self._minute_query(TallyTable.TOTAL, key))
+        by_cluster = await self._traffic(self._minute_query(TallyTable.ERRORS, key))
         errors: Counter[str] = Counter()
         for (_, reason), tally in by_cluster.items():
             errors[reason] += tally.requests
@@ -330,7 +332,7 @@ class View:
     async def hosts(self, query: models.HostQuery) -> Json:
         """Return a `HostList`."""
         keys = (self._find_app(query.app),) if query.app else None
-        tables = (Table.HOSTS, Table.UNANSWERED)
+        tables = (TallyTable.HOSTS, TallyTable.UNANSWERED)
         busiest = messages.MinuteQuery(tables=tables, tenants=self._tenants, keys=keys)
         await self._load_hosts()
         hosts = self._hosts.hosts
@@ -487,7 +489,7 @@ class View:
         self._answered &= answers.keys()
         return answers
 
-    def _minute_query(self, table: Table, *keys: SeriesKey) -> messages.MinuteQuery:
+    def _minute_query(self, table: TallyTable, *keys: SeriesKey) -> messages.MinuteQuery:
         return messages.MinuteQuery(tables=(table,), tenants=self._tenants, keys=keys)
 
     async def _traffic(self, query: messages.MinuteQuery) -> dict[Key, Tally]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.cli.demo.app import Counter
+from smartgw.cli.demo.app import SharedCounter
 from smartgw.cli.demo.layout import Layout, PortAllocator, locked_folder
 from smartgw.cli.demo.setup import init_machine
 from smartgw.client.errors import CommandError
@@ -72,10 +72,10 @@ def test_a_directory_with_other_files_is_left_alone(tmp_path: Path) -> None:
 
 def test_a_counter_is_scoped_to_its_cluster_and_app(tmp_path: Path) -> None:
     """The hosts of a cluster share one count."""
-    counter, other = Counter(tmp_path, "east"), Counter(tmp_path, "east")
+    counter, other = SharedCounter(tmp_path, "east"), SharedCounter(tmp_path, "east")
     assert counter.read("shop") == 0
     assert [counter.add("shop"), other.add("shop"), counter.add("shop")] == [1, 2, 3]
     assert other.read("shop") == 3
     assert counter.read("a/../b") == 0
     assert counter.add("a/../b") == 1
-    assert Counter(tmp_path, "west").read("shop") == 0
+    assert SharedCounter(tmp_path, "west").read("shop") == 0

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from smartgw.base.jwks import MAX_JWKS_BYTES
 from smartgw.control.api.authentication import MIN_RELOAD_SECONDS, Credentials, IssuerKeys, Operator
-from smartgw.proxy.auth.jwt import Refusal, Role
+from smartgw.proxy.auth.jwt import CredentialRefusal, Role
 from smartgw.settings.core import AuthConfig
 from tests.support.api import issuer as issuing
 from tests.support.api.server import serving
@@ -78,7 +78,7 @@ async def test_missing_credentials_are_not_reported_as_malformed(
         for internal in (True, False):
             assert await verifier.service([], internal=internal) is None
         assert await verifier.caller([]) is None
-        assert verifier.refused[Refusal.MISSING] == verifier.refused.total() == 3
+        assert verifier.refused[CredentialRefusal.MISSING] == verifier.refused.total() == 3
         logged = [(record.levelname, record.getMessage()) for record in caplog.records]
         assert logged == [("INFO", "API: rejected a credential: missing")]
         await verifier.caller(["Basic x"])
@@ -90,7 +90,7 @@ async def test_without_issuers_only_the_operator_is_accepted() -> None:
     """The API is closed by default, so every token is rejected without issuers."""
     async with credentials(AuthConfig()) as verifier:
         assert await verifier.service([f"Bearer {issuing.token()}"], internal=True) is None
-        assert verifier.refused[Refusal.UNKNOWN_ISSUER] == 1
+        assert verifier.refused[CredentialRefusal.UNKNOWN_ISSUER] == 1
 
 
 # ---- the operator ----

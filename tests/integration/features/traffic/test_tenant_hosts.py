@@ -9,7 +9,7 @@ import pytest
 from aiohttp import ClientSession
 
 from smartgw.features.traffic.feature import TrafficFeature
-from smartgw.telemetry.recent_requests import RecentRequest
+from smartgw.telemetry.recent_requests import FinishedRequest
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.api import issuer
 from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
@@ -35,7 +35,7 @@ async def get() -> AsyncIterator[Get]:
     gateway = FakeGateway(store=MemoryStore(), all_hosts=hosts)
     request = ("app_error", "id", 1.0, 0.1, "client", "GET", "shop.test", "/", 500, "shop")
     gateway.monitor.requests.add(
-        RecentRequest(*request, host.host_id, "east", "", 1, tenant="acme") for host in hosts
+        FinishedRequest(*request, host.host_id, "east", "", 1, tenant="acme") for host in hosts
     )
     api, credentials = make_fake_api(gateway, issuer.auth())
     credentials.start()

@@ -10,10 +10,10 @@ import pytest
 
 from smartgw.proxy.limits import budget_counters
 from smartgw.proxy.limits.budget_counters import BudgetCounters
-from smartgw.proxy.limits.budgets import Budget, Charged, ChargeOutcome, Unavailable
+from smartgw.proxy.limits.budgets import Budget, BudgetsUnavailable, Charged, ChargeOutcome
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.telemetry.counters import StoreFault
 from tests.support.servers import WAIT_TIMEOUT, Valkey
 from tests.support.shared_counters import CountersClient, counters_client, direct_endpoints
@@ -36,7 +36,7 @@ def short_reconnect_period(monkeypatch: pytest.MonkeyPatch) -> None:
 @contextlib.asynccontextmanager
 async def metering(server: Valkey, timeout: float) -> AsyncIterator[tuple[Meter, CountersClient]]:
     async with counters_client(direct_endpoints(server), timeout=0.05) as client:
-        meter = Meter(Table(Span.of(60), 1_000), client.counters)
+        meter = Meter(WindowTable(Span.of(60), 1_000), client.counters)
         meter.store = client.shared
         meter.app_store = BudgetCounters(client.shared, timeout)
         try:
@@ -82,11 +82,11 @@ async def test_a_charge_that_timed_out_is_refunded(server: Valkey) -> None:
         meter.settle(budgets(0), 500, meter.now)
         await until_used(meter, 500)
         server.freeze()
-        assert isinstance(await charge(meter, 30_000), Unavailable)
+        assert isinstance(await charge(meter, 30_000), BudgetsUnavailable)
         # These find no connection. The refund waits for the next connection, but the charges do
         # not.
         rejected = await asyncio.gather(*(charge(meter, 7) for _ in range(300)))
-        assert all(isinstance(outcome, Unavailable) for outcome in rejected)
+        assert all(isinstance(outcome, BudgetsUnavailable) for outcome in rejected)
         meter.settle(budgets(0), -400, meter.now)
         server.thaw()
         await until_used(meter, 100)

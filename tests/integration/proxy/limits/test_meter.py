@@ -14,14 +14,14 @@ from smartgw.proxy.limits import budgets
 from smartgw.proxy.limits.budgets import (
     Budget,
     BudgetBalance,
+    BudgetsUnavailable,
     Charged,
     MemoryBudgets,
     Refused,
-    Unavailable,
 )
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import DAY
 from smartgw.telemetry.counters import Counters
 from tests.support.servers import Valkey
@@ -43,7 +43,7 @@ def batch(size: int, *, session: int = 120, quota: int = 10_000) -> tuple[Budget
 
 
 def memory_meter() -> Meter:
-    return Meter(Table(Span.of(60), 1_000), Counters())
+    return Meter(WindowTable(Span.of(60), 1_000), Counters())
 
 
 @pytest.fixture(params=["memory", "valkey"])
@@ -116,11 +116,11 @@ async def test_budgets_fail_closed_without_redis() -> None:
             meter.store = client.shared
             assert isinstance(await meter.charge(batch(1)), Charged)
             server.kill()
-            assert isinstance(await meter.charge(batch(1)), Unavailable)
+            assert isinstance(await meter.charge(batch(1)), BudgetsUnavailable)
             await until(lambda: not client.up)
             with pytest.raises(StopIteration) as exc_info:  # a new charge fails without waiting
                 meter.charge(batch(1)).send(None)
-            assert isinstance(exc_info.value.value, Unavailable)
+            assert isinstance(exc_info.value.value, BudgetsUnavailable)
             server.start()
             await until(lambda: client.up)
             assert isinstance(await meter.charge(batch(1)), Charged)
@@ -129,12 +129,12 @@ async def test_budgets_fail_closed_without_redis() -> None:
 def test_in_memory_quotas_are_bounded_and_never_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     """A flood of identities is rejected instead of resetting an existing quota."""
     monkeypatch.setattr(budgets, "MAX_QUOTAS", 1_000)
-    memory = MemoryBudgets(Table(Span.of(60), 1_000))
+    memory = MemoryBudgets(WindowTable(Span.of(60), 1_000))
     now = 10 * DAY
     for number in range(1_000):
         memory.charge([Budget(("quota", "", str(number)), 5, None, 5)], now, now)
     extra_budget = [Budget(("quota", "", "one more"), 5, None, 1)]
-    assert isinstance(memory.charge(extra_budget, now, now), Unavailable)
+    assert isinstance(memory.charge(extra_budget, now, now), BudgetsUnavailable)
     assert isinstance(memory.charge([Budget(("quota", "", "7"), 5, None, 1)], now, now), Refused)
     assert isinstance(memory.charge(extra_budget, now, now + DAY), Charged)
 

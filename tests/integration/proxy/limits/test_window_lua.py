@@ -15,7 +15,7 @@ from smartgw.proxy.limits.meter import to_redis_check
 from smartgw.proxy.limits.redis_connection import pack
 from smartgw.proxy.limits.shared_counters import SCRIPT, Check, build_command
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import CHECK_FAILED, DAY, EPOCH, Window, last_day_of_month
 from tests.support.gateway import wait_until
 from tests.support.lua_limiter import (
@@ -239,7 +239,7 @@ def test_a_month_ends_with_the_calendar_month(script: Script) -> None:
 @pytest.mark.parametrize("monthly", [False, True])
 def test_floors_and_refunds_apply_only_to_their_period(script: Script, monthly: bool) -> None:
     """Recorded spending raises a counter, and nothing carries over into the next period."""
-    memory = MemoryBudgets(Table(MINUTE, 10))
+    memory = MemoryBudgets(WindowTable(MINUTE, 10))
     quota = Budget(("floor", str(monthly)), 10**12, None, 0, monthly=monthly)
     last_day = (date(2027, 1, 31) - EPOCH).days
     before = last_day * DAY

@@ -21,7 +21,7 @@ from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import ExchangePool, Pools
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
-from smartgw_hosts.ownership.clusters import Gateway, parse
+from smartgw_hosts.ownership.clusters import GatewayAddress, parse
 from smartgw_hosts.servers import stop_listening
 from tests.support.gateway import identity_of
 from tests.support.hosts.challenges import without_challenges as without_challenges
@@ -85,7 +85,7 @@ class PoolHarness:
         dialer.dial_gateway = self._dial_gateway
         self.links = PeerPools(self.pools)
 
-    async def _dial_gateway(self, gateway: Gateway, *_: object) -> UpstreamConnection:
+    async def _dial_gateway(self, gateway: GatewayAddress, *_: object) -> UpstreamConnection:
         address, key = f"http://{gateway.host}:{gateway.port}", identity_of("gateway").public_key
         return await self.pools.dialer.dial("gateway", address, key)
 

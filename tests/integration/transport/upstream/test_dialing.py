@@ -19,7 +19,7 @@ from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw.transport.upstream.peer_pool import INITIAL_DIAL_WINDOW, DialWindow, PeerPools
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
-from smartgw_hosts.ownership.clusters import Gateway, parse
+from smartgw_hosts.ownership.clusters import GatewayAddress, parse
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.raw_peer import cluster_key, entry, list_text
@@ -60,7 +60,7 @@ class Pools:
     def spawn(self, coroutine: Coroutine[None, None, None]) -> None:
         self.tasks.append(asyncio.get_running_loop().create_task(coroutine))
 
-    async def dial_gateway(self, gateway: Gateway, *_: object) -> Any:
+    async def dial_gateway(self, gateway: GatewayAddress, *_: object) -> Any:
         self.dials[gateway.port] += 1
         if gateway.port == UNAVAILABLE and not self.hang:
             self.refused.set()
@@ -230,7 +230,7 @@ class ConnectingPools(Pools):
         self.handler: Any = Handler(self)
         self.checker = DeadlineChecker(asyncio.get_running_loop(), 1.0)
 
-    async def dial_gateway(self, gateway: Gateway, *_: object) -> Any:
+    async def dial_gateway(self, gateway: GatewayAddress, *_: object) -> Any:
         loop = asyncio.get_running_loop()
         signer: Any = SimpleNamespace(head=lambda *_: b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
 

@@ -11,7 +11,7 @@ import pytest
 from smartgw.control.workers.data_plane import WorkerPool
 from smartgw.control.workers.slot import Feed
 from smartgw.proxy.worker import topics
-from smartgw.proxy.worker.channel import Ack, Message, Publication, Request, Signal
+from smartgw.proxy.worker.channel import Ack, CallRequest, Message, Publication, Signal
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import KeyedTopic, Rpc, Stage, Topic
@@ -42,7 +42,7 @@ class FakeChannel:
     def send(self, message: Message) -> None:
         self.sent.append(message)
 
-    def notify(self, event: topics.Event[Any], value: object) -> None:
+    def notify(self, event: topics.ChannelEvent[Any], value: object) -> None:
         self.send(Publication(event.name, value))
 
     async def wait_writable(self) -> None:
@@ -149,7 +149,7 @@ async def test_a_dead_worker_has_no_tunnels() -> None:
     worker_pool.handlers.handle(Rpc[float, None]("validate"), asyncio.sleep)
     slot = worker_pool.slots[0]
     slot.replica_id = "p1"
-    slot._receive(Request("validate", 0, 1))
+    slot._receive(CallRequest("validate", 0, 1))
     slot._clean_up()
     await run_loop_iterations()
     assert left == ["p1", "p1"]

@@ -6,7 +6,7 @@ from smartgw.features.models import usage
 from smartgw.features.models.usage import UsageBook, UsageKey
 from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.log_line import RequestSampler, build_log_entry, count
-from smartgw.proxy.worker.channel import FrameDecoder, Report, encode
+from smartgw.proxy.worker.channel import FrameDecoder, WorkerReport, encode
 from smartgw.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
 from tests.support.access_log import entry
 from tests.support.in_process_proxy import InProcessProxy, bearer, key_id_of
@@ -32,8 +32,8 @@ async def test_a_call_keeps_its_row_from_the_request_to_the_ledger() -> None:
             counts.count("flood", f"host{number}", 200, 0.1)
         if worker:
             count([build_log_entry(exchange, 0.1, "c1")], counts, RequestSampler())
-        (report,) = FrameDecoder().feed(encode(Report({}, counts)))
-        assert isinstance(report, Report)
+        (report,) = FrameDecoder().feed(encode(WorkerReport({}, counts)))
+        assert isinstance(report, WorkerReport)
         total.add(report.traffic)
     ledger = UsageBook()
     ledger.add(DAY, total.calls, total.tenants)

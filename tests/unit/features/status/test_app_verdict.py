@@ -15,11 +15,13 @@ from smartgw.features.status.apps.routes import destinations, url_key
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState
-from smartgw_hosts.ownership.clusters import Cluster, ClusterList, ClusterState
+from smartgw_hosts.ownership.clusters import ClusterList, ClusterState, DirectoryCluster
 
 URL = "http://192.0.2.1:8080"
 CLUSTERS = ClusterList(
-    tuple(Cluster(name, (), (), ClusterState.ACTIVE, plain=True) for name in ("east", "west"))
+    tuple(
+        DirectoryCluster(name, (), (), ClusterState.ACTIVE, plain=True) for name in ("east", "west")
+    )
 )
 NO_FAILOVER = replace(CLUSTERS, failover=False)
 SHOP = App("shop", owner="west")

@@ -6,7 +6,7 @@ import pytest
 
 from smartgw.control.health.history import root_causes
 from smartgw.features.traffic.detector import Detector
-from smartgw.features.traffic.recorder import MINUTE_STEPS, STEP_SECONDS, Recorder, Table
+from smartgw.features.traffic.recorder import MINUTE_STEPS, STEP_SECONDS, Recorder, TallyTable
 from smartgw.telemetry.problem import Problem
 from smartgw.telemetry.traffic_counts import MAX_KEYS, TrafficCounts, quantile_ms
 from tests.support.reported_errors import GATEWAY
@@ -63,10 +63,10 @@ def test_counts_are_bounded() -> None:
         for number in range(MAX_KEYS):
             counts.count_rate_limited(f"app-{report}-{number}", "c")
         traffic.add(counts)
-    assert len(traffic.recorder.minute.series(Table.RATE_LIMITED)) == MAX_KEYS
+    assert len(traffic.recorder.minute.series(TallyTable.RATE_LIMITED)) == MAX_KEYS
     for _ in range(MINUTE_STEPS + 1):
         traffic.send()
-    assert not any(map(traffic.recorder.minute.series, Table))
+    assert not any(map(traffic.recorder.minute.series, TallyTable))
 
 
 def test_the_median() -> None:

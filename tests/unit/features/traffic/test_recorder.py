@@ -7,7 +7,7 @@ import pytest
 
 from smartgw.features.traffic import recorder as recording
 from smartgw.features.traffic.history import ENTERED, HANDLED, TIERS, History, SeriesKey
-from smartgw.features.traffic.recorder import Recorder, Table
+from smartgw.features.traffic.recorder import Recorder, TallyTable
 from smartgw.features.traffic.tally import Tally
 from smartgw.telemetry.model_counts import CallReport
 from smartgw.telemetry.traffic_counts import MAX_KEYS, TrafficCounts
@@ -100,11 +100,13 @@ def test_requests_from_peers_count_only_where_they_were_handled() -> None:
     record(recorder, merged, START)
     minute = recorder.minute
     assert (
-        minute.total(Table.TOTAL, SHOP) == minute.total(Table.TOTAL, ENTERED) == Tally(1, 0, {7: 1})
+        minute.total(TallyTable.TOTAL, SHOP)
+        == minute.total(TallyTable.TOTAL, ENTERED)
+        == Tally(1, 0, {7: 1})
     )
     assert (
-        minute.total(Table.TOTAL, HANDLED)
-        == minute.total(Table.HOSTS, SHOP)
+        minute.total(TallyTable.TOTAL, HANDLED)
+        == minute.total(TallyTable.HOSTS, SHOP)
         == Tally(2, 1, {7: 1, 24: 1})
     )
 
@@ -114,7 +116,7 @@ def test_old_steps_expire_and_free_their_memory() -> None:
     record(recorder, traffic(1), START)
     record(recorder, traffic(0), START + 2 * 3600)
     assert [bool(requests(recorder, SHOP, tier)) for tier in range(3)] == [False, True, True]
-    assert not any(map(recorder.minute.series, Table))
+    assert not any(map(recorder.minute.series, TallyTable))
     finish(recorder.add(traffic(0), START + 8 * 86400))
     assert recorder.history.size == 0
 
@@ -134,16 +136,19 @@ def test_totals_include_apps_beyond_the_row_limit(monkeypatch: pytest.MonkeyPatc
     recorder = Recorder("east/g1", lambda _: "acme")
     record(recorder, counts, START)
     minute = recorder.minute
-    assert (len(minute.series(Table.TOTAL)), len(minute.series(Table.HOSTS))) == (10 + 3, 10)
+    assert (len(minute.series(TallyTable.TOTAL)), len(minute.series(TallyTable.HOSTS))) == (
+        10 + 3,
+        10,
+    )
     assert (
-        minute.total(Table.TOTAL, ENTERED).requests
-        == minute.total(Table.TOTAL, ("acme", "")).requests
+        minute.total(TallyTable.TOTAL, ENTERED).requests
+        == minute.total(TallyTable.TOTAL, ("acme", "")).requests
         == MAX_KEYS
     )
     other = traffic(1)
     other.tenants["shop"] = "quiet"
     record(recorder, other, START)
-    assert minute.counts(Table.HOSTS, ("quiet", "shop")) == {"host-1": 1}
+    assert minute.counts(TallyTable.HOSTS, ("quiet", "shop")) == {"host-1": 1}
 
 
 def test_a_tenant_with_many_apps_evicts_only_its_own_quietest() -> None:
@@ -174,8 +179,8 @@ def test_a_successor_continues_in_the_middle_of_a_step() -> None:
 
     new = Recorder("east/g1", lambda _: "acme")
     finish(new.restore(lines))
-    assert new.minute.counts(Table.HOSTS, SHOP) == {"host-1": 3}
-    assert new.minute.counts(Table.ERRORS, SHOP) == {"no_upstream": 1}
+    assert new.minute.counts(TallyTable.HOSTS, SHOP) == {"host-1": 3}
+    assert new.minute.counts(TallyTable.ERRORS, SHOP) == {"no_upstream": 1}
     record(new, traffic(4), START + 15)
     record(new, traffic(0), START + 100)
     assert requests(new, SHOP) == {0: 1, 10: 6}
@@ -192,5 +197,7 @@ def test_requests_for_the_gateways_own_hostnames_are_not_traffic() -> None:
     counts.count_error("", "rate_limited")
     record(recorder, counts, START)
     minute = recorder.minute
-    assert {minute.total(Table.TOTAL, key).requests for key in minute.series(Table.TOTAL)} == {3}
-    assert minute.series(Table.HOSTS) == [SHOP]
+    assert {
+        minute.total(TallyTable.TOTAL, key).requests for key in minute.series(TallyTable.TOTAL)
+    } == {3}
+    assert minute.series(TallyTable.HOSTS) == [SHOP]

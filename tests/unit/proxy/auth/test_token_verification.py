@@ -11,7 +11,14 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from smartgw.base.errors import Reason
 from smartgw.base.jwks import ALGORITHMS, InvalidKeySet, parse_keys
 from smartgw.base.permissions import ALL_PERMISSIONS, UNRESTRICTED, Permission, Permissions
-from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, authorize_consumer, verify_token
+from smartgw.proxy.auth.jwt import (
+    Caller,
+    CredentialRefusal,
+    Issuer,
+    Role,
+    authorize_consumer,
+    verify_token,
+)
 from smartgw.routing.access_policy import OPEN_ACCESS
 from smartgw.routing.consumer import CallerRefusal
 from smartgw_hosts.protocol.identity import decode64, encode64
@@ -45,7 +52,7 @@ def sign(algorithm: str = "EdDSA", kid: str | None = None, **claims: Any) -> str
 
 def verify(
     token: str, *keys: object, permissions: frozenset[Permission] = ALL_PERMISSIONS
-) -> Caller | Refusal:
+) -> Caller | CredentialRefusal:
     key_set = parse_keys(json.dumps({"keys": keys or [jwk()]}).encode())
     issuer = Issuer("issuer", "gateway", frozenset(Role), key_set, granted=permissions)
     return verify_token(token, {"issuer": issuer}, now=NOW, skew=0)
@@ -58,12 +65,12 @@ def test_a_signature_covers_the_claims(algorithm: str) -> None:
     assert isinstance(verify(genuine, key), Caller)
     signed, _, signature = genuine.rpartition(".")
     other_claims = sign(algorithm, sub="root").rpartition(".")[0]
-    assert verify(f"{other_claims}.{signature}", key) is Refusal.BAD_SIGNATURE
+    assert verify(f"{other_claims}.{signature}", key) is CredentialRefusal.BAD_SIGNATURE
     raw = decode64(signature)
     middle = len(raw) // 2
     # A leading zero in ECDSA's second integer would be another encoding of the same signature.
     for altered in (bytes(len(raw)), raw + b"\0", raw[:middle] + b"\0" + raw[middle:]):
-        assert verify(f"{signed}.{encode64(altered)}", key) is Refusal.BAD_SIGNATURE
+        assert verify(f"{signed}.{encode64(altered)}", key) is CredentialRefusal.BAD_SIGNATURE
 
 
 @pytest.mark.parametrize(
@@ -77,8 +84,8 @@ def test_a_key_that_is_not_for_verification_is_ignored(fields: dict[str, Any]) -
 def test_an_unknown_key_id_selects_only_a_single_key_without_an_id() -> None:
     token = sign(kid="unknown")
     assert isinstance(verify(token, jwk()), Caller)
-    assert verify(token, jwk(), jwk("ES256")) is Refusal.UNKNOWN_KEY
-    assert verify(token, jwk(), jwk("ES256", kid="other")) is Refusal.UNKNOWN_KEY
+    assert verify(token, jwk(), jwk("ES256")) is CredentialRefusal.UNKNOWN_KEY
+    assert verify(token, jwk(), jwk("ES256", kid="other")) is CredentialRefusal.UNKNOWN_KEY
 
 
 @pytest.mark.parametrize(
@@ -118,7 +125,7 @@ def test_a_token_cannot_exceed_the_rights_of_its_issuer() -> None:
     ],
 )
 def test_malformed_claims_are_refused(claims: dict[str, Any]) -> None:
-    assert verify(sign(**claims)) is Refusal.BAD_CLAIMS
+    assert verify(sign(**claims)) is CredentialRefusal.BAD_CLAIMS
 
 
 def test_a_token_for_the_api_never_opens_an_app() -> None:

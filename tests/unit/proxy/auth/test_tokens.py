@@ -17,7 +17,14 @@ from hypothesis import strategies as st
 
 from smartgw.base.jwks import InvalidKeySet, parse_keys
 from smartgw.proxy.auth import jwt as tokens
-from smartgw.proxy.auth.jwt import Caller, Issuer, Refusal, Role, extract_bearer_token, verify_token
+from smartgw.proxy.auth.jwt import (
+    Caller,
+    CredentialRefusal,
+    Issuer,
+    Role,
+    extract_bearer_token,
+    verify_token,
+)
 
 NOW = 1_800_000_000.0
 SKEW = 30.0
@@ -68,7 +75,9 @@ def raw_token(header: Mapping[str, Any], claims: Mapping[str, Any], signature: b
     return ".".join([*parts, b64(signature)])
 
 
-def verdict(text: str | Refusal, roles: tuple[Role, ...] = ()) -> Caller | Refusal:
+def verdict(
+    text: str | CredentialRefusal, roles: tuple[Role, ...] = ()
+) -> Caller | CredentialRefusal:
     return verify_token(text, issuers(*roles), now=NOW, skew=SKEW)
 
 
@@ -91,13 +100,13 @@ def test_session_is_identified_by_issuer_and_sid_or_sub() -> None:
 def test_the_role_is_one_that_the_issuer_may_grant() -> None:
     """An issuer that may grant only sessions cannot issue service tokens."""
     session_only = (Role.SESSION,)
-    assert verdict(token(role="service"), session_only) is Refusal.ROLE_NOT_GRANTED
+    assert verdict(token(role="service"), session_only) is CredentialRefusal.ROLE_NOT_GRANTED
     named = verdict(token(without="role"), session_only)
     assert isinstance(named, Caller)
     assert named.role is Role.SESSION
-    assert verdict(token(without="role")) is Refusal.ROLE_NOT_GRANTED
+    assert verdict(token(without="role")) is CredentialRefusal.ROLE_NOT_GRANTED
     for role in ("admin", "SERVICE", ["service"], {"service": 1}, None, 1, True, ""):
-        assert verdict(token(role=role)) is Refusal.ROLE_NOT_GRANTED
+        assert verdict(token(role=role)) is CredentialRefusal.ROLE_NOT_GRANTED
 
 
 @pytest.mark.parametrize("role", ["authenticated", "service_role", "SERVICE", ["service"], None])
@@ -105,42 +114,42 @@ def test_a_providers_own_role_claim_makes_a_session_but_never_a_service(role: ob
     caller = verdict(token(role=role), (Role.SESSION,))
     assert isinstance(caller, Caller)
     assert caller.role is Role.SESSION
-    assert verdict(token(role=role), (Role.SERVICE,)) is Refusal.ROLE_NOT_GRANTED
+    assert verdict(token(role=role), (Role.SERVICE,)) is CredentialRefusal.ROLE_NOT_GRANTED
 
 
 @pytest.mark.parametrize(
     ("changes", "refusal"),
     [
-        ({"iss": "https://evil.example"}, Refusal.UNKNOWN_ISSUER),
-        ({"iss": ISSUER + "/"}, Refusal.UNKNOWN_ISSUER),
-        ({"aud": "other"}, Refusal.WRONG_AUDIENCE),
-        ({"aud": []}, Refusal.WRONG_AUDIENCE),
-        ({"aud": "smartgw2"}, Refusal.WRONG_AUDIENCE),
-        ({"aud": None}, Refusal.BAD_CLAIMS),
-        ({"aud": {"smartgw": 1}}, Refusal.BAD_CLAIMS),
-        ({"aud": [AUDIENCE, 1]}, Refusal.BAD_CLAIMS),
-        ({"aud": [AUDIENCE] * 33}, Refusal.BAD_CLAIMS),
-        ({"exp": NOW - SKEW}, Refusal.EXPIRED),
-        ({"exp": 0}, Refusal.EXPIRED),
-        ({"exp": -1}, Refusal.BAD_CLAIMS),
-        ({"exp": str(NOW + 60)}, Refusal.BAD_CLAIMS),
-        ({"exp": True}, Refusal.BAD_CLAIMS),
-        ({"exp": None}, Refusal.BAD_CLAIMS),
-        ({"exp": 1e40}, Refusal.BAD_CLAIMS),
-        ({"exp": 1 << 70}, Refusal.BAD_CLAIMS),
-        ({"nbf": NOW + SKEW + 1}, Refusal.NOT_YET_VALID),
-        ({"nbf": "soon"}, Refusal.BAD_CLAIMS),
-        ({"nbf": None}, Refusal.BAD_CLAIMS),
-        ({"iat": NOW + SKEW + 1}, Refusal.NOT_YET_VALID),
-        ({"sub": ""}, Refusal.BAD_CLAIMS),
-        ({"sub": "x" * 257}, Refusal.BAD_CLAIMS),
-        ({"sub": "a\nb"}, Refusal.BAD_CLAIMS),
-        ({"sid": ""}, Refusal.BAD_CLAIMS),
-        ({"sid": None}, Refusal.BAD_CLAIMS),
-        ({"sid": 7}, Refusal.BAD_CLAIMS),
+        ({"iss": "https://evil.example"}, CredentialRefusal.UNKNOWN_ISSUER),
+        ({"iss": ISSUER + "/"}, CredentialRefusal.UNKNOWN_ISSUER),
+        ({"aud": "other"}, CredentialRefusal.WRONG_AUDIENCE),
+        ({"aud": []}, CredentialRefusal.WRONG_AUDIENCE),
+        ({"aud": "smartgw2"}, CredentialRefusal.WRONG_AUDIENCE),
+        ({"aud": None}, CredentialRefusal.BAD_CLAIMS),
+        ({"aud": {"smartgw": 1}}, CredentialRefusal.BAD_CLAIMS),
+        ({"aud": [AUDIENCE, 1]}, CredentialRefusal.BAD_CLAIMS),
+        ({"aud": [AUDIENCE] * 33}, CredentialRefusal.BAD_CLAIMS),
+        ({"exp": NOW - SKEW}, CredentialRefusal.EXPIRED),
+        ({"exp": 0}, CredentialRefusal.EXPIRED),
+        ({"exp": -1}, CredentialRefusal.BAD_CLAIMS),
+        ({"exp": str(NOW + 60)}, CredentialRefusal.BAD_CLAIMS),
+        ({"exp": True}, CredentialRefusal.BAD_CLAIMS),
+        ({"exp": None}, CredentialRefusal.BAD_CLAIMS),
+        ({"exp": 1e40}, CredentialRefusal.BAD_CLAIMS),
+        ({"exp": 1 << 70}, CredentialRefusal.BAD_CLAIMS),
+        ({"nbf": NOW + SKEW + 1}, CredentialRefusal.NOT_YET_VALID),
+        ({"nbf": "soon"}, CredentialRefusal.BAD_CLAIMS),
+        ({"nbf": None}, CredentialRefusal.BAD_CLAIMS),
+        ({"iat": NOW + SKEW + 1}, CredentialRefusal.NOT_YET_VALID),
+        ({"sub": ""}, CredentialRefusal.BAD_CLAIMS),
+        ({"sub": "x" * 257}, CredentialRefusal.BAD_CLAIMS),
+        ({"sub": "a\nb"}, CredentialRefusal.BAD_CLAIMS),
+        ({"sid": ""}, CredentialRefusal.BAD_CLAIMS),
+        ({"sid": None}, CredentialRefusal.BAD_CLAIMS),
+        ({"sid": 7}, CredentialRefusal.BAD_CLAIMS),
     ],
 )
-def test_claims_are_validated_strictly(changes: dict[str, Any], refusal: Refusal) -> None:
+def test_claims_are_validated_strictly(changes: dict[str, Any], refusal: CredentialRefusal) -> None:
     """Audience, issuer and expiry are checked."""
     assert verdict(token(**changes)) is refusal
 
@@ -148,7 +157,7 @@ def test_claims_are_validated_strictly(changes: dict[str, Any], refusal: Refusal
 @pytest.mark.parametrize("name", ["exp", "sub", "aud"])
 def test_required_claims(name: str) -> None:
     """A token must have an expiry, a subject and an audience."""
-    assert verdict(token(without=name)) is Refusal.BAD_CLAIMS
+    assert verdict(token(without=name)) is CredentialRefusal.BAD_CLAIMS
 
 
 def test_clocks_may_differ_by_the_skew() -> None:
@@ -164,7 +173,7 @@ def test_other_algorithms_are_rejected() -> None:
     for alg in ("none", "None", "NONE", "", "eddsa", "Ed25519", "ES256", None, 1, ["EdDSA"]):
         for signature in (b"", KEY.sign(b"x")):
             text = raw_token({**header, "alg": alg}, claims, signature)
-            assert verdict(text) in (Refusal.WRONG_ALGORITHM, Refusal.MALFORMED)
+            assert verdict(text) in (CredentialRefusal.WRONG_ALGORITHM, CredentialRefusal.MALFORMED)
     # HMAC with the public key as the secret, both raw and as PEM.
     pem = KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     for secret in (raw(KEY), pem, jwks(jwk())):
@@ -173,7 +182,7 @@ def test_other_algorithms_are_rejected() -> None:
             mac = hmac.new(secret, signed.encode(), hashlib.sha256).digest()
             assert not isinstance(verdict(f"{signed}.{b64(mac)}"), Caller)
     other = jwt.encode(claims, Ed448PrivateKey.generate(), "EdDSA", headers={"kid": "k1"})
-    assert verdict(other) is Refusal.BAD_SIGNATURE
+    assert verdict(other) is CredentialRefusal.BAD_SIGNATURE
 
 
 def test_key_embedded_in_the_token_is_ignored() -> None:
@@ -183,9 +192,9 @@ def test_key_embedded_in_the_token_is_ignored() -> None:
         "jku": "https://evil.example/jwks",
         "x5u": "https://evil.example",
     }
-    assert verdict(token(key=OTHER_KEY, header=header)) is Refusal.BAD_SIGNATURE
-    assert verdict(token(header={"kid": "k2"})) is Refusal.UNKNOWN_KEY
-    assert verdict(token(key=OTHER_KEY)) is Refusal.BAD_SIGNATURE
+    assert verdict(token(key=OTHER_KEY, header=header)) is CredentialRefusal.BAD_SIGNATURE
+    assert verdict(token(header={"kid": "k2"})) is CredentialRefusal.UNKNOWN_KEY
+    assert verdict(token(key=OTHER_KEY)) is CredentialRefusal.BAD_SIGNATURE
 
 
 @pytest.mark.parametrize(
@@ -197,7 +206,7 @@ def test_critical_extensions_and_other_token_types_are_rejected(header: dict[str
     full = {"alg": "EdDSA", "kid": "k1", **header}
     signed = raw_token(full, CLAIMS).rstrip(".")
     text = f"{signed}.{b64(KEY.sign(signed.encode()))}"
-    assert verdict(text) is Refusal.MALFORMED
+    assert verdict(text) is CredentialRefusal.MALFORMED
 
 
 def test_ambiguous_token_is_rejected() -> None:
@@ -215,7 +224,7 @@ def test_ambiguous_token_is_rejected() -> None:
         f"{head}.{b64(b'[' * 2000)}.{signature}",
         f"{b64(b'[1]')}.{payload}.{signature}",
     ):
-        assert verdict(text) in (Refusal.MALFORMED, Refusal.BAD_SIGNATURE), text
+        assert verdict(text) in (CredentialRefusal.MALFORMED, CredentialRefusal.BAD_SIGNATURE), text
 
 
 @pytest.mark.parametrize(
@@ -235,21 +244,21 @@ def test_ambiguous_token_is_rejected() -> None:
 )
 def test_a_request_has_one_bearer_token(header_values: list[str]) -> None:
     """Exactly one well-formed Authorization header of bounded length is required."""
-    assert extract_bearer_token(header_values) is Refusal.MALFORMED
+    assert extract_bearer_token(header_values) is CredentialRefusal.MALFORMED
 
 
 def test_bearer_scheme_is_case_insensitive() -> None:
     """The scheme's name is compared without case (RFC 9110 11.1)."""
     assert extract_bearer_token(["bEARER a.b.c"]) == "a.b.c"
-    assert extract_bearer_token([]) is Refusal.MISSING
-    assert verdict(Refusal.MISSING) is Refusal.MISSING
+    assert extract_bearer_token([]) is CredentialRefusal.MISSING
+    assert verdict(CredentialRefusal.MISSING) is CredentialRefusal.MISSING
 
 
 @given(st.text(max_size=200) | st.binary(max_size=200).map(b64))
 def test_verification_never_raises(text: str) -> None:
     """Any input produces a verdict."""
     for candidate in (text, f"{text}.{text}.{text}", token()[: len(text)]):
-        assert isinstance(verdict(candidate), Refusal)
+        assert isinstance(verdict(candidate), CredentialRefusal)
 
 
 def test_every_verdict_costs_one_signature(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -262,9 +271,9 @@ def test_every_verdict_costs_one_signature(monkeypatch: pytest.MonkeyPatch) -> N
         return real(text, algorithm, key)
 
     monkeypatch.setattr(tokens, "_verify_signature", counting_verify)
-    candidates: list[str | Refusal] = [
+    candidates: list[str | CredentialRefusal] = [
         *(token(), token(exp=0), token(key=OTHER_KEY), token(header={"kid": "k2"})),
-        *(token(iss="x"), token(role="session"), "a.b.c", "", Refusal.MISSING),
+        *(token(iss="x"), token(role="session"), "a.b.c", "", CredentialRefusal.MISSING),
         raw_token({"alg": "none"}, CLAIMS),
     ]
     for text in candidates:
@@ -298,7 +307,7 @@ def test_both_keys_work_during_rotation() -> None:
         assert isinstance(verify_token(text, known, now=NOW, skew=SKEW), Caller)
     # With two keys, a token must have a key ID.
     without_kid = jwt.encode(CLAIMS, KEY, "EdDSA")
-    assert verify_token(without_kid, known, now=NOW, skew=SKEW) is Refusal.UNKNOWN_KEY
+    assert verify_token(without_kid, known, now=NOW, skew=SKEW) is CredentialRefusal.UNKNOWN_KEY
 
 
 @pytest.mark.parametrize(

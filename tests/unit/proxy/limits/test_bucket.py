@@ -15,14 +15,14 @@ from smartgw.proxy.limits.budgets import (
     MAX_USAGE_FACTOR,
     REFILL_MS,
     Budget,
+    BudgetsUnavailable,
     Charged,
     MemoryBudgets,
     Refused,
-    Unavailable,
     UnitBucket,
 )
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 
 STEPS = st.lists(
     st.tuples(st.integers(0, 70_000), st.integers(-40, 90), st.booleans()), max_size=20
@@ -31,7 +31,7 @@ STEPS = st.lists(
 
 def memory() -> MemoryBudgets:
     """Return the budgets of one process."""
-    return MemoryBudgets(Table(Span.of(60), 1_000))
+    return MemoryBudgets(WindowTable(Span.of(60), 1_000))
 
 
 @given(st.integers(1, 70), STEPS)
@@ -94,6 +94,6 @@ def test_buckets_in_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     budget = Budget(("one",), 60, None, 60, refills=True)
     for number in range(100):
         assert isinstance(counts.charge([replace(budget, key=(str(number),))], now, now), Charged)
-    assert isinstance(counts.charge([budget], now, now), Unavailable)
+    assert isinstance(counts.charge([budget], now, now), BudgetsUnavailable)
     assert isinstance(counts.charge([replace(budget, key=("7",))], now, now), Refused)
     assert isinstance(counts.charge([budget], now + 60 * SECOND, now), Charged)

@@ -16,7 +16,7 @@ from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.features.models.data.spending_gate import SpendingGate
 from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table
+from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import DAY
 from smartgw.routing.access_policy import LlmPolicy, TokenWeights, UnitBudgets
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer, key_id_of
@@ -132,7 +132,7 @@ def test_a_call_is_charged_to_every_budget_and_only_the_daily_one_does_not_refil
 
 
 def in_memory() -> MemoryBudgets:
-    return MemoryBudgets(Table(Span.of(60), 100))
+    return MemoryBudgets(WindowTable(Span.of(60), 100))
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ def test_a_client_cannot_avoid_usage_reporting_through_stream_options() -> None:
 
 def test_anonymous_counters_leave_room_for_key_holders(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smartgw.proxy.limits.budgets.MAX_QUOTAS", 10)
-    memory = MemoryBudgets(Table(Span.of(60), 10))
+    memory = MemoryBudgets(WindowTable(Span.of(60), 10))
     limits = UnitBudgets(month=1)
     for address in range(20):
         memory.charge(CallerBudgets(limits, "shop", str(address)).budgets, 0, DAY)

@@ -20,8 +20,8 @@ from smartgw.proxy.limits.counter import (
     GATEWAY_WINDOW,
     UNKNOWN,
     Charge,
+    CounterOutcome,
     LocalCounter,
-    Outcome,
     WindowKind,
     monotonic_us,
 )
@@ -36,7 +36,11 @@ from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.telemetry.counters import Counters
 
 SPAN = Span.of(3_600)
-ADMITTED, REJECTED, PENDING = Outcome.ADMITTED, Outcome.REJECTED, Outcome.PENDING
+ADMITTED, REJECTED, PENDING = (
+    CounterOutcome.ADMITTED,
+    CounterOutcome.REJECTED,
+    CounterOutcome.PENDING,
+)
 
 
 def new_charge(kind: WindowKind = APP, limit: int = 2, units: int = 1) -> Charge:
@@ -51,7 +55,7 @@ class Process:
 
     def __init__(self, *, has_workers: bool = False) -> None:
         self.counters = Counters()
-        self.outcomes: asyncio.Queue[Outcome] = asyncio.Queue()
+        self.outcomes: asyncio.Queue[CounterOutcome] = asyncio.Queue()
         self.on_error = Mock()
         self.store = Mock(prefix="", now=7, breaker=RedisBreaker(3_600))
         self.store.breaker.close(0.0)
@@ -67,7 +71,7 @@ class Process:
     def choice(self, kind: WindowKind = APP, limit: int = MAX_EXACT_LIMIT + 1) -> type:
         return type(self.selector.select(new_charge(kind, limit), monotonic_us()))
 
-    def charge(self, charge: Charge) -> Outcome:
+    def charge(self, charge: Charge) -> CounterOutcome:
         now = monotonic_us()
         return self.selector.select(charge, now).charge(charge, now)
 
@@ -75,7 +79,7 @@ class Process:
         _, callback, context, _ = self.store.submit.call_args.args
         callback(context, wait, results)
 
-    def ask_redis(self, charge: Charge, wait: int, results: Sequence[int]) -> Outcome:
+    def ask_redis(self, charge: Charge, wait: int, results: Sequence[int]) -> CounterOutcome:
         assert self.charge(charge) is PENDING
         self.reply(wait, results)
         return self.outcomes.get_nowait()
@@ -147,7 +151,9 @@ def test_local_counts_decide_while_redis_is_unavailable() -> None:
 
 
 @pytest.mark.parametrize(("kind", "outcome"), [(APP, REJECTED), (GATEWAY_WINDOW, PENDING)])
-def test_a_full_window_is_cached_unless_it_has_refunds(kind: WindowKind, outcome: Outcome) -> None:
+def test_a_full_window_is_cached_unless_it_has_refunds(
+    kind: WindowKind, outcome: CounterOutcome
+) -> None:
     process = Process()
     assert process.ask_redis(new_charge(kind), SPAN.length, (2, SPAN.length)) is REJECTED
     assert process.charge(new_charge(kind)) is outcome

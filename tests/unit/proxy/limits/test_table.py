@@ -10,13 +10,13 @@ from hypothesis import strategies as st
 
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import MAX_OVERFLOW_WINDOWS, Table
+from smartgw.proxy.limits.table import MAX_OVERFLOW_WINDOWS, WindowTable
 from smartgw.proxy.limits.window import Window
 
 MINUTE = Span.of(60)
 
 
-def charge(table: Table, key: object, now: int, limit: int = 600) -> int:
+def charge(table: WindowTable, key: object, now: int, limit: int = 600) -> int:
     return table.find(key, now).charge(now, 1, limit, table.span)
 
 
@@ -28,7 +28,7 @@ def charge(table: Table, key: object, now: int, limit: int = 600) -> int:
 )
 def test_each_key_has_its_own_window_below_capacity(steps: list[tuple[int, int]]) -> None:
     """Only empty windows are dropped, so no caller gets a fresh allowance."""
-    table, reference, now = Table(MINUTE, 1_000), [Window() for _ in range(10)], 0
+    table, reference, now = WindowTable(MINUTE, 1_000), [Window() for _ in range(10)], 0
     for key, pause in steps:
         now += pause
         table.evict_idle(now)
@@ -39,7 +39,7 @@ def test_each_key_has_its_own_window_below_capacity(steps: list[tuple[int, int]]
 @given(st.lists(st.tuples(st.integers(0, 60), st.integers(0, 3 * SECOND)), max_size=200))
 def test_limits_hold_when_the_table_is_full(steps: list[tuple[int, int]]) -> None:
     """Callers that share an overflow window never exceed their limit."""
-    table, now = Table(MINUTE, 5), 0
+    table, now = WindowTable(MINUTE, 5), 0
     admitted: dict[int, list[int]] = {}
     for key, pause in steps:
         now += pause
@@ -50,7 +50,7 @@ def test_limits_hold_when_the_table_is_full(steps: list[tuple[int, int]]) -> Non
 
 def test_flood_does_not_reset_a_busy_caller() -> None:
     """Eviction never hands a busy caller a fresh window."""
-    table = Table(MINUTE, 1_000)
+    table = WindowTable(MINUTE, 1_000)
     for _ in range(600):
         assert charge(table, "busy", 0) == 0
     for number in range(100_000):
@@ -61,7 +61,7 @@ def test_flood_does_not_reset_a_busy_caller() -> None:
 
 def test_a_flood_lets_newcomers_through() -> None:
     """New callers share windows while the table is full, and get their own later."""
-    table = Table(MINUTE, 1_000)
+    table = WindowTable(MINUTE, 1_000)
     refused = sum(charge(table, number, number) > 0 for number in range(500_000))
     assert refused == 0
     assert table.overflows > 400_000
@@ -76,7 +76,7 @@ def test_a_flood_lets_newcomers_through() -> None:
 
 def test_memory_is_released_incrementally() -> None:
     """Idle callers are removed in bounded batches."""
-    table, now = Table(MINUTE, 100_000), 0
+    table, now = WindowTable(MINUTE, 100_000), 0
     for number in range(60_000):
         charge(table, number, now)
     sizes = []
@@ -91,7 +91,7 @@ def test_memory_is_released_incrementally() -> None:
 def test_memory_per_caller() -> None:
     """The default of 200,000 callers takes less than 80 MiB."""
     keys = [("app", f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}") for n in range(20_000)]
-    table = Table(MINUTE, 20_000)
+    table = WindowTable(MINUTE, 20_000)
     tracemalloc.start()
     try:
         for key in keys:

@@ -8,9 +8,9 @@ from smartgw.base.clock import SECOND
 from smartgw.base.table_quota import TableQuota
 from smartgw.features.traffic.app_counts import MAX_APPS, MAX_UPSTREAMS, AppCounts
 from smartgw.proxy.limits import budgets
-from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Unavailable
+from smartgw.proxy.limits.budgets import Budget, BudgetsUnavailable, Charged, MemoryBudgets
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import Table, TenantTables
+from smartgw.proxy.limits.table import TenantTables, WindowTable
 from smartgw.proxy.limits.window import DAY
 from smartgw.proxy.plugins.compress import MAX_ENCODERS, new_encoder
 from smartgw.telemetry.traffic_counts import OTHER, TrafficCounts
@@ -78,13 +78,15 @@ def test_budgets_in_memory_have_a_quota_per_tenant(
     monkeypatch: pytest.MonkeyPatch, refills: bool
 ) -> None:
     monkeypatch.setattr(budgets, "MAX_QUOTAS", 100)
-    memory = MemoryBudgets(Table(MINUTE, 10))
+    memory = MemoryBudgets(WindowTable(MINUTE, 10))
 
     def charge(tenant: str, caller: int, now: int = DAY) -> type:
         budget = Budget((tenant, str(caller)), 5, None, 5, refills=refills, tenant=tenant)
         return type(memory.charge([budget], now, now))
 
-    assert [charge("noisy", caller) for caller in range(101)] == [Charged] * 100 + [Unavailable]
+    assert [charge("noisy", caller) for caller in range(101)] == [Charged] * 100 + [
+        BudgetsUnavailable
+    ]
     assert {charge("quiet", caller) for caller in range(100)} == {Charged}
     assert {charge("noisy", caller, 2 * DAY) for caller in range(200, 300)} == {Charged}
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.window import DAY, NEVER, Quota, Window
+from smartgw.proxy.limits.window import DAY, NEVER, QuotaPeriod, Window
 
 MINUTE = Span.of(60)
 LIMIT = 600
@@ -297,7 +297,7 @@ def test_a_resolution_of_at_most_250_ms() -> None:
 
 def test_daily_quota_follows_utc() -> None:
     """The quota resets at midnight UTC, and the wait lasts until then."""
-    quota = Quota()
+    quota = QuotaPeriod()
     now = 3 * DAY + 5 * SECOND
     quota.settle(now)
     assert quota.reset(now) == 0

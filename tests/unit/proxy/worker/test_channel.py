@@ -11,9 +11,9 @@ import pytest
 from smartgw.proxy.worker.channel import (
     HIGH_WATER,
     MAX_UNSENT_BYTES,
+    CallRequest,
     Channel,
     Publication,
-    Request,
     Signal,
 )
 from smartgw.proxy.worker.main import Worker
@@ -38,7 +38,7 @@ async def fill(channel: Channel) -> int:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(1):
             while sent < 10_000:
-                channel.send(Request("apps", PART, sent))
+                channel.send(CallRequest("apps", PART, sent))
                 sent += 1
                 await channel.wait_writable()
     return sent
@@ -47,10 +47,10 @@ async def fill(channel: Channel) -> int:
 async def test_slow_receiver_applies_backpressure() -> None:
     """A slow receiver blocks the sender, then gets everything in order."""
     local_socket, remote_socket = socket.socketpair()
-    received: list[Request] = []
+    received: list[CallRequest] = []
     sent, all_received = 0, asyncio.Event()
 
-    def on_message(message: Request) -> None:
+    def on_message(message: CallRequest) -> None:
         received.append(message)
         if len(received) == sent:
             all_received.set()
@@ -76,7 +76,7 @@ async def test_busy_worker_gets_no_more_messages(monkeypatch: pytest.MonkeyPatch
     free = asyncio.Event()
     done: list[int] = []
 
-    async def handle(worker: Worker, message: Request) -> None:
+    async def handle(worker: Worker, message: CallRequest) -> None:
         await free.wait()
         done.append(message.number)
 

@@ -12,22 +12,27 @@ from smartgw.routing.clusters.failover import (
     READ,
     WRITE,
     Attempt,
+    AttemptOutcome,
     AttemptTarget,
     Breaker,
     Failover,
     NextAction,
-    Outcome,
     RetryBudget,
     RetryPlan,
     owner_elsewhere,
 )
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw_hosts.ownership.clusters import Cluster, ClusterList, ClusterState, Gateway
+from smartgw_hosts.ownership.clusters import (
+    ClusterList,
+    ClusterState,
+    DirectoryCluster,
+    GatewayAddress,
+)
 
 TOTAL_TIMEOUT = 30.0
 _FAILURES = (
-    *(Outcome.NOTHING, Outcome.REFUSED, Outcome.BROKEN),
-    *(Outcome.SILENT, Outcome.TIMED_OUT),
+    *(AttemptOutcome.NOTHING, AttemptOutcome.REFUSED, AttemptOutcome.BROKEN),
+    *(AttemptOutcome.SILENT, AttemptOutcome.TIMED_OUT),
 )
 
 
@@ -40,9 +45,9 @@ def view_of(
 ) -> ClusterView:
     """Return a fresh view in which all clusters are active except an optional draining one."""
     clusters = tuple(
-        Cluster(
+        DirectoryCluster(
             cluster_id,
-            (Gateway(f"https://{cluster_id}.example", f"{cluster_id}.example", 443),),
+            (GatewayAddress(f"https://{cluster_id}.example", f"{cluster_id}.example", 443),),
             (),
             ClusterState.DRAINING if cluster_id == draining else ClusterState.ACTIVE,
             False,
@@ -65,7 +70,7 @@ LOCAL_APP, REMOTE_APP = app_of(THREE_CLUSTERS, "c1"), app_of(THREE_CLUSTERS, "c2
 class Run:
     """Simulates a request with scripted attempt outcomes, each taking `step` seconds."""
 
-    outcomes: Iterable[Outcome]
+    outcomes: Iterable[AttemptOutcome]
     view: ClusterView = THREE_CLUSTERS
     app: str = REMOTE_APP
     read: bool = True
@@ -91,13 +96,15 @@ class Run:
         while attempt is not None:
             self.attempts.append(attempt)
             self.times.append(now)
-            outcome = next(outcomes, Outcome.ANSWERED)
+            outcome = next(outcomes, AttemptOutcome.ANSWERED)
             now += self.step
-            plan.end(outcome, now, responded=outcome in (Outcome.ANSWERED, Outcome.FAILED))
+            plan.end(
+                outcome, now, responded=outcome in (AttemptOutcome.ANSWERED, AttemptOutcome.FAILED)
+            )
             self.next_action = plan.next_action(outcome)
             if self.next_action is not NextAction.NEXT:
                 return self
-            sent = outcome not in (Outcome.NOTHING, Outcome.REFUSED)
+            sent = outcome not in (AttemptOutcome.NOTHING, AttemptOutcome.REFUSED)
             attempt = plan.next(now, replayable=self.replayable, sent=sent)
         return self
 
@@ -111,7 +118,7 @@ class Run:
 
 @pytest.mark.parametrize("failure", _FAILURES)
 @pytest.mark.parametrize("app", [LOCAL_APP, REMOTE_APP])
-def test_failed_write_does_not_fail_over(app: str, failure: Outcome) -> None:
+def test_failed_write_does_not_fail_over(app: str, failure: AttemptOutcome) -> None:
     """A failed request other than GET, HEAD or OPTIONS is never sent elsewhere."""
     run = Run([failure], app=app, read=False).play()
     assert run.tried == ["c1" if app == LOCAL_APP else "c2"]
@@ -119,14 +126,16 @@ def test_failed_write_does_not_fail_over(app: str, failure: Outcome) -> None:
 
 
 @pytest.mark.parametrize("failure", _FAILURES)
-def test_ownerless_write_is_retried_until_it_reaches_a_host(failure: Outcome) -> None:
+def test_ownerless_write_is_retried_until_it_reaches_a_host(failure: AttemptOutcome) -> None:
     """Peers are tried in the order of 5.2 while nothing was sent."""
     plan = RetryPlan(Failover(), THREE_CLUSTERS, REMOTE_APP, read=False, owned=False)
     plan.after_local(100 + TOTAL_TIMEOUT, attempted=False)
     tried = []
-    for outcome in (Outcome.NOTHING, failure):
+    for outcome in (AttemptOutcome.NOTHING, failure):
         assert plan.next_action(outcome) is (
-            NextAction.NEXT if outcome in (Outcome.NOTHING, Outcome.REFUSED) else NextAction.END
+            NextAction.NEXT
+            if outcome in (AttemptOutcome.NOTHING, AttemptOutcome.REFUSED)
+            else NextAction.END
         )
         attempt = plan.next(100)
         assert attempt is not None
@@ -136,16 +145,16 @@ def test_ownerless_write_is_retried_until_it_reaches_a_host(failure: Outcome) ->
 
 
 @pytest.mark.parametrize("failure", _FAILURES)
-def test_read_without_a_local_host_goes_to_peers(failure: Outcome) -> None:
+def test_read_without_a_local_host_goes_to_peers(failure: AttemptOutcome) -> None:
     """Reads go to peers if local hosts are missing or unreachable."""
     order = Failover().order(THREE_CLUSTERS, LOCAL_APP)
-    run = Run([failure, failure, Outcome.ANSWERED], app=LOCAL_APP).play()
+    run = Run([failure, failure, AttemptOutcome.ANSWERED], app=LOCAL_APP).play()
     assert run.tried == ["c1", *order]
     assert run.next_action is NextAction.RETURN
 
 
 @pytest.mark.parametrize("failure", _FAILURES)
-def test_read_is_served_locally_if_the_owner_is_unreachable(failure: Outcome) -> None:
+def test_read_is_served_locally_if_the_owner_is_unreachable(failure: AttemptOutcome) -> None:
     """Local hosts are tried first, then the other peers."""
     assert Run([failure], app=REMOTE_APP).play().tried == ["c2", "c1"]
     assert Run([failure] * 3, app=REMOTE_APP).play().tried == ["c2", "c1", "c3"]
@@ -153,15 +162,15 @@ def test_read_is_served_locally_if_the_owner_is_unreachable(failure: Outcome) ->
 
 def test_without_a_local_host_the_other_peers_are_next() -> None:
     """The local attempt is skipped if no local host serves the app."""
-    assert Run([Outcome.REFUSED], app=REMOTE_APP, local=False).play().tried == ["c2", "c3"]
+    assert Run([AttemptOutcome.REFUSED], app=REMOTE_APP, local=False).play().tried == ["c2", "c3"]
 
 
 def test_peer_response_is_returned() -> None:
     """A peer's 2xx, 3xx and 4xx responses are returned unchanged."""
     for read in (True, False):
-        run = Run([Outcome.ANSWERED], read=read).play()
+        run = Run([AttemptOutcome.ANSWERED], read=read).play()
         assert (run.tried, run.next_action) == (["c2"], NextAction.RETURN)
-    run = Run([Outcome.REFUSED, Outcome.REFUSED, Outcome.ANSWERED]).play()
+    run = Run([AttemptOutcome.REFUSED, AttemptOutcome.REFUSED, AttemptOutcome.ANSWERED]).play()
     assert (run.tried, run.next_action) == (["c2", "c1", "c3"], NextAction.RETURN)
 
 
@@ -170,7 +179,9 @@ def test_a_failover_peer_that_answers_500_is_skipped() -> None:
     view = view_of("c1", "c2", "c3", "c4")
     app = app_of(view, "c1")
     order = Failover().order(view, app)
-    run = Run([Outcome.REFUSED, Outcome.FAILED, Outcome.ANSWERED], view=view, app=app).play()
+    run = Run(
+        [AttemptOutcome.REFUSED, AttemptOutcome.FAILED, AttemptOutcome.ANSWERED], view=view, app=app
+    ).play()
     assert run.tried == ["c1", *order[:2]]
     assert run.next_action is NextAction.RETURN
 
@@ -179,33 +190,33 @@ def test_a_failover_peer_that_answers_500_is_skipped() -> None:
 @pytest.mark.parametrize("app", [LOCAL_APP, REMOTE_APP])
 def test_owner_or_local_5xx_is_returned(app: str, read: bool) -> None:
     """A 5xx from the owner's app or the local app is returned."""
-    run = Run([Outcome.FAILED], app=app, read=read).play()
+    run = Run([AttemptOutcome.FAILED], app=app, read=read).play()
     assert (len(run.tried), run.next_action) == (1, NextAction.RETURN)
-    run = Run([Outcome.REFUSED, Outcome.FAILED], app=REMOTE_APP).play()
+    run = Run([AttemptOutcome.REFUSED, AttemptOutcome.FAILED], app=REMOTE_APP).play()
     assert (run.tried, run.next_action) == (["c2", "c1"], NextAction.RETURN)
 
 
 @pytest.mark.parametrize("stage", AttemptTarget)
 @pytest.mark.parametrize("table", [READ, WRITE])
 def test_suspended_app_is_not_retried(
-    table: dict[AttemptTarget, dict[Outcome, NextAction]], stage: AttemptTarget
+    table: dict[AttemptTarget, dict[AttemptOutcome, NextAction]], stage: AttemptTarget
 ) -> None:
     """A retired or suspended app gets a 503 without failover."""
     if stage in table:
-        assert table[stage][Outcome.SUSPENDED] is NextAction.RETURN
+        assert table[stage][AttemptOutcome.SUSPENDED] is NextAction.RETURN
 
 
 def test_first_failure_is_returned_when_no_cluster_is_left() -> None:
     """First failure is returned when no cluster is left."""
-    run = Run([Outcome.TIMED_OUT, Outcome.NOTHING, Outcome.REFUSED]).play()
+    run = Run([AttemptOutcome.TIMED_OUT, AttemptOutcome.NOTHING, AttemptOutcome.REFUSED]).play()
     assert (run.tried, run.next_action) == (["c2", "c1", "c3"], NextAction.NEXT)
 
 
 def test_no_attempt_after_the_deadline() -> None:
     """No attempt after the deadline."""
-    run = Run([Outcome.TIMED_OUT] * 3, step=16.0).play()
+    run = Run([AttemptOutcome.TIMED_OUT] * 3, step=16.0).play()
     assert run.tried == ["c2", "c1"]
-    run = Run([Outcome.TIMED_OUT] * 3, step=TOTAL_TIMEOUT).play()
+    run = Run([AttemptOutcome.TIMED_OUT] * 3, step=TOTAL_TIMEOUT).play()
     assert run.tried == ["c2"]
 
 
@@ -215,7 +226,7 @@ def test_every_outcome_has_its_meaning_everywhere() -> None:
     assert set(WRITE) == {AttemptTarget.LOCAL, AttemptTarget.OWNER}
     assert set(OWNERLESS_WRITE) == {AttemptTarget.LOCAL, AttemptTarget.PEER}
     for row in (*READ.values(), *WRITE.values(), *OWNERLESS_WRITE.values()):
-        assert set(row) == set(Outcome)
+        assert set(row) == set(AttemptOutcome)
 
 
 # ---- 4.2, 4.4: determining the owner ----
@@ -237,8 +248,8 @@ def test_without_a_list_or_affinity_the_local_instance_serves() -> None:
 def test_first_failure_is_returned_without_failover() -> None:
     """The directory can turn failover off."""
     view = view_of("c1", "c2", "c3", failover=False)
-    assert Run([Outcome.REFUSED], view=view, app=LOCAL_APP).play().tried == ["c1"]
-    assert Run([Outcome.REFUSED], view=view, app=REMOTE_APP).play().tried == ["c2"]
+    assert Run([AttemptOutcome.REFUSED], view=view, app=LOCAL_APP).play().tried == ["c1"]
+    assert Run([AttemptOutcome.REFUSED], view=view, app=REMOTE_APP).play().tried == ["c2"]
 
 
 # ---- 4.8: a marked 421 ----
@@ -248,14 +259,14 @@ def test_a_421_of_the_guard_is_followed_once() -> None:
     """On a marked 421 the newest list's owner gets the request, once."""
     plan = RetryPlan(Failover(), THREE_CLUSTERS, LOCAL_APP, read=False)
     plan.after_local(30.0, attempted=True)
-    assert plan.next_action(Outcome.MISPLACED) is NextAction.FOLLOW
+    assert plan.next_action(AttemptOutcome.MISPLACED) is NextAction.FOLLOW
     newest = view_of("c2", "c3")
     newer = ClusterView(Mode.FRESH, "c1", newest.clusters)
     attempt = plan.follow(newer, 30.0, 1.0)
     assert attempt is not None
     assert attempt.target is AttemptTarget.OWNER
     assert attempt.cluster == plan.intended == newer.owner(LOCAL_APP)
-    assert plan.next_action(Outcome.MISPLACED) is NextAction.END
+    assert plan.next_action(AttemptOutcome.MISPLACED) is NextAction.END
     assert plan.follow(newer, 30.0, 2.0) is None
     assert plan.next(2.0) is None
 
@@ -274,8 +285,8 @@ def test_421_to_self_or_an_unknown_owner_is_not_followed() -> None:
 def test_421_for_a_forwarded_request_is_not_followed() -> None:
     """A forwarded request that gets a 421 results in a 503."""
     assert (
-        READ[AttemptTarget.OWNER][Outcome.MISPLACED]
-        is WRITE[AttemptTarget.OWNER][Outcome.MISPLACED]
+        READ[AttemptTarget.OWNER][AttemptOutcome.MISPLACED]
+        is WRITE[AttemptTarget.OWNER][AttemptOutcome.MISPLACED]
         is NextAction.END
     )
 
@@ -346,7 +357,7 @@ def test_order_cache_is_bounded() -> None:
 
 def _fail(breaker: Breaker, now: float, times: int = 1) -> None:
     for _ in range(times):
-        breaker.end(breaker.begin(now, "a"), now, "a", Outcome.REFUSED, False)
+        breaker.end(breaker.begin(now, "a"), now, "a", AttemptOutcome.REFUSED, False)
 
 
 def test_failing_peer_opens_the_circuit() -> None:
@@ -363,9 +374,9 @@ def test_failing_peer_opens_the_circuit() -> None:
         assert breaker.admits(now)
         era = breaker.begin(now, "a")
         assert not breaker.admits(now)
-        breaker.end(era, now, "a", Outcome.REFUSED, False)
+        breaker.end(era, now, "a", AttemptOutcome.REFUSED, False)
     now += 10.0
-    breaker.end(breaker.begin(now, "a"), now, "a", Outcome.ANSWERED, True)
+    breaker.end(breaker.begin(now, "a"), now, "a", AttemptOutcome.ANSWERED, True)
     assert not breaker.is_open
     _fail(breaker, now, 5)
     assert breaker.admits(now + 1.0)
@@ -376,7 +387,7 @@ def test_one_success_resets_the_failure_count() -> None:
     breaker = Breaker()
     for _ in range(10):
         _fail(breaker, 0.0, 4)
-        breaker.end(breaker.begin(0.0, "a"), 0.0, "a", Outcome.NOTHING, True)
+        breaker.end(breaker.begin(0.0, "a"), 0.0, "a", AttemptOutcome.NOTHING, True)
     assert breaker.admits(0.0)
 
 
@@ -384,7 +395,9 @@ def test_slow_app_does_not_open_the_circuit() -> None:
     """A slow app does not open the circuit while the peer's gateway is healthy."""
     breaker = Breaker()
     for n in range(100):
-        assert not breaker.end(breaker.begin(n, "a"), n + 60.0, "a", Outcome.TIMED_OUT, False)
+        assert not breaker.end(
+            breaker.begin(n, "a"), n + 60.0, "a", AttemptOutcome.TIMED_OUT, False
+        )
     assert breaker.admits(200.0)
 
 
@@ -392,7 +405,7 @@ def test_unresponsive_peer_opens_the_circuit() -> None:
     """Unanswered pings count as failures, and any response resets them."""
     breaker = Breaker()
     eras = [breaker.begin(0.0, "a") for _ in range(5)]
-    opened = [breaker.end(era, 4.0, "a", Outcome.SILENT, False) for era in eras]
+    opened = [breaker.end(era, 4.0, "a", AttemptOutcome.SILENT, False) for era in eras]
     assert opened == [False, False, False, False, True]
     assert not breaker.admits(4.5)
     breaker.record_response()
@@ -407,7 +420,7 @@ def test_slow_probe_does_not_keep_the_circuit_open() -> None:
     assert not breaker.admits(2.0)
     breaker.record_response()
     assert breaker.admits(3.0)
-    assert not breaker.end(era, 50.0, "a", Outcome.TIMED_OUT, False)
+    assert not breaker.end(era, 50.0, "a", AttemptOutcome.TIMED_OUT, False)
     assert breaker.admits(50.0)
 
 
@@ -427,9 +440,9 @@ def test_old_requests_do_not_reopen_the_circuit() -> None:
     breaker = Breaker()
     old = [breaker.begin(0.0, "a") for _ in range(20)]
     _fail(breaker, 0.0, 5)
-    breaker.end(breaker.begin(1.0, "a"), 1.0, "a", Outcome.ANSWERED, True)
+    breaker.end(breaker.begin(1.0, "a"), 1.0, "a", AttemptOutcome.ANSWERED, True)
     for era in old:
-        breaker.end(era, 2.0, "a", Outcome.BROKEN, False)
+        breaker.end(era, 2.0, "a", AttemptOutcome.BROKEN, False)
     assert breaker.admits(2.0)
 
 
@@ -437,7 +450,7 @@ def test_writes_probe_an_open_circuit_with_limited_concurrency() -> None:
     """Writes have no alternative, so a few at a time are let through."""
     failover = Failover()
     for _ in range(5):
-        Run([Outcome.REFUSED], failover=failover).play()
+        Run([AttemptOutcome.REFUSED], failover=failover).play()
     assert failover.open_circuits() == ("c2",)
     assert Run([], failover=failover).play().tried == ["c1"]
     plans = {}
@@ -446,7 +459,7 @@ def test_writes_probe_an_open_circuit_with_limited_concurrency() -> None:
         if plan.to_owner("c2", 130.0, 100.1, local=True) is not None:
             plans[plan] = app
     assert len(plans) == 8
-    next(iter(plans)).end(Outcome.ANSWERED, 100.2, responded=True)
+    next(iter(plans)).end(AttemptOutcome.ANSWERED, 100.2, responded=True)
     assert failover.open_circuits() == ()
     assert Run([], failover=failover).play().tried == ["c2"]
 
@@ -455,7 +468,7 @@ def test_writes_of_one_app_leave_room_to_find_the_peer() -> None:
     """One hanging app does not stop other apps from probing the peer."""
     failover = Failover()
     for _ in range(5):
-        Run([Outcome.REFUSED], failover=failover).play()
+        Run([AttemptOutcome.REFUSED], failover=failover).play()
 
     def writes(app: str) -> list[RetryPlan]:
         plans = [RetryPlan(failover, THREE_CLUSTERS, app, read=False) for _ in range(20)]
@@ -470,7 +483,7 @@ def test_writes_of_one_app_leave_room_to_find_the_peer() -> None:
     assert len(writes("well")) == 4
     assert not writes("another")
     for plan in hanging[:2]:
-        plan.end(Outcome.TIMED_OUT, 130.0, responded=False)
+        plan.end(AttemptOutcome.TIMED_OUT, 130.0, responded=False)
     assert len(writes("another")) == 2
 
 
@@ -478,8 +491,8 @@ def test_open_circuit_is_tried_as_a_last_resort() -> None:
     """Open circuit is tried as a last resort."""
     failover = Failover()
     for _ in range(5):
-        Run([Outcome.REFUSED], failover=failover).play()
-    run = Run([Outcome.REFUSED, Outcome.REFUSED], failover=failover).play()
+        Run([AttemptOutcome.REFUSED], failover=failover).play()
+    run = Run([AttemptOutcome.REFUSED, AttemptOutcome.REFUSED], failover=failover).play()
     assert run.tried == ["c1", "c3", "c2"]
 
 
@@ -531,7 +544,9 @@ def test_a_dead_cluster_doubles_no_traffic() -> None:
     for _ in range(1_000):
         failover.budget(LOCAL_APP).count(0.0)
         retries += len(
-            Run([Outcome.BROKEN] * 9, app=LOCAL_APP, failover=failover, started_at=0.5).play().tried
+            Run([AttemptOutcome.BROKEN] * 9, app=LOCAL_APP, failover=failover, started_at=0.5)
+            .play()
+            .tried
         )
     assert retries <= 1_210
 
@@ -540,7 +555,7 @@ def test_unsent_requests_do_not_use_the_retry_budget() -> None:
     """Retrying a request that no host received adds no load."""
     failover = Failover()
     for _ in range(1_000):
-        run = Run([Outcome.REFUSED], app=LOCAL_APP, failover=failover, started_at=0.5).play()
+        run = Run([AttemptOutcome.REFUSED], app=LOCAL_APP, failover=failover, started_at=0.5).play()
         assert len(run.tried) == 2
 
 
@@ -552,7 +567,11 @@ def requests(draw: st.DrawFn) -> Run:
     ids = draw(st.sets(st.sampled_from([f"c{n}" for n in range(1, 8)]), min_size=1))
     view = view_of(*ids, "c1", affinity=draw(st.booleans()), failover=draw(st.integers(0, 9)) > 0)
     return Run(
-        draw(st.lists(st.sampled_from([o for o in Outcome if o is not Outcome.MISPLACED]))),
+        draw(
+            st.lists(
+                st.sampled_from([o for o in AttemptOutcome if o is not AttemptOutcome.MISPLACED])
+            )
+        ),
         view=view,
         app=draw(st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=8)),
         read=draw(st.booleans()),

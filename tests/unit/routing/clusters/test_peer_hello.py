@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.routing.clusters.forward_tokens import NONCE_BYTES, Keyring
-from smartgw.routing.clusters.peer_hello import Handshake, accept, finish, hello
+from smartgw.routing.clusters.peer_hello import HelloResult, accept, finish, hello
 from smartgw.telemetry.labels import TokenFault
 from smartgw_hosts.protocol.identity import Identity
 
@@ -59,7 +59,7 @@ def test_both_ends_know_each_other_and_the_nonce() -> None:
     """The receiver chooses the connection nonce during the handshake."""
     sender, reply = accept_hello(make_hello())
     connection = finish(reply, _SENDER, "c2", _SENDER_NONCE)
-    assert isinstance(connection, Handshake)
+    assert isinstance(connection, HelloResult)
     assert (sender, connection.nonce, connection.time_ms, connection.idle_timeout) == (
         "c1",
         _RECEIVER_NONCE,
@@ -124,7 +124,7 @@ def test_keys_are_replaced_with_overlap(
     receiver = _ring("c2", receiver_identity, c1=(_C1, _C1_NEXT))
     reply = accept_hello(make_hello(sender), receiver)[1]
     connection = finish(reply, sender, "c2", _SENDER_NONCE)
-    assert isinstance(connection, Handshake)
+    assert isinstance(connection, HelloResult)
     assert receiver.receiving_key(connection.key.key_id) is not None
 
 
@@ -134,7 +134,7 @@ def test_keep_alive_is_sent_in_seconds(keep_alive: float, expected: int) -> None
     connection = finish(
         accept_hello(make_hello(), kept=keep_alive)[1], _SENDER, "c2", _SENDER_NONCE
     )
-    assert isinstance(connection, Handshake)
+    assert isinstance(connection, HelloResult)
     assert connection.idle_timeout == expected
 
 

@@ -5,17 +5,23 @@ import pytest
 from smartgw.routing.clusters.retries import (
     MAX_TUNNEL_FAILURES,
     RULES,
-    Failure,
+    AttemptFailure,
     Replay,
     RequestKind,
     may_retry,
 )
 
-NOTHING_PROCESSED = {Failure.UNPROCESSED, Failure.NOT_SERVED, Failure.TUNNEL_REFUSED}
+NOTHING_PROCESSED = {
+    AttemptFailure.UNPROCESSED,
+    AttemptFailure.NOT_SERVED,
+    AttemptFailure.TUNNEL_REFUSED,
+}
 
 
-def retried(kind: RequestKind, replay: Replay, tunnel_failures: int = 1) -> set[Failure]:
-    return {failure for failure in Failure if may_retry(failure, kind, replay, tunnel_failures)}
+def retried(kind: RequestKind, replay: Replay, tunnel_failures: int = 1) -> set[AttemptFailure]:
+    return {
+        failure for failure in AttemptFailure if may_retry(failure, kind, replay, tunnel_failures)
+    }
 
 
 def test_a_write_is_sent_again_only_if_no_app_has_processed_it() -> None:
@@ -23,27 +29,37 @@ def test_a_write_is_sent_again_only_if_no_app_has_processed_it() -> None:
 
 
 def test_a_read_is_sent_again_after_failures_of_tunnels_hosts_and_clusters() -> None:
-    more = {Failure.TUNNEL_LOST, Failure.CLOSED, Failure.SILENT, Failure.CLUSTER_FAILED}
+    more = {
+        AttemptFailure.TUNNEL_LOST,
+        AttemptFailure.CLOSED,
+        AttemptFailure.SILENT,
+        AttemptFailure.CLUSTER_FAILED,
+    }
     assert retried(RequestKind.READ, Replay.READY) == NOTHING_PROCESSED | more
 
 
 def test_an_inference_call_is_sent_again_only_if_its_server_has_stopped_working_on_it() -> None:
-    more = {Failure.TUNNEL_LOST, Failure.MODEL_FAILED, Failure.CAP_REFUSED}
+    more = {AttemptFailure.TUNNEL_LOST, AttemptFailure.MODEL_FAILED, AttemptFailure.CAP_REFUSED}
     assert retried(RequestKind.REPEATABLE, Replay.READY) == NOTHING_PROCESSED | more
 
 
 @pytest.mark.parametrize("kind", RequestKind)
 def test_a_retry_needs_the_whole_request(kind: RequestKind) -> None:
     assert retried(kind, Replay.IMPOSSIBLE) == set()
-    assert retried(kind, Replay.UPLOADING) == {Failure.UNPROCESSED}
+    assert retried(kind, Replay.UPLOADING) == {AttemptFailure.UNPROCESSED}
 
 
 def test_repeated_tunnel_failures_end_only_the_retries_on_tunnels() -> None:
     before = retried(RequestKind.READ, Replay.READY, MAX_TUNNEL_FAILURES - 1)
     after = retried(RequestKind.READ, Replay.READY, MAX_TUNNEL_FAILURES)
-    assert before - after == {Failure.TUNNEL_REFUSED, Failure.TUNNEL_LOST}
+    assert before - after == {AttemptFailure.TUNNEL_REFUSED, AttemptFailure.TUNNEL_LOST}
 
 
 def test_only_a_request_that_may_have_been_processed_uses_the_retry_budget() -> None:
     budgeted = {failure for failure, rule in RULES.items() if rule.budgeted}
-    assert budgeted == {Failure.TUNNEL_LOST, Failure.CLOSED, Failure.SILENT, Failure.MODEL_FAILED}
+    assert budgeted == {
+        AttemptFailure.TUNNEL_LOST,
+        AttemptFailure.CLOSED,
+        AttemptFailure.SILENT,
+        AttemptFailure.MODEL_FAILED,
+    }

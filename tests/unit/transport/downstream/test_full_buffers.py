@@ -12,7 +12,7 @@ from smartgw.settings.core import TimeoutsConfig
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.headers import request_names
 from smartgw.transport.timeouts import Timeouts
-from smartgw.transport.upgrade import Relay
+from smartgw.transport.upgrade import UpgradeRelay
 from smartgw_hosts.http.heads import HeadLimits
 
 
@@ -37,7 +37,7 @@ def client(listening: Mock) -> Any:
     The event loop reports a full buffer only once. Here, the response to an earlier pipelined
     request filled it while this request waited for Redis or a plugin.
     """
-    listening.new_relay.return_value = Relay(
+    listening.new_relay.return_value = UpgradeRelay(
         listening.loop, Mock(), 1.0, (Mock(), Mock()), Mock(), websocket=True
     )
     mock = Http1Downstream(listening, b"http")

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import ngh2
 from ngh2.events import StreamClosed
 
-from smartgw.transport.upstream.tunnel_pool import TunnelClient
+from smartgw.transport.upstream.tunnel_pool import TunnelHttp2Client
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.http2_session import StreamTransport
 from smartgw_hosts.http.writer import FlushQueue
@@ -28,7 +28,7 @@ POST = ((b":method", b"POST"), (b":scheme", b"http"), (b":authority", b"a"), (b"
 class Wire:
     """A fake event loop and a connection to `server`. `ended` holds the streams closed there."""
 
-    client: TunnelClient | AppSession
+    client: TunnelHttp2Client | AppSession
 
     def __init__(self, resets: int = 1_000) -> None:
         self.now = 0.0
@@ -49,7 +49,7 @@ class Wire:
         self.transport.get_extra_info.return_value.fileno.return_value = 0
         self.transport.get_extra_info.return_value.getsockopt.return_value = bytes(56)
 
-    def tunnel(self, resets: int | None) -> TunnelClient:
+    def tunnel(self, resets: int | None) -> TunnelHttp2Client:
         """Set up the connection as a tunnel to a host with the given reset limit."""
         listener = Mock(
             loop=self.loop, bounds=HeadLimits(), idle_timeout=5.0, checker=Mock(probe_after=2.0)
@@ -57,7 +57,7 @@ class Wire:
         listener.handler.flush_queue = self.flushes
         listener.handler.counters.http2_floods = 0
         listener.hand_over.return_value = self.transport
-        self.client = TunnelClient(
+        self.client = TunnelHttp2Client(
             listener, Mock(), Mock(resets=resets, takeover=1), WindowBudget(), b"{}", 100
         )
         self.exchange_data()
@@ -72,7 +72,7 @@ class Wire:
         self.client.data_received(self.server.data_to_send())
 
 
-def start_request(tunnel: TunnelClient, *, done: bool = True) -> Any:
+def start_request(tunnel: TunnelHttp2Client, *, done: bool = True) -> Any:
     stream = tunnel.new_stream()
     stream.number = tunnel.begin(stream, list(POST), done)
     return stream

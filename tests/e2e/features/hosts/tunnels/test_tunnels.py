@@ -337,7 +337,7 @@ def test_closed_tunnel_is_freed_immediately(cluster: Cluster) -> None:
         wait_until(lambda: b"\nsmartgw_tunnels 0\n" in gateway.internal("/metrics")[1])
         os.kill(gateway.pid, signal.SIGRTMIN)
         wait_until(lambda: "and no more" in gateway.log())
-        assert "TunnelClient" not in gateway.log()
+        assert "TunnelHttp2Client" not in gateway.log()
     finally:
         gateway.stop()
 

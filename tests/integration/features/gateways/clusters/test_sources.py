@@ -9,9 +9,9 @@ import pytest
 
 from smartgw.features.gateways.clusters import directory
 from smartgw.features.gateways.clusters.directory import (
-    Failure,
     ListFile,
     Source,
+    SourceFailure,
     Validator,
 )
 from smartgw.routing.clusters.view import SourceFailureReason
@@ -26,9 +26,9 @@ async def voters(source: Source) -> tuple[str, ...]:
     return result.clusters.voters
 
 
-async def failure(source: Source) -> Failure:
+async def failure(source: Source) -> SourceFailure:
     result = await source.read()
-    assert isinstance(result, Failure)
+    assert isinstance(result, SourceFailure)
     return result
 
 
@@ -80,7 +80,7 @@ async def test_a_missing_or_invalid_file_is_reported(tmp_path: Path) -> None:
     """Malformed and oversized lists are rejected, and misspelled fields are detected."""
     path = tmp_path / "clusters.json"
     source = ListFile(path)
-    assert await failure(source) == Failure(
+    assert await failure(source) == SourceFailure(
         SourceFailureReason.UNREACHABLE, "cannot be read: No such file or directory"
     )
     for text, reason in (

@@ -27,7 +27,7 @@ from smartgw.features.credentials.tokens.sessions import (
     new_session,
     sessions_to_delete,
 )
-from smartgw.proxy.auth.jwt import Caller, Refusal
+from smartgw.proxy.auth.jwt import Caller, CredentialRefusal
 from smartgw.settings.load import ConfigError
 from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import is_restored
@@ -169,10 +169,10 @@ def test_a_session_ends_after_its_lifetime_or_with_its_grant() -> None:
     state, _ = ConfigState().with_change({session.key: session})
     grants = frozenset([session.grant])
     assert isinstance(verify_api_token(state, token, grants, SESSION_SECONDS - 1), Caller)
-    assert verify_api_token(state, token, grants, SESSION_SECONDS) is Refusal.EXPIRED
-    assert verify_api_token(state, token, frozenset(), 0.0) is Refusal.ROLE_NOT_GRANTED
+    assert verify_api_token(state, token, grants, SESSION_SECONDS) is CredentialRefusal.EXPIRED
+    assert verify_api_token(state, token, frozenset(), 0.0) is CredentialRefusal.ROLE_NOT_GRANTED
     forged = generate_token(session.full_name)
-    assert verify_api_token(state, forged, grants, 0.0) is Refusal.UNKNOWN_KEY
+    assert verify_api_token(state, forged, grants, 0.0) is CredentialRefusal.UNKNOWN_KEY
     assert not is_restored(session.key)
 
 

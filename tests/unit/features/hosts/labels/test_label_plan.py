@@ -15,9 +15,9 @@ from smartgw.features.hosts.labels.feature import label_findings
 from smartgw.features.hosts.labels.plan import (
     MAX_HOSTNAMES_PER_TOKEN,
     Agent,
-    Plan,
-    Policy,
-    Request,
+    ContainerWrite,
+    LabelPlan,
+    LabelSettings,
     UnusedHostnames,
     claim,
     fair_order,
@@ -31,7 +31,9 @@ from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import decode, encode, key_of
 from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem
 
-POLICY = Policy(cluster="east", reserved=Reserved.of(["apps.test"], ["api.apps.test", "gw.test"]))
+POLICY = LabelSettings(
+    cluster="east", reserved=Reserved.of(["apps.test"], ["api.apps.test", "gw.test"])
+)
 TOKEN = EnrollmentToken("join-1", "", ("*",), uses=1, expires=0, hostnames=("*.test",))
 HELD = LabeledHostname("www.shop.test", "shop", "join-1", ("east",))
 
@@ -45,20 +47,20 @@ def plan_for(
     *hostnames: str,
     app: str = "shop",
     token: EnrollmentToken | None = TOKEN,
-    policy: Policy = POLICY,
-) -> Plan:
+    policy: LabelSettings = POLICY,
+) -> LabelPlan:
     replicas = [ContainerEntry(name, app, source=name, hostnames=hostnames) for name in ("a", "b")]
     return plan_labels([Agent("node", token, replicas)], state, policy)
 
 
-def only_problem(plan: Plan) -> str:
+def only_problem(plan: LabelPlan) -> str:
     ((problem,),) = plan.problems.values()
     return problem.message
 
 
 def test_a_backend_of_the_kubernetes_controller_is_never_registered() -> None:
     with_peers = replace(POLICY, peers={"west"})
-    assert plan_for(state_of(), app="svc.prod.api.80", policy=with_peers) == Plan()
+    assert plan_for(state_of(), app="svc.prod.api.80", policy=with_peers) == LabelPlan()
 
 
 def test_a_hostname_below_another_tenants_wildcard_is_reported() -> None:
@@ -102,7 +104,7 @@ def test_a_rejected_hostname_affects_no_other(hostname: str, message: str) -> No
 
 def test_an_agent_without_a_token_can_name_only_what_its_app_already_has() -> None:
     state = state_of(App("shop", hostnames=("shop.test",)), HELD)
-    assert plan_for(state, "shop.test", "shop.apps.test", token=None) == Plan(apps={"shop"})
+    assert plan_for(state, "shop.test", "shop.apps.test", token=None) == LabelPlan(apps={"shop"})
     assert "does not allow" in only_problem(plan_for(state, HELD.hostname, token=None))
 
 
@@ -135,16 +137,16 @@ def test_a_claim_is_routed_and_certified_until_the_last_cluster_releases_it() ->
 def test_a_hostname_outlasts_a_restart_but_not_its_label(running: set[str], kept: int) -> None:
     state = state_of(App("shop"), HELD, replace(HELD, hostname="west.test", clusters=("west",)))
     unused = UnusedHostnames()
-    assert not unused.due(Plan(apps=running), state, POLICY, now=0)
+    assert not unused.due(LabelPlan(apps=running), state, POLICY, now=0)
     assert not unused.due(plan_for(state, HELD.hostname), state, POLICY, now=999)
     for now in (1000, 1000 + kept - 1):
-        assert not unused.due(Plan(apps=running), state, POLICY, now)
-    assert unused.due(Plan(apps=running), state, POLICY, 1000 + kept) == [HELD]
+        assert not unused.due(LabelPlan(apps=running), state, POLICY, now)
+    assert unused.due(LabelPlan(apps=running), state, POLICY, 1000 + kept) == [HELD]
 
 
 def test_a_deleted_app_loses_its_hostname_at_once() -> None:
     state, _ = state_of(App("shop"), HELD).with_change({app_key("shop"): None})
-    assert UnusedHostnames().due(Plan(), state, POLICY, now=0) == [HELD]
+    assert UnusedHostnames().due(LabelPlan(), state, POLICY, now=0) == [HELD]
 
 
 def test_a_token_can_create_only_a_limited_number_of_records() -> None:
@@ -181,9 +183,9 @@ def test_too_many_hostnames_of_one_app_do_not_release_those_of_another() -> None
 
 
 def test_failing_writes_do_not_starve_other_writes() -> None:
-    noisy = Request("node-1", "join-1", "a")
+    noisy = ContainerWrite("node-1", "join-1", "a")
     writes = {("", f"app-{number}"): noisy for number in range(4)}
-    writes["shop.test", "shop"] = Request("node-2", "join-2", "b")
+    writes["shop.test", "shop"] = ContainerWrite("node-2", "join-2", "b")
     retry_at = {("", "app-0"): 9.0, ("", "app-1"): 11.0, ("", "app-2"): 8.0}
     order = fair_order(writes, retry_at, now=10.0)
     assert [app_id for _, app_id in order] == ["app-3", "shop", "app-2", "app-0"]

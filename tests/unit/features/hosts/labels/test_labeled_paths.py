@@ -13,7 +13,7 @@ from smartgw.features.apps.records import REGISTERED_BY, App, Policy, RulesHead,
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.hosts.labels.paths import PathPlanner
-from smartgw.features.hosts.labels.plan import Agent, Plan
+from smartgw.features.hosts.labels.plan import Agent, LabelPlan
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.proxy import app_rules
 from smartgw.state.config_state import ConfigState, StateChange
@@ -38,9 +38,9 @@ class Site:
     def run(self, *containers: ContainerEntry) -> str:
         """Apply the labels, check that the result is stable, and return the problems."""
         agents = [Agent("agent", TOKEN, containers, granted=TOKEN.apps)]
-        for update in self.planner.plan(agents, self.state, Plan()).values():
+        for update in self.planner.plan(agents, self.state, LabelPlan()).values():
             self.write(update.change(self.state))
-        plan = Plan()
+        plan = LabelPlan()
         assert not self.planner.plan(agents, self.state, plan)
         return "\n".join(problem.message for problem in plan.problems.get("agent", ()))
 

@@ -9,7 +9,7 @@ from smartgw.features.apps.policy_history import updated_histories
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, Policy, app_key, register
 from smartgw.features.hosts.labels.paths import PathPlanner
-from smartgw.features.hosts.labels.plan import Agent, Plan
+from smartgw.features.hosts.labels.plan import Agent, LabelPlan
 from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import ConfigState
@@ -36,9 +36,9 @@ class Site:
     def run(self, *containers: ContainerEntry, gateway: int = 0) -> str | None:
         """Let a gateway see these containers, and return the app's policy afterwards."""
         agents = [Agent("agent", self.token, containers, granted=self.token.apps)]
-        for update in self.planners[gateway].plan(agents, self.state, Plan()).values():
+        for update in self.planners[gateway].plan(agents, self.state, LabelPlan()).values():
             self.state, _ = self.state.with_change(update.change(self.state))
-        assert not self.planners[gateway].plan(agents, self.state, Plan())
+        assert not self.planners[gateway].plan(agents, self.state, LabelPlan())
         app = get_app(self.state, "shop")
         assert app is not None
         return app.policy

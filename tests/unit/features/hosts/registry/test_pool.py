@@ -9,7 +9,7 @@ from smartgw.features.hosts.registry.clock import STEP_CONFIRMATIONS
 from smartgw.features.hosts.registry.records import (
     TRANSITIONS,
     Action,
-    Event,
+    HostEvent,
     Ignored,
     PingNats,
     PoolSettings,
@@ -455,8 +455,8 @@ def test_good_verdict_for_a_silent_host(play: PoolDriver, h1: SimulatedHost) -> 
 def test_transitions_are_total() -> None:
     """Provisional -> healthy -> unhealthy -> removed; healthy only by verification."""
     for (state, event), after in TRANSITIONS.items():
-        assert (after is HEALTHY) == (event is Event.VERIFIED)
-        assert (after is None) == (event is Event.FORGOTTEN)
+        assert (after is HEALTHY) == (event is HostEvent.VERIFIED)
+        assert (after is None) == (event is HostEvent.FORGOTTEN)
         assert state is not HEALTHY or after is not None
 
 

@@ -22,7 +22,7 @@ from smartgw.features.models.data.output_counter import OutputCounter
 from smartgw.features.models.data.usage import UsageReader
 from smartgw.features.models.usage import UsageKey, UsageReport, UsageSums, csv_line
 from smartgw.features.traffic.api.metrics import gen_ai_families
-from smartgw.proxy.worker.channel import Report, encode
+from smartgw.proxy.worker.channel import WorkerReport, encode
 from smartgw.routing.model_catalog import COST_SCALE
 from smartgw.telemetry import metrics
 from smartgw.telemetry.model_counts import (
@@ -200,7 +200,7 @@ def test_the_histograms_of_workers_add_up() -> None:
     for _ in range(2):
         worker = TrafficCounts()
         observe(worker, "chat", "llama", configured=True)
-        period.add(pickle.loads(encode(Report({}, worker))[4:]).traffic)
+        period.add(pickle.loads(encode(WorkerReport({}, worker))[4:]).traffic)
     totals = ModelCounts(lambda _: "")
     totals.add(period.models, lambda _: True)
     text = metrics.render(gen_ai_families(totals.series))
