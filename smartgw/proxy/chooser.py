@@ -70,15 +70,19 @@ class Chooser:
 
         In this cluster, which is also meant if `attempt` is None, hosts come before siblings.
         """
-        if exchange.forward is not None:
+        to_other_cluster = exchange.forward is not None
+        if to_other_cluster:
             assert attempt is not None
             peer = None if self._peers is None else self._peers.get(attempt.cluster)
             return None if peer is None else peer.for_app(exchange.app_id, exchange.request)
         pool = self._next_host(exchange)
         if pool is not None and not pool.suspect:
             return pool
-        sibling, token = self._sibling_pool(exchange), exchange.forward_token
-        if sibling is None or (token is not None and token.kind is TokenKind.SIBLING):
+        # There is no good local host. A suspect one is the last resort, after the siblings.
+        sibling = self._sibling_pool(exchange)
+        token = exchange.forward_token
+        from_sibling = token is not None and token.kind is TokenKind.SIBLING
+        if sibling is None or from_sibling:
             return pool
         return sibling
 
@@ -93,6 +97,7 @@ class Chooser:
             peer = None if self._peers is None else self._peers.get(pool.cluster_id)
             return None if peer is None else peer.had_no_host(exchange)
         if failure is AttemptFailure.CAP_REFUSED:
+            # The same server gets the call again, without the cap that it refused.
             return pool if self._still_serves(exchange, pool) else None
         if failure is AttemptFailure.CLOSED:
             # One closed connection is no reason to take a caller away from its session.
@@ -102,7 +107,8 @@ class Chooser:
             return self._other_host(exchange, pool)
         # A tunnel has failed. Keep the host if it has another tunnel or is opening one.
         host = cast("HostPool", pool)
-        if (not host.is_ejected() or host.is_reconnecting()) and self._still_serves(exchange, host):
+        has_or_expects_tunnel = not host.is_ejected() or host.is_reconnecting()
+        if has_or_expects_tunnel and self._still_serves(exchange, host):
             return host
         return self._other_host(exchange, host)
 
@@ -110,9 +116,9 @@ class Chooser:
         """Return the siblings that may get a request whose tunnel or sibling has failed it."""
         if exchange.forward is TokenKind.SIBLING:
             attempts = exchange.track_attempts()
-            attempts.siblings |= {attempts.peer_url}
+            attempts.siblings |= {attempts.peer_url}  # do not choose this sibling again
         elif exchange.forward is not None or exchange.forward_token is not None:
-            return None
+            return None  # the request is at another cluster, or has already had its one hop
         return self._sibling_pool(exchange)
 
     def exclude_siblings(self, exchange: Exchange) -> None:
@@ -122,9 +128,10 @@ class Chooser:
 
     def has_usable_host(self, exchange: Exchange) -> bool:
         """Return whether a host or a sibling could take the request, even one that failed it."""
-        if exchange.forward_token is None and self._sibling_pool(exchange) is not None:
+        may_forward = exchange.forward_token is None
+        if may_forward and self._sibling_pool(exchange) is not None:
             return True
-        return bool(self._targets.selector(exchange).untried(exchange, set()))
+        return bool(self._targets.selector(exchange).untried(exchange, tried=set()))
 
     def probe_other_host(self, exchange: Exchange, now: float) -> None:
         """Probe a second host while the first is slow to respond.
@@ -137,22 +144,26 @@ class Chooser:
             index = random.randrange(len(hosts))
             pool = self._pools.pool_for(hosts[index])
             if pool is exchange.pool:
+                # That is the slow host itself, so take its neighbor.
                 pool = self._pools.pool_for(hosts[index - 1])
             pool.check_liveness(now)
 
     def _next_host(self, exchange: Exchange) -> ConnectionPool | None:
         """Return the connection pool of the next local host, or None if none is left."""
         selector = self._targets.selector(exchange)
-        hosts = selector.shortlist(exchange)
-        if hosts is not None:
-            return selector.choose(exchange, hosts)
-        attempts, target = exchange.attempts, exchange.target
+        shortlist = selector.shortlist(exchange)
+        if shortlist is not None:
+            return selector.choose(exchange, shortlist)
+        attempts = exchange.attempts
+        target = exchange.target
         if attempts is not None:
-            if attempts.tried is not None:
-                if len(attempts.tried) >= MAX_HOSTS_TRIED:
+            failed_hosts = attempts.tried
+            if failed_hosts is not None:
+                if len(failed_hosts) >= MAX_HOSTS_TRIED:
                     return None
-                hosts = selector.untried(exchange, attempts.tried)
+                hosts = selector.untried(exchange, failed_hosts)
                 if hosts and self._should_fail_over(exchange):
+                    # Try the other clusters first, and come back to these hosts if they fail too.
                     assert attempts.plan is not None
                     attempts.plan.postpone_local()
                     return None
@@ -163,6 +174,7 @@ class Chooser:
         return None if target is None else selector.first(exchange, target)
 
     def _other_host(self, exchange: Exchange, failed: ConnectionPool) -> ConnectionPool | None:
+        """Return a local host that is not `failed` and has not failed the request before."""
         selector = self._targets.selector(exchange)
         others = selector.untried(exchange, exchange.track_attempts().tried_with(failed))
         return selector.choose(exchange, others) if others else None
@@ -176,7 +188,9 @@ class Chooser:
     def _responsive_pool(self, exchange: Exchange, silent: ConnectionPool) -> ConnectionPool | None:
         """Return an untried host that has responded recently, or a peer with such a gateway."""
         since = self._pools.recent_cutoff(self._loop.time())
-        if exchange.forward is not None:
+        at_peer = exchange.forward is not None
+        if at_peer:
+            # A peer's gateways share one pool, so the same pool can reach another of them.
             return silent if silent.has_other_endpoint(since) else None
         selector = self._targets.selector(exchange)
         hosts = selector.untried(exchange, exchange.track_attempts().tried_with(silent))
@@ -190,12 +204,13 @@ class Chooser:
         """
         if self._peers is None or not self._peers.siblings.apps:
             return None
-        target, deployed = exchange.target, exchange.deployed
+        target = exchange.target
+        deployed = exchange.deployed
         tried = exchange.track_attempts().siblings
         if target is None or len(tried) >= MAX_HOSTS_TRIED:
             return None
         if deployed is not None and not deployed.local:
-            return None
+            return None  # this model call must not go to this cluster's hosts
         if not self._targets.selector(exchange).is_cut_off(exchange, target):
             return None
         deployment = "" if deployed is None else deployed.deployment_id
@@ -209,8 +224,12 @@ class Chooser:
         Only the cluster that is meant to serve the request makes this decision. Failover to other
         clusters applies only to the last upstream.
         """
-        routed, plan = exchange.routed, exchange.plan
-        if routed is None or not routed.fallbacks or (plan is not None and plan.attempt_count >= 2):
+        routed = exchange.routed
+        if routed is None or not routed.fallbacks:
+            return False
+        plan = exchange.plan
+        has_failed_over = plan is not None and plan.attempt_count >= 2
+        if has_failed_over:
             return False
         return exchange.may_retry(AttemptFailure.NOT_SERVED)
 
@@ -230,21 +249,25 @@ class Chooser:
             reason: the error to report, unless an earlier attempt has failed.
         """
         if outcome is None:
-            self.end_attempt(exchange, None, peer_replied=peer_replied)
+            self.end_attempt(exchange, outcome=None, peer_replied=peer_replied)
             return None
-        plan, attempts = self.failover_plan(exchange), exchange.track_attempts()
+        plan = self.failover_plan(exchange)
+        attempts = exchange.track_attempts()
         if plan is None:
             return None
+        # A failure in this gateway, such as overload, must not open the peer's circuit.
         peer_at_fault = peer_replied or reason not in LOCAL_REASONS
         self.end_attempt(exchange, outcome if peer_at_fault else None, peer_replied=peer_replied)
         if attempts.failure is None:
-            at_peer = exchange.forward is not None and not peer_replied
-            attempts.failure = PEER_REASONS.get(reason, reason) if at_peer else reason
+            # Remember the first failure for the error response.
+            peer_itself_failed = exchange.forward is not None and not peer_replied
+            attempts.failure = PEER_REASONS.get(reason, reason) if peer_itself_failed else reason
             if reason is Reason.NO_UPSTREAM:
                 exchange.detail = _owner_has_no_host(exchange, plan, peer_replied=peer_replied)
         if plan.next_action(outcome) is not NextAction.NEXT:
             return None
-        sent = exchange.sent is not Sent.NONE and not (peer_replied and reason in NO_HOST)
+        peer_had_no_host = peer_replied and reason in NO_HOST
+        sent = exchange.sent is not Sent.NONE and not peer_had_no_host
         unserved = outcome in (AttemptOutcome.NOTHING, AttemptOutcome.REFUSED)
         retryable = exchange.may_retry(
             AttemptFailure.NOT_SERVED if unserved else AttemptFailure.CLUSTER_FAILED
@@ -264,29 +287,32 @@ class Chooser:
         Returns:
             None if the request may not go to other clusters.
         """
-        attempts, view = exchange.track_attempts(), exchange.view
+        attempts = exchange.track_attempts()
+        view = exchange.view
         if attempts.plan is not None:
             return attempts.plan
-        if view is None or view.mode is Mode.NONE or exchange.forward_token is not None:
+        already_forwarded = exchange.forward_token is not None
+        if view is None or view.mode is Mode.NONE or already_forwarded:
             return None
-        plan = attempts.plan = self._targets.failover_plan(exchange, view)
+        plan = self._targets.failover_plan(exchange, view)
+        attempts.plan = plan
         if plan is not None:
-            attempted = exchange.pool is not None or attempts.tried is not None
-            plan.after_local(exchange.response_deadline, attempted=attempted)
+            tried_local_host = exchange.pool is not None or attempts.tried is not None
+            plan.after_local(exchange.response_deadline, attempted=tried_local_host)
         return plan
 
     def has_next_cluster(self, exchange: Exchange, now: float) -> bool:
         """Return whether a read could fail over to another cluster now."""
         plan = self.failover_plan(exchange)
         retryable = exchange.may_retry(AttemptFailure.CLUSTER_FAILED)
-        return plan is not None and plan.has_next(
-            now, replayable=retryable, sent=exchange.sent is not Sent.NONE
-        )
+        sent = exchange.sent is not Sent.NONE
+        return plan is not None and plan.has_next(now, replayable=retryable, sent=sent)
 
     def _should_fail_over(self, exchange: Exchange) -> bool:
         """Return whether a read has waited on unresponsive hosts long enough to fail over."""
         now = self._loop.time()
-        if exchange.started > self._pools.recent_cutoff(now):
+        started_recently = exchange.started > self._pools.recent_cutoff(now)
+        if started_recently:
             return False
         return exchange.request.method in SAFE_METHODS and self.has_next_cluster(exchange, now)
 
@@ -301,7 +327,8 @@ class Chooser:
         plan = exchange.plan
         if plan is None or not plan.in_flight:
             return
-        if plan.end(outcome, self._loop.time(), responded=peer_replied):
+        circuit_opened = plan.end(outcome, self._loop.time(), responded=peer_replied)
+        if circuit_opened:
             assert plan.attempt is not None
             self._counters.peer_circuit_opens += 1
             _log.warning(
@@ -314,11 +341,15 @@ def _owner_has_no_host(exchange: Exchange, plan: RetryPlan, *, peer_replied: boo
 
     A peer that was merely removed from the cluster list does not count as having reported this.
     """
-    attempt, view = plan.attempt, exchange.view
-    pinned = None if exchange.target is None else exchange.target.policy.owner
-    if attempt is None or view is None or (pinned is None and not view.affinity):
+    attempt = plan.attempt
+    view = exchange.view
+    pinned_owner = None if exchange.target is None else exchange.target.policy.owner
+    if attempt is None or view is None:
+        return ""
+    app_has_owner = pinned_owner is not None or view.affinity
+    if not app_has_owner:
         return ""
     reported = peer_replied or attempt.target is AttemptTarget.LOCAL
-    if not reported or view.owner(exchange.app_id, pinned) != attempt.cluster:
+    if not reported or view.owner(exchange.app_id, pinned_owner) != attempt.cluster:
         return ""
     return f"cluster {attempt.cluster} owns this app and has no healthy host for it"

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from smartgw.proxy.tracer import Tracer
     from smartgw.settings.core import Settings
 
-_MAX_HOSTNAMES = 4_096
+_MAX_CACHED_HOSTNAMES = 4_096
 _MACHINE_API: Final = MACHINE_API_HOSTNAME.encode()
 _MIN_CONNECTION_SHARE: Final = 16
 """Each tenant is guaranteed at least 1/16 of the connections."""
@@ -96,10 +96,11 @@ class Filters:
         self.platform: tuple[PluginEntry, ...] | None = ()
         self.select_variant: Callable[[Exchange], RolloutVariant | None] | None = None
         self.rollout_sign_ins: Callable[[str], list[PluginEntry]] = lambda _: []
-        self._hostnames: dict[bytes, bytes] = {}
+        self._hostname_cache: dict[bytes, bytes] = {}
         self._in_flight = FairShare()
         self._address_shares = AddressShares()
-        self._pseudonym = settings.cluster.encode()
+        self._pseudonym = settings.cluster.encode()  # our name in the Via header
+        # A request ID is a random prefix for this process, followed by a counter.
         self._id_prefix = b"%x-" % random.SystemRandom().getrandbits(64)
         self._id_count = 0
         self.https: HttpsRules | None = None
@@ -136,6 +137,7 @@ class Filters:
         )
 
     def _configuration(self) -> object:
+        """Return the state whose change means that requests in progress must be checked again."""
         return [self._targets.snapshot, self.platform, self.select_variant]
 
     def add(self, entry: Filter, *, before: str | None = None) -> None:
@@ -144,7 +146,8 @@ class Filters:
         Call this before the first request, because a waiting request remembers its position.
         """
         names = [existing.name for existing in self.entries]
-        self.entries.insert(len(names) if before is None else names.index(before), entry)
+        position = len(names) if before is None else names.index(before)
+        self.entries.insert(position, entry)
         self.table = tuple(existing.run for existing in self.entries)
 
     def serve_https(self, rules: HttpsRules) -> None:
@@ -160,34 +163,43 @@ class Filters:
         self.table = tuple(entry.run for entry in self.entries)
 
     def identify(self, exchange: Exchange) -> Reason | None:
-        """Determine the client and the request id. Refuse loops, CONNECT and TRACE."""
-        request, address = exchange.request, exchange.downstream.client_address
+        """Determine the client and the request id. Refuse loops, CONNECT and TRACE.
+
+        A request from another gateway carries a signed forward token, which names the original
+        client.
+        """
+        request = exchange.request
+        address = exchange.downstream.client_address
         self.assign_request_id(exchange)
-        noted = request.captured
-        header_value = noted.get(headers.FORWARD)
-        forward_token = (
-            None if header_value is None else address.verify_forward_token(request, header_value)
-        )
+        captured = request.captured
+        token_header = captured.get(headers.FORWARD)
+        forward_token: ForwardToken | None = None
+        if token_header is not None:
+            forward_token = address.verify_forward_token(request, token_header)
         if forward_token is None:
             client, forwarding = address.forwarding(request)
             exchange.client = client
             exchange.forwarding = forwarding
-            if header_value is not None and address.cluster and not is_reserved(request.target):
+            peer_sent_bad_token = token_header is not None and address.cluster != ""
+            if peer_sent_bad_token and not is_reserved(request.target):
                 return Reason.FORWARD_REFUSED  # the app is unknown, but it is not the gateway API
         else:
             exchange.forward_token = forward_token
             exchange.client = forward_token.client
             exchange.forwarding = address.peer_forwarding_lines(request, forward_token)
-            deployment = noted.get(headers.DEPLOYMENT)
+            deployment = captured.get(headers.DEPLOYMENT)
             if deployment is not None and self.receive_deployment is not None:
                 self.receive_deployment(exchange, forward_token, deployment)
-            charge = noted.get(headers.CHARGE)
+            charge = captured.get(headers.CHARGE)
             if charge is not None:
                 receive_charge(exchange, charge)
         if request.method in _REFUSED_METHODS:
             return Reason.METHOD_NOT_ALLOWED
-        via = noted.get(headers.VIA)
-        if via is None or (forward_token is not None and forward_token.kind is TokenKind.SIBLING):
+        via = captured.get(headers.VIA)
+        if via is None:
+            return None
+        from_sibling = forward_token is not None and forward_token.kind is TokenKind.SIBLING
+        if from_sibling:
             return None  # a sibling checked for a loop before it added this cluster to Via
         return Reason.LOOP_DETECTED if self._is_loop(via) else None
 
@@ -222,25 +234,30 @@ class Filters:
     def normalize_hostname(self, exchange: Exchange) -> bool:
         """Set the normalized hostname. Return False if the request has no valid one."""
         authority = exchange.request.authority
-        hostname = self._hostnames.get(authority)
+        hostname = self._hostname_cache.get(authority)
         if hostname is None:
             hostname = hostname_of(authority)
             if hostname is None:
                 return False
-            if len(self._hostnames) >= _MAX_HOSTNAMES:
-                self._hostnames.clear()
-            self._hostnames[authority] = hostname
+            if len(self._hostname_cache) >= _MAX_CACHED_HOSTNAMES:
+                # Clients choose the names, so the cache must not grow without limit.
+                self._hostname_cache.clear()
+            self._hostname_cache[authority] = hostname
         exchange.hostname = hostname
         return True
 
     def match(self, exchange: Exchange) -> Reason | FilterAction | None:
-        """Find the virtual host in the current snapshot and store it on the exchange."""
-        snapshot, gateway_vhost, forward_token = (
-            self._targets.snapshot,
-            self._targets.own_vhost,
-            exchange.forward_token,
-        )
+        """Find the virtual host in the current snapshot and store it on the exchange.
+
+        Named listeners and the edge listener have their own rules. Elsewhere, the first of these
+        applies: the app in a peer's forward token, the gateway's own API, or the app with the
+        request's hostname. A request that matches no app may still be a host's tunnel handshake.
+        """
+        snapshot = self._targets.snapshot
+        gateway_vhost = self._targets.own_vhost
+        forward_token = exchange.forward_token
         if self.select_variant is not None:
+            # A staged rollout is active, so the request may get the old or the new rules.
             exchange.variant = self.select_variant(exchange)
             snapshot = self._targets.table_of(exchange)
         client_address = exchange.downstream.client_address
@@ -261,14 +278,13 @@ class Filters:
             # The forwarding gateway chose the app, so the hostname is ignored here.
             vhost = snapshot.public_app(forward_token.app_id)
             if vhost is None and (forward_token.inside or forward_token.by_route):
+                # Only a route or a client inside the platform can reach a non-public app.
                 vhost = snapshot.app(forward_token.app_id)
-                if (
-                    vhost is not None
-                    and not forward_token.inside
-                    and _bypasses_catalog(exchange, vhost)
-                ):
+                from_outside = not forward_token.inside
+                if vhost is not None and from_outside and _bypasses_catalog(exchange, vhost):
                     return Reason.NO_UPSTREAM
             if vhost is not None and exchange.routed is not None:
+                # The limits are those of the app that the client called, whichever app serves it.
                 vhost = charged_app(exchange.routed, vhost, snapshot)
             if vhost is None:
                 return Reason.NO_UPSTREAM
@@ -277,18 +293,18 @@ class Filters:
         ):
             exchange.vhost = gateway_vhost
             if exchange.request.target.startswith(PROBE_PATH):
-                return Reason.RESERVED_PATH
+                return Reason.RESERVED_PATH  # the proxy answers probes when it rejects them
             # Tell the API which client to charge. The forwarding headers also list proxies, so they
             # are ambiguous.
-            client = b"X-Smartgw-Client: " + exchange.client.encode()
-            exchange.forwarding = [client, *exchange.forwarding]
-            return _tunnel_or_default(
-                exchange, None if gateway_vhost is not None else Reason.UNKNOWN_HOST
-            )
+            client_line = b"X-Smartgw-Client: " + exchange.client.encode()
+            exchange.forwarding = [client_line, *exchange.forwarding]
+            api_is_disabled = gateway_vhost is None
+            return _tunnel_or_default(exchange, Reason.UNKNOWN_HOST if api_is_disabled else None)
         elif client_address.peer_port:
             # Serving apps here would bypass whatever the operator has put in front of port 443.
             return _tunnel_or_default(exchange, Reason.UNKNOWN_HOST)
         elif vhost is None:
+            # Try the normalized hostname first, and then the less specific matches in order.
             vhost = snapshot.lookup_exact(exchange.hostname)
             if vhost is None and client_address.private:
                 vhost = snapshot.lookup_internal(exchange.hostname)
@@ -297,6 +313,7 @@ class Filters:
             if vhost is None and exchange.request.target != TUNNEL_PATH:
                 vhost = snapshot.lookup_wildcard(exchange.hostname, client_address.private)
             if vhost is None:
+                # While the table is still loading, the hostname may belong to an app after all.
                 reason = Reason.UNKNOWN_HOST if snapshot.complete else Reason.NOT_READY
                 return _tunnel_or_default(exchange, reason)
         return self._accept_vhost(exchange, vhost)
@@ -314,9 +331,9 @@ class Filters:
 
     def _match_edge_request(self, exchange: Exchange, snapshot: Snapshot) -> Reason | None:
         """Find the virtual host selected by the operator's edge proxy."""
-        hostname_vhost = (
-            snapshot.lookup(exchange.hostname) if self.normalize_hostname(exchange) else None
-        )
+        hostname_vhost: VirtualHost | None = None
+        if self.normalize_hostname(exchange):
+            hostname_vhost = snapshot.lookup(exchange.hostname)
         found = edge.resolve_edge_request(exchange.request, hostname_vhost, snapshot)
         if found is None:
             return Reason.APP_NOT_SPECIFIED if snapshot.complete else Reason.NOT_READY
@@ -324,7 +341,9 @@ class Filters:
         return self._accept_vhost(exchange, vhost)
 
     def _accept_vhost(self, exchange: Exchange, vhost: VirtualHost) -> Reason | None:
+        """Store the matched virtual host on the exchange, and reject reserved paths."""
         exchange.vhost = vhost
+        # With a single tenant, `tenant` stays empty, which skips the accounting by tenant.
         if self._targets.snapshot.multi_tenant:
             exchange.tenant = vhost.tenant or DEFAULT_TENANT
         if is_reserved(exchange.request.target) and not _reads_budgets(exchange, vhost):
@@ -337,15 +356,16 @@ class Filters:
         """Reject hostnames that the TLS certificate does not cover; answer ACME challenges."""
         assert self.https is not None
         if not self.normalize_hostname(exchange):
-            return None
+            return None  # `match` deals with invalid hostnames
         if self.https.is_misdirected(exchange) and not is_download(exchange.request.target):
             return Reason.MISDIRECTED
-        if exchange.downstream.client_address.listener:
-            return None
+        on_named_listener = bool(exchange.downstream.client_address.listener)
+        if on_named_listener:
+            return None  # it serves nothing but its own apps
         return self.https.answer_challenge(exchange)
 
     def redirect_to_https(self, exchange: Exchange) -> Reason | None:
-        """Redirect HTTP to HTTPS, except for the gateway's API."""
+        """Redirect HTTP to HTTPS, except for the API and on the private and edge listeners."""
         assert self.https is not None
         client = exchange.downstream.client_address
         # The root of the gateway's own hostnames is the dashboard, whose address people type.
@@ -365,12 +385,13 @@ class Filters:
             return
         assert exchange.vhost is not None
         policy = exchange.vhost.policy
-        noted = request.captured
-        origin, method = noted.get(headers.ORIGIN), noted.get(headers.PREFLIGHT_METHOD)
+        captured = request.captured
+        origin = captured.get(headers.ORIGIN)
+        method = captured.get(headers.PREFLIGHT_METHOD)
         if origin is None or method is None or cors.app_handles_cors(policy):
             return
-        names = noted.get(headers.PREFLIGHT_HEADERS, b"")
-        exchange.preflight = cors.preflight(policy, origin, method, names)
+        requested_headers = captured.get(headers.PREFLIGHT_HEADERS, b"")
+        exchange.preflight = cors.preflight(policy, origin, method, requested_headers)
 
     def limit(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Charge the request to the caller's rate limit.
@@ -378,9 +399,9 @@ class Filters:
         A preflight is free, and a sibling has already charged a request that it forwards.
         """
         token = exchange.forward_token
-        if exchange.preflight is not None or (
-            token is not None and token.kind is TokenKind.SIBLING
-        ):
+        from_sibling = token is not None and token.kind is TokenKind.SIBLING
+        if exchange.preflight is not None or from_sibling:
+            # Charging nothing still produces the rate limit headers of the response.
             return self.limits.charge(exchange, units=0)
         is_gateway_api = exchange.vhost is self._targets.own_vhost
         if is_gateway_api and exchange.request.target.partition(b"?")[0] in METERED_PATHS:
@@ -398,12 +419,15 @@ class Filters:
             return FilterAction.PREFLIGHT
         vhost = exchange.vhost
         assert vhost is not None
-        others = self._counters.requests_in_flight - 1
+        others = self._counters.requests_in_flight - 1  # without this request
         reason = self.admission_refusal(vhost, exchange.tenant, others)
-        # From here on, a single app may have used half of its share.
-        if reason is None and 4 * others >= self._max_requests and vhost.app_id:
-            used = others + self._in_flight.usage(exchange.tenant, vhost.app_id)
-            if not self._address_shares.admit(exchange, vhost.app_id, self._max_requests - used):
+        # One app's share is at most half of the limit, so from a quarter on, it may have used half
+        # of its share. The rest is then shared between client addresses, except for the API.
+        is_crowded = 4 * others >= self._max_requests
+        if reason is None and is_crowded and vhost.app_id:
+            app_usage = self._in_flight.usage(exchange.tenant, vhost.app_id)
+            left_for_app = self._max_requests - others - app_usage
+            if not self._address_shares.admit(exchange, vhost.app_id, left_for_app):
                 exchange.exceeded_limit = CapacityLimit.CLIENT_SHARE
                 return Reason.OVERLOADED
         if reason is None:
@@ -425,18 +449,20 @@ class Filters:
         return None if self._reached_limit(vhost, tenant, others) is None else Reason.OVERLOADED
 
     def _reached_limit(self, vhost: VirtualHost, tenant: str, others: int) -> CapacityLimit | None:
-        """Return the capacity limit that blocks another request for the app, or None."""
+        """Return the capacity limit that blocks another request for the app, or None.
+
+        `others` is the number of other requests in flight. `tenant` is empty if there is only one.
+        """
         if self._handler.shedding:
             return CapacityLimit.MEMORY
-        if not can_acquire_share(
-            self._max_requests, others, self._in_flight.usage(tenant, vhost.app_id)
-        ):
+        app_usage = self._in_flight.usage(tenant, vhost.app_id)
+        if not can_acquire_share(self._max_requests, others, app_usage):
             return CapacityLimit.REQUESTS
-        if tenant and not self._may_connect(tenant, others):
+        if tenant and not self._is_within_connection_share(tenant, others):
             return CapacityLimit.TENANT_CONNECTIONS
         return None
 
-    def _may_connect(self, tenant: str, others: int) -> bool:
+    def _is_within_connection_share(self, tenant: str, others: int) -> bool:
         """Return whether a tenant is within its share of the client and upstream connections.
 
         Connections can run out before `limits.requests` is reached, and WebSockets do not count as
@@ -452,33 +478,36 @@ class Filters:
         upstreams = min(active, counters.upstream_connections + pools.dialing)
         # With HTTP/2, many requests share one client connection.
         clients = min(active, counters.connections)
-        if min(tenant_connections, clients) >= _connection_share(self._max_clients, clients):
+        tenant_clients = min(tenant_connections, clients)
+        if tenant_clients >= _connection_share(self._max_clients, clients):
             return False
         return tenant_connections < _connection_share(pools.max_connections, upstreams)
 
     def match_route(self, exchange: Exchange) -> Reason | None:
-        """Match the request against its app's routes.
+        """Match the request against its app's routes, and store its route and plugins in `routed`.
 
         Forwarded requests are skipped because the first gateway has already routed them.
         """
         vhost = exchange.vhost
         assert vhost is not None
         rules = vhost.policy.rules
-        plugins = self.platform if exchange.variant is None else exchange.variant.platform
-        if rules is None and plugins == _NO_PLUGINS:
+        platform = self.platform if exchange.variant is None else exchange.variant.platform
+        if rules is None and platform == _NO_PLUGINS:
             return None
         if exchange.forward_token is not None or vhost is self._targets.own_vhost:
             return None
-        if plugins is None or (rules is not None and not rules.readable):
+        # Rules or plugins that failed to load may restrict access, so they cannot be skipped.
+        if platform is None or (rules is not None and not rules.readable):
             exchange.detail = (
                 "This gateway cannot load the app's rules: they use a missing policy or a secret "
                 "that it cannot decrypt, or a newer version wrote them."
             )
             return Reason.NOT_READY
-        has_sign_in = (rules is not None and len(rules.sign_ins) > 0) or signs_in(plugins)
+        has_sign_in = (rules is not None and len(rules.sign_ins) > 0) or signs_in(platform)
         plugins = self.shared_plugins(exchange)
         if has_sign_in:
             if exchange.request.target.startswith(SIGN_IN_PATHS):
+                # The gate serves the sign-in endpoints itself, so no route or other plugin applies.
                 exchange.routed = Routed(None, (self.sign_in_gate(),))
                 return None
             plugins = (self.sign_in_gate(), *plugins)
@@ -486,11 +515,14 @@ class Filters:
             exchange.routed = Routed(None, plugins)
             return None
         if rules.restricts_methods:
+            # An override header would let the app run a method that the routes do not allow.
             exchange.request = headers.without_method_overrides(exchange.request)
-        request, sni = exchange.request, exchange.downstream.client_address.server_name
+        request = exchange.request
+        sni = exchange.downstream.client_address.server_name
         lines = self.callers.lines_for_routes(request, vhost)
         if has_sign_in and reaches_tenant(vhost):
-            lines = without_platform_password(lines, plugins)  # Matches would reveal it bit by bit.
+            # A tenant could otherwise learn the password bit by bit, with routes that match on it.
+            lines = without_platform_password(lines, plugins)
         found = rules.find(
             request.method, exchange.hostname, sni, request.target, lines, exchange.client
         )
@@ -508,10 +540,13 @@ class Filters:
         if vhost is None and platform and exchange.reason is Reason.UNKNOWN_HOST:
             # The other plugins need an app.
             return tuple([plugin for plugin in platform if plugin.name == "error"])
-        if vhost is None or vhost is self._targets.own_vhost or exchange.forward_token is not None:
+        if vhost is None or vhost is self._targets.own_vhost:
             return _NO_PLUGINS
+        if exchange.forward_token is not None:
+            return _NO_PLUGINS  # the first gateway runs the plugins
         rules = vhost.policy.rules
         if platform is None or rules is None or not rules.readable:
+            # Either list may be missing or have failed to load.
             return platform or _NO_PLUGINS
         return platform + rules.rules.plugins
 
@@ -523,13 +558,16 @@ class Filters:
         """
         assert exchange.vhost is not None
         access = exchange.vhost.policy.access
-        plain = access is None and exchange.forward_token is None and exchange.routed is None
+        # Without an access policy, a forward token or rules, nothing asks who the caller is.
+        is_open = access is None and exchange.forward_token is None and exchange.routed is None
         result: Reason | FilterAction | None = None
-        if not plain or headers.CREDENTIAL in exchange.request.captured:
-            if plain and exchange.vhost is self._targets.own_vhost:
+        # A credential is handled even on an open app, so that it does not reach the host.
+        if not is_open or headers.CREDENTIAL in exchange.request.captured:
+            if is_open and exchange.vhost is self._targets.own_vhost:
                 return None  # API tokens look like API keys, and the API verifies them itself.
             result = self.callers.authenticate(exchange, access)
         if exchange.forward_token is None and reaches_tenant(exchange.vhost):
+            # A tenant's hosts must not see credentials that are valid elsewhere on the platform.
             self.callers.strip_credentials(exchange)
         return result
 
@@ -549,6 +587,7 @@ class Filters:
 
 
 def _reads_budgets(exchange: Exchange, vhost: VirtualHost) -> bool:
+    """Return whether the request asks for the caller's budgets, which the gateway reports."""
     if vhost.policy.access is None:
         return False
     return exchange.request.target == BUDGETS_PATH and exchange.request.method == b"GET"
@@ -560,7 +599,10 @@ def _bypasses_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:
 
 
 def _connection_share(limit: int, busy: int) -> int:
-    """Return how many of `limit` connections one tenant may use while `busy` are in use."""
+    """Return how many of `limit` connections one tenant may use while `busy` are in use.
+
+    A tenant may use as many as are still free, but never less than its guaranteed minimum.
+    """
     return max(limit - busy, limit // _MIN_CONNECTION_SHARE, 1)
 
 
@@ -568,10 +610,13 @@ def _is_for_api(exchange: Exchange, snapshot: Snapshot) -> bool:
     """Return whether a request names the gateway itself, on a connection that may reach it."""
     client = exchange.downstream.client_address
     hostname = exchange.hostname
-    if hostname not in snapshot.own and not (client.peer_port and hostname == _MACHINE_API):
+    names_gateway = hostname in snapshot.own or (client.peer_port and hostname == _MACHINE_API)
+    if not names_gateway:
         return False
-    # A machine uses this endpoint to recognize itself at its public address.
-    return not client.tunnels_only or exchange.request.target == b"/api/v3/join/status"
+    if client.tunnels_only:
+        # Only this endpoint is served: a machine uses it to recognize itself at its public address.
+        return exchange.request.target == b"/api/v3/join/status"
+    return True
 
 
 def _tunnel_or_default(exchange: Exchange, default: Reason | None) -> Reason | FilterAction | None:
@@ -580,7 +625,7 @@ def _tunnel_or_default(exchange: Exchange, default: Reason | None) -> Reason | F
 
 
 def _default_catalog(exchange: Exchange, snapshot: Snapshot, app_id: str) -> VirtualHost | None:
-    """Return the catalog `app_id` for a `/v1/` request to an IP address or `localhost`.
+    """Return the catalog `app_id` for a model API request to an IP address or `localhost`.
 
     Other unknown hostnames stay unknown, so that DNS rebinding cannot reach the catalog.
     """
@@ -594,4 +639,5 @@ def _default_catalog(exchange: Exchange, snapshot: Snapshot, app_id: str) -> Vir
         return None
     vhost = snapshot.public_app(app_id)
     access = None if vhost is None else vhost.policy.access
-    return None if access is None or access.catalog is None else vhost
+    is_catalog = access is not None and access.catalog is not None
+    return vhost if is_catalog else None

@@ -106,7 +106,7 @@ class Proxy(ExchangeHandler):
         self.filters = Filters(settings, self, self.targets, self._recheck_for, issuers)
         self.limits = self.filters.limits
         self._plugins = self.filters.plugins
-        self._watch = self.filters.callers.watch
+        self._credential_watch = self.filters.callers.watch
         self._loop = pools.loop
         self._response_names = headers.response_names()
         self._log = log
@@ -123,8 +123,10 @@ class Proxy(ExchangeHandler):
         self.filters.configure(settings)
 
     def _apply_settings(self, settings: "Settings") -> None:
+        """Apply the settings that do not belong to a filter."""
         proxy = settings.proxy
         traced = settings.traces.url is not None
+        # Only the gateway may set the salt headers, so they are removed from incoming requests.
         salt_headers = proxy.cache_salt_header, proxy.media_salt_header
         self.request_names = headers.request_names(
             (*proxy.removed_headers, *salt_headers), traced=traced
@@ -136,11 +138,12 @@ class Proxy(ExchangeHandler):
     # ---- incoming requests ----
 
     def accept(self, exchange: Exchange) -> None:
+        """Start processing a request whose head is complete."""
         self.counters.requests_in_flight += 1
         self._run_filters(exchange, 0)
 
     def _run_filters(self, exchange: Exchange, index: int) -> None:
-        """Run the filters from index `index`, then route the request."""
+        """Run the filters from position `index`, and route the request if none of them stops it."""
         filters = self.filters.table
         while index < len(filters):
             result = filters[index](exchange)
@@ -158,19 +161,23 @@ class Proxy(ExchangeHandler):
             elif result is FilterAction.ACME_CHALLENGE:
                 challenge_body = exchange.detail.encode()
                 lines = [b"Content-Type: text/plain", b"Content-Length: %d" % len(challenge_body)]
-                self.answer(exchange, 200, lines, challenge_body, False)
+                self.answer(exchange, 200, lines, challenge_body, close=False)
             else:
-                self.answer(exchange, 204, exchange.preflight or [], b"", False)
+                # The only action left is `FilterAction.PREFLIGHT`.
+                self.answer(exchange, 204, exchange.preflight or [], body=b"", close=False)
             return
         if exchange.request.length == CHUNKED:
-            self._watch.add(exchange)  # the client may stream for as long as it likes
+            # The client may stream for as long as it likes, so keep checking its credential.
+            self._credential_watch.add(exchange)
         self.targets.route(exchange)
 
     def resume(self, exchange: Exchange, reason: Reason | None) -> None:
+        """Continue with the next filter after a filter has waited, or reject with `reason`."""
+        # `refusal` is set if the request was already rejected, and waited only to be charged.
         reason = reason or exchange.refusal
         if reason is None and exchange.credential is not None:
             # The credential may have expired since the last periodic check.
-            refusal = self._watch.refusal(exchange)
+            refusal = self._credential_watch.refusal(exchange)
             if refusal is not None:
                 reason = refusal.reason
                 exchange.detail = refusal.detail
@@ -180,20 +187,27 @@ class Proxy(ExchangeHandler):
             self._stop(exchange, reason)
 
     def _recheck_for(self, exchange: Exchange) -> Recheck:
+        """Return the function that checks whether a request in progress is still allowed."""
         return AdmittedRequest(exchange, self.filters, self.targets).check
 
     def send_answer(self, exchange: Exchange) -> None:
+        """Send the response that a plugin or a status upstream has generated."""
         status, lines, body = self._plugins.answer(exchange)
-        self.answer(exchange, status, lines, body, False)
+        self.answer(exchange, status, lines, body, close=False)
 
     def _refuse_tunnel(self, exchange: Exchange) -> None:
         self.refuse(exchange, Reason.RESERVED_PATH)
 
     def _stop(self, exchange: Exchange, reason: Reason) -> None:
-        """Reject a request with a filter's reason, charging the rate limit first if
-        needed.
+        """Reject a request with a filter's reason.
+
+        Rejected requests count toward the rate limit too, so a request that was stopped before the
+        rate limit filter is charged here. If it is over the limit, it gets a 429 instead, unless
+        its reason is exempt.
         """
-        if exchange.limits is None and reason is not Reason.FORWARD_REFUSED:
+        is_uncharged = exchange.limits is None
+        # A refused forward is not charged, because its real client is unknown.
+        if is_uncharged and reason is not Reason.FORWARD_REFUSED:
             # A probe is not the app's traffic, and a 429 would not tell it who has answered.
             if self._reply_to_probe(exchange, reason, admitted=False):
                 return
@@ -203,13 +217,16 @@ class Proxy(ExchangeHandler):
                 exchange.refusal = reason
                 limit_result = self.limits.charge(exchange)
                 if isinstance(limit_result, FilterAction):
-                    return
+                    return  # the counter answers later, and `resume` then sends the refusal
                 reason = limit_result or reason
         self.refuse(exchange, reason)
 
     def reject(self, exchange: Exchange, reason: Reason, detail: str) -> None:
+        """Respond with an error to a request that skips the filters, such as a malformed one."""
         self.counters.requests_in_flight += 1
-        if exchange.request.method:
+        head_was_parsed = exchange.request.method != b""
+        if head_was_parsed:
+            # The error response and the access log need the client and the hostname.
             self.filters.identify(exchange)
             self.filters.normalize_hostname(exchange)
         else:
@@ -218,21 +235,25 @@ class Proxy(ExchangeHandler):
         self.refuse(exchange, reason, detail)
 
     def shed(self, client: str, limit: CapacityLimit) -> tuple[int, list[bytes], bytes]:
+        """Return the status, header lines and body for a connection that exceeds `limit`."""
         lines: list[bytes] = []
         self.limits.headers_for_client(client).add_to(lines)
         return overload_response(lines, limit.detail)
 
     def body(self, exchange: Exchange, payload: bytes) -> None:
+        """Send a part of the request body upstream, or buffer it until there is a connection."""
         exchange.received += len(payload)
         if exchange.call is not None and exchange.call.handler.request_body(exchange, payload):
-            return
+            return  # the handler of the metered call has taken these bytes
         routed = exchange.routed
         if (
             routed is not None
             and routed.max_body_bytes is not None
             and exchange.received > routed.max_body_bytes
         ):
-            if routed.held is None or exchange.upstream is not None:
+            # A response of the gateway's own that is waiting for a plugin already ends the request.
+            already_answered = routed.held is not None and exchange.upstream is None
+            if not already_answered:
                 self.fail(exchange, Reason.BODY_TOO_LARGE, body_limit_detail(routed.max_body_bytes))
             return
         if exchange.upstream is not None:
@@ -245,15 +266,18 @@ class Proxy(ExchangeHandler):
             exchange.downstream.pause_reading()
 
     def body_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
+        """Finish the request body, and pass on the trailers that a host may see."""
         exchange.end_request()
         if trailers:
             trailers = headers.passing_trailers(
                 trailers, self.request_names, exchange.request.nominated
             )
             if exchange.routed is not None:
+                # A trailer must not bring back a header that a plugin has removed or replaced.
                 trailers = without_names(trailers, exchange.routed.guarded)
         exchange.trailers = trailers
         if exchange.call is not None and exchange.call.holding:
+            # The call was waiting for its complete body, and can now be routed.
             exchange.call.handler.request_end(exchange)
         elif exchange.upstream is not None:
             exchange.sent = Sent.FULL
@@ -265,15 +289,19 @@ class Proxy(ExchangeHandler):
         self.router.send_on_stream(exchange, stream)
 
     def attempt_failed(self, exchange: Exchange, reason: Reason) -> None:
+        """Try another destination, because no connection to the host or peer could be opened."""
         # The exact cause is reported in the host's status, not to the client.
         self.run(exchange, self.router.on_connect_failed, reason)
 
     def evict(self, exchange: Exchange, limit: CapacityLimit = CapacityLimit.CLIENT_SHARE) -> None:
+        """End a request whose client holds a connection or memory that other clients need."""
         # Neither the host nor a peer is to blame, and the request is not retried.
-        self.chooser.end_attempt(exchange, None)
+        self.chooser.end_attempt(exchange, outcome=None)
         self.targets.fence.abandon(exchange)
         exchange.exceeded_limit = limit
-        if exchange.status:
+        response_started = exchange.status != 0
+        if response_started:
+            # `refuse` normally counts the limit, but it is too late for an error response.
             self.counters.capacity_rejected[limit] += 1
             self.fail(exchange, Reason.CLIENT_STALLED)
         else:
@@ -292,13 +320,15 @@ class Proxy(ExchangeHandler):
         self.router.on_unprocessed(exchange)
 
     def upstream_failed(self, exchange: Exchange, reason: Reason, detail: str) -> None:
+        """Handle a malformed or incomplete response. Only one that has not begun can be retried."""
         if exchange.routed is not None:
-            exchange.routed.held = None
+            exchange.routed.held = None  # discard a response that was waiting for a plugin
         if exchange.pool is not None:
             exchange.pool.failed(exchange.app_id)
             if exchange.pool.tunneled:
                 self.targets.fence.abandon(exchange)  # the app may outlive its tunnel
-        if exchange.status:
+        response_started = exchange.status != 0
+        if response_started:
             self.fail(exchange, reason, detail)
         else:
             self.router.failed(exchange, reason, detail)
@@ -314,33 +344,41 @@ class Proxy(ExchangeHandler):
             if not exchange.request.expect:
                 return
             exchange.request.expect = False
-        is_http1_client = (
-            exchange.request.version < HTTP_2 and not exchange.downstream.client_address.cluster
-        )
+        from_peer = exchange.downstream.client_address.cluster != ""
+        is_http1_client = exchange.request.version < HTTP_2 and not from_peer
         if head.status == 103 and is_http1_client:
             # Many HTTP/1.1 clients mistake 103 for the final response (RFC 8297 3).
             return
         if exchange.call is not None:
             exchange.call.handler.sanitize(exchange, head)
         if head.marked:
+            # The parser marks the lines that may need editing: rate limits, cookies and CORS.
             self._headers.remove_host_limits(exchange, head)
             self._headers.strip_wide_cookie_domains(exchange, head)
             assert exchange.vhost is not None
             cors.remove(exchange.vhost.policy, head.lines, head.marked)
         if exchange.downstream.send_interim(head) and not exchange.ended:
+            # The client has now seen a part of a response, which rules out a retry.
             exchange.response_state = ResponseState.INTERIM
 
     def reply(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
+        """Handle the final response head of a host or peer, which may still lead to a retry.
+
+        `payload` is the start of the body, and `done` means that it is the whole body.
+        """
         if head.marked:
             self._headers.remove_host_limits(exchange, head)
         if exchange.call is not None:
+            # The handler of a metered call decides on retries, and calls `deliver` itself.
             exchange.call.handler.response(exchange, head, payload, done)
         elif self.router.accept_response(exchange, head):
             self.deliver(exchange, head, payload, done)
 
     def deliver(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         """Run the plugins on a final response and send it to the client."""
-        if exchange.vhost is not None and not exchange.vhost.app_id:  # the gateway's own API
+        is_gateway_api = exchange.vhost is not None and not exchange.vhost.app_id
+        if is_gateway_api:
+            # Only the API knows who the caller is, so its limits apply once it has responded.
             limit_result = self.limits.handle_api_response(
                 exchange, head.captured.get(headers.CALLER)
             )
@@ -361,16 +399,18 @@ class Proxy(ExchangeHandler):
         if exchange.call is not None:
             exchange.call.handler.sanitize(exchange, head)
         routed = exchange.routed
-        if (
-            routed is None
-            or not routed.plugins
-            or self._plugins.response(exchange, routed, head, payload, done)
-        ):
-            self._begin_reply(exchange, head, payload, done)
+        if routed is not None and routed.plugins:
+            is_ready = self._plugins.response(exchange, routed, head, payload, done)
+            if not is_ready:
+                return  # it waits for a plugin (see `release`), or an error has replaced it
+        self._begin_reply(exchange, head, payload, done)
 
     def release(self, exchange: Exchange, response: PluginResponse) -> None:
-        head, routed = response.head, exchange.routed
+        """Send a response that was held back for a plugin, with the body that has arrived since."""
+        head = response.head
+        routed = exchange.routed
         if head is None:
+            # There is no upstream head, so the gateway or a plugin has generated this response.
             self._send_plugin_response(exchange, response)
             return
         assert routed is not None
@@ -380,18 +420,22 @@ class Proxy(ExchangeHandler):
             exchange.upstream.resume_reading()
         self._begin_reply(exchange, head, b"".join(response.parts), response.done)
         if response.end is not None and not exchange.ended:
-            self.reply_end(exchange, *response.end)
+            # The upstream finished its response while it was held back.
+            trailers, nominated = response.end
+            self.reply_end(exchange, trailers, nominated)
 
     def _begin_reply(
         self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool
     ) -> None:
-        exchange.pending = None
+        """Send the client the response head and the first bytes of the body."""
+        exchange.pending = None  # no retry can follow, so the request body is no longer needed
         if exchange.call is not None:
             payload = exchange.call.handler.response_start(exchange, head, payload, done)
         exchange.sent_bytes = len(payload)
         exchange.begin_response(head.status)
         if not done:
-            self._watch.add(exchange)
+            # The response may stream for a long time, so keep checking the caller's credential.
+            self._credential_watch.add(exchange)
         self._headers.add(exchange, head)
         lines = head.lines
         if exchange.routed is not None and exchange.routed.encoder is not None:
@@ -421,8 +465,10 @@ class Proxy(ExchangeHandler):
         return payload
 
     def reply_body(self, exchange: Exchange, payload: bytes) -> None:
+        """Send the client more of the response body."""
         routed = exchange.routed
         if routed is not None and routed.held is not None:
+            # A plugin is still processing the head, so `release` sends these bytes later.
             routed.held.parts.append(payload)
             return
         if exchange.call is not None:
@@ -440,15 +486,19 @@ class Proxy(ExchangeHandler):
         trailers: list[bytes],
         nominated: frozenset[bytes] = frozenset(),
     ) -> None:
-        """End the response. Only clients that accept trailers get them (RFC 9110 6.5.1)."""
+        """End the response. Only clients that accept trailers get them (RFC 9110 6.5.1).
+
+        `nominated` holds the names in the response's Connection header, which are not passed on.
+        """
         routed = exchange.routed
         if routed is not None and routed.held is not None:
+            # A plugin is still processing the head, so `release` ends the response later.
             routed.held.end = trailers, nominated
             return
         if exchange.call is not None:
             rest = exchange.call.handler.response_end(exchange)
             if rest is None:
-                return
+                return  # the call's handler has held the response back
             if rest:
                 self.reply_body(exchange, rest)
         if routed is not None and routed.encoder is not None:
@@ -456,26 +506,24 @@ class Proxy(ExchangeHandler):
             exchange.sent_bytes += len(payload)
             exchange.downstream.send_body(payload)
         if trailers:
-            trailers = (
-                headers.passing_trailers(trailers, self._response_names, nominated)
-                if headers.wants_trailers(exchange.request)
-                else []
-            )
+            if headers.wants_trailers(exchange.request):
+                trailers = headers.passing_trailers(trailers, self._response_names, nominated)
+            else:
+                trailers = []
             if routed is not None:
                 trailers = without_names(trailers, routed.guarded_in_response)
         exchange.downstream.send_end(exchange, trailers)
         self._finish_reply(exchange)
 
     def _finish_reply(self, exchange: Exchange) -> None:
+        """End an exchange whose response has been sent completely."""
         if not exchange.request_done:
             # The host responded early, so stop sending the request body (RFC 9112 9.5).
             self.router.drop(exchange)
         self.settle(exchange)
 
     def switch(self, exchange: Exchange, head: ResponseHead, stream: UpstreamStream) -> None:
-        """Start relaying after a 101 response, or send 502 if it does not match the
-        request.
-        """
+        """Start relaying after a 101 response, or send 502 if it does not match the request."""
         if exchange.upgrade is None or not confirms_upgrade(exchange, head):
             self.upstream_failed(
                 exchange,
@@ -488,14 +536,14 @@ class Proxy(ExchangeHandler):
                 exchange.call.handler.sanitize(exchange, head)
             routed = exchange.routed
             if routed is not None and routed.plugins:
-                self._plugins.response(exchange, routed, head, b"", False)
+                self._plugins.response(exchange, routed, head, payload=b"", done=False)
             exchange.begin_response(head.status)
             self._headers.add(exchange, head)
             if exchange.subprotocol and headers.first_value(head.lines, SUBPROTOCOLS) is None:
                 # Browsers fail the connection if the response selects no subprotocol.
                 head.lines.append(b"Sec-WebSocket-Protocol: " + exchange.subprotocol)
             self.counters.websocket_upgrades += 1
-            self._watch.add(exchange)
+            self._credential_watch.add(exchange)
             exchange.downstream.upgrade(exchange, head, stream)
             self.settle(exchange)
 
@@ -509,34 +557,45 @@ class Proxy(ExchangeHandler):
         self.settle(exchange)
 
     def timed_out(self, exchange: Exchange, by_client: bool) -> None:
+        """Fail a request because its response head, or the next part of its body, is overdue.
+
+        `by_client` means that the client has stopped reading the response.
+        """
         pool = exchange.pool
-        if pool is not None and exchange.sent is Sent.NONE and not exchange.status:
+        response_started = exchange.status != 0
+        if pool is not None and exchange.sent is Sent.NONE and not response_started:
             exchange.exceeded_limit = pool.reached_limit()
             if exchange.exceeded_limit is not None:
                 # The request never left our queue, so neither the app nor a peer is to blame.
-                self.chooser.end_attempt(exchange, None)
+                self.chooser.end_attempt(exchange, outcome=None)
                 self.fail(exchange, Reason.OVERLOADED)
                 return
         self.targets.fence.abandon(exchange)
-        stalled = by_client and exchange.status
+        stalled = by_client and response_started
         timeout_reason = self.router.error_reason(exchange, Reason.UPSTREAM_TIMEOUT)
         self.fail(exchange, Reason.CLIENT_STALLED if stalled else timeout_reason)
 
     def fail(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
+        """Cancel the current attempt, and send an error or abort a response that has started."""
         self.router.drop(exchange)
         self.chooser.end_attempt(exchange, OUTCOMES.get(reason))
-        if exchange.status:
+        response_started = exchange.status != 0
+        if response_started:
             exchange.reason = reason
             if reason is not Reason.CLIENT_STALLED and is_grpc_stream(exchange):
+                # gRPC can still report an error after the head, in its trailers.
                 trailers = grpc_errors.status_lines(
                     reason, error_response_for(exchange, reason), detail
                 )
                 exchange.downstream.send_end(exchange, trailers)
             else:
+                # Only a reset tells the client that the response is incomplete.
                 exchange.downstream.reset()
             self.settle(exchange)
         elif exchange.request.version == HTTP_2 and only_client_can_retry(exchange, reason):
             exchange.reason = reason
+            # The status is only for logs and metrics. The client gets REFUSED_STREAM, which tells
+            # it that it can safely send the request again.
             exchange.begin_response(error_response_for(exchange, reason).status)
             exchange.downstream.refuse_unprocessed()
             self.settle(exchange)
@@ -549,24 +608,32 @@ class Proxy(ExchangeHandler):
             return
         if reason is Reason.OVERLOADED or reason is Reason.SATURATED:
             detail = self._record_capacity_limit(exchange, reason) or detail
-        pinned = exchange.call is not None and exchange.call.pinned_host is not None
+        needs_one_host = exchange.call is not None and exchange.call.pinned_host is not None
         # A forwarding gateway gets the original reason, because it may try another of our gateways.
-        if pinned and exchange.forward_token is None and reason in _HOST_UNREACHABLE:
+        if needs_one_host and exchange.forward_token is None and reason in _HOST_UNREACHABLE:
+            # The call refers to a stored response, which no other host has.
             reason = Reason.RESPONSE_UNAVAILABLE
-        answer = error_response_for(exchange, reason)
+        error = error_response_for(exchange, reason)
         exchange.reason = reason
         lines, body = local_reply(exchange, reason, detail)
-        self.answer(exchange, answer.status, lines, body, answer.close)
+        self.answer(exchange, error.status, lines, body, error.close)
 
     def _reply_to_probe(self, exchange: Exchange, reason: Reason, *, admitted: bool) -> bool:
-        """Answer a rejected request if it is a probe. Accepted requests never pay for the check."""
-        answer = self.answer_probe if reason in _PROBE_REASONS else None
-        body = None if answer is None else answer(exchange, admitted)
-        if body is not None:
-            exchange.is_probe = True
-            lines = [*_PROBE_LINES, b"Content-Length: %d" % len(body)]
-            self._send_local_reply(exchange, status=200, lines=lines, body=body, close=False)
-        return body is not None
+        """Answer a rejected request if it is a probe. Accepted requests never pay for the check.
+
+        `admitted` says whether the request has passed the rate limit. Returns whether it was
+        answered.
+        """
+        answer_probe = self.answer_probe
+        if answer_probe is None or reason not in _PROBE_REASONS:
+            return False
+        body = answer_probe(exchange, admitted)
+        if body is None:
+            return False
+        exchange.is_probe = True
+        lines = [*_PROBE_LINES, b"Content-Length: %d" % len(body)]
+        self._send_local_reply(exchange, status=200, lines=lines, body=body, close=False)
+        return True
 
     def _record_capacity_limit(self, exchange: Exchange, reason: Reason) -> str:
         """Count the capacity limit that rejected a request, and return its description."""
@@ -582,13 +649,17 @@ class Proxy(ExchangeHandler):
     def answer(
         self, exchange: Exchange, status: int, lines: list[bytes], body: bytes, close: bool
     ) -> None:
-        """Send a gateway-generated response."""
+        """Send a gateway-generated response, after the request's plugins have processed it.
+
+        With `close`, an HTTP/1 connection is closed afterward.
+        """
         routed = exchange.routed
         if routed is None and (plugins := self.filters.shared_plugins(exchange)):
             # The request was rejected before it was matched to a route.
             routed = exchange.routed = Routed(None, plugins)
         if routed is not None and routed.plugins:
             response = self._plugins.gateway_response(exchange, routed, status, lines, body, close)
+            # Without a response, a plugin is still working on it, and `release` sends it later.
             if response is not None:
                 self._send_plugin_response(exchange, response)
         else:
@@ -596,14 +667,18 @@ class Proxy(ExchangeHandler):
 
     def _send_plugin_response(self, exchange: Exchange, response: PluginResponse) -> None:
         """Send a gateway-generated response after the plugins have processed it."""
-        body, lines = response.body or b"", []
+        body = response.body or b""
+        lines: list[bytes] = []
         for line in response.lines:
             if line.startswith(b"Content-Length:"):
+                # A plugin may have replaced the body.
                 line = b"Content-Length: %d" % len(body)
             elif line[:11].lower() == b"set-cookie:":
                 line = self._headers.narrow_cookie(exchange, line)
             lines.append(line)
-        if response.reason is None and is_identified(exchange):
+        is_gateway_error = response.reason is not None
+        if not is_gateway_error and is_identified(exchange):
+            # The response may be meant for this caller alone, so shared caches must not store it.
             lines = made_private(lines)
         self._send_local_reply(exchange, response.status, lines, body, response.close)
 
@@ -617,24 +692,36 @@ class Proxy(ExchangeHandler):
         *,
         grpc: bool = False,
     ) -> None:
+        """Add the standard headers to a gateway-generated response, send it and end the exchange.
+
+        A gateway error is converted to a gRPC status if the request is a gRPC call. `grpc` asks for
+        that conversion even though the status is the app's own.
+        """
         # If the request was never charged, fall back to the local counts.
-        (exchange.limits or self.limits.headers_for(exchange)).add_to(lines)
+        limit_headers = exchange.limits or self.limits.headers_for(exchange)
+        limit_headers.add_to(lines)
         lines.append(date_line(int(time.time())))
         lines.append(b"X-Request-Id: " + exchange.request_id)
         exchange.begin_response(status)
-        media = grpc_media_type(exchange, status) if grpc or exchange.reason is not None else None
-        if media is not None:
+        is_error = grpc or exchange.reason is not None
+        grpc_type = grpc_media_type(exchange, status) if is_error else None
+        if grpc_type is not None:
             # Logs and metrics keep the HTTP status of the error.
-            lines, body = grpc_errors.response(media, lines)
+            lines, body = grpc_errors.response(grpc_type, lines)
             status = 200
         payload = b"" if exchange.request.method == b"HEAD" else body
         exchange.sent_bytes = len(payload)
         if exchange.forward_token is not None:
+            # Tell the forwarding gateway what happened, so that it can decide whether to retry.
             add_forward_status(
                 exchange, exchange.forward_token, exchange.view or self.targets.view, lines
             )
         self.router.drop(exchange)
-        exchange.downstream.send_head(exchange, status, b"", lines, len(body), payload, True, close)
+        phrase = b""  # use the default reason phrase
+        done = True  # `payload` is the whole body
+        exchange.downstream.send_head(
+            exchange, status, phrase, lines, len(body), payload, done, close
+        )
         self.settle(exchange)
 
     def settle(self, exchange: Exchange) -> None:
@@ -648,15 +735,16 @@ class Proxy(ExchangeHandler):
         # Release resources first, so that they do not leak if anything below fails.
         if exchange.pool is not None:
             exchange.pool.done(exchange)
-        self._watch.remove(exchange)
+        self._credential_watch.remove(exchange)
         if exchange.admitted:
             self.filters.release_slot(exchange)
-        if exchange.vhost is not None and not exchange.vhost.app_id:
+        is_gateway_api = exchange.vhost is not None and not exchange.vhost.app_id
+        if is_gateway_api:
             self._api_responses.release(exchange)
         if exchange.call is not None:
             exchange.call.handler.settle(exchange)
         if exchange.attempts is not None:
-            self.chooser.end_attempt(exchange, None)
+            self.chooser.end_attempt(exchange, outcome=None)
         duration = self._loop.time() - exchange.started
         self._count(exchange, duration)
         if self._log is not None and not exchange.is_probe:
@@ -666,17 +754,20 @@ class Proxy(ExchangeHandler):
                 self.filters.tracer.finish(exchange.trace, entry)
 
     def _count(self, exchange: Exchange, duration: float) -> None:
+        """Update the metrics for a finished request that took `duration` seconds."""
         counters = self.counters
         counters.requests_in_flight -= 1
-        counters.requests[exchange.status // 100] += 1
+        status_class = exchange.status // 100
+        counters.requests[status_class] += 1
         counters.duration.observe(duration)
         counters.request_body_bytes += exchange.received
         counters.response_body_bytes += exchange.sent_bytes
         if exchange.variant is not None:
+            # A staged rollout compares the error rates of the old and the new rules.
             exchange.variant.count(exchange.variant.keys, exchange.status, exchange.reason)
         if exchange.reason is not None:
             counters.gateway_errors[exchange.reason] += 1
-            counters.refused[exchange.status // 100] += 1
+            counters.refused[status_class] += 1
 
     # ---- internal errors ----
 
@@ -685,22 +776,23 @@ class Proxy(ExchangeHandler):
 
         All of the exchange's resources are released.
         """
-        self._report(error)
-        for last_resort in (self._fail, self._abort, self.settle):
+        self._report_crash(error)
+        # Each step may hit the same bug again, so fall back to ever simpler ones.
+        for last_resort in (self._fail_internally, self._abort, self.settle):
             if exchange.ended:
                 return
             try:
                 last_resort(exchange)
             except Exception as secondary_error:
-                self._report(secondary_error)
+                self._report_crash(secondary_error)
 
-    def _report(self, error: Exception) -> None:
+    def _report_crash(self, error: Exception) -> None:
         message = "internal gateway error while handling a request"
         self._loop.call_exception_handler({"message": message, "exception": error})
 
-    def _fail(self, exchange: Exchange) -> None:
+    def _fail_internally(self, exchange: Exchange) -> None:
         # Do not count this against the peer that is handling the request.
-        self.chooser.end_attempt(exchange, None)
+        self.chooser.end_attempt(exchange, outcome=None)
         self.fail(exchange, Reason.INTERNAL_ERROR)
 
     def _abort(self, exchange: Exchange) -> None:

@@ -35,28 +35,37 @@ class ResponseHeaders:
         self._warned_of_cookies: set[str] = set()
 
     def add(self, exchange: Exchange, head: ResponseHead) -> None:
-        """Add the gateway's headers to a response head."""
+        """Add the gateway's headers to a response head.
+
+        The gateway that reached the host adds the rate limit and sticky session headers. The
+        gateway that the client is connected to adds the rest. Usually, one gateway does both.
+        """
         if head.marked:
             self.strip_wide_cookie_domains(exchange, head)
-        lines, vhost = head.lines, exchange.vhost
+        lines = head.lines
+        vhost = exchange.vhost
         assert vhost is not None
-        if exchange.forward is None:
+        from_local_host = exchange.forward is None
+        if from_local_host:
             # A forwarded response already has the serving cluster's rate limit headers.
             if exchange.limits is not None:
                 exchange.limits.add_to(lines)
             if exchange.target is not None and exchange.target.policy.sticky is not None:
                 self._targets.sticky.add_headers(exchange, self._cluster, lines)
-        if exchange.forward_token is None:
+        if exchange.forward_token is None:  # the response goes straight to the client
             if exchange.routed is not None or exchange.variant is not None:
+                # These cookies keep the caller on one side of a traffic split or staged rollout.
                 lines += upstreams.caller_cookie_headers(exchange, head.status, lines)
             if exchange.routed is None or not exchange.routed.public_cors:
                 origin = exchange.request.captured.get(headers.ORIGIN)
                 cors.apply_policy(vhost.policy, origin, lines, head.marked)
             if is_identified(exchange):
+                # Shared caches must not store a response that may be for this caller alone.
                 lines[:] = made_private(lines)
             lines.append(b"X-Request-Id: " + exchange.request_id)
             return
-        # The client-facing gateway adds the remaining headers.
+        # The forwarding gateway adds the remaining headers. It needs a status from us only if our
+        # cluster lists differ, or if the request is metered.
         view = exchange.view or self._targets.view
         if view.epoch != exchange.forward_token.epoch or exchange.call is not None:
             add_forward_status(exchange, exchange.forward_token, view, lines)
@@ -67,7 +76,8 @@ class ResponseHeaders:
         if not indexes:
             return
         limits = exchange.limits or self._limits.headers_for(exchange)
-        if limits.policy.limit or exchange.call is not None:
+        gateway_has_limit = limits.policy.limit != 0 or exchange.call is not None
+        if gateway_has_limit:
             headers.remove_lines(head, indexes)
 
     def strip_wide_cookie_domains(self, exchange: Exchange, head: ResponseHead) -> None:
@@ -77,21 +87,28 @@ class ResponseHeaders:
             lines[index] = self.narrow_cookie(exchange, lines[index])
 
     def narrow_cookie(self, exchange: Exchange, line: bytes) -> bytes:
-        """Remove the Domain of a cookie that browsers would send to another tenant's app."""
+        """Remove the Domain of a cookie that browsers would send to another tenant's app.
+
+        A header line without a Domain attribute is returned unchanged.
+        """
         if line.lower().find(b"domain") < 0:
             return line
         vhost = exchange.vhost
         snapshot = self._targets.snapshot
-        is_shared = partial(snapshot.covers_other_tenants, "" if vhost is None else vhost.tenant)
-        if vhost is not None and vhost.policy.wide_cookies and not snapshot.parents.tenant_labels:
-            narrowed = headers.without_wide_domain(line, (), is_shared)
-        else:
-            narrowed = headers.without_wide_domain(line, self._targets.base_domains, is_shared)
+        tenant = "" if vhost is None else vhost.tenant
+        is_shared = partial(snapshot.covers_other_tenants, tenant)
+        # An app can opt in to cookies for a base domain, but only while no tenant has a name there.
+        may_cover_base_domains = (
+            vhost is not None and vhost.policy.wide_cookies and not snapshot.parents.tenant_labels
+        )
+        forbidden_domains = () if may_cover_base_domains else self._targets.base_domains
+        narrowed = headers.without_wide_domain(line, forbidden_domains, is_shared)
         if vhost is not None and narrowed != line:
             self._warn_of_cookie(vhost.app_id)
         return narrowed
 
     def _warn_of_cookie(self, app_id: str) -> None:
+        """Log once for each app that its cookie was changed, for a limited number of apps."""
         warned = self._warned_of_cookies
         if app_id not in warned and len(warned) < _MAX_COOKIE_WARNINGS:
             warned.add(app_id)

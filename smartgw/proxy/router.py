@@ -60,7 +60,7 @@ _SIBLING_DECLINED = NO_HOST | {Reason.OVERLOADED, Reason.UPSTREAM_RESET}
 """The errors of a sibling after which an unsent request may go elsewhere."""
 _EVICTING_LIMITS = (CapacityLimit.CLIENT_SHARE, CapacityLimit.CLIENT_BUFFERS)
 """The limits for which a peer ends a request in progress because of its client."""
-_SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
+_REPORTED_SENT = {b"none": Sent.NONE, b"partial": Sent.PARTIAL, b"full": Sent.FULL}
 _TOKEN_KINDS: Final = {
     AttemptTarget.LOCAL: None,
     AttemptTarget.OWNER: TokenKind.AFFINITY,
@@ -117,27 +117,34 @@ class Router:
         Args:
             attempt: the cluster to begin with, or None to continue with the local hosts.
         """
+        # Each iteration looks for a destination in one cluster.
         while True:
             if attempt is not None:
-                exchange.track_attempts().tried = None
+                exchange.track_attempts().tried = None  # each cluster begins with no failed hosts
                 exchange.forward = _TOKEN_KINDS[attempt.target]
             pool = self._chooser.next_pool(exchange, attempt)
             if pool is not None:
-                if exchange.forward is not None:
+                if exchange.forward is not None:  # the attempt goes to another cluster
                     self._counters.peer_requests_sent[exchange.forward] += 1
                     self._assign(exchange, pool)
-                elif pool.cluster_id:
+                elif pool.is_sibling:
                     self._forward_to_sibling(exchange, pool)
-                elif exchange.call is None or exchange.call.handler.reserve(exchange):
-                    self._assign(exchange, pool)
+                else:
+                    # A metered call has to reserve its cost before a local host gets it.
+                    may_send = exchange.call is None or exchange.call.handler.reserve(exchange)
+                    if may_send:
+                        self._assign(exchange, pool)
                 return
-            reason = Reason.UPSTREAM_REFUSED
-            if exchange.forward is None:
+            # Nothing is left in this cluster, so try the route's next upstream or another cluster.
+            in_own_cluster = exchange.forward is None
+            if in_own_cluster:
                 reason = exchange.track_attempts().local_failure or Reason.NO_UPSTREAM
                 self._waiter.note_failure(exchange, reason)
                 if self._chooser.has_next_upstream(exchange):
                     self._fall_back_to_next_upstream(exchange)
                     return
+            else:
+                reason = Reason.UPSTREAM_REFUSED  # there is no pool for that peer
             outcome = _outcome(exchange, reason)
             attempt = self._chooser.next_cluster(exchange, outcome, reason, peer_replied=False)
             if attempt is None:
@@ -157,7 +164,8 @@ class Router:
         pool = exchange.pool
         assert pool is not None
         self.cancel_attempt(exchange)
-        if exchange.forward is None:
+        at_local_host = exchange.forward is None
+        if at_local_host:
             self._exclude(exchange, pool, Reason.NO_UPSTREAM)
             self.dispatch(exchange)
         elif (attempt := self._chooser.skip_cluster(exchange)) is not None:
@@ -168,7 +176,9 @@ class Router:
     # ---- forwarding to a sibling ----
 
     def _forward_to_sibling(self, exchange: Exchange, pool: ConnectionPool) -> None:
-        if exchange.forward_token is not None:
+        """Send a request to another gateway of this cluster, which can reach one of its hosts."""
+        already_forwarded = exchange.forward_token is not None
+        if already_forwarded:
             # The request has had its one hop, but its sender will try our other gateways.
             self._waiter.note_failure(exchange, Reason.NO_UPSTREAM)
             self.exhausted(exchange, Reason.NO_UPSTREAM)
@@ -182,8 +192,9 @@ class Router:
     def _leave_sibling(self, exchange: Exchange, reason: Reason) -> None:
         """Continue as if a local host had failed, after a sibling did not serve a request."""
         attempts = exchange.track_attempts()
-        attempts.siblings |= {attempts.peer_url}
-        attempts.failure = attempts.local_failure = reason
+        attempts.siblings |= {attempts.peer_url}  # do not choose this sibling again
+        attempts.failure = reason
+        attempts.local_failure = reason
         self.cancel_attempt(exchange)
         exchange.forward = None
         self.dispatch(exchange)
@@ -191,9 +202,8 @@ class Router:
     def _retry_at_sibling(self, exchange: Exchange) -> bool:
         """Retry a request whose tunnel or sibling broke or fell silent. Return True if so."""
         pool = self._chooser.retry_sibling(exchange)
-        failure = (
-            AttemptFailure.UNPROCESSED if exchange.sent is _NONE else AttemptFailure.TUNNEL_LOST
-        )
+        nothing_sent = exchange.sent is _NONE
+        failure = AttemptFailure.UNPROCESSED if nothing_sent else AttemptFailure.TUNNEL_LOST
         if pool is None or not self.take_retry(exchange, failure, exchange.app_id):
             return False
         self._counters.retries += 1
@@ -207,14 +217,16 @@ class Router:
         """Assign the exchange to a pool. `send_on_stream` follows when a connection is free."""
         if not self._targets.admit(exchange):
             return
-        if exchange.attempts is not None and self._loop.time() >= exchange.response_deadline:
+        is_retry_or_forward = exchange.attempts is not None
+        if is_retry_or_forward and self._loop.time() >= exchange.response_deadline:
             # A busy event loop can report a failure before it runs the deadline's timer.
-            self._handler.timed_out(exchange, False)
+            self._handler.timed_out(exchange, by_client=False)
             return
         exchange.pool = pool
         pool.outstanding += 1
         if exchange.trace is not None:
-            exchange.trace.attempts.append((self._loop.time(), pool.host_id or pool.cluster_id))
+            destination = pool.host_id or pool.cluster_id
+            exchange.trace.attempts.append((self._loop.time(), destination))
         stream = pool.acquire(exchange)
         if stream is not None:
             self.send_on_stream(exchange, stream)
@@ -224,9 +236,12 @@ class Router:
         try:
             exchange.upstream = stream
             exchange.sent = _FULL if exchange.request_done else _PARTIAL
-            pending, call = exchange.pending, exchange.call
+            pending = exchange.pending
+            call = exchange.call
+            # Some metered calls keep their whole body, whatever its size.
             too_large = exchange.received > PENDING_LIMIT and (call is None or not call.has_body)
             if too_large or not exchange.replayable:
+                # Give up the copy of the body that a retry would need. `pending` is still sent.
                 exchange.stop_buffering()
                 exchange.pending = None
             if not exchange.request_done:
@@ -234,6 +249,7 @@ class Router:
                 exchange.downstream.resume_reading()
             request = self._targets.request_head(exchange)
             if call is not None and exchange.forward is None:
+                # A metered call is adapted only for a local host. A peer adapts it for its own.
                 request, pending = call.handler.for_host(exchange, request, pending)
             if exchange.trace is not None:
                 request = exchange.trace.with_traceparent(request)
@@ -258,6 +274,7 @@ class Router:
             exchange.pool = None
             pool.done(exchange)
         if exchange.sent is not _NONE:
+            # The next attempt starts from the beginning, so the whole body is pending again.
             exchange.pending_size = exchange.received
             exchange.sent = _NONE
 
@@ -272,8 +289,9 @@ class Router:
         """Like `Exchange.may_retry`, but also charge `app_id`'s retry budget where that applies."""
         if not exchange.may_retry(failure):
             return False
-        failover = self._chooser.failover
-        return not RULES[failure].budgeted or failover.budget(app_id).take(self._loop.time())
+        if not RULES[failure].budgeted:
+            return True
+        return self._chooser.failover.budget(app_id).take(self._loop.time())
 
     def is_overdue(self, exchange: Exchange) -> bool:
         """Return whether the deadline of the response head has passed."""
@@ -290,7 +308,8 @@ class Router:
             self._chooser.exclude_siblings(exchange)
             self._leave_sibling(exchange, Reason.NO_UPSTREAM)
             return
-        if exchange.forward is not None:
+        at_other_cluster = exchange.forward is not None
+        if at_other_cluster:
             self.failed(exchange, reason)
             return
         pool = exchange.pool
@@ -307,7 +326,12 @@ class Router:
         self.dispatch(exchange)
 
     def failed(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
-        """Fail over to another cluster after an attempt got no response, or send an error."""
+        """Handle an attempt that got no response.
+
+        The options are tried in this order: another tunnel, a sibling, the selector's fallback,
+        another local host, another cluster, and finally an error response. Each helper returns True
+        if it has sent the request elsewhere.
+        """
         selector = self._targets.selector(exchange)
         if selector.interrupted(exchange):
             return
@@ -319,8 +343,10 @@ class Router:
             return
         if selector.dropped(exchange, reason, peer_replied=False):
             return
-        if exchange.forward is None:
+        at_local_host = exchange.forward is None
+        if at_local_host:
             if exchange.sent is not _NONE:
+                # Count this, because the request itself may be what crashes the app.
                 exchange.track_attempts().resets += 1
             self._waiter.note_failure(exchange, reason)
             if reason is Reason.UPSTREAM_RESET and self._retry_at_other_host(exchange):
@@ -350,6 +376,7 @@ class Router:
         """Record that a local host has failed the request, so that it is not chosen again."""
         attempts = exchange.track_attempts()
         attempts.tried = attempts.tried_with(pool)
+        # Keep the first failure, which is the one that the client is told about.
         attempts.failure = attempts.failure or reason
         attempts.local_failure = attempts.local_failure or reason
         self._counters.upstream_attempt_failures += 1
@@ -360,7 +387,8 @@ class Router:
         The usual cause is a closed connection rather than a failed host, so the first retry may go
         to the same host.
         """
-        pool, attempts = exchange.pool, exchange.track_attempts()
+        pool = exchange.pool
+        attempts = exchange.track_attempts()
         assert pool is not None
         if pool.tunneled:
             _refund_attempt(exchange)
@@ -368,6 +396,7 @@ class Router:
                 self.cancel_attempt(exchange)
                 self.failed(exchange, Reason.UPSTREAM_RESET)
         elif attempts.tried is None:
+            # This is the first local failure. Record that there was one, but exclude no host.
             attempts.tried = set()
             self._retry_unprocessed(exchange, Reason.UPSTREAM_RESET, excluded=None)
         else:
@@ -383,21 +412,22 @@ class Router:
         if pool is None or not pool.tunneled:
             return False
         exchange.track_attempts().tunnel_failures += 1
-        chosen = self._chooser.retry_pool(exchange, failure)
-        if chosen is None or self._loop.time() >= exchange.response_deadline:
+        next_pool = self._chooser.retry_pool(exchange, failure)
+        if next_pool is None or self._loop.time() >= exchange.response_deadline:
             return False
         if not self.take_retry(exchange, failure, exchange.app_id):
             return False
         self._counters.retries += 1
-        if chosen is not pool:
+        if next_pool is not pool:
             self._exclude(exchange, pool, Reason.UPSTREAM_RESET)
-        self._resend(exchange, chosen)
+        self._resend(exchange, next_pool)
         return True
 
     def _retry_unprocessed(
         self, exchange: Exchange, reason: Reason, *, excluded: ConnectionPool | None
     ) -> None:
         """Send an unprocessed request to a host other than `excluded`, or fail with `reason`."""
+        # Decide first, because the answer depends on how much the cancelled attempt has sent.
         allowed = exchange.may_retry(AttemptFailure.UNPROCESSED)
         _refund_attempt(exchange)
         self.cancel_attempt(exchange)
@@ -415,44 +445,60 @@ class Router:
         """
         if not exchange.may_retry(AttemptFailure.SILENT):
             return
-        now, pool, attempts = self._loop.time(), exchange.pool, exchange.track_attempts()
+        now = self._loop.time()
+        pool = exchange.pool
+        attempts = exchange.track_attempts()
         assert pool is not None
-        local = exchange.forward is None
-        other = self._chooser.retry_pool(exchange, AttemptFailure.SILENT)
-        if other is None and self._retry_at_sibling(exchange):
+        at_local_host = exchange.forward is None
+        other_pool = self._chooser.retry_pool(exchange, AttemptFailure.SILENT)
+        if other_pool is None and self._retry_at_sibling(exchange):
             return
-        possible = other is not None or (local and self._chooser.has_next_upstream(exchange))
-        if possible and self.take_retry(exchange, AttemptFailure.SILENT, exchange.app_id):
+        has_alternative = other_pool is not None or (
+            at_local_host and self._chooser.has_next_upstream(exchange)
+        )
+        if has_alternative and self.take_retry(exchange, AttemptFailure.SILENT, exchange.app_id):
             self._counters.retries += 1
-            if other is None:
+            if other_pool is None:
                 pool.failed(exchange.app_id)
                 self._fall_back_to_next_upstream(exchange)
             else:
-                if local:
+                if at_local_host:
                     attempts.tried = attempts.tried_with(pool)
-                self._resend(exchange, other)
-        elif (other is None or local) and (
-            # For a forwarded request, the sender decides whether to try another cluster.
-            exchange.forward_token is not None or self._chooser.has_next_cluster(exchange, now)
-        ):
+                self._resend(exchange, other_pool)
+            return
+        peer_has_other_gateway = other_pool is not None and not at_local_host
+        if peer_has_other_gateway:
+            return  # only the retry budget is missing, which is no reason to leave that cluster
+        # For a forwarded request, the sender decides whether to try another cluster.
+        sender_decides = exchange.forward_token is not None
+        if sender_decides or self._chooser.has_next_cluster(exchange, now):
             pool.failed(exchange.app_id)
             self.failed(exchange, Reason.UPSTREAM_UNRESPONSIVE)
 
     # ---- responses ----
 
     def accept_response(self, exchange: Exchange, head: ResponseHead) -> bool:
-        """Return whether to deliver this response. If not, the request was retried or failed."""
+        """Return whether to deliver this response. If not, the request was retried or failed.
+
+        This also records the health of the host or peer, and labels a response that comes from
+        another cluster than the intended one.
+        """
         plan = exchange.plan
-        if exchange.forward is None:
-            pool, target = exchange.pool, exchange.target
+        from_local_host = exchange.forward is None
+        if from_local_host:
+            pool = exchange.pool
+            target = exchange.target
             if pool is not None and target is not None:
                 if head.status >= 500:
                     pool.failed(target.app_id, answered=True)
                 elif pool.failures or self._outages:
+                    # The app works, so forget any failures and outage that were recorded for it.
                     pool.succeeded(target.app_id)
                     self._outages.pop(target.app_id, None)
-                if head.status == 502 and head.captured and self._app_failed(exchange, pool, head):
+                may_be_from_sidecar = head.status == 502 and bool(head.captured)
+                if may_be_from_sidecar and self._handle_app_failure(exchange, pool, head):
                     return False
+            # A host's write guard adds its epoch, which tells its 421 from one that the app sent.
             if head.status == 421 and b"epoch=" in head.captured.get(headers.GUARD, b""):
                 self._on_misdirected(exchange)
                 return False
@@ -464,58 +510,80 @@ class Router:
         elif exchange.forward is _SIBLING and head.status < 500:
             self._outages.pop(exchange.app_id, None)
         if plan is None or plan.seeks_hosts:
-            return True
+            return True  # no particular cluster was intended, so this is not a failover
         if plan.attempt is not None and plan.attempt.cluster != plan.intended:
             self._counters.failovers += 1
             head.lines.append(b"X-Failover-Cluster: " + plan.attempt.cluster.encode())
         return True
 
-    def _app_failed(self, exchange: Exchange, pool: ConnectionPool, head: ResponseHead) -> bool:
-        """Retry the request and return True if a sidecar reports that its app failed."""
+    def _handle_app_failure(
+        self, exchange: Exchange, pool: ConnectionPool, head: ResponseHead
+    ) -> bool:
+        """Retry or fail the request if a 502 is a sidecar's report that its app failed.
+
+        Returns False if the 502 is an ordinary response, which the client should get.
+        """
         report = parse(head.captured.get(headers.ANSWER), 502)
         reason = report.failed
         if reason not in _APP_FAILED:
             return False
         selector = self._targets.selector(exchange)
-        if report.sent == b"none":
+        app_got_nothing = report.sent == b"none"
+        if app_got_nothing:
             if reason is Reason.UPSTREAM_RESET:
                 exchange.track_attempts().resets += 1
             selector.app_down(exchange, pool)
             self._retry_unprocessed(exchange, reason, excluded=pool)
+            return True
         # The tunnel itself works, so another server is a better choice than another tunnel.
-        elif not (pool.tunneled and selector.dropped(exchange, reason, peer_replied=False)):
+        rerouted = pool.tunneled and selector.dropped(exchange, reason, peer_replied=False)
+        if not rerouted:
             self.failed(exchange, reason)
         return True
 
     def _accept_peer_response(self, exchange: Exchange, head: ResponseHead) -> bool:
+        """Return whether to deliver a peer's response. If not, the request was retried or failed.
+
+        A peer reports in a header whether the response is its own error, and how much of the
+        request its hosts have received.
+        """
         if not head.captured and head.status < 500:
             # The common case: the peer reported no failure, and this status is never retried.
             self._chooser.end_attempt(exchange, AttemptOutcome.ANSWERED, peer_replied=True)
             return True
-        attempts, call = exchange.track_attempts(), exchange.call
+        attempts = exchange.track_attempts()
         plan = attempts.plan
         report = parse(head.captured.get(headers.ANSWER), head.status)
-        reason, unsent = report.failed, report.sent == b"none"
-        if call is not None and not call.format_name and not report.declined:
-            # The peer already charged for the request if it reached a host, so a retry is free.
-            call.paid = call.paid or reason is None or not unsent
+        reason = report.failed
+        unsent = report.sent == b"none"
+        call = exchange.call
+        if call is not None:
+            has_fixed_price = not call.format_name
+            if has_fixed_price and not report.declined:
+                # The peer already charged for the request if it reached a host, so a retry is free.
+                reached_host = reason is None or not unsent
+                call.paid = call.paid or reached_host
         if reason in (Reason.OVERLOADED, Reason.SATURATED):
             limit = limit_named_in(headers.first_value(head.lines, b"proxy-status") or b"")
             if limit is not None and limit in _EVICTING_LIMITS and not unsent:
                 # The peer evicted the request. A host has seen it, and the client is the cause.
-                self._chooser.end_attempt(exchange, None, peer_replied=True)
-                exchange.sent = _SENT.get(report.sent, exchange.sent)
+                self._chooser.end_attempt(exchange, outcome=None, peer_replied=True)
+                exchange.sent = _REPORTED_SENT.get(report.sent, exchange.sent)
                 exchange.detail = limit.detail
                 self._handler.fail(exchange, Reason.OVERLOADED)
                 return False
+            # The client is told about the first failure, so only that one sets the detail.
             is_first = attempts.failure is None
             if is_first and limit is not None and plan is not None and plan.attempt is not None:
                 exchange.detail = f"in cluster {plan.attempt.cluster}, {limit.detail}"
         if report.restarting and attempts.restarting is None and exchange.forward is not _SIBLING:
+            # The request may come back to wait for this peer's host if nothing else serves it.
             attempts.restarting = AttemptDestination(exchange)
         if report.other_epoch:
             self._counters.directory_epoch_mismatches += 1
+
         if reason is None:
+            # The response is the app's own. Deliver it, unless the plan retries such a status.
             outcome = AttemptOutcome.FAILED if head.status >= 500 else AttemptOutcome.ANSWERED
             started = exchange.response_state is not ResponseState.WAITING
             if started or plan is None or plan.next_action(outcome) is not NextAction.NEXT:
@@ -528,26 +596,37 @@ class Router:
         elif self._retries_without_failover(exchange, reason, unsent=unsent):
             return False
         else:
-            if reason in NO_AVAILABLE_HOST and reason is not Reason.SATURATED:
+            hosts_are_down = reason in NO_AVAILABLE_HOST and reason is not Reason.SATURATED
+            if hosts_are_down:
                 self._targets.selector(exchange).unreachable(exchange, exchange.pool)
             attempt = self._chooser.next_cluster(
                 exchange, _outcome(exchange, reason, unsent=unsent), reason, peer_replied=True
             )
-        if attempt is not None:
+        if attempt is None:
+            self._give_up_after_peer(exchange, reason, report.sent)
+        else:
             self.cancel_attempt(exchange)
             self.dispatch(exchange, attempt)
-            return False
-        if unsent and self._targets.selector(exchange).falls_back:
+        return False
+
+    def _give_up_after_peer(self, exchange: Exchange, reason: Reason, reported_sent: bytes) -> None:
+        """Handle a request that a peer did not serve, when no other cluster is left.
+
+        Args:
+            reported_sent: how much of the request the peer has sent to a host.
+        """
+        if reported_sent == b"none" and self._targets.selector(exchange).falls_back:
             self.cancel_attempt(exchange)  # the selector may still send the request elsewhere
         # Only the peer knows how much of the request it has sent to a host.
-        exchange.sent = _SENT.get(report.sent, exchange.sent)
+        exchange.sent = _REPORTED_SENT.get(reported_sent, exchange.sent)
+        # In these three cases, the peer's reason tells the client more than the first failure.
         suspended = OUTCOMES.get(reason) is AttemptOutcome.SUSPENDED
         time_left = exchange.response_deadline - self._loop.time()
         timed_out = reason is Reason.UPSTREAM_TIMEOUT and time_left <= PEER_SLACK
         app_failed = reason in _APP_FAILED and self._may_have_run(exchange)
-        as_reported = suspended or timed_out or app_failed
-        self.exhausted(exchange, reason if as_reported else self.error_reason(exchange, reason))
-        return False
+        if not (suspended or timed_out or app_failed):
+            reason = self.error_reason(exchange, reason)
+        self.exhausted(exchange, reason)
 
     def _retries_without_failover(
         self, exchange: Exchange, reason: Reason, *, unsent: bool
@@ -568,21 +647,25 @@ class Router:
                 return True
             if reason is Reason.UPSTREAM_UNRESPONSIVE and self._retry_at_sibling(exchange):
                 return True
+            # A request that a host has received can only go to the selector's fallback.
             return not unsent and self._targets.selector(exchange).dropped(
                 exchange, reason, peer_replied=True
             )
         if reason in _NO_HOST_REASONS and unsent and exchange.pool is not None:
+            # Another gateway of the same peer may have a host.
             gateways = self._chooser.retry_pool(exchange, AttemptFailure.UNPROCESSED)
             if gateways is not None and exchange.may_retry(AttemptFailure.UNPROCESSED):
                 self._resend(exchange, gateways)
                 return True
-        unresponsive = reason is Reason.UPSTREAM_UNRESPONSIVE
-        if self._chooser.has_next_upstream(exchange) and (
-            reason in NO_AVAILABLE_HOST
-            or (unresponsive and self.take_retry(exchange, AttemptFailure.SILENT, exchange.app_id))
-        ):
-            self._fall_back_to_next_upstream(exchange)
-            return True
+        if self._chooser.has_next_upstream(exchange):
+            # An unresponsive host may have the request, so leaving it costs a retry.
+            unresponsive = reason is Reason.UPSTREAM_UNRESPONSIVE
+            may_leave = reason in NO_AVAILABLE_HOST or (
+                unresponsive and self.take_retry(exchange, AttemptFailure.SILENT, exchange.app_id)
+            )
+            if may_leave:
+                self._fall_back_to_next_upstream(exchange)
+                return True
         selector = self._targets.selector(exchange)
         return not unsent and selector.dropped(exchange, reason, peer_replied=True)
 
@@ -591,6 +674,7 @@ class Router:
         self._counters.misdirected_writes += 1
         if self.on_write_refused is not None and exchange.pool is not None:
             self.on_write_refused(exchange.pool.host_id)
+        # Decide first, because the answer depends on how much the cancelled attempt has sent.
         allowed = exchange.may_retry(AttemptFailure.NOT_SERVED)
         _refund_attempt(exchange)
         self.cancel_attempt(exchange)
@@ -607,11 +691,16 @@ class Router:
 
     def leave_upstream(self, exchange: Exchange) -> None:
         """Cancel the current attempt and start over with the route's next upstream."""
-        self._chooser.end_attempt(exchange, None, peer_replied=exchange.forward is not None)
+        at_peer = exchange.forward is not None
+        self._chooser.end_attempt(exchange, outcome=None, peer_replied=at_peer)
         self.cancel_attempt(exchange)
+        # The next upstream has its own hosts and clusters, so the history no longer applies.
         attempts = exchange.track_attempts()
-        exchange.forward = attempts.plan = attempts.tried = None
-        attempts.failure = attempts.local_failure = None
+        exchange.forward = None
+        attempts.plan = None
+        attempts.tried = None
+        attempts.failure = None
+        attempts.local_failure = None
         attempts.siblings = frozenset()
         self._targets.route_to_next(exchange)
 
@@ -621,7 +710,8 @@ class Router:
         """Fail a request that has nowhere else to go, unless one of its hosts is restarting."""
         attempts = exchange.track_attempts()
         destination = attempts.restarting
-        failure = AttemptFailure.UNPROCESSED if exchange.sent is _NONE else AttemptFailure.CLOSED
+        nothing_sent = exchange.sent is _NONE
+        failure = AttemptFailure.UNPROCESSED if nothing_sent else AttemptFailure.CLOSED
         if (
             destination is None
             or not self._waiter.may_wait(exchange, reason)
@@ -629,7 +719,8 @@ class Router:
         ):
             self._handler.fail(exchange, reason, detail)
             return
-        self._chooser.end_attempt(exchange, None)
+        # Go back to the destination whose host is restarting, and wait here or at that peer.
+        self._chooser.end_attempt(exchange, outcome=None)
         self.cancel_attempt(exchange)
         attempts.restarting = None
         destination.restore(exchange)
@@ -644,7 +735,8 @@ class Router:
 
     def exhausted(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
         """Handle a request whose upstream has no hosts or clusters left to try."""
-        if not self._targets.selector(exchange).exhausted(exchange, reason, detail):
+        handled_by_selector = self._targets.selector(exchange).exhausted(exchange, reason, detail)
+        if not handled_by_selector:
             self.wait_or_fail(exchange, reason, detail)
 
     def error_reason(self, exchange: Exchange, reason: Reason) -> Reason:
@@ -653,15 +745,22 @@ class Router:
         This is the reason for the first failure, unless the deadline has passed or a response has
         started. If a fallback may have run the request, its failure is reported.
         """
-        first = exchange.track_attempts().failure
+        first_failure = exchange.track_attempts().failure
+        response_started = exchange.status != 0
         if self.is_overdue(exchange):
             reason = Reason.UPSTREAM_TIMEOUT
-        elif first is not None and not exchange.status and not self._may_have_run(exchange):
-            return first
-        return reason if exchange.forward is None else PEER_REASONS.get(reason, reason)
+        elif (
+            first_failure is not None and not response_started and not self._may_have_run(exchange)
+        ):
+            return first_failure
+        at_peer = exchange.forward is not None
+        return PEER_REASONS.get(reason, reason) if at_peer else reason
 
     def _may_have_run(self, exchange: Exchange) -> bool:
-        """Return whether the current attempt has sent a POST whose selector can fall back."""
+        """Return whether the current attempt has sent a POST whose selector can fall back.
+
+        An earlier failure must then not be reported, because it would suggest that nothing has run.
+        """
         posted = exchange.request.method == b"POST" and exchange.sent is not _NONE
         return posted and self._targets.selector(exchange).falls_back
 
@@ -672,17 +771,14 @@ def _outcome(exchange: Exchange, reason: Reason, *, unsent: bool = False) -> Att
     `unsent` means that a peer has reported that none of its hosts received the request.
     """
     outcome = OUTCOMES.get(reason)
-    if (
-        outcome in (AttemptOutcome.NOTHING, AttemptOutcome.REFUSED)
-        and not unsent
-        and _wrote(exchange)
-    ):
+    claims_unserved = outcome in (AttemptOutcome.NOTHING, AttemptOutcome.REFUSED)
+    if claims_unserved and not unsent and _sent_owned_write(exchange):
         # A peer reports its first failure, although a later host may have received the write.
         return AttemptOutcome.BROKEN
     return outcome
 
 
-def _wrote(exchange: Exchange) -> bool:
+def _sent_owned_write(exchange: Exchange) -> bool:
     """Return whether the current attempt has sent a write that only one cluster may receive."""
     is_write = exchange.request.method not in SAFE_METHODS
     return is_write and exchange.sent is not _NONE and upstreams.is_owned(exchange)

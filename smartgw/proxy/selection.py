@@ -79,11 +79,12 @@ class Selector:
         """Choose the host for a request that no local host has failed."""
         if target.external:
             # Unlike hosts, unhealthy URLs stay in the routing table.
-            return self.choose(exchange, self.untried(exchange, set()))
+            return self.choose(exchange, self.untried(exchange, tried=set()))
         pool = pick(target.hosts, self._pool_for, _random, target.app_id, target.shares)
         if pool is not None and len(target.hosts) > 1 and pool.is_busy():
-            # The scan is rare or short, because `limits.requests` can fill only a few dozen hosts.
-            return self.choose(exchange, self.untried(exchange, set()))
+            # The request would have to wait there, so look for a host with room. The scan is rare
+            # or short, because `limits.requests` can fill only a few dozen hosts.
+            return self.choose(exchange, self.untried(exchange, tried=set()))
         return pool
 
     def choose(self, exchange: Exchange, hosts: list[HostEntry]) -> ConnectionPool | None:
@@ -97,22 +98,26 @@ class Selector:
         """
         target = self._source.refresh(exchange)
         hosts = () if target is None else self._eligible(exchange, target)
-        pools = [(host, self._pool_for(host)) for host in hosts]
-        pools = [
-            (host, pool) for host, pool in pools if pool not in tried and not pool.is_ejected()
-        ]
+        candidates: list[tuple[HostEntry, HostPool]] = []
+        for host in hosts:
+            pool = self._pool_for(host)
+            if pool not in tried and not pool.is_ejected():
+                candidates.append((host, pool))
         # A broken host always has room, so it would otherwise get every request that has to wait.
-        has_room = any(
+        working_host_has_room = any(
             not (pool.is_busy() or pool.suspect or is_failing(pool, exchange.app_id))
-            for _, pool in pools
+            for _, pool in candidates
         )
-        return [host for host, pool in pools if not (has_room and pool.is_busy())]
+        if working_host_has_room:
+            return [host for host, pool in candidates if not pool.is_busy()]
+        return [host for host, _ in candidates]
 
     def is_cut_off(self, exchange: Exchange, target: VirtualHost) -> bool:
         """Return whether this process reaches none of the hosts that could serve a request."""
         return all(self._pool_for(host).is_cut_off() for host in self._eligible(exchange, target))
 
     def _eligible(self, exchange: Exchange, target: VirtualHost) -> tuple[HostEntry, ...]:
+        """Return the hosts that may serve the request. A subclass may allow fewer."""
         return target.hosts
 
     def reroute(self, exchange: Exchange, target: VirtualHost) -> bool:
@@ -125,7 +130,9 @@ class Selector:
     def app_down(self, exchange: Exchange, pool: ConnectionPool) -> None:
         """Avoid a host whose sidecar cannot reach its app, which the host will soon announce."""
         self.unreachable(exchange, pool)
-        if exchange.deployed is None:
+        is_catalog_call = exchange.deployed is not None
+        if not is_catalog_call:
+            # The load balancer avoids a host whose failures have reached this threshold.
             pool.failures[exchange.app_id] = FAILURE_THRESHOLD
 
     def interrupted(self, exchange: Exchange) -> bool:
@@ -149,12 +156,15 @@ class StickySelector(Selector):
         self.sessions = sticky.StickySessions()
 
     def first(self, exchange: Exchange, target: VirtualHost) -> ConnectionPool | None:
+        """Choose the host of the caller's session, or balance the request if there is none."""
         host = self.sessions.host(target, exchange.request, exchange.client)
+        # Unlike hosts, unhealthy URLs stay in the routing table.
         if host is None or (target.external and self._pool_for(host).is_ejected()):
             return super().first(exchange, target)
         return self._pool_for(host)
 
     def choose(self, exchange: Exchange, hosts: list[HostEntry]) -> ConnectionPool | None:
+        """Choose which of the remaining hosts takes over the caller's session."""
         target = exchange.target
         assert target is not None
         host = self.sessions.replacement_host(target, exchange.request, exchange.client, hosts)
@@ -166,26 +176,36 @@ class StickySelector(Selector):
         A cluster that serves a request on the owner's behalf leaves the caller's cookie unchanged,
         because the owner's host may still be healthy.
         """
-        target, forward_token, plan = exchange.target, exchange.forward_token, exchange.plan
+        target = exchange.target
+        forward_token = exchange.forward_token
+        plan = exchange.plan
         assert target is not None
+        # Find out whether this cluster serves the request in its own right or as a stand-in.
         if forward_token is not None and forward_token.kind is TokenKind.SIBLING:
             assert exchange.view is not None
-            owned = owner_elsewhere(exchange.view, target.app_id, target.policy.owner) is None
+            is_owner = owner_elsewhere(exchange.view, target.app_id, target.policy.owner) is None
         elif forward_token is not None:
-            owned = forward_token.kind is TokenKind.AFFINITY or target.policy.owner == ANY_CLUSTER
+            is_owner = (
+                forward_token.kind is TokenKind.AFFINITY or target.policy.owner == ANY_CLUSTER
+            )
         else:
-            owned = plan is None or plan.intended == cluster
+            is_owner = plan is None or plan.intended == cluster
         if exchange.pool is None:
             return  # a buffered error response from a host that the call no longer uses
-        request, host = exchange.request, cast("HostPool", exchange.pool)
+        request = exchange.request
+        host = cast("HostPool", exchange.pool)
         responder = host.host_id, host.key
         sticky.tag_session(target, request, responder, lines)
-        if not owned:
+        if not is_owner:
             return
         address = exchange.downstream.client_address
         scheme = address.caller_scheme(request) if forward_token is None else forward_token.scheme
-        routed = exchange.routed is not None or target.policy.rules is not None
-        routed = routed or (forward_token is not None and forward_token.hosts is not None)
+        # With routes, the caller's other requests may go to other upstreams.
+        has_routes = (
+            exchange.routed is not None
+            or target.policy.rules is not None
+            or (forward_token is not None and forward_token.hosts is not None)  # the sender's route
+        )
         lines += self.sessions.response_headers(
-            target, request, responder, exchange.status, lines, scheme, routed=routed
+            target, request, responder, exchange.status, lines, scheme, routed=has_routes
         )

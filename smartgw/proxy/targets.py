@@ -75,14 +75,18 @@ class Targets(TargetSource):
         vhost = exchange.vhost
         assert vhost is not None
         if vhost is self.own_vhost:
+            # The gateway's own API has no routes or owner, and its requests are not retried.
             exchange.target = vhost
             exchange.stop_buffering()
             self.router.dispatch(exchange)
             return
-        policy, routed, forward_token = vhost.policy, exchange.routed, exchange.forward_token
+        policy = vhost.policy
+        routed = exchange.routed
+        forward_token = exchange.forward_token
         if policy.idle_timeout is not None:
             exchange.idle_timeout = policy.idle_timeout
         if routed is not None and routed.deployed is not None:
+            # Each call of a model catalog adds to the retry budget of that catalog.
             self.chooser.failover.budget(vhost.app_id).count(exchange.started)
         if forward_token is not None:
             # A forwarded request is served in this cluster, within its remaining time.
@@ -100,24 +104,28 @@ class Targets(TargetSource):
             # A model call's deployment selects its hosts.
             hosts = forward_token.hosts if exchange.deployed is None else None
             target = vhost if hosts is None else vhost.for_upstream(hosts)
-            if forward_token.owner_epoch is None:
-                self._route_to(exchange, target)
-            else:
+            is_write_to_placed_app = forward_token.owner_epoch is not None
+            if is_write_to_placed_app:
+                # The app is pinned or has moved, and the sender may know a newer owner than we do.
                 exchange.target = target
                 self._await_epoch(exchange, _MAX_EPOCH_POLLS)
+            else:
+                self._route_to(exchange, target)
             return
         route_timeout = None if routed is None else routed.timeout
         timeout = route_timeout or policy.response_timeout
         if timeout is not None:
             exchange.set_timeout(timeout)
         if routed is None:
-            self._route_to(exchange, vhost)
-        elif (reason := upstreams.prepare(exchange, routed)) is not None:
-            self._handler.fail(exchange, reason)
-        elif routed.answer is None:
-            self.route_to_next(exchange)
+            self._route_to(exchange, vhost)  # an app without rules is served by its own hosts
+            return
+        refusal = upstreams.prepare(exchange, routed)
+        if refusal is not None:
+            self._handler.fail(exchange, refusal)
+        elif routed.answer is not None:
+            self._handler.send_answer(exchange)  # the route's upstream is a fixed response
         else:
-            self._handler.send_answer(exchange)
+            self.route_to_next(exchange)
 
     def _await_epoch(self, exchange: Exchange, polls_left: int) -> None:
         """Route a forwarded write once this gateway has the sender's ownership epoch.
@@ -139,23 +147,28 @@ class Targets(TargetSource):
     def _poll_later(
         self, exchange: Exchange, poll: Callable[[Exchange, int], None], polls_left: int
     ) -> None:
+        """Call `poll` after a short pause. An exception in it ends only this exchange."""
         self.pools.loop.call_later(POLL_SECONDS, self._handler.run, exchange, poll, polls_left)
 
     def route_to_next(self, exchange: Exchange) -> None:
+        """Send a request to the next upstream of its route, or give up if none is left."""
         assert exchange.vhost is not None
         assert exchange.routed is not None
-        found = upstreams.next_upstream(exchange.routed, exchange.vhost, self.table_of(exchange))
-        if isinstance(found, VirtualHost):
-            self._route_to(exchange, found)
+        target_or_reason = upstreams.next_upstream(
+            exchange.routed, exchange.vhost, self.table_of(exchange)
+        )
+        if isinstance(target_or_reason, VirtualHost):
+            self._route_to(exchange, target_or_reason)
         else:
-            self.router.exhausted(exchange, found)
+            self.router.exhausted(exchange, target_or_reason)
 
     def _route_to(self, exchange: Exchange, target: VirtualHost) -> None:
         """Send a request to the cluster that owns this upstream's app, or to one of its hosts."""
         if target.deployments is not None:
             target = self.for_call(exchange, target)
         exchange.target = target
-        if exchange.next_filter:
+        filter_has_waited = exchange.next_filter != 0
+        if filter_has_waited:
             # A host may have been revoked while a filter was waiting, for example for Redis.
             current = self.refresh(exchange)
             if current is None:
@@ -167,8 +180,10 @@ class Targets(TargetSource):
             return
         if not self.admit(exchange):
             return
+        # Each request adds to its app's retry budget.
         self.chooser.failover.budget(target.app_id).count(exchange.started)
-        if not self.selector(exchange).reroute(exchange, target):
+        routed_by_selector = self.selector(exchange).reroute(exchange, target)
+        if not routed_by_selector:
             self.send_to_owner(exchange, target, only_here=False)
 
     def send_to_owner(self, exchange: Exchange, target: VirtualHost, *, only_here: bool) -> None:
@@ -177,44 +192,55 @@ class Targets(TargetSource):
         Args:
             only_here: no other cluster can serve the request.
         """
-        view, token = exchange.view, exchange.forward_token
+        view = exchange.view
+        token = exchange.forward_token
         assert view is not None
-        owner: str | None = None
-        placed = target.placement_line is not None
-        if (placed or view.peers) and upstreams.is_owned(exchange):
-            if placed and exchange.request.method not in SAFE_METHODS:
+        owning_peer: str | None = None  # stays None if the request begins in this cluster
+        is_pinned_or_moved = target.placement_line is not None
+        if (is_pinned_or_moved or view.peers) and upstreams.is_owned(exchange):
+            if is_pinned_or_moved and exchange.request.method not in SAFE_METHODS:
                 refusal = write_refusal(view, target.policy, token, only_here=only_here)
                 if refusal is not None:
-                    if refusal[0] is Reason.OWNER_MISMATCH:
+                    reason, detail = refusal
+                    if reason is Reason.OWNER_MISMATCH:
                         self._counters.misdirected_writes += 1
-                    self._handler.fail(exchange, refusal[0], refusal[1])
+                    self._handler.fail(exchange, reason, detail)
                     return
-            if token is None and not only_here:
-                owner = self.chooser.failover.owner(view, target.app_id, target.policy.owner)
-        if owner is None:
+            # A request that was forwarded to us has had its one hop between clusters.
+            may_forward = token is None and not only_here
+            if may_forward:
+                owning_peer = self.chooser.failover.owner(view, target.app_id, target.policy.owner)
+        if owning_peer is None:
             self.router.dispatch(exchange)
             return
-        plan = exchange.track_attempts().plan = new_plan(
-            exchange, target, view, self.chooser.failover
-        )
-        local = bool(target.hosts) or (
+        plan = new_plan(exchange, target, view, self.chooser.failover)
+        exchange.track_attempts().plan = plan
+        has_local_hosts = bool(target.hosts) or (
             self.peers is not None and bool(self.peers.siblings.serving(target.app_id))
         )
-        first = plan.to_owner(owner, exchange.response_deadline, exchange.started, local=local)
-        self.router.forward(exchange, first)
+        first_attempt = plan.to_owner(
+            owning_peer, exchange.response_deadline, exchange.started, local=has_local_hosts
+        )
+        self.router.forward(exchange, first_attempt)
 
     def admit(self, exchange: Exchange) -> bool:
+        """Return whether an attempt may start now. If not, the request has been rejected.
+
+        Writes are rejected while their app is moving. So is a retry or a forward whose app has
+        passed to another tenant since the request was routed.
+        """
         if self.fence.cutoffs and self.fence.blocks(exchange):
             reason = Reason.APP_MOVING
         elif exchange.attempts is not None and self._has_new_tenant(exchange):
             reason = Reason.NO_UPSTREAM  # another gateway would go by the app's ID alone
         else:
             return True
-        self.chooser.end_attempt(exchange, None)
+        self.chooser.end_attempt(exchange, outcome=None)
         self._handler.fail(exchange, reason)
         return False
 
     def _has_new_tenant(self, exchange: Exchange) -> bool:
+        """Return whether the target's app ID has passed to another tenant since it was chosen."""
         target = exchange.target
         if target is None:
             return False
@@ -222,13 +248,18 @@ class Targets(TargetSource):
         return app is not None and app.tenant != target.tenant
 
     def has_new_owner(self, exchange: Exchange) -> bool:
-        view, target = exchange.view, exchange.target
-        if view is None or view is self.view or target is None or not is_write(exchange):
+        """Return whether the directory has given a write's app to a peer since it was routed."""
+        view = exchange.view
+        target = exchange.target
+        view_is_unchanged = view is self.view
+        if view is None or view_is_unchanged or target is None or not is_write(exchange):
             return False
-        before = owner_elsewhere(view, target.app_id, target.policy.owner)
-        return owner_elsewhere(self.view, target.app_id, target.policy.owner) not in (None, before)
+        old_peer = owner_elsewhere(view, target.app_id, target.policy.owner)
+        new_peer = owner_elsewhere(self.view, target.app_id, target.policy.owner)
+        return new_peer is not None and new_peer != old_peer
 
     def follow_owner(self, exchange: Exchange) -> None:
+        """Fetch the cluster list again, and forward an unprocessed write to its app's new owner."""
         if self._refresh_clusters is not None:
             self._refresh_clusters()
         self._poll_for_owner(exchange, _MAX_OWNER_POLLS)
@@ -244,8 +275,10 @@ class Targets(TargetSource):
             # Waiting would delay the move, which waits for this write.
             self._handler.fail(exchange, Reason.OWNER_MISMATCH)
             return
-        pinned = None if target is None else target.policy.owner
-        attempt = plan.follow(self.view, exchange.response_deadline, self.pools.loop.time(), pinned)
+        pinned_owner = None if target is None else target.policy.owner
+        attempt = plan.follow(
+            self.view, exchange.response_deadline, self.pools.loop.time(), pinned_owner
+        )
         if attempt is not None:
             exchange.view = self.view
             self.router.dispatch(exchange, attempt)
@@ -255,25 +288,34 @@ class Targets(TargetSource):
             self._handler.fail(exchange, Reason.OWNER_MISMATCH)
 
     def failover_plan(self, exchange: Exchange, view: ClusterView) -> RetryPlan | None:
-        target, deployed = exchange.target, exchange.deployed
+        """Return a new plan, or None if no other cluster can serve the request."""
+        target = exchange.target
+        deployed = exchange.deployed
         if target is None or target is self.own_vhost or target.external:
-            return None
-        pinned = exchange.call is not None and exchange.call.pinned_host is not None
-        if pinned or (deployed is not None and not deployed.remote):
+            return None  # the gateway's API and external URLs belong to no cluster
+        needs_one_host = exchange.call is not None and exchange.call.pinned_host is not None
+        if needs_one_host or (deployed is not None and not deployed.remote):
             return None
         return new_plan(exchange, target, view, self.chooser.failover)
 
     def selector(self, exchange: Exchange) -> Selector:
+        """Return the selector that chooses the request's hosts."""
         # A model call keeps its selector while it falls back from one target to the next.
         if exchange.call is not None and exchange.call.is_model:
             return self.models
-        return self.selectors[BALANCED if exchange.target is None else exchange.target.selector]
+        kind = BALANCED if exchange.target is None else exchange.target.selector
+        return self.selectors[kind]
 
     def table_of(self, exchange: Exchange) -> Snapshot:
         """Return the current routing table for a request, honoring its rollout variant."""
         return self.snapshot if exchange.variant is None else exchange.variant.table()
 
     def refresh(self, exchange: Exchange) -> VirtualHost | None:
+        """Replace the request's target with its version in the current routing table.
+
+        Returns None if the app is gone, belongs to another tenant, or now requires a policy that
+        the request has not passed.
+        """
         # A host may have moved, or may have lost its enrollment and must not get requests.
         previous = exchange.target
         if previous is None or previous is self.own_vhost:
@@ -286,38 +328,45 @@ class Targets(TargetSource):
         if previous.upstream is None:
             exchange.target = self.for_call(exchange, target)
         else:
+            # A route chose some of the app's hosts, or a URL, so keep that choice.
             exchange.target = target.for_upstream(previous.upstream)
         return exchange.target
 
     def for_call(self, exchange: Exchange, app: VirtualHost) -> VirtualHost:
         """Narrow an app to the hosts that may serve the request's deployment, if any."""
-        deployed, call = exchange.deployed, exchange.call
+        deployed = exchange.deployed
+        call = exchange.call
         if app.deployments is None or deployed is None:
             return app
         if call is None or call.pinned_host is None:
             return app.for_deployment(deployed.deployment_id)
-        # A response stays on its host even if new calls have since moved to or from the fallback.
+        # The call refers to a stored response. That stays on its host, even if new calls have since
+        # moved between the deployment's dedicated hosts and the app's other hosts.
         dedicated = app.deployments.get(deployed.deployment_id)
         if dedicated is None or self.sticky.sessions.by_token(dedicated, call.pinned_host) is None:
             return app
         return dedicated
 
     def request_head(self, exchange: Exchange) -> RequestHead:
-        request, target = exchange.request, exchange.target
+        """Return the request head for the current attempt's host or peer."""
+        request = exchange.request
+        target = exchange.target
         assert target is not None
         if exchange.routed is not None:
             request = upstreams.build_upstream_request(exchange, exchange.routed, self.base_domains)
-        if exchange.forward is None:
+        to_local_host = exchange.forward is None
+        if to_local_host:
             if target.policy.sticky is not None:
                 return sticky.for_host(target.policy.sticky, request)
             return request
+        # Another gateway needs to know whom to charge, and whether to wait for a restarting host.
         lines = request.lines
         if (charge := charge_line(exchange)) is not None:
             lines = [*lines, charge]
         if exchange.attempts is not None and exchange.attempts.waits_at_peer:
             lines = [*lines, b"x-smartgw-wait: 1"]
         if lines is request.lines:
-            return request
+            return request  # nothing was added, so save the copy
         return request.copy(request.method, request.target, request.authority, lines)
 
 
@@ -327,10 +376,10 @@ def _skipped_policy(exchange: Exchange, target: VirtualHost) -> bool:
     The request may be older than the policy, or come from a gateway that is behind.
     """
     if exchange.forward_token is not None:
-        passed = exchange.forward_token.policy
+        passed_policy = exchange.forward_token.policy
     else:
-        passed = None if exchange.vhost is None else exchange.vhost.policy.named_policy
-    return passed != target.policy.named_policy and target.requires_policy()
+        passed_policy = None if exchange.vhost is None else exchange.vhost.policy.named_policy
+    return passed_policy != target.policy.named_policy and target.requires_policy()
 
 
 def new_plan(
@@ -338,13 +387,13 @@ def new_plan(
 ) -> RetryPlan:
     """Create the plan for a request's attempts at several clusters."""
     deployed = exchange.deployed
-    anywhere = deployed is None and target.policy.owner == ANY_CLUSTER
+    any_cluster_may_serve = deployed is None and target.policy.owner == ANY_CLUSTER
     return RetryPlan(
         failover,
         view,
         target.app_id,
         read=exchange.request.method in SAFE_METHODS,
-        owned=upstreams.is_owned(exchange) and not anywhere,
+        owned=upstreams.is_owned(exchange) and not any_cluster_may_serve,
         skipped=() if deployed is None else deployed.skipped,
-        seeks_hosts=anywhere and not target.hosts,
+        seeks_hosts=any_cluster_may_serve and not target.hosts,
     )

@@ -80,15 +80,18 @@ class RestartWaiter:
         target = exchange.target
         if target is None or target.policy.sticky is None:
             return False
+        # A silent host may still be running, so a write does not move to another one yet.
         holds_write = exchange.request.method not in SAFE_METHODS and pool.is_silent()
         return (holds_write or pool.is_reconnecting()) and self._expects_host(exchange)
 
     def may_wait(self, exchange: Exchange, reason: Reason) -> bool:
         """Return whether a request that has nowhere else to go should wait at this gateway."""
         attempts = exchange.track_attempts()
+        # A suspended, retired or moving app is not waiting for a host.
         if attempts.waits_at_peer or OUTCOMES.get(reason) is AttemptOutcome.SUSPENDED:
             return False
-        return attempts.resets < MAX_RESETS and not _sender_can_retry(exchange)
+        may_be_crashing_app = attempts.resets >= MAX_RESETS
+        return not may_be_crashing_app and not _sender_can_retry(exchange)
 
     def wait(self, exchange: Exchange, resume: Callable[[Exchange], None]) -> None:
         """Call `resume` once the request has a usable host, or once none is expected.
@@ -105,6 +108,7 @@ class RestartWaiter:
         self._loop.call_later(delay, self._handler.run, exchange, self._poll, resume)
 
     def _poll(self, exchange: Exchange, resume: Callable[[Exchange], None]) -> None:
+        """Check on a waiting request: fail it, forward it, resume it or keep it waiting."""
         adjust_count(self._waiting_by_tenant, exchange.tenant, -1)
         if exchange.stopped:
             return
@@ -119,35 +123,42 @@ class RestartWaiter:
             else:
                 self._targets.follow_owner(exchange)
         elif self._chooser.has_usable_host(exchange) or not self._expects_host(exchange):
+            # If no host is expected anymore, the resumed request fails in the usual way.
             resume(exchange)
         else:
             self.wait(exchange, resume)
 
     def _poll_delay(self, exchange: Exchange, now: float) -> float:
         """Return the seconds until the next poll. Thousands of fast polls would delay all apps."""
-        crowded = min(1.0, self._waiting_by_tenant.get(exchange.tenant, 0) / _CROWD)
-        return max(POLL_SECONDS, _POLL_BACKOFF * _waited(exchange, now), crowded)
+        backoff_delay = _POLL_BACKOFF * _waited(exchange, now)
+        waiting = self._waiting_by_tenant.get(exchange.tenant, 0)
+        crowd_delay = min(1.0, waiting / _CROWD)
+        return max(POLL_SECONDS, backoff_delay, crowd_delay)
 
     def _expects_host(self, exchange: Exchange) -> bool:
+        """Return whether a local host should be back soon, and the request has time to wait."""
         target = self._targets.refresh(exchange)
         deployed = exchange.deployed
         if target is None or target.external or not target.app_id:
-            return False
+            return False  # the app is gone, or the target is a URL or the gateway's API
         if deployed is not None and not deployed.local:
-            return False
+            return False  # this model call must not go to this cluster's hosts
         now = self._loop.time()
-        if now + self._poll_delay(exchange, now) + PEER_SLACK >= exchange.response_deadline:
+        next_poll = now + self._poll_delay(exchange, now)
+        if next_poll + PEER_SLACK >= exchange.response_deadline:
             return False  # the client should learn that there is no host, and not just time out
         deployment_id = "" if deployed is None else deployed.deployment_id
         forwarded = exchange.forward_token is not None
         restarting = self.restarts.expects_host(target, deployment_id, now, forwarded=forwarded)
         if restarting and _waited(exchange, now) < self.restarts.timeout:
             return True
+        # A host that is still in the routing table may only be waiting for its tunnel.
         pools = [self._pools.pool_for(host) for host in target.hosts]
         return any([pool.is_reconnecting() or pool.is_silent() for pool in pools])
 
 
 def _waited(exchange: Exchange, now: float) -> float:
+    """Return the seconds for which the request has been waiting for a host."""
     since = exchange.track_attempts().waiting_since
     return 0.0 if since is None else now - since
 
@@ -155,11 +166,14 @@ def _waited(exchange: Exchange, now: float) -> float:
 def _sender_can_retry(exchange: Exchange) -> bool:
     """Return whether a peer has forwarded the request, and may still send it somewhere else."""
     request = exchange.request
-    if exchange.forward_token is None or headers.WAIT in request.captured:
+    if exchange.forward_token is None:
+        return False
+    sender_asked_to_wait = headers.WAIT in request.captured
+    if sender_asked_to_wait:
         return False
     if exchange.call is not None and exchange.call.has_body:
-        return True
+        return True  # the sender keeps the whole body of such a call, whatever its size
     if request.length == CHUNKED:
         # The body may outgrow the sender's buffer, and only the owner can take a write anyway.
         return exchange.forward_token.kind is TokenKind.FAILOVER
-    return request.length <= PENDING_LIMIT
+    return request.length <= PENDING_LIMIT  # the body fits in the sender's buffer

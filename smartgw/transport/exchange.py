@@ -262,13 +262,23 @@ class ConnectionPool(ABC):
         tunneled: the host opened the connections itself.
         host_id: id of the host, empty for a peer.
         cluster_id: id of the peer, empty for a host.
+        is_sibling: the pool leads to other gateways of this cluster.
     """
 
-    __slots__ = ("cluster_id", "failures", "host_id", "outstanding", "suspect", "tunneled")
+    __slots__ = (
+        "cluster_id",
+        "failures",
+        "host_id",
+        "is_sibling",
+        "outstanding",
+        "suspect",
+        "tunneled",
+    )
 
     def __init__(self, host_id: str = "", cluster_id: str = "") -> None:
         self.host_id = host_id
         self.cluster_id = cluster_id
+        self.is_sibling = False
         self.outstanding = 0
         self.tunneled = False
         self.suspect = False

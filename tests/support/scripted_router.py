@@ -81,6 +81,7 @@ class ScriptedPool(ConnectionPool):
 
     def __init__(self, script: "Script", host_id: str = "", cluster_id: str = "") -> None:
         super().__init__(host_id, cluster_id)
+        self.is_sibling = cluster_id == "c1"
         self.tunneled = bool(host_id) and script.scenario.tunneled
         self._script = script
         self._siblings = [self]
@@ -89,7 +90,7 @@ class ScriptedPool(ConnectionPool):
 
     def acquire(self, exchange: Exchange) -> None:
         destination = "peer" if self.cluster_id else "host"
-        if self.cluster_id == "c1":
+        if self.is_sibling:
             destination = "sibling"
             exchange.track_attempts().peer_url = f"gateway {len(self._script.attempts)}"
         elif self.host_id:

@@ -90,7 +90,10 @@ class Charge:
         self.store_tenant = ""
         self.units = 1
         self.exchange: Exchange | None = None
-        self.used = self.reset = self.wait = self.charged_at = 0
+        self.used = 0
+        self.reset = 0
+        self.wait = 0
+        self.charged_at = 0
         self.is_in_redis = False
 
     def admit(self, used: int, reset: int) -> CounterOutcome:
@@ -151,30 +154,35 @@ class LocalCounter(Counter):
         return self.tables.table(charge.tenant, self.span) if charge.tenant else self.table
 
     def charge(self, charge: Charge, now: int) -> CounterOutcome:
+        """Count the units if they fit in the caller's window, and store the figures in `charge`."""
         window = self.table_of(charge).find(charge.key, now)
+        # `wait` is the time until the units would fit, so 0 means that they were counted.
         wait = window.charge(now, charge.units, charge.limit, self.span)
         if charge.kind is API_CHARGED_WINDOW:
+            # The API charges this request later, so only check that one more unit would fit.
             wait = window.wait(now, 1, charge.limit, self.span)
         elif not wait:
-            charge.charged_at = now
+            charge.charged_at = now  # a refund needs this time
         if wait:
             return charge.reject(wait, window.used, window.reset(now, charge.limit, self.span))
-        return charge.admit(window.used, window.due - now if window.used else 0)
+        reset = window.due - now if window.used else 0
+        return charge.admit(window.used, reset)
 
     def record(self, charge: Charge, now: int) -> None:
         window = self.table_of(charge).find(charge.key, now)
         window.charge(now, charge.units, charge.limit, self.span)
 
     def peek(self, charge: Charge, now: int) -> tuple[int, int]:
+        """Return the window's usage and the time until it falls, without charging anything."""
         window = self.table_of(charge).peek(charge.key)
         if window is None:
             return 0, 0
-        window.settle(now, self.span)
+        window.settle(now, self.span)  # drop the charges that have left the window
         return window.used, window.reset(now, charge.limit, self.span)
 
     def refund(self, charge: Charge, charged_at: int) -> None:
         """Return the units of an earlier charge."""
         now = monotonic_us()
         window = self.table_of(charge).find(charge.key, now)
-        window.settle(now, self.span)
+        window.settle(now, self.span)  # drop the charges that have left the window
         window.refund(charged_at, charge.units, self.span)

@@ -57,12 +57,14 @@ class CounterSelector:
         self.meter = Meter(local.table, counters)
         self._redis: RedisCounter | None = None
         self._deferred: DeferredCounter | None = None
-        self._shared: TableCounter | None = None
+        self._table_counter: TableCounter | None = None
         self._counters = counters
         self._on_outcome = on_outcome
         self._on_error = on_error
         self._has_workers = has_workers
-        self._is_alone = self._has_siblings = self._reports_shared_callers = False
+        self._is_alone = False
+        self._has_siblings = False
+        self._reports_shared_callers = False
         self._timer: asyncio.TimerHandle | None = None
 
     def select(self, charge: Charge, now: int) -> Counter:
@@ -70,27 +72,25 @@ class CounterSelector:
         # The gateway's own windows are always exact, because the API charges and refunds them too.
         if charge.kind is not APP and charge.kind is not UNKNOWN:
             return self.exact
-        if self._shared is not None and self._shared.table.is_active(now):
-            return self._shared
-        if (
-            self._deferred is not None
-            and self._has_siblings
-            and not self._is_alone
-            and charge.kind is APP
-            and charge.limit > MAX_EXACT_LIMIT
-        ):
-            return self._deferred
+        if self._table_counter is not None and self._table_counter.table.is_active(now):
+            return self._table_counter
+        if self._deferred is not None:
+            # A high limit is counted in batches, so that requests need not wait for Redis.
+            shares_limits = self._has_siblings and not self._is_alone
+            if shares_limits and charge.kind is APP and charge.limit > MAX_EXACT_LIMIT:
+                return self._deferred
         return self.exact
 
     def _on_redis_outcome(self, charge: Charge, outcome: CounterOutcome) -> None:
-        """Pass a charge that Redis has admitted to the shared table, if that is in use.
+        """Report Redis's answer to a charge, and pass an admitted charge to the shared table.
 
-        For a key without room in the table, this extends its stay in Redis to cover a late reply.
+        If the table has no room for a caller, that caller is counted in Redis for a while. Charging
+        the table again extends that period, so that it covers a late reply.
         """
-        if charge.is_in_redis and self._shared is not None:
+        if charge.is_in_redis and self._table_counter is not None:
             now = monotonic_us()
-            if self.select(charge, now) is self._shared:
-                outcome = self._shared.charge(charge, now)
+            if self.select(charge, now) is self._table_counter:
+                outcome = self._table_counter.charge(charge, now)
         self._on_outcome(charge, outcome)
 
     # ---- switching ----
@@ -101,18 +101,18 @@ class CounterSelector:
             store, self.local, self._counters, self._on_redis_outcome, self._on_error
         )
         self._deferred = DeferredCounter(self._redis, self._counters)
-        self._switch()
+        self._update_exact_counter()
 
     def share(self, table: SharedTable, *, reports_callers: bool) -> None:
         """Use a table that the gateway's processes share. `stop` closes it.
 
         `reports_callers` must be true in only one process, because their gauges are summed.
         """
-        self._shared = TableCounter(
+        self._table_counter = TableCounter(
             table, self.local, self._counters, self._on_outcome, self._on_error
         )
         self._reports_shared_callers = reports_callers
-        self._switch()
+        self._update_exact_counter()
 
     def set_alone(self, is_alone: bool) -> None:
         """Count rate limits in memory while no other gateway shares them.
@@ -120,14 +120,16 @@ class CounterSelector:
         With workers, this applies to all processes, and does nothing without a shared table. App
         budgets stay in Redis, where they survive a restart of the gateway.
         """
-        if self._shared is not None:
-            self._shared.table.set_alone(is_alone)
+        if self._table_counter is not None:
+            self._table_counter.table.set_alone(is_alone)
         if self._has_workers:
-            return
-        if self._is_alone and not is_alone and self._redis is not None:
+            return  # the workers share the limits, so a process never counts by itself
+        gains_sibling = self._is_alone and not is_alone
+        if gains_sibling and self._redis is not None:
+            # Redis has not seen what we counted alone, so our counts apply for one more window.
             self._redis.store.breaker.enforce_local_counts(asyncio.get_running_loop().time())
         self._is_alone = is_alone
-        self._switch()
+        self._update_exact_counter()
 
     def set_has_siblings(self, has_siblings: bool) -> None:
         """Set whether the cluster has other gateways. If not, counting is exact."""
@@ -135,24 +137,25 @@ class CounterSelector:
 
     def take_over(self) -> None:
         """Keep enforcing what the previous gateway process counted in Redis during our startup."""
-        if self._shared is not None:
-            self._shared.table.restart_switch()
+        if self._table_counter is not None:
+            self._table_counter.table.restart_switch()
 
     def set_window(self, seconds: float) -> None:
         """Change the length of the windows in all counters."""
         self.local.set_span(Span.of(seconds))
         self.meter.set_table(self.local.table)
-        if self._shared is not None:
-            self._shared.table.set_span(self.local.span)
+        if self._table_counter is not None:
+            self._table_counter.table.set_span(self.local.span)
         if self._redis is not None:
             self._redis.set_window(seconds)
 
-    def _switch(self) -> None:
+    def _update_exact_counter(self) -> None:
+        """Use Redis for exact counts, unless there is none or this process counts alone."""
         redis = None if self._is_alone else self._redis
         self.exact = redis or self.local
         self.meter.store = None if redis is None else redis.store
-        if self._shared is not None:
-            self._shared.redis = redis
+        if self._table_counter is not None:
+            self._table_counter.redis = redis
 
     # ---- life cycle ----
 
@@ -171,9 +174,9 @@ class CounterSelector:
 
     async def stop(self) -> None:
         """Disconnect from Redis, and close the shared table."""
-        if self._shared is not None:
-            self._shared.close()
-            self._shared = None
+        if self._table_counter is not None:
+            self._table_counter.close()
+            self._table_counter = None
         if self._timer is not None:
             self._timer.cancel()
         if self._deferred is not None:
@@ -184,11 +187,16 @@ class CounterSelector:
             await self.meter.app_store.stop()
 
     def _clean_up(self) -> None:
+        """Evict the windows of idle callers, update the gauges, and schedule the next run."""
         now = monotonic_us()
         self.local.tables.evict_idle(now)
         callers = len(self.local.tables)
-        if self._reports_shared_callers and self._shared and self._shared.table.is_active(now):
-            callers += self._shared.table.count_callers()
+        if (
+            self._reports_shared_callers
+            and self._table_counter
+            and self._table_counter.table.is_active(now)
+        ):
+            callers += self._table_counter.table.count_callers()
         self._counters.rate_limit_callers = callers
         self._counters.rate_limit_overflows = self.local.tables.overflows
         self._timer = asyncio.get_running_loop().call_later(

@@ -103,9 +103,13 @@ def may_retry(
         tunnel_failures: how often tunnels have failed the request, including this failure.
     """
     rule = RULES[failure]
-    if kind not in rule.kinds or (rule.tunnel and tunnel_failures >= MAX_TUNNEL_FAILURES):
+    if kind not in rule.kinds:
         return False
-    return replay is Replay.READY or (replay is Replay.UPLOADING and rule.while_uploading)
+    if rule.tunnel and tunnel_failures >= MAX_TUNNEL_FAILURES:
+        return False
+    if replay is Replay.UPLOADING:
+        return rule.while_uploading
+    return replay is Replay.READY
 
 
 OUTCOMES: Final = {

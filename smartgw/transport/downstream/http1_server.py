@@ -66,14 +66,14 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         "_buffer",
         "_chunked_out",
         "_closing",
-        "_deferred",
+        "_deferred_chunks",
         "_handed_over",
         "_has_length",
         "_is_new",
         "_linger_end",
         "_listener",
+        "_must_await_turn",
         "_processing",
-        "_refused",
         "_write_paused",
         "nonce",
         "transport",
@@ -92,24 +92,25 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         super().__init__(listener.address(scheme, client, untrusted), listener.handler, listener)
         self.nonce: object = None
         self._listener = listener
-        self._buffer = b""
-        self._body: ChunkedBody | None = None
-        self._body_left = 0
-        self._chunked_out = False
-        self._write_paused = False
-        self._closing = False
+        self._buffer = b""  # an incomplete head, or pipelined requests
+        self._body: ChunkedBody | None = None  # the decoder of a chunked request body
+        self._body_left = 0  # the bytes still to come of a body with a Content-Length
+        self._chunked_out = False  # the response is sent in chunks
+        self._write_paused = False  # the client is not reading its responses
+        self._closing = False  # no further request is parsed
         self._body_paused = False  # the receiver of the body has paused reading
-        self._deferred = b""
-        self._linger_end = 0.0
-        self._processing = False
-        self._has_length = True
+        self._deferred_chunks = b""  # body chunks that wait for the next loop iteration
+        self._linger_end = 0.0  # the latest time at which a closing connection is aborted
+        self._processing = False  # `_parse_requests` is running
+        self._has_length = True  # the response has a known length
         self._handed_over = False  # the transport has closed, or has another protocol
         self._is_new = True  # no request has begun to arrive
-        self._refused = False  # the next request has to wait for its turn
+        self._must_await_turn = False  # the next request has to wait for its turn
 
     # ---- asyncio.Protocol ----
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Admit a new connection, or postpone that if it exceeds a limit."""
         self.transport = BufferedWriter(
             cast("asyncio.Transport", transport),
             self._handler.flush_queue,
@@ -122,11 +123,12 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._closing = True
             self.transport.abort()
             return
-        self._refused = listener.postpone(self)
-        if not self._refused:
+        self._must_await_turn = listener.postpone(self)
+        if not self._must_await_turn:
             self._admit()
 
     def _admit(self) -> None:
+        """Count the connection, or respond with an error and close it if it exceeds a limit."""
         listener = self._listener
         self.deadline = listener.loop.time() + listener.timeouts.head
         if not listener.admit(self):
@@ -138,10 +140,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.transport.close()
 
     def data_received(self, data: bytes) -> None:
+        """Treat `data` as a new request, the current request's body, or pipelined requests."""
         exchange = self.exchange
         if exchange is None:
             if self._closing:
-                self._discard()
+                self._extend_linger()
                 return
             if self._write_paused:
                 # The client is not reading its responses, so stop processing its requests.
@@ -149,13 +152,17 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 self._pause()
                 self.limit_buffered()
                 return
-            if self._refused:
+            if self._must_await_turn:
+                # The connection is over a limit, or its last request was refused because of load.
                 self._await_turn(self._buffer + data)
                 self.limit_buffered()
                 return
             if self._buffer:
-                buffered, self._buffer = self._buffer, b""
-                data, received = buffered + data, data
+                buffered = self._buffer
+                self._buffer = b""
+                received = data
+                data = buffered + received
+                # Bytes that only lengthen a line cannot complete the head, so skip the parser.
                 if (
                     only_extends_line(buffered, received)
                     and len(data) <= self._listener.bounds.head
@@ -169,8 +176,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 self.deadline = self._listener.loop.time() + self._listener.timeouts.head
             self._parse_requests(data)
         elif not exchange.request_done:
-            if self._deferred:
-                self._deferred += data
+            if self._deferred_chunks:
+                self._deferred_chunks += data  # stay behind the chunks that are waiting
             else:
                 self._process_body(exchange, data)
             self.limit_buffered()
@@ -179,9 +186,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.limit_buffered()
 
     def eof_received(self) -> bool | None:
-        while self._deferred:
-            self._process_deferred()
-        if self._refused:
+        """Handle the end of the client's input, which may cut a request short."""
+        # First process the input that was put off, to see whether the request is complete.
+        while self._deferred_chunks:
+            self._process_deferred_chunks()
+        if self._must_await_turn:
             self.run_step()
         exchange = self.exchange
         if exchange is not None and not exchange.ended:
@@ -198,6 +207,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         return None
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Cancel the request in progress, and remove the connection from the listener."""
         exchange = self.exchange
         if exchange is not None and not exchange.ended:
             self._handler.run(exchange, self._client_disconnected)
@@ -206,6 +216,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._listener.remove(self)
 
     def pause_writing(self) -> None:
+        """Stop reading the upstream's response, because the client is not keeping up."""
         self._write_paused = True
         self.count_buffered()
         if self._listener.unread.is_over_share(self):
@@ -215,17 +226,20 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if exchange is None or exchange.upstream is None:
             return
         # The head of an API response is always read, because it says whose allowance applies.
-        if exchange.status or exchange.app_id:
+        awaits_api_head = not exchange.status and not exchange.app_id
+        if not awaits_api_head:
             exchange.pause_response()
 
     def resume_writing(self) -> None:
+        """Continue the response, or the next request, because the client has caught up."""
         self._write_paused = False
         self.count_buffered()
         exchange = self.exchange
         if exchange is None:
             self._process_next()
         else:
-            if exchange.status:
+            response_started = exchange.status != 0
+            if response_started:
                 self.await_progress(written=False)
             if exchange.upstream is not None:
                 exchange.upstream.resume_reading()
@@ -235,16 +249,19 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def _parse_requests(self, data: bytes) -> None:
         """Parse requests from `data` until one has to wait for its response."""
         if self._processing:
+            # A response that finished at once has called us again. Do not recurse.
             self._buffer = data
             return
         self._processing = True
         try:
-            start, parsed = 0, 0
+            start = 0
+            parsed = 0
             while start < len(data):
                 start = self._next_request(data, start)
-                if start < 0 or self._closing:
+                nothing_to_parse = start < 0
+                if nothing_to_parse or self._closing:
                     return
-                if self._refused and start < len(data):
+                if self._must_await_turn and start < len(data):
                     self._await_turn(data[start:])
                     return
                 parsed += 1
@@ -253,7 +270,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                     self._pause()
                     self._listener.loop.call_soon(self._process_next)
                 elif self.exchange is None and not self._write_paused:
-                    continue
+                    continue  # the request was answered at once, so the next one can start
                 self._buffer_pipelined(data[start:])
                 return
         except Exception as error:  # the caller may be handling the previous request
@@ -263,7 +280,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         finally:
             self._processing = False
             exchange = self.exchange
-            if self._buffer or self.charged or (exchange is not None and exchange.request.length):
+            # Apply the memory limit if the connection holds any bytes, or held some before.
+            has_body = exchange is not None and exchange.request.length != 0
+            if self._buffer or self.charged or has_body:
                 self.limit_buffered()
 
     def _await_turn(self, data: bytes) -> None:
@@ -276,8 +295,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Process the connection or request that has waited for its turn."""
         if self in self._listener.postponed:
             self._admit()
-        if self._refused and not self._closing:
-            self._refused = False
+        if self._must_await_turn and not self._closing:
+            self._must_await_turn = False
             self.deadline = self._listener.loop.time() + self._listener.timeouts.head
             self._process_next()
 
@@ -293,57 +312,41 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         Return the index after the request, or -1 if nothing more can be parsed now.
         """
         listener = self._listener
-        begin = start
+        request_start = start
         if data[start : start + 2] == b"\r\n":
             start += 2  # RFC 9112 2.2: one leading empty line is allowed
         end = data.find(b"\r\n\r\n", start)
         handler = self._handler
-        bounds = (
-            listener.bounds if self.client_address.peer_connection is None else listener.peer_bounds
-        )
+        from_peer = self.client_address.peer_connection is not None
+        bounds = listener.peer_bounds if from_peer else listener.bounds
         try:
             if end < 0 or end - start > bounds.head:
+                # The head is incomplete or too long. This raises if it can never become valid.
                 check_partial(data[start:], bounds)
-                self._buffer = data[begin:]
+                self._buffer = data[request_start:]
                 return -1
             head = data[start:end]
-            if self.client_address.peer_connection is None:
-                names = handler.request_names
-                if self.client_address.trusted:
-                    names = handler.trusted_request_names
-                request = parse_request(head, names, bounds)
-            else:
+            if from_peer:
                 request = parse_forward(head, handler.trusted_request_names, bounds)
-        except MessageRefused as error:
-            rest = data[begin:]
-            if rest.startswith(_HTTP2_PREFACE):
-                self._switch_to_http2(rest)
-            elif _HTTP2_PREFACE.startswith(rest):
-                self._buffer = rest
-                self.deadline = min(self.deadline, listener.loop.time() + _HTTP2_PREFACE_TIMEOUT)
-                listener.checker.schedule_if_near(self)
+            elif self.client_address.trusted:
+                request = parse_request(head, handler.trusted_request_names, bounds)
             else:
-                self._refuse(PARSE_ERROR_REASONS[error.status], error.reason)
+                request = parse_request(head, handler.request_names, bounds)
+        except MessageRefused as error:
+            self._handle_invalid_head(data[request_start:], error)
             return -1
+        end += 4  # the empty line that ends the head
         now = listener.loop.time()
         if request.captured and PEER_HELLO in request.captured:
+            # Another gateway is opening a peer connection. That request has no exchange.
             body = self.client_address.accept_peer_handshake(request, listener.timeouts.keepalive)
             if body is not None:
-                listener.peer_connections.add(self)
-                use_bbr_if_distant(self.transport.get_extra_info("socket"))
-                lines = [
-                    b"Content-Type: text/plain",
-                    b"Cache-Control: no-store",
-                    b"Content-Length: %d" % len(body),
-                ]
-                self.transport.write(_complete_response(200, lines, body))
-                self.deadline = now + listener.timeouts.keepalive
-                return end + 4
+                self._confirm_peer_handshake(body, now)
+                return end
         exchange = Exchange(self, request, now, listener.timeouts.response_head)
         self.exchange = exchange
         self._chunked_out = False
         self.deadline = exchange.response_deadline
-        end += 4
         length = request.length
         if length == 0:
             exchange.end_request()
@@ -353,9 +356,35 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._body_left = length
             end = self._buffer_initial_body(exchange, data, end)
             if exchange.ended:
-                return end
+                return end  # the body was malformed, and the request has been rejected
         self._handler.accept(exchange)
         return end
+
+    def _handle_invalid_head(self, data: bytes, error: MessageRefused) -> None:
+        """Refuse a head that is not valid HTTP/1, unless it is the start of HTTP/2."""
+        if data.startswith(_HTTP2_PREFACE):
+            self._switch_to_http2(data)
+        elif _HTTP2_PREFACE.startswith(data):
+            # This may be the first part of the preface, so wait briefly for the rest.
+            listener = self._listener
+            self._buffer = data
+            self.deadline = min(self.deadline, listener.loop.time() + _HTTP2_PREFACE_TIMEOUT)
+            listener.checker.schedule_if_near(self)
+        else:
+            self._refuse(PARSE_ERROR_REASONS[error.status], error.reason)
+
+    def _confirm_peer_handshake(self, body: bytes, now: float) -> None:
+        """Register this connection as a peer's, and answer its handshake with `body`."""
+        listener = self._listener
+        listener.peer_connections.add(self)
+        use_bbr_if_distant(self.transport.get_extra_info("socket"))
+        lines = [
+            b"Content-Type: text/plain",
+            b"Cache-Control: no-store",
+            b"Content-Length: %d" % len(body),
+        ]
+        self.transport.write(_complete_response(200, lines, body))
+        self.deadline = now + listener.timeouts.keepalive
 
     def _switch_to_http2(self, data: bytes) -> None:
         """Switch to HTTP/2, because the connection began with its preface (RFC 9113 3.3)."""
@@ -369,7 +398,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def _buffer_initial_body(self, exchange: Exchange, data: bytes, start: int) -> int:
         """Buffer the part of the body that arrived with the head. Return the index after it."""
-        if self._body is not None:
+        if self._body is not None:  # the body is chunked
             try:
                 payload, end, deferred = scheduling.feed_chunks(self._body, data, start)
             except MessageRefused as refused:
@@ -399,13 +428,13 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def _defer_chunks(self, deferred: bytes) -> None:
         """Defer the remaining chunks to the next event loop iteration."""
-        self._deferred = deferred
+        self._deferred_chunks = deferred
         self._pause()
-        self._listener.loop.call_soon(self._process_deferred)
+        self._listener.loop.call_soon(self._process_deferred_chunks)
 
-    def _process_deferred(self) -> None:
-        """Process the deferred chunks."""
-        deferred, self._deferred = self._deferred, b""
+    def _process_deferred_chunks(self) -> None:
+        """Process the chunks that were put off so that other connections could run."""
+        deferred, self._deferred_chunks = self._deferred_chunks, b""
         exchange = self.exchange
         if not deferred or exchange is None or exchange.request_done or exchange.ended:
             return
@@ -415,9 +444,10 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self.limit_buffered()
 
     def _process_body(self, exchange: Exchange, data: bytes) -> None:
+        """Pass the body bytes in `data` to the handler, and buffer what follows the body."""
         handler = self._handler
         body = self._body
-        if body is not None:
+        if body is not None:  # the body is chunked
             try:
                 payload, end, deferred = scheduling.feed_chunks(body, data, 0)
             except MessageRefused as refused:
@@ -426,11 +456,14 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 return
             if deferred:
                 self._defer_chunks(deferred)
-            done, trailers = body.done, body.trailers
+            done = body.done
+            trailers = body.trailers
         else:
             payload = data[: self._body_left] if len(data) > self._body_left else data
             self._body_left -= len(payload)
-            end, done, trailers = len(payload), not self._body_left, []
+            end = len(payload)
+            done = self._body_left == 0
+            trailers = []
         if payload:
             handler.body(exchange, payload)
         if done:
@@ -444,7 +477,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def _refuse(self, reason: Reason, detail: str) -> None:
         """Refuse a malformed request, and stop parsing this connection."""
-        exchange = Exchange(self, placeholder_request(), self._listener.loop.time(), 0.0)
+        exchange = Exchange(self, placeholder_request(), self._listener.loop.time(), timeout=0.0)
         self.exchange = exchange
         self._handler.reject(exchange, reason, detail)
 
@@ -452,15 +485,17 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         return unsent(self.transport)
 
     def own_buffered_bytes(self) -> int:
+        """Return the bytes that the connection holds in memory, apart from the exchange's body."""
         if self._handed_over:
             return 0
         unwritten = self.transport.get_write_buffer_size() if self._write_paused else 0
-        return len(self._buffer) + len(self._deferred) + unwritten
+        return len(self._buffer) + len(self._deferred_chunks) + unwritten
 
     def is_write_blocked(self) -> bool:
         return self._write_paused
 
     def expired(self) -> None:
+        """Handle a timeout between requests: send 408 if part of a head has arrived, or abort."""
         if self._closing or not self._buffer:
             self.transport.abort()
         else:
@@ -469,6 +504,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     # ---- called by the exchange ----
 
     def send_interim(self, head: ResponseHead) -> bool:
+        """Send a 1xx response. Return False if the client uses HTTP/1.0, which has none."""
         exchange = self.exchange
         if exchange is None or exchange.request.version == HTTP_10:
             return False
@@ -488,13 +524,15 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         done: bool,
         close: bool = False,
     ) -> None:
+        """Add the framing and connection headers, and send the head (see `Downstream`)."""
         request = exchange.request
+        # After an early response, the rest of the request body would precede the next request.
         if close or not exchange.request_done or self._closing or self._listener.retiring:
             request.keep_alive = False
         if self.client_address.hsts is not None:
             add_hsts(lines, self.client_address.hsts)
         self._has_length = length >= 0
-        if length < 0:
+        if not self._has_length:
             if request.version > HTTP_10:
                 self._chunked_out = True
                 lines.append(b"Transfer-Encoding: chunked")
@@ -510,6 +548,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         header_block = b"\r\n".join(lines)
         phrase = phrase or _PHRASES.get(status, b" ")
         if len(payload) <= JOIN_LIMIT:
+            # Copying a small body is cheaper than a second write.
             self.transport.post(
                 b"HTTP/1.1 %d%b\r\n%b\r\n\r\n%b" % (status, phrase, header_block, payload)
             )
@@ -526,12 +565,14 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 self.pause_writing()  # the buffer may have filled before this upstream was attached
 
     def send_body(self, payload: bytes) -> None:
+        """Send more of the response body, as a chunk if the response is chunked."""
         self.await_progress(written=True)
         if not self._chunked_out:
             self.transport.write(payload)
         elif len(payload) <= JOIN_LIMIT:
             self.transport.write(chunk(payload))
         else:
+            # Frame a large chunk without copying it.
             self.transport.writelines((b"%x\r\n" % len(payload), payload, b"\r\n"))
 
     def send_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
@@ -545,19 +586,21 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             reset_on_close(self.transport)
 
     def reset(self) -> None:
+        """Abort the connection, so that the client sees that the response is incomplete."""
         self._signal_truncation()
         self._closing = True
         self.exchange = None
         self.transport.abort()
 
     def upgrade(self, exchange: Exchange, head: ResponseHead, upstream: UpstreamStream) -> None:
+        """Send the 101 response, and hand both connections to a relay that copies their bytes."""
         listener = self._listener
-        upgrade = exchange.upgrade or b""
+        protocol = exchange.upgrade or b""
         relay = listener.new_relay(self, upstream, exchange)
-        self.transport.write(switch_head(head, upgrade))
-        up, leftover = upstream.take_over(relay.up)
-        relay.join(self.transport.release(relay.down), up)
-        early, self._buffer = self._buffer, b""
+        self.transport.write(switch_head(head, protocol))
+        upstream_transport, from_upstream = upstream.take_over(relay.up)
+        relay.join(self.transport.release(relay.down), upstream_transport)
+        from_client, self._buffer = self._buffer, b""
         self.exchange = None
         self._closing = True
         self._hand_over_buffers()
@@ -565,10 +608,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._resume()
         if self._write_paused:
             relay.down.pause_writing()
-        if leftover:
-            relay.up.data_received(leftover)
-        if early:
-            relay.down.data_received(early)
+        # Either side may already have sent bytes of the new protocol.
+        if from_upstream:
+            relay.up.data_received(from_upstream)
+        if from_client:
+            relay.down.data_received(from_client)
 
     @property
     def pipelined(self) -> bytes:
@@ -601,6 +645,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.release_buffered()
 
     def pause_reading(self) -> None:
+        """Stop reading the request body, because its receiver is not keeping up."""
         self.count_buffered()
         exchange = self.exchange
         if exchange is not None and not exchange.request_done:
@@ -608,13 +653,17 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._pause()
 
     def resume_reading(self) -> None:
+        """Resume reading the request body, because its receiver has caught up."""
         self.count_buffered()
-        if self.paused and not (self.exchange is not None and self.exchange.request_done):
-            self._body_paused = False
-            if not self._deferred:
-                self._resume()
-            if self.exchange is not None:
-                self.await_body(self.exchange)
+        if not self.paused:
+            return
+        if self.exchange is not None and self.exchange.request_done:
+            return  # this pause holds back pipelined requests, not a body
+        self._body_paused = False
+        if not self._deferred_chunks:
+            self._resume()
+        if self.exchange is not None:
+            self.await_body(self.exchange)
 
     # ---- the end of an exchange, and of the connection ----
 
@@ -622,7 +671,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Continue with the next request after a response, or close the connection."""
         self.exchange = None
         self._body = None
-        self._deferred = b""
+        self._deferred_chunks = b""
         if self.charged:
             self.count_buffered()
         listener = self._listener
@@ -632,7 +681,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             exchange.request.keep_alive = False
         if exchange.request.keep_alive:
             self.deadline = listener.loop.time() + listener.timeouts.keepalive
-            self._refused = slows_connection(exchange)
+            self._must_await_turn = slows_connection(exchange)
             self._process_next()
             return
         self._closing = True
@@ -641,11 +690,12 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.count_buffered()
         now = listener.loop.time()
         self.deadline = now + listener.timeouts.response_body
-        if (
+        client_is_done = (
             exchange.request_done
             and not unread
             and exchange.reason not in _REASONS_WITH_UNREAD_DATA
-        ):
+        )
+        if client_is_done:
             # Close together with the other writes of this iteration.
             self._linger_end = self.deadline
             self._handler.flush_queue.call_before_flush(self.transport.close)
@@ -662,7 +712,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Process the next request, unless the client has stopped reading its responses."""
         if self._write_paused or self._closing or self.exchange is not None:
             return
-        if self._refused and self._buffer:
+        if self._must_await_turn and self._buffer:
             self._await_turn(self._buffer)
             return
         if self.paused:
@@ -671,12 +721,13 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             data, self._buffer = self._buffer, b""
             self._parse_requests(data)
 
-    def _discard(self) -> None:
-        """Read and drop the rest of a request whose response has been sent."""
+    def _extend_linger(self) -> None:
+        """Keep a closing connection open a little longer, because its client is still sending."""
         now = self._listener.loop.time()
         self.deadline = min(now + self._listener.timeouts.linger, self._linger_end)
 
     def _client_disconnected(self, exchange: Exchange) -> None:
+        """Cancel the exchange of a client that has gone, and abort the connection."""
         self._closing = True
         self.exchange = None
         self._handler.downstream_lost(exchange)
@@ -699,7 +750,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             # A response that began before the drain did not announce `Connection: close`.
             self.exchange.request.keep_alive = False
         elif self._buffer or self._closing or has_unread(self.transport):
-            return
+            return  # a request is arriving, or the connection is already closing
         elif self._is_new:
             # Clients retry only on a reused connection, so let the first request arrive.
             self.deadline = min(self.deadline, self._listener.loop.time() + _FIRST_REQUEST_SECONDS)
@@ -713,7 +764,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.transport.pause_reading()
 
     def _resume(self) -> None:
-        self.paused = self._body_paused = False
+        self.paused = False
+        self._body_paused = False
         if not self.transport.is_closing():
             self.transport.resume_reading()
 

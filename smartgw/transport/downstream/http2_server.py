@@ -89,17 +89,21 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.listener = listener
         self.client_address = address
         self.deadline = 0.0
-        self.progressed = self.refused = False
+        self.progressed = False
+        self.refused = False
         self._frames = ReceivedFrames()
-        self._head_deadline = NEVER
-        self._deferred = b""
-        self._client_key = ""
+        self._head_deadline = NEVER  # set while a request head is incomplete
+        self._deferred = b""  # received frames that wait for their turn
+        self._client_key = ""  # the address whose memory is charged, computed on first use
         self._window = _CONNECTION_WINDOW
-        self._unread = self._unsent_bytes = self.finished = 0
+        self._unread = 0  # the bytes that are charged to that address
+        self._unsent_bytes = 0  # what was unsent at the last deadline, to detect progress
+        self.finished = 0
 
     # ---- asyncio.Protocol ----
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Admit a new connection, postpone that if it exceeds a limit, or close it."""
         self.transport = BufferedWriter(
             cast("asyncio.Transport", transport),
             self.handler.flush_queue,
@@ -107,6 +111,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         )
         self._await_head(begun=True)
         if not self.client_address.connected(transport):
+            # The client's address is unknown, because it has already disconnected.
             self.handler.counters.connections_total += 1
             self._end()
         elif self.listener.postpone(self):
@@ -121,7 +126,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.data_received(data)
 
     def data_received(self, data: bytes) -> None:
+        """Process frames now, unless this connection is waiting for its turn."""
         if self._deferred:
+            # Earlier frames are still waiting, so queue these behind them and read no more.
             self._deferred += data
             self.transport.pause_reading()
             self._account_deferred()
@@ -134,18 +141,20 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     def _process(self, data: bytes) -> None:
         """Process a batch of frames. The rest waits until this connection is scheduled again."""
         frames = self._frames
-        size = frames.feed(data)
+        size = frames.feed(data)  # the bytes that may be processed in this turn
         if frames.error:
             self._terminate(frames.error)
             return
-        if frames.incomplete != (self._head_deadline < NEVER):
-            self._await_head(frames.incomplete)
+        head_deadline_is_set = self._head_deadline < NEVER
+        if frames.incomplete != head_deadline_is_set:
+            self._await_head(begun=frames.incomplete)
         self._deferred = data[size:]
         super().data_received(data[:size])
         if self._deferred:
             self._await_turn()
 
     def _await_turn(self) -> None:
+        """Queue the connection for `run_step`, in the slower queue if a request was refused."""
         scheduler = self.listener.refused if self.refused else self.listener.scheduler
         scheduler.add(connection_key(self.client_address.peer), self)
         self._account_deferred()
@@ -164,6 +173,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if deferred and not self._closing:
             self._process(deferred)
         if self.progressed and not self._closing and self._reads_responses():
+            # The frames were real work and not a flood, so they do not count against the address.
             self.listener.scheduler.credit(connection_key(self.client_address.peer))
         self.progressed = False
         if self._unread:
@@ -172,12 +182,14 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self.transport.resume_reading()
 
     def _reads_responses(self) -> bool:
+        """Return whether the client's flow control window is large enough to read responses."""
         window = self._h2.remote_settings.get(
             http2_library.Setting.INITIAL_WINDOW_SIZE, _MIN_INITIAL_WINDOW
         )
         return window >= _MIN_INITIAL_WINDOW
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Remove the connection from the listener and its queues, and end all streams."""
         self.listener.remove(self)
         self._unread = 0
         self.listener.unread.forget(self)
@@ -189,7 +201,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     # ---- received frames ----
 
     def _begin(self, number: int, headers: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
-        listener, handler = self.listener, self.handler
+        """Start the exchange of the new stream `number`. `done` means that it has no body."""
+        listener = self.listener
+        handler = self.handler
         stream = self._streams[number] = Http2Stream(self, self._h2, number)
         self.progressed = True
         trusted = self.client_address.trusted
@@ -205,7 +219,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         exchange = Exchange(stream, request, now, listener.timeouts.response_head)
         if done:
             exchange.end_request()
-        if rejection is None and not (request.length or done or request.upgrade):
+        body_may_follow = not done and not request.upgrade
+        if rejection is None and request.length == 0 and body_may_follow:
+            # The request declares no body, but its stream is still open.
             stream.await_end(exchange)
             stream.charge_head(_head_size(request))  # `limits.requests` does not count it yet
             return
@@ -222,7 +238,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             handler.accept(exchange)  # called directly, because `run` costs more than a filter
         except Exception as error:
             handler.crashed(exchange, error)
-        if stream.exchange is not None and (size := _head_size(request)) > _FREE_HEAD_BYTES:
+        still_in_progress = stream.exchange is not None
+        if still_in_progress and (size := _head_size(request)) > _FREE_HEAD_BYTES:
             stream.charge_head(size)
 
     def grow_window(self) -> None:
@@ -242,28 +259,32 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     def account_buffered(self) -> None:
         """Account for unread responses, and make room if the client's address is over its share."""
         memory = self.listener.unread
-        if self._count_unread() and memory.is_over_share(self):
+        has_grown = self._count_unread()
+        if has_grown and memory.is_over_share(self):
             # Eviction waits, because the caller is in the middle of a response.
             self.listener.loop.call_soon(memory.make_room, self)
 
     def _account_deferred(self) -> None:
-        """Account for frames that wait for their turn.
+        """Count the memory of frames that wait for their turn.
 
-        They cost the connection only as a last resort, because once they are processed, the excess
-        requests can be refused one by one.
+        They lead to an eviction only if the total limit is exceeded, because once they are
+        processed, the excess requests can be refused one by one.
         """
         memory = self.listener.unread
-        if self._count_unread() and memory.used > memory.limit:
+        has_grown = self._count_unread()
+        if has_grown and memory.used > memory.limit:
             self.listener.loop.call_soon(memory.make_room, self)
 
     def _count_unread(self) -> bool:
-        """Update the client's charge, and return whether it has grown."""
-        size = max(self._h2.queued_body_size(), self.finished) + len(self._deferred)
+        """Count this connection's buffers toward its client's memory. Return whether they grew."""
+        unsent_responses = max(self._h2.queued_body_size(), self.finished)
+        size = unsent_responses + len(self._deferred)
         if self._write_paused:
             size += self.transport.get_write_buffer_size()
         if size <= _FREE_UNREAD_BYTES:
             size = 0
         previous = self._unread
+        # A trusted proxy carries many clients, so it has no share of its own.
         if size == previous or self.client_address.trusted or self.transport.is_closing():
             return False
         self._unread = size
@@ -300,6 +321,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.deadline = min(idle, self._head_deadline)
 
     def _end(self) -> None:
+        """Close the connection after flushing it, and end its streams."""
         if not self._closing:
             self._closing = True
             self.deadline = self.listener.loop.time() + self.listener.timeouts.linger
@@ -329,21 +351,24 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
         Streams have their own deadlines.
         """
-        deadlines = self.listener.timeouts
-        previous, self._unsent_bytes = self._unsent_bytes, 0
+        timeouts = self.listener.timeouts
+        unsent_before = self._unsent_bytes
+        self._unsent_bytes = 0
         if self._closing or (self._draining and not self._streams):
-            self.transport.abort()
+            self.transport.abort()  # a graceful close has not finished in time
         elif self.deadline >= self._head_deadline:
-            self._terminate()
+            self._terminate()  # a request head has not arrived in time
         elif not self._streams:
-            self.deadline = now + deadlines.linger
+            # The connection is idle, so close it gracefully.
+            self.deadline = now + timeouts.linger
             self.leave()
         elif any(not stream.response_done for stream in self._streams.values()):
-            self._on_idle()
+            self._on_idle()  # requests are in progress, so only renew the deadline
         else:
+            # All responses are complete, but unread. Wait for as long as the client makes progress.
             self._unsent_bytes = self._h2.queued_body_size() + unsent(self.transport)
-            self.deadline = min(now + deadlines.response_body, self._head_deadline)
-            if self._unsent_bytes == previous:
+            self.deadline = min(now + timeouts.response_body, self._head_deadline)
+            if self._unsent_bytes == unsent_before:
                 self.transport.abort()
 
 
@@ -376,10 +401,12 @@ class Http2Stream(TimedDownstream):
         self.deadline = NEVER
         self._connection = connection
         self._h2 = h2
-        self._bodyless_exchange: Exchange | None = None
-        self.held = self._largest_chunk = self._head_bytes = 0
-        self._on_closed: Callable[[], None] | None = None
-        self._relay: asyncio.Protocol | None = None
+        self._bodyless_exchange: Exchange | None = None  # held back by `await_end`
+        self.held = 0  # the bytes received while reading is paused
+        self._largest_chunk = 0  # see `Http2Connection.finished`
+        self._head_bytes = 0  # the memory charged for the request head
+        self._on_closed: Callable[[], None] | None = None  # set by `when_flushed`
+        self._relay: asyncio.Protocol | None = None  # receives the bytes of a WebSocket
         self._window: GrowingWindow | None = None
 
     def begin(self, exchange: Exchange) -> None:
@@ -409,17 +436,24 @@ class Http2Stream(TimedDownstream):
         self._connection.listener.unread.make_room(self)
 
     def evict(self) -> None:
+        """End the request, because its client's address holds too much memory."""
         if self._bodyless_exchange is None:
             super().evict()
         else:
+            # The request has not been accepted yet, so the client can safely send it again.
             self._bodyless_exchange = None
             self.refuse_unprocessed()
 
     # ---- what the client sends ----
 
     def take_body(self, payload: bytes, done: bool) -> None:
-        """Process a part of the request body."""
-        exchange, relay = self.exchange, self._relay
+        """Process a part of the request body.
+
+        After an upgrade, the bytes belong to the WebSocket. `done` means that the client has ended
+        the stream.
+        """
+        exchange = self.exchange
+        relay = self._relay
         if exchange is not None and not exchange.ended:
             handler = self._connection.handler
             if payload and not exchange.request.length:
@@ -433,7 +467,7 @@ class Http2Stream(TimedDownstream):
             relay.data_received(payload)
         if payload:
             self._connection.progressed = True
-        self._connection.consume(self, len(payload))
+        self._connection.consume(self, len(payload))  # for flow control
         if not done and not self.response_done and self._connection.is_stream_open(self):
             self._grow_window(len(payload))
         if done:
@@ -443,6 +477,7 @@ class Http2Stream(TimedDownstream):
         self.limit_buffered()
 
     def own_buffered_bytes(self) -> int:
+        """Return the bytes that the stream holds in memory, apart from the exchange's body."""
         if self.response_done:
             return 0
         # A WebSocket has no exchange, and what it receives while paused waits for the upstream.
@@ -466,22 +501,24 @@ class Http2Stream(TimedDownstream):
         if window is None:
             window = GrowingWindow(listener.windows, client, _STREAM_WINDOW)
             self._window = window
-        promised = listener.windows.grown.get(client, 0)
-        held_back = self.paused or listener.unread.is_tight(client, promised)
+        growth_so_far = listener.windows.grown.get(client, 0)
+        held_back = self.paused or listener.unread.is_tight(client, growth_so_far)
         if window.record_received(received, paused=held_back, now=listener.loop.time()):
             self._h2.set_local_window_size(window.size, stream_id=self.number)
             self._connection.grow_window()
 
     def take_end(self, trailers: list[bytes]) -> None:
         """Process the end of the request."""
-        waiting, self._bodyless_exchange = self._bodyless_exchange, None
-        if waiting is not None:
-            waiting.end_request()
-            self.begin(waiting)
+        held_back, self._bodyless_exchange = self._bodyless_exchange, None
+        if held_back is not None:
+            # No body has come after all, so the request that `await_end` held back can start.
+            held_back.end_request()
+            self.begin(held_back)
             handler = self._connection.handler
-            handler.run(waiting, handler.accept)
+            handler.run(held_back, handler.accept)
             return
-        exchange, relay = self.exchange, self._relay
+        exchange = self.exchange
+        relay = self._relay
         if relay is not None:
             relay.eof_received()
         elif exchange is not None and not exchange.request_done:
@@ -493,15 +530,18 @@ class Http2Stream(TimedDownstream):
         """Handle the end of the stream. If the exchange is not over, the client has aborted it."""
         if self._window is not None:
             self._window.close()
-        exchange, relay = self.exchange, self._relay
+        exchange = self.exchange
+        relay = self._relay
         if self.response_done:
+            # The client has read the response, or never will, so its last chunk is freed.
             self._connection.credit()
             self._connection.finished -= self._largest_chunk
         else:
             self._release()
         # Break the reference cycles with this stream, which would keep the connection and its
         # unsent data alive.
-        self._relay = self._bodyless_exchange = None
+        self._relay = None
+        self._bodyless_exchange = None
         if self.charged:
             self.release_buffered()
         if relay is not None:
@@ -513,6 +553,7 @@ class Http2Stream(TimedDownstream):
             on_closed()
 
     def when_flushed(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once the stream has closed, which means that its response was sent."""
         if self._connection.is_stream_open(self):
             self._on_closed = callback
         else:
@@ -523,6 +564,7 @@ class Http2Stream(TimedDownstream):
         self.count_buffered()
 
     def resume_reading(self) -> None:
+        """Resume reading the request body, and restart its timeout."""
         self._connection.resume(self)
         self.count_buffered()
         if self.exchange is not None and not self.exchange.request_done:
@@ -531,6 +573,7 @@ class Http2Stream(TimedDownstream):
     # ---- what the gateway sends ----
 
     def send_interim(self, head: ResponseHead) -> bool:
+        """Send a 1xx response. This returns True, because every HTTP/2 client accepts one."""
         fields = response_fields(head.status, head.lines)
         self._h2.send_informational_response(self.number, fields)
         self._connection.flush_soon()
@@ -547,6 +590,11 @@ class Http2Stream(TimedDownstream):
         done: bool,
         close: bool = False,
     ) -> None:
+        """Send the head and the first bytes of the body (see `Downstream.send_head`).
+
+        HTTP/2 frames the body itself and has no reason phrases, so `phrase`, `length` and `close`
+        are not used.
+        """
         connection = self._connection
         if self.client_address.hsts is not None:
             add_hsts(lines, self.client_address.hsts)
@@ -557,6 +605,7 @@ class Http2Stream(TimedDownstream):
             self._largest_chunk = len(payload)
         connection.flush_soon()
         if connection.listener.retiring:
+            # The gateway is draining, so ask the client to open a new connection.
             connection.leave()
         if done:
             self._finish(exchange)
@@ -567,6 +616,7 @@ class Http2Stream(TimedDownstream):
                 self.count_buffered()
 
     def send_body(self, payload: bytes) -> None:
+        """Send more of the response body, and pause the upstream if the client falls behind."""
         connection = self._connection
         self._h2.send_data(self.number, payload)
         self._largest_chunk = max(self._largest_chunk, len(payload))
@@ -575,6 +625,7 @@ class Http2Stream(TimedDownstream):
         connection.apply_backpressure(self)
 
     def send_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
+        """End the response, with trailers if any remain that HTTP/2 allows."""
         if fields := plain_fields(trailers):
             self._h2.send_trailers(self.number, fields)
         else:
@@ -589,8 +640,10 @@ class Http2Stream(TimedDownstream):
         self._reset(REFUSED_STREAM)
 
     def _reset(self, error: int) -> None:
+        """Reset the stream with the HTTP/2 error code `error`."""
         if not self.response_done:
             self.response_done = True
+            # The chunk was never added to `finished`, so `lost` must not subtract it.
             self._largest_chunk = 0
         self._release()
         self._h2.reset_stream(self.number, error)
@@ -598,13 +651,21 @@ class Http2Stream(TimedDownstream):
 
     def block(self, blocked: bool) -> None:
         """Pause or resume the upstream, because the client's window is full or open again."""
-        exchange, relay = self.exchange, self._relay
+        exchange = self.exchange
+        relay = self._relay
         if relay is not None:
-            (relay.pause_writing if blocked else relay.resume_writing)()
+            if blocked:
+                relay.pause_writing()
+            else:
+                relay.resume_writing()
         elif exchange is not None and exchange.upstream is not None:
-            (exchange.pause_response if blocked else exchange.upstream.resume_reading)()
+            if blocked:
+                exchange.pause_response()
+            else:
+                exchange.upstream.resume_reading()
 
     def _finish(self, exchange: Exchange) -> None:
+        """End an exchange whose response is complete, although the client may not have read it."""
         self.response_done = True
         if slows_connection(exchange):
             self._connection.refused = True
@@ -612,9 +673,11 @@ class Http2Stream(TimedDownstream):
         self._connection.account_buffered()
         self._release()
         if not exchange.request_done:
+            # The response came early, so tell the client to stop its upload.
             self._connection.stop_receiving(self)
 
     def _release(self) -> None:
+        """Detach the exchange, and stop counting the stream's memory and deadline."""
         self.exchange = None
         if self.charged:
             self.release_buffered()
@@ -625,12 +688,10 @@ class Http2Stream(TimedDownstream):
     # ---- WebSockets ----
 
     def upgrade(self, exchange: Exchange, head: ResponseHead, upstream: UpstreamStream) -> None:
-        """Answer 200 and relay bytes.
-
-        The gateway itself has checked the host's WebSocket handshake.
-        """
+        """Accept a WebSocket with status 200 (RFC 8441 5), and relay its bytes."""
         connection = self._connection
         relay = connection.listener.new_relay(self, upstream, exchange)
+        # HTTP/2 has no Sec-WebSocket-Accept. The gateway itself has checked the host's.
         lines = [line for line in head.lines if not line.lower().startswith(_ACCEPT)]
         self._h2.send_response(self.number, response_fields(200, lines))
         connection.flush_soon()
@@ -638,10 +699,12 @@ class Http2Stream(TimedDownstream):
         self.exchange = None
         self._relay = relay.down
         self.count_buffered()
-        up, leftover = upstream.take_over(relay.up)
-        relay.join(cast("asyncio.BaseTransport", StreamTransport(connection, self)), up)
-        if leftover:
-            relay.up.data_received(leftover)
+        upstream_transport, from_upstream = upstream.take_over(relay.up)
+        relay.join(
+            cast("asyncio.BaseTransport", StreamTransport(connection, self)), upstream_transport
+        )
+        if from_upstream:
+            relay.up.data_received(from_upstream)
 
     def close_idle(self) -> None:
         """Do nothing: the connection closes its streams."""

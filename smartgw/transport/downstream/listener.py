@@ -38,7 +38,8 @@ if TYPE_CHECKING:
     from smartgw.settings.core import Settings
 
 # Hundreds of connections can arrive within one interval, and each may buffer a complete head.
-_MEMORY_INTERVAL, _MEMORY_NEAR_INTERVAL = 0.1, 0.02
+_MEMORY_INTERVAL = 0.1
+_MEMORY_NEAR_INTERVAL = 0.02
 _MEMORY_IDLE_INTERVAL = 2.0
 # Batches use extra descriptors, and cannot stop exactly at the limit.
 _BATCH_HEADROOM = 32 * ACCEPT_BATCH_SIZE
@@ -59,7 +60,10 @@ def slows_connection(exchange: Exchange) -> bool:
     if exchange.reason is None or exchange.reason not in _LOAD_REASONS:
         return False
     address = exchange.downstream.client_address
-    return address.edge is None and not (address.trusted or address.cdn or address.verified_peer)
+    serves_many_clients = (
+        address.edge is not None or address.trusted or address.cdn or address.verified_peer
+    )
+    return not serves_many_clients
 
 
 class ClientConnection(Protocol):
@@ -144,6 +148,7 @@ class Listener(Timing):
         )
         self._total_limit = CapacityLimit.CONNECTIONS
         if self._max_connections < settings.limits.connections:
+            # The open file limit allows fewer connections than the setting, so errors name that.
             self._total_limit = CapacityLimit.OPEN_FILES
         mib = settings.limits.memory_mib
         memory_limit = mib << 20 if mib is not None else memory.limit()
@@ -190,6 +195,7 @@ class Listener(Timing):
     def has_capacity(self, count: int = 0) -> bool:
         """Return whether there is capacity for a client that already has `count` connections."""
         if self._idle and self._timer is not None:
+            # Connections are arriving again, so go back to checking the memory often.
             self._idle = False
             self._timer.cancel()
             self._timer = self.loop.call_later(_MEMORY_NEAR_INTERVAL, self._check_resources)
@@ -207,9 +213,14 @@ class Listener(Timing):
         return self._total_limit
 
     def _has_room(self, address: ClientAddress, count: int) -> bool:
-        within_limit = count < self._per_address or address.cdn
-        fair = within_limit and can_acquire_share(self._max_connections, len(self._open), count)
-        return self.has_capacity() and (fair or address.trusted)
+        """Return whether to admit a connection from an address that already has `count`."""
+        # A CDN carries many clients, so only its fair share applies. A trusted proxy is exempt
+        # from both that and the limit for one address.
+        within_address_limit = count < self._per_address or address.cdn
+        within_share = within_address_limit and can_acquire_share(
+            self._max_connections, len(self._open), count
+        )
+        return self.has_capacity() and (within_share or address.trusted)
 
     def postpone(self, connection: _NewConnection) -> bool:
         """Return whether a new connection has to wait for `run_step` before it calls `admit`.
@@ -219,11 +230,10 @@ class Listener(Timing):
         """
         address = connection.client_address
         client_key = connection_key(address.peer)
-        if (
-            self._has_room(address, self._count_by_client.get(client_key, 0))
-            or self._pressure.high
-            or len(self.postponed) >= self._max_postponed
-        ):
+        if self._has_room(address, self._count_by_client.get(client_key, 0)):
+            return False
+        # A waiting connection takes memory and a descriptor, so refuse at once if either is short.
+        if self._pressure.high or len(self.postponed) >= self._max_postponed:
             return False
         self.postponed.add(connection)
         self.refused.add(client_key, connection)
@@ -245,6 +255,7 @@ class Listener(Timing):
         self.checker.add(connection)
         counters.connections += 1
         if nearly_full(len(self._open), self._max_connections):
+            # Give other workers, which may have more room, a chance to accept the next ones.
             self._acceptor.pause_briefly()
         return True
 
@@ -273,13 +284,15 @@ class Listener(Timing):
         )
         exchange.relay = relay
         if exchange.target is not None and not exchange.target.external:
+            # The write fence needs the app, so that it can close the relay when the app moves.
             relay.app_id = exchange.app_id
         if exchange.tenant:
+            # The connection counts toward its tenant's share until the relay releases it.
             adjust_count(self.handler.upgraded, exchange.tenant, 1)
             relay.on_released = partial(adjust_count, self.handler.upgraded, exchange.tenant, -1)
         self.handler.counters.upgraded_connections += 1
         self.relays.add(relay)
-        self.checker.discard(connection)
+        self.checker.discard(connection)  # the relay has its own idle timeout
         return relay
 
     def _relay_ended(self, relay: UpgradeRelay) -> None:
@@ -296,6 +309,7 @@ class Listener(Timing):
             return
         self._open.discard(connection)
         self.handler.counters.connections -= 1
+        # A peer's connection already stopped counting for its address when it was verified.
         if not connection.client_address.verified_peer:
             self.release_address(connection.client_address.peer)
 
@@ -349,7 +363,10 @@ class Listener(Timing):
         self.abort_all()
 
     def _check_resources(self) -> None:
-        """Check memory pressure, and whether connections are waiting to be accepted."""
+        """Check memory pressure and the accept queue, and schedule the next check.
+
+        Checks are frequent near the memory limit, and rare while there are no connections.
+        """
         pressure = self._pressure
         interval = _MEMORY_NEAR_INTERVAL if pressure.near_limit else _MEMORY_INTERVAL
         self._idle = not (self._open or self.prefaces or self.peer_prefaces or pressure.near_limit)
@@ -362,16 +379,15 @@ class Listener(Timing):
         )
         # Handshakes are processed a few at a time, so accepting more would only lengthen each
         # iteration.
-        if has_headroom and len(self.prefaces) + len(self.peer_prefaces) < ACCEPT_BATCH_SIZE:
+        handshakes = len(self.prefaces) + len(self.peer_prefaces)
+        if has_headroom and handshakes < ACCEPT_BATCH_SIZE:
             self._acceptor.batch_if_queued()
         was_high = pressure.high
         high = pressure.limit is not None and pressure.update(memory.used(pressure.limit))
         if high:
             self._reclaiming.step(self.loop.time())
         self.handler.shedding = pressure.critical
-        if high != was_high:
-            _log.warning(
-                "Memory usage is near the limit; rejecting new connections with 503"
-                if high
-                else "Memory usage is back to normal; accepting new connections"
-            )
+        if high and not was_high:
+            _log.warning("Memory usage is near the limit; rejecting new connections with 503")
+        elif was_high and not high:
+            _log.warning("Memory usage is back to normal; accepting new connections")

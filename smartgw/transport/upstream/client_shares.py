@@ -23,7 +23,7 @@ PROGRESS_BYTES: Final = 65_536
 """A request that has sent or read this much more is no longer stalled. Holding a place with it
 takes 1 Mbit/s.
 """
-_PATIENCE_SECONDS: Final = 0.25
+_GRACE_SECONDS: Final = 0.25
 """Time for a place to become free by itself, before a waiting request causes an eviction."""
 _CONTINUE_SECONDS: Final = 5.0
 """How long a client may wait for 100 Continue. Some apps never send it (RFC 9110 10.1.1)."""
@@ -76,23 +76,27 @@ def choose_victim(holders: list[Holder], claimant: Holder) -> int | None:
     the claimant. A place never moves to an app or a tenant that would then hold more than the one
     that lost it, so a busy app cannot harm the clients of another.
     """
-    tenants = Counter([holder.tenant for holder in holders])
-    apps = Counter([holder.app_id for holder in holders])
-    addresses = Counter([holder.address for holder in holders])
+    held_by_tenant = Counter([holder.tenant for holder in holders])
+    held_by_app = Counter([holder.app_id for holder in holders])
+    held_by_address = Counter([holder.address for holder in holders])
     victim: int | None = None
-    highest = (0, 0.0)
+    highest_rank = (0, 0.0)
     for index, holder in enumerate(holders):
+        # The `+ 1` is the place that the claimant would gain.
         if holder.tenant != claimant.tenant:
-            in_reach = tenants[holder.tenant] > tenants[claimant.tenant] + 1
+            may_lose = held_by_tenant[holder.tenant] > held_by_tenant[claimant.tenant] + 1
+        elif holder.app_id != claimant.app_id:
+            may_lose = held_by_app[holder.app_id] > held_by_app[claimant.app_id] + 1
         else:
-            same_app = holder.app_id == claimant.app_id
-            in_reach = same_app or apps[holder.app_id] > apps[claimant.app_id] + 1
-        rank = (addresses[holder.address], holder.stalled)
-        if in_reach and rank > highest:
-            victim, highest = index, rank
-    held, stalled = highest
+            may_lose = True
+        # Prefer the address with the most places, and then its request that has stalled longest.
+        rank = (held_by_address[holder.address], holder.stalled)
+        if may_lose and rank > highest_rank:
+            victim = index
+            highest_rank = rank
+    held, stalled = highest_rank
     protected = min(_MAX_PROTECTED, len(holders) // _MIN_ADDRESSES)
-    holds_too_many = held > max(protected, addresses[claimant.address] + 1)
+    holds_too_many = held > max(protected, held_by_address[claimant.address] + 1)
     return victim if holds_too_many and stalled >= MIN_STALL_SECONDS else None
 
 
@@ -102,9 +106,11 @@ def waits_for_client(exchange: Exchange, response_paused: bool, now: float) -> b
     if exchange.stopped or not isinstance(downstream, TimedDownstream):
         return False
     if response_paused and downstream.is_write_blocked():
-        return True
+        return True  # the client is not reading the response
+    # Otherwise, the client can be at fault only while we are trying to read a request body.
     if exchange.request_done or not exchange.request.length or downstream.paused:
         return False
+    # A client that expects 100 Continue is waiting for the app, at least for a while.
     awaits_continue = exchange.request.expect and not exchange.received
     return not (awaits_continue and now < exchange.started + _CONTINUE_SECONDS)
 
@@ -135,26 +141,27 @@ class ClientShares:
         stalls: dict[Exchange, _Stall] = {}
         for place in places:
             exchange = place.exchange
-            # The callers of the gateway's own API have allowances instead.
+            # Skip idle places and requests to the gateway's own API, whose callers have allowances.
             if exchange is None or not exchange.app_id:
                 continue
-            since = now
+            stalled_since = now
             if waits_for_client(exchange, place.paused, now):
                 stall = self._current_stall(exchange, now)
                 stalls[exchange] = stall
-                since = stall.since
+                stalled_since = stall.since
             address = address_of(exchange.client)
             exchanges.append(exchange)
-            holders.append(Holder(exchange.tenant, exchange.app_id, address, now - since))
+            holders.append(Holder(exchange.tenant, exchange.app_id, address, now - stalled_since))
         self._stalls = stalls
-        held = Counter([holder.address for holder in holders])
+        held_by_address = Counter([holder.address for holder in holders])
         self.dominant = ""
-        for address, count in held.most_common(1):
-            if count > 1 and 2 * count > len(holders):
+        for address, count in held_by_address.most_common(1):
+            holds_majority = 2 * count > len(holders)
+            if count > 1 and holds_majority:
                 self.dominant = address
-        waiting.rank_addresses(held, self.dominant)
+        waiting.rank_addresses(held_by_address, self.dominant)
         if not stalls:
-            return []
+            return []  # only stalled requests are evicted
         victims = _choose_victims(holders, waiting, opening, now)
         return [exchanges[index] for index in victims]
 
@@ -173,15 +180,19 @@ class ClientShares:
 def _choose_victims(
     holders: list[Holder], waiting: FairQueue[Exchange], opening: int, now: float
 ) -> list[int]:
-    """Return the indexes of the holders to evict, and put their claimants in their place."""
+    """Return the indexes of the holders to evict, and put their claimants in their place.
+
+    `opening` is the number of places that are about to become available anyway.
+    """
     victims: list[int] = []
     decisions = 0
     for requests in waiting.by_app():
         for exchange in requests:
-            if now < exchange.started + _PATIENCE_SECONDS:
+            has_just_arrived = now < exchange.started + _GRACE_SECONDS
+            if has_just_arrived:
                 continue
             if opening > 0:
-                opening -= 1
+                opening -= 1  # this request gets one of the new places
                 continue
             decisions += 1
             if decisions > _MAX_DECISIONS:
@@ -212,12 +223,15 @@ class AddressShares:
         self._held = FairShare()
 
     def admit(self, exchange: Exchange, app_id: str, free: int) -> bool:
-        """Count a request. Return False if its address already has more than remains `free`."""
+        """Count a request, or return False if its address already has too many for this app.
+
+        An address may hold as many requests as the app still has `free`, and always a minimum.
+        """
         holder = f"{app_id} {address_of(exchange.client)}"
         if self._held.member_usage(holder) >= max(free, _MIN_REQUESTS):
             return False
         self.requests[exchange] = holder
-        self._held.add("", holder)
+        self._held.add("", holder)  # no tenant, because the holder already names the app
         return True
 
     def release(self, exchange: Exchange) -> None:
@@ -240,10 +254,12 @@ class RecentCauses:
 
     def add(self, address: str, now: float) -> None:
         """Record the cause of a full pool."""
+        # Insert the address again, so that the oldest entry is always first.
         self._seen.pop(address, None)
         self._seen[address] = now
         if len(self._seen) > _MAX_CAUSES:
-            del self._seen[next(iter(self._seen))]
+            oldest = next(iter(self._seen))
+            del self._seen[oldest]
 
     def addresses(self, now: float) -> list[str]:
         """Return the recent causes."""

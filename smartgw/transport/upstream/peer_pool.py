@@ -272,6 +272,7 @@ class PeerPool(ExchangePool):
         excluded: frozenset[str],
     ) -> None:
         super().__init__(peer_pools.pools, cluster_id=cluster.id)
+        self.is_sibling = cluster.id == peer_pools.own_id
         self.excluded = excluded
         self._subsets: dict[frozenset[str], PeerPool] = {}
         # By app and gateway URL: when the gateway last reported that it has no host for the app.
@@ -632,7 +633,7 @@ class PeerPools:
     def __init__(self, pools: Pools) -> None:
         self.pools = pools
         self.siblings = SiblingTable({})
-        self._own_id = ""
+        self.own_id = ""
         self._pools_by_cluster: dict[str, PeerPool] = {}
         self._peers: Mapping[str, DirectoryCluster] = {}
         self._keyring: Keyring | None = None
@@ -665,13 +666,13 @@ class PeerPools:
             return None
         subset = target.upstream if isinstance(target.upstream, HostSubset) else None
         urls = self.siblings.serving(target.app_id, subset, deployment) - tried
-        pool = self.get(self._own_id) if urls else None
+        pool = self.get(self.own_id) if urls else None
         return None if pool is None else pool.only(urls)
 
     def update(self, view: ClusterView, keyring: Keyring) -> None:
         """Apply a new list of clusters and its keys."""
         own = view.own_cluster
-        self._own_id = view.own_id
+        self.own_id = view.own_id
         self._peers = view.peers if own is None else {**view.peers, own.id: own}
         self._keyring = keyring
         for cluster_id, pool in list(self._pools_by_cluster.items()):

@@ -71,6 +71,12 @@ def probe_after(settings: "Settings") -> float:
     return min(settings.upstream.probe_after, settings.timeouts.response_headers / 4)
 
 
+def _is_still_open(connection: UpstreamConnection) -> bool:
+    """Return whether the other end has kept a new connection open."""
+    # For a write, `alive` always polls the socket, so the time does not matter.
+    return connection.alive(b"POST", now=0.0)
+
+
 class HasIdleConnections(Protocol):
     """A pool that may have idle connections."""
 
@@ -116,9 +122,13 @@ class PoolEndpoint(ConnectionOwner):
         self._liveness: LivenessCheck | None = None
 
     def take(self, exchange: Exchange, now: float) -> UpstreamConnection | None:
-        """Return an idle connection for this exchange, or None."""
+        """Return an idle connection for this exchange, or None.
+
+        Once half of the pool is in use, an app gets a connection only while it is within its share.
+        """
         idle = self.idle
-        crowded = 2 * (self.pooled - len(idle)) >= self.pool.limit
+        in_use = self.pooled - len(idle)
+        crowded = 2 * in_use >= self.pool.limit
         if crowded and not self.shares.has_room_for_app(
             exchange.tenant, exchange.app_id, self.free
         ):
@@ -164,9 +174,10 @@ class PoolEndpoint(ConnectionOwner):
         connection.idle_timeout = idle_timeout
         self.connections.add(connection)
         self.pool.pools.checker.add(connection)
-        self.release(connection)
+        self.release(connection)  # this makes it available, as if it had just finished a request
 
     def release(self, connection: UpstreamConnection) -> None:
+        """Take back a connection after its exchange, and give it to the next waiting request."""
         self.last_response = connection.idle_since
         if self.shares.apps:
             self.shares.release(connection)
@@ -181,14 +192,16 @@ class PoolEndpoint(ConnectionOwner):
         connection.deadline = connection.idle_since + connection.idle_timeout
         pool = self.pool
         if not self.idle:
-            pool.pools.with_idle[self] = None
+            pool.pools.with_idle[self] = None  # the dictionary serves as an ordered set
         self.idle.append(connection)
         if pool.waiting and (exchange := self.next_waiting()) is not None:
             pool.serve(exchange, self.take(exchange, pool.pools.loop.time()))
         elif pool.pools.blocked_pools:
+            # A pool that is waiting at the total limit may close this connection to make room.
             pool.pools.assign_free_slots()
 
     def became_long_lived(self, connection: UpstreamConnection) -> None:
+        """Stop counting a connection toward the pool's limit, which frees a slot for a request."""
         pool = self.pool
         if not pool.exempts_streams or connection not in self.connections:
             return
@@ -198,6 +211,7 @@ class PoolEndpoint(ConnectionOwner):
             pool.serve(exchange, self.take(exchange, pool.pools.loop.time()))
 
     def lost(self, connection: UpstreamConnection) -> None:
+        """Remove a connection that has closed, and let a waiting request use its slot."""
         self.shares.release(connection)
         self.long_lived.discard(connection)
         self.connections.discard(connection)
@@ -209,9 +223,11 @@ class PoolEndpoint(ConnectionOwner):
         self.pool.lost()
 
     def failed_first_exchange(self, connection: UpstreamConnection) -> None:
+        """Mark the endpoint as suspect, because a new connection failed its very first request."""
         # A peer gateway closes the connection when its app's response breaks off, so an error after
         # the response head is not held against that gateway.
-        if connection.head is None or self.pool.host_id:
+        is_host = self.pool.host_id != ""
+        if is_host or connection.head is None:
             self.pool.mark_suspect(self, "it closed a connection right after the handshake")
 
     def count_relay(self, change: int) -> None:
@@ -231,7 +247,7 @@ class PoolEndpoint(ConnectionOwner):
         try:
             connection = await self.pool.connect(self, prove=True)
         except ConnectFailed as failed:
-            return not failed.silent
+            return not failed.silent  # even a refusal shows that the other end is not frozen
         self.pool.answered()
         if self.has_room():
             self.pool.adopt(self, connection)
@@ -352,6 +368,7 @@ class ExchangePool(ConnectionPool):
     # ---- assigning connections ----
 
     def acquire(self, exchange: Exchange) -> UpstreamStream | None:
+        """Return an idle connection, or queue the exchange and return None."""
         connection = self.endpoints[0].take(exchange, self.pools.loop.time())
         if connection is None:
             self.enqueue(exchange)
@@ -369,7 +386,10 @@ class ExchangePool(ConnectionPool):
             self.pools.handler.counters.capacity_delayed[limit] += 1
 
     def _review(self, shares: ClientShares) -> None:
-        """Share a full pool between client addresses. This repeats until no request is waiting."""
+        """Share a full pool between client addresses. This repeats until no request is waiting.
+
+        Requests whose clients stall while they hold too much of the pool are evicted.
+        """
         if not self.waiting:
             self._client_shares = None
             return
@@ -382,13 +402,14 @@ class ExchangePool(ConnectionPool):
             return
         now = pools.loop.time()
         opening = sum([endpoint.dialing for endpoint in self.endpoints])
-        victims = shares.review(places, self.waiting, opening, now)
+        to_evict = shares.review(places, self.waiting, opening, now)
         pools.causes.add(shares.dominant, now)
-        for exchange in victims:
+        for exchange in to_evict:
             if not exchange.ended:
                 pools.handler.run(exchange, pools.handler.evict)
 
     def reached_limit(self) -> CapacityLimit | None:
+        """Return the limit that keeps waiting requests from getting a connection, or None."""
         if not self.waiting:
             return None
         if self.paused:
@@ -397,6 +418,7 @@ class ExchangePool(ConnectionPool):
             return CapacityLimit.OPEN_FILES
         if not self.is_full():
             return None
+        # Only the gateway's own API has another limit, which comes from the open file limit.
         if self.limit != self.pools.limit:
             return CapacityLimit.OPEN_FILES
         return CapacityLimit.CONNECTIONS_PER_HOST
@@ -410,12 +432,13 @@ class ExchangePool(ConnectionPool):
                 return False
             dialing += endpoint.dialing
             pooled += endpoint.pooled
+        # Each connection that is being opened will serve one of the waiting requests.
         return pooled > 0 and len(self.waiting) > dialing
 
     def serve(self, exchange: Exchange, connection: UpstreamConnection | None) -> None:
-        """Give a free connection to the next waiting request.
+        """Give a free connection to `exchange`, which is the next waiting request.
 
-        `connection` is None if it has closed.
+        `connection` is None if no idle connection was usable, in which case a new one is opened.
         """
         if connection is None:
             self.dial()
@@ -455,17 +478,20 @@ class ExchangePool(ConnectionPool):
         if self.pools.make_room():
             self.open_connection()
         elif self.is_open():
+            # The process is at its total limit. Wait for a slot, or for one of our own connections.
             self.pools.blocked_pools[self] = None
         else:
             self._reject_waiting(CapacityLimit.OPEN_FILES)
 
     def needs_connection(self) -> bool:
         """Return whether a waiting request needs a new connection, and the limits allow one."""
-        unserved, has_capacity = len(self.waiting), False
+        without_connection = len(self.waiting)
+        has_capacity = False
         for endpoint in self.endpoints:
-            unserved -= endpoint.dialing
+            # Each connection that is being opened will serve one of the waiting requests.
+            without_connection -= endpoint.dialing
             has_capacity = has_capacity or endpoint.needs_connection()
-        return unserved > 0 and has_capacity and not self.paused
+        return without_connection > 0 and has_capacity and not self.paused
 
     def open_connection(self) -> None:
         """Open another connection. The caller has checked that it is needed and allowed."""
@@ -478,10 +504,10 @@ class ExchangePool(ConnectionPool):
         self.pools.spawn(self._open(endpoint))
 
     async def _open(self, endpoint: PoolEndpoint) -> None:
-        connection, verdict = (
-            None,
-            Verdict(Proof.UNREACHABLE, "the connection attempt was cancelled"),
-        )
+        """Open a connection for the waiting requests, and process the result even if cancelled."""
+        connection: UpstreamConnection | None = None
+        # At each step, `verdict` is the failure to report if the attempt gets no further.
+        verdict = Verdict(Proof.UNREACHABLE, "the connection attempt was cancelled")
         try:
             connection = await self.connect(endpoint, prove=False)
             verdict = Verdict(
@@ -492,17 +518,22 @@ class ExchangePool(ConnectionPool):
         finally:
             endpoint.dialing -= 1
             self.pools.dialing -= 1
-            if self.opened(endpoint, connection, verdict):
+            endpoint_failed = self.opened(endpoint, connection, verdict)
+            if endpoint_failed:
                 self.handle_failure(endpoint, verdict)
             self.pools.assign_free_slots()
 
     def opened(
         self, endpoint: PoolEndpoint, connection: UpstreamConnection | None, verdict: Verdict
     ) -> bool:
-        """Process the result of a connection attempt. Return True if it failed with `verdict`."""
-        if connection is not None and connection.alive(b"POST", 0.0):
+        """Process the result of a connection attempt, and return whether the endpoint failed.
+
+        `verdict` describes the failure, and applies only if `connection` is None or has closed.
+        """
+        if connection is not None and _is_still_open(connection):
             self.adopt(endpoint, connection)
         elif verdict.reason is Proof.NOT_TRIED:
+            # This machine could not even create the socket, so the endpoint is not to blame.
             self.pools.pause(self)
             if not self.is_open():
                 self._reject_waiting(CapacityLimit.LOCAL_SOCKETS)
@@ -515,10 +546,12 @@ class ExchangePool(ConnectionPool):
     def handle_failure(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
         """After a connection failure, try another endpoint, or fail the request if none is left."""
         exchange = endpoint.next_waiting()
-        failures = 0 if exchange is None else self.waiting.count_failure(exchange)
-        if exchange is not None and failures >= len(self.endpoints) and self.all_suspect():
-            self.waiting.take(exchange)
-            self.pools.handler.attempt_failed(exchange, REASON_FOR_PROOF[verdict.reason])
+        if exchange is not None:
+            failures = self.waiting.count_failure(exchange)
+            tried_every_endpoint = failures >= len(self.endpoints)
+            if tried_every_endpoint and self.all_suspect():
+                self.waiting.take(exchange)
+                self.pools.handler.attempt_failed(exchange, REASON_FOR_PROOF[verdict.reason])
         if self.waiting:
             self.dial()
 
@@ -562,7 +595,9 @@ class HostPool(ExchangePool):
 
     @property
     def limit(self) -> int:
-        if self.key is None:
+        """The maximum number of connections to the host."""
+        is_gateway_api = self.key is None  # hosts have a key, and URL pools have their own limit
+        if is_gateway_api:
             # Connections to the gateway's own API use two file descriptors in this process.
             # The callers' allowances are fractions of this number.
             return descriptors.auxiliary_file_limit()
@@ -588,6 +623,7 @@ class HostPool(ExchangePool):
         return bool(self.outstanding or self.is_open())
 
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
+        """Open a connection. Over TCP, the host always has to prove that it holds its key."""
         if self.address.startswith(UNIX):
             return await self.pools.dialer.dial_unix(self.address.removeprefix(UNIX))
         assert self.key is not None
@@ -599,12 +635,13 @@ class HostPool(ExchangePool):
 
     def adopt_if_room(self, connection: UpstreamConnection) -> bool:
         """Add a connection that was opened for a verification. Return False if the pool is full."""
-        room = self._endpoint.has_room()
-        if room:
+        has_room = self._endpoint.has_room()
+        if has_room:
             self.adopt(self._endpoint, connection)
-        return room
+        return has_room
 
     def enqueue(self, exchange: Exchange) -> None:
+        """Queue an exchange, or fail its attempt at once if the pool is retired."""
         if self._endpoint.retired:
             # A retired pool opens no connections, so the request would wait until its deadline.
             self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
@@ -617,6 +654,7 @@ class HostPool(ExchangePool):
             self.pools.forget_if_unused(self)
 
     def lost(self) -> None:
+        """Handle a closed connection, which may have been the last one of a retired pool."""
         if self._endpoint.retired:
             self.pools.forget_if_unused(self)
         else:
@@ -625,8 +663,9 @@ class HostPool(ExchangePool):
     def unanswered(
         self, endpoint: PoolEndpoint, connection: UpstreamConnection, now: float
     ) -> float:
+        """Health-check a host that is slow to respond, and return the time of the next check."""
         if self.address.startswith(UNIX):
-            return NEVER
+            return NEVER  # the gateway's own API is not health-checked
         if connection.exchange is not None:
             self.pools.handler.unanswered(connection.exchange, now)
         return endpoint.check_liveness(now)
@@ -638,6 +677,7 @@ class HostPool(ExchangePool):
     def opened(
         self, endpoint: PoolEndpoint, connection: UpstreamConnection | None, verdict: Verdict
     ) -> bool:
+        """Process a connection attempt, which may have been the last use of a retired pool."""
         failed = super().opened(endpoint, connection, verdict)
         self.pools.forget_if_unused(self)
         return failed
@@ -678,7 +718,7 @@ class HostPool(ExchangePool):
         return False
 
     def all_suspect(self) -> bool:
-        return True
+        return True  # a host has one endpoint, and this is asked only after it has failed
 
     def _clear_suspect(self) -> None:
         # If the host is still failing, the next attempt marks it as suspect again.
@@ -712,11 +752,13 @@ class HostPool(ExchangePool):
 
     def restrict(self, may_serve: Callable[[str], bool]) -> None:
         """Abort the requests of apps that the host may no longer serve."""
-        for app_id in [app_id for app_id in self.failures if not may_serve(app_id)]:
+        forbidden_apps = [app_id for app_id in self.failures if not may_serve(app_id)]
+        for app_id in forbidden_apps:
             del self.failures[app_id]
         streams = self.streams(self._endpoint)
-        served = {stream.app_id for stream in streams} | {queued.app_id for queued in self.waiting}
-        revoked = {app_id for app_id in served if app_id is not None and not may_serve(app_id)}
+        active_apps = {stream.app_id for stream in streams}  # None for an idle stream
+        active_apps |= {queued.app_id for queued in self.waiting}
+        revoked = {app_id for app_id in active_apps if app_id is not None and not may_serve(app_id)}
         if not revoked:
             return
         # Remove waiting requests first, so that none takes the slot of an aborted connection.
@@ -733,7 +775,9 @@ class HostPool(ExchangePool):
 def _buffer_limit(memory_mib: int | None) -> int:
     """Return how many bytes the HTTP/2 streams to hosts may buffer in each direction."""
     memory_limit = memory.limit() if memory_mib is None else memory_mib << 20
-    return _MAX_BUFFER_BYTES if memory_limit is None else min(_MAX_BUFFER_BYTES, memory_limit // 4)
+    if memory_limit is None:
+        return _MAX_BUFFER_BYTES
+    return min(_MAX_BUFFER_BYTES, memory_limit // 4)
 
 
 class Pools:
@@ -758,6 +802,7 @@ class Pools:
         self.max_connections = 0
         """The maximum total number of open connections to hosts and peers."""
         self.dialing = 0
+        """The number of connections that all pools are opening."""
         self.reconnect_seconds = (
             WORKER_RECONNECT_SECONDS if settings.processes.workers > 1 else RECONNECT_SECONDS
         )
@@ -777,6 +822,7 @@ class Pools:
         self._by_entry: dict[HostEntry, HostPool] = {}
         self._by_host: dict[str, list[HostPool]] = {}
         self._moving: set[str] = set()
+        """The IDs of the hosts for which `move_reads` is repeating."""
         self._tasks: set[asyncio.Task[None]] = set()
         self.configure(settings)
 
@@ -794,6 +840,7 @@ class Pools:
         self.idle = settings.upstream.idle_timeout
         self.limit = settings.upstream.max_connections_per_host
         self.probe_after = self.checker.probe_after = probe_after(settings)
+        # A host that takes longer than this to answer a health check is unresponsive.
         self.silence = settings.upstream.challenge_timeout
         self.url_check_interval = settings.upstream.url_check_interval
         self.url_ejection_time = settings.upstream.url_ejection_time
@@ -806,17 +853,21 @@ class Pools:
 
     def pool_for(self, host: HostEntry) -> HostPool:
         """Return the pool of a host. It is created on first use."""
-        pool_for = self._by_entry.get(host)
-        if pool_for is None:
+        pool = self._by_entry.get(host)
+        if pool is None:
             if host.url is not None:
                 assert self._url_pool is not None, "rules with URLs require a URL pool factory"
                 return self._url_pool(host)
-            pool_for = self._by_entry[host] = self.matching_pool(host)
-            pool_for.entries.append(host)
-        return pool_for
+            pool = self.matching_pool(host)
+            self._by_entry[host] = pool
+            pool.entries.append(host)
+        return pool
 
     def matching_pool(self, host: HostEntry) -> HostPool:
-        """Like `pool_for`, for an entry that is not in the routing table and is not cached."""
+        """Return the pool for a host's address, key and protocol, and create it if necessary.
+
+        Unlike `pool_for`, this does not cache `host`, which need not be in the routing table.
+        """
         host_pools = self._by_host.setdefault(host.host_id, [])
         pool = next((candidate for candidate in host_pools if candidate.serves(host)), None)
         if pool is None:
@@ -826,6 +877,7 @@ class Pools:
 
     def lost_hosts(self) -> list[str]:
         """Return the tunneled hosts that have gone silent, or have not reconnected in time."""
+        # A host's newest pool is last, and shows how the host connects now.
         return [
             host_id
             for host_id, pools in self._by_host.items()
@@ -834,13 +886,14 @@ class Pools:
 
     def make_room(self) -> bool:
         """Return whether another connection may be opened, closing an idle one if necessary."""
-        if self.handler.counters.upstream_connections + self.dialing < self.max_connections:
+        in_use = self.handler.counters.upstream_connections + self.dialing
+        if in_use < self.max_connections:
             return True
         while self.with_idle:
             endpoint = next(iter(self.with_idle))
             if endpoint.close_oldest():
                 return True
-            del self.with_idle[endpoint]
+            del self.with_idle[endpoint]  # it no longer has an idle connection
         return False
 
     def set_max_connections(self, max_connections: int) -> None:
@@ -876,6 +929,7 @@ class Pools:
             self.loop.call_later(_PAUSE_SECONDS, self._resume, pool)
 
     def _resume(self, pool: ExchangePool) -> None:
+        """End a pause, and let the pool open connections again when it is its turn."""
         pool.paused = False
         self.blocked_pools[pool] = None
         self.assign_free_slots()
@@ -883,9 +937,11 @@ class Pools:
     def update_host(self, host_id: str, current: HostEntry | None, abort: bool) -> None:
         """Apply a change to a host. `current` is None if the host gets no more requests.
 
-        Pools that no longer match the host are retired.
+        Pools that no longer match the host are retired. With `abort`, their requests in progress
+        are aborted too.
         """
         for pool in list(self._by_host.get(host_id, ())):
+            # The cached routing table entries describe the host as it was.
             for entry in pool.entries:
                 self._by_entry.pop(entry, None)
             pool.entries.clear()
@@ -905,7 +961,7 @@ class Pools:
     def forget_if_unused(self, pool: HostPool) -> None:
         """Remove a retired pool that is no longer in use."""
         if pool.retired and not pool.in_use:
-            # The host may have opened a tunnel in the meantime.
+            # Entries may have been cached since it was retired, for example if a tunnel opened.
             for entry in pool.entries:
                 self._by_entry.pop(entry, None)
             host_pools = self._by_host.get(pool.host_id, [])
@@ -929,6 +985,7 @@ class Pools:
             exchange = stream.unanswered
             if exchange is not None:
                 self.handler.run(exchange, self.handler.host_unresponsive)
+                # A request that could not be retried is still waiting on its stream.
                 remaining = remaining or stream.unanswered is not None
         return remaining
 
@@ -943,6 +1000,7 @@ class Pools:
             self._move_reads(host_id)
 
     def _move_reads(self, host_id: str) -> None:
+        """Retry the requests that wait in the host's retired pools, and repeat while any remain."""
         remaining = False
         for pool in list(self._by_host.get(host_id, ())):
             if pool.retired and self.retry_elsewhere(pool.streams(pool.endpoints[0])):
@@ -975,7 +1033,7 @@ class Pools:
         adopted = False
         try:
             await asyncio.sleep(_KEEPALIVE_CHECK_SECONDS)
-            if not connection.alive(b"POST", 0.0):
+            if not _is_still_open(connection):
                 return Verdict(Proof.NO_KEEPALIVE, NO_KEEPALIVE)
             for pool in self._by_host.get(host_id, ()):
                 # Keep the verified connection, so that the next request need not open one.
