@@ -1,4 +1,4 @@
-"""The composition root: lists the gateway's features and manages their lifecycle.
+"""The composition root: creates the gateway's features and manages their lifecycle.
 
 With one worker, this process serves traffic itself. With several, it supervises the worker
 processes.
@@ -6,16 +6,16 @@ processes.
 
 import logging
 from collections.abc import Sequence
-from functools import partial
 
-from smartgw.control.core import Core
+from smartgw.control.context import Context
+from smartgw.control.core import Core, Features
 from smartgw.control.feature import Feature
 from smartgw.control.handover import Takeover, open_listeners
-from smartgw.control.wiring import check_dependencies, create_features, wire
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.moves.feature import MovesFeature
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.certificates.probes.feature import ProbesFeature
+from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.feature import ChangesFeature
 from smartgw.features.credentials.feature import CredentialsFeature
 from smartgw.features.dashboard.feature import DashboardFeature
@@ -31,9 +31,10 @@ from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.features.models.feature import ModelsFeature
 from smartgw.features.remote.feature import RemoteFeature
 from smartgw.features.rollouts.feature import RolloutsFeature
-from smartgw.features.sign_in.feature import SignInFeature
+from smartgw.features.rollouts.writes import count_rollouts, pending_changes
+from smartgw.features.sign_in.feature import SignInFeature, end_sessions_of
 from smartgw.features.status.feature import StatusFeature
-from smartgw.features.tenants.feature import TenantsFeature
+from smartgw.features.tenants.feature import StoredTenancy, TenantsFeature
 from smartgw.features.traffic.feature import TrafficFeature
 from smartgw.features.webhooks.feature import WebhooksFeature
 from smartgw.proxy.worker.drain import DrainStep
@@ -42,64 +43,116 @@ from smartgw.state import predecessor
 from smartgw.state.disk.folder import check_format
 from smartgw.state.kinds import register_kinds
 from smartgw.transport.listeners import ListeningSocket
+from smartgw.transport.upstream.dialer import ChallengeFields
 
-FEATURES = (
-    wire(ClustersFeature),
-    # Keys come before the apps that require them, and apps before the hosts that serve them.
-    wire(DistributionFeature, TunnelsFeature),
-    wire(CredentialsFeature, TunnelsFeature, DistributionFeature),
-    wire(AppsFeature),
-    wire(HostsFeature),
-    wire(TunnelsFeature, HostsFeature),
-    wire(LabelsFeature, HostsFeature, TunnelsFeature),
-    wire(DnsFeature),
-    wire(DomainsFeature, DnsFeature),
-    wire(TenantsFeature, HostsFeature),
-    wire(RemoteFeature),
-    wire(MovesFeature),
-    wire(CertificatesFeature, DnsFeature),
-    wire(ListenersFeature),
-    wire(RolloutsFeature),
-    wire(ChangesFeature, DnsFeature, DomainsFeature, RolloutsFeature),
-    wire(ProbesFeature),
-    wire(ModelsFeature),
-    wire(StatusFeature, HostsFeature, DomainsFeature, CertificatesFeature, ProbesFeature),
-    wire(GatewaysFeature, TunnelsFeature, CertificatesFeature),
-    wire(TrafficFeature, HostsFeature),
-    wire(WebhooksFeature),
-    wire(SignInFeature, CredentialsFeature),
-    wire(DashboardFeature),
-)
-"""Each feature and the features that it receives, in the order in which their hooks are called.
-
-`control/context.py` lists what features provide in the other direction.
-"""
-
-_REQUIRED = (
-    # The core cannot work without clusters, apps, hosts and the shared settings.
+FEATURES: Sequence[type[Feature]] = (
     ClustersFeature,
+    DistributionFeature,
+    # Keys come before the apps that require them, and apps before the hosts that serve them.
+    CredentialsFeature,
     AppsFeature,
     HostsFeature,
-    ChangesFeature,
-    # These enforce what other gateways may have stored: suspensions, quotas (which count the
-    # changes in rollouts), model budgets and sign-in. No default could safely ignore that.
+    TunnelsFeature,
+    LabelsFeature,
+    DnsFeature,
+    DomainsFeature,
     TenantsFeature,
+    RemoteFeature,
+    MovesFeature,
+    CertificatesFeature,
+    ListenersFeature,
     RolloutsFeature,
+    ChangesFeature,
+    ProbesFeature,
     ModelsFeature,
+    StatusFeature,
+    GatewaysFeature,
+    TrafficFeature,
+    WebhooksFeature,
     SignInFeature,
+    DashboardFeature,
 )
+"""All features, in the order in which their hooks are called."""
 
 _log = logging.getLogger(__name__)
 
 
-def feature_classes() -> list[type[Feature]]:
-    """Return the classes of all features."""
-    return [wiring.feature for wiring in FEATURES]
+def create_features(context: Context) -> Features:
+    """Create the features, and pass each one what it needs from the others."""
+    # The core features, without which no gateway runs. They never receive an optional feature.
+    deletions = Deletions()
+    clusters = ClustersFeature(context)
+    apps = AppsFeature(context, deletions)
+    hosts = HostsFeature(
+        context,
+        deletions,
+        tenancy_of=StoredTenancy,
+        # A function, because hosts and tunnels need each other.
+        has_tunnels=lambda: tunnels.can_serve(),
+    )
+    tunnels: TunnelsFeature = TunnelsFeature(context, hosts)
+    distribution = DistributionFeature(context, tunnels)
+    credentials = CredentialsFeature(context, tunnels, distribution, end_sessions_of)
+    sign_in = SignInFeature(context, credentials)
+    dns = DnsFeature(context)
+    domains = DomainsFeature(context, dns)
+    tenants = TenantsFeature(context, hosts, pending_changes, count_rollouts)
+    rollouts = RolloutsFeature(context)
+    changes = ChangesFeature(context, deletions, dns, domains, rollouts)
+    models = ModelsFeature(context)
+    core = (
+        clusters,
+        apps,
+        hosts,
+        tunnels,
+        distribution,
+        credentials,
+        sign_in,
+        dns,
+        domains,
+        tenants,
+        rollouts,
+        changes,
+        models,
+    )
+
+    # The optional features, which the core reaches only through hooks and `Extensions`.
+    certificates = CertificatesFeature(context, dns)
+    probes = ProbesFeature(context)
+    optional = (
+        certificates,
+        probes,
+        LabelsFeature(context, hosts, tunnels),
+        RemoteFeature(context),
+        MovesFeature(context),
+        ListenersFeature(context),
+        StatusFeature(context, hosts, domains, certificates, probes),
+        GatewaysFeature(context, tunnels, certificates),
+        TrafficFeature(context, hosts, domains),
+        WebhooksFeature(context, models.budget_events),
+        DashboardFeature(context),
+    )
+
+    created: dict[type[Feature], Feature] = {
+        type(feature): feature for feature in (*core, *optional)
+    }
+    assert created.keys() == set(FEATURES), "FEATURES and create_features list different features"
+    return Features(
+        in_order=[created[cls] for cls in FEATURES],
+        apps=apps.registered,
+        clusters=clusters,
+        hosts=hosts.state,
+        challenge=ChallengeFields(hosts.notice_for, tunnels.keys_to_pin),
+        admission=tenants.admission,
+        verify_api_token=credentials.verify_api_token,
+        is_tenant_deleted=tenants.is_deleted,
+        must_keep_accepting=dns.must_keep_accepting,
+    )
 
 
 def load_kinds() -> None:
     """Register the record kinds of all features. Call it before reading or writing any record."""
-    register_kinds(kind for feature in feature_classes() for kind in feature.kinds)
+    register_kinds(kind for feature in FEATURES for kind in feature.kinds)
 
 
 class SmartGateway:
@@ -110,9 +163,6 @@ class SmartGateway:
         as_json: Whether workers log in JSON.
         require_ready: Whether a handover fails if it would replace a ready gateway with one that
             is not ready.
-
-    Raises:
-        MissingFeature: `FEATURES` lacks a feature that is needed.
     """
 
     def __init__(
@@ -123,8 +173,6 @@ class SmartGateway:
         as_json: bool = False,
         require_ready: bool = False,
     ) -> None:
-        remote = (RemoteFeature,) if settings.state.sources else ()
-        check_dependencies(FEATURES, (*_REQUIRED, *remote))
         load_kinds()
         self._settings = settings
         self._activated = activated
@@ -148,12 +196,11 @@ class SmartGateway:
         """
         if self._settings.state.dir is not None:
             check_format(self._settings.state.dir)
-        classes = feature_classes()
-        addresses = [address for cls in classes for address in cls.addresses(self._settings)]
+        addresses = [address for cls in FEATURES for address in cls.addresses(self._settings)]
         listeners, takeover = await open_listeners(self._settings, self._activated, addresses)
         try:
             core = self._core = Core(
-                self._settings, listeners, partial(create_features, FEATURES), as_json=self._as_json
+                self._settings, listeners, create_features, as_json=self._as_json
             )
             if takeover is not None:
                 with predecessor.running():

@@ -36,6 +36,10 @@ class ResponseRateLimiter:
         self._second = 0
         self._counts: dict[tuple[bytes, Hashable], int] = {}
 
+    def configure(self, rate: int) -> None:
+        """Change the limit per second."""
+        self.rate = rate
+
     def check(self, address: str, account: Hashable, now: float) -> RateVerdict:
         """Decide whether to send, truncate or drop a response to an address.
 

@@ -3,16 +3,15 @@
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 from infra.generate import rules_schema
 from infra.generate.formatting import block, literal, paragraphs, prose, table
-from smartgw.app import FEATURES, load_kinds
+from smartgw.app import create_features, load_kinds
 from smartgw.control.api.openapi import document
 from smartgw.control.core import Core
 from smartgw.control.handover import open_listeners
-from smartgw.control.wiring import create_features
 from smartgw.settings.model import settings_model
 
 Json = Mapping[str, Any]
@@ -56,7 +55,7 @@ def openapi(*, undocumented: bool = False) -> Json:
         settings = settings_model().model_validate(_SETTINGS)
         listeners, _ = await open_listeners(settings, (), ())
         try:
-            core = Core(settings, listeners, partial(create_features, FEATURES), as_json=False)
+            core = Core(settings, listeners, create_features, as_json=False)
             core.api.collect_routes()
             served = [
                 operation

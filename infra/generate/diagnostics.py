@@ -9,7 +9,7 @@ from typing import get_args
 
 from infra.generate import dashboard_help
 from infra.generate.formatting import table
-from smartgw.app import feature_classes
+from smartgw.app import FEATURES
 from smartgw.base.errors import ERROR_SPECS
 from smartgw.control.api.services import problem_types
 from smartgw.features.certificates.advice import FIXES
@@ -53,7 +53,7 @@ def problems() -> str:
     """Render the table of problems, with the first sentence of each runbook as its summary."""
     runbooks = dashboard_help.runbooks()
     rows = ["| Problem | Default severity | Summary |", "|---|---|---|"]
-    for problem in problem_types(feature_classes()):
+    for problem in problem_types(FEATURES):
         summary = re.split(r"(?<=\.)\s", runbooks.get(problem.id, ""))[0].replace("\n", " ")
         rows.append(f"| [`{problem.id}`](#{problem.id}) | {problem.severity} | {summary} |")
     return "\n".join(rows)

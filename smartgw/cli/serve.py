@@ -103,16 +103,12 @@ async def _serve(
         OSError: A listener or file cannot be opened.
     """
     from smartgw.app import SmartGateway
-    from smartgw.control.wiring import MissingFeature
 
     cancel_on_signal()
     rate_limit_loop_errors(_log)
-    try:
-        gateway = SmartGateway(
-            settings, activated=inherited_sockets, as_json=as_json, require_ready=require_ready
-        )
-    except MissingFeature as error:
-        raise CommandError(f"cannot start: {error}") from None
+    gateway = SmartGateway(
+        settings, activated=inherited_sockets, as_json=as_json, require_ready=require_ready
+    )
     tasks: set[asyncio.Task[None]] = set()
 
     reload_requested = asyncio.Event()

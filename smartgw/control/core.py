@@ -1,19 +1,22 @@
-"""Creates, starts and stops the core services, which are independent of any feature."""
+"""Creates, starts and stops the services that features use."""
 
 import asyncio
 import logging
 import os
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from smartgw.base.secrets import SECRETS
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
+from smartgw.control.api.operations import Admission
 from smartgw.control.api.server import ApiListeners
 from smartgw.control.context import Context
 from smartgw.control.credential_use import CredentialUse
+from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
 from smartgw.control.handover import Handover, Takeover
 from smartgw.control.health.changes import ChangeFeed
@@ -22,11 +25,13 @@ from smartgw.control.health.nats_monitor import NatsMonitor
 from smartgw.control.limit_table import open_limit_table
 from smartgw.control.monitor import HealthMonitor
 from smartgw.control.readiness import ReadinessTracker
+from smartgw.control.services import AppLookup, ClusterSource, HostSource
 from smartgw.control.settings import SettingsResolver
 from smartgw.control.status import GatewayHealth
 from smartgw.control.sync.acks import AckTracker
 from smartgw.control.sync.applier import ChangeApplier
 from smartgw.control.workers.data_plane import create_data_plane
+from smartgw.proxy.auth.jwt import Caller, CredentialRefusal
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.data_plane import ProcessConfig, own_endpoints
 from smartgw.proxy.worker.drain import DrainController, DrainStep
@@ -36,11 +41,29 @@ from smartgw.settings.values import split_host_port
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.service import SharedState, reserved_names
 from smartgw.state.settings import SETTINGS_KEY, stored_settings
+from smartgw.telemetry.detect_runtime import detect_runtime
 from smartgw.transport.listeners import Listeners, refuse_clients
+from smartgw.transport.upstream.dialer import ChallengeFields
 from smartgw_hosts.tasks import cancel_and_wait
 
 _REFUSE_DELAY_SECONDS = 0.5
 _log = logging.getLogger("smartgw.app")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Features:
+    """The features of a gateway, and what `Core` needs from the core features among them."""
+
+    in_order: Sequence[Feature]
+    """All features, in the order in which their hooks are called."""
+    apps: AppLookup
+    clusters: ClusterSource
+    hosts: HostSource
+    challenge: ChallengeFields
+    admission: Admission
+    verify_api_token: Callable[[str], Caller | CredentialRefusal]
+    is_tenant_deleted: Callable[[str], bool]
+    must_keep_accepting: Callable[[], bool]
 
 
 class Core(Context):
@@ -48,7 +71,7 @@ class Core(Context):
 
     Args:
         listeners: The listening sockets, which `stop` closes.
-        create_features: Returns the features, in the order in which their hooks are called.
+        create_features: Called once the services that do not depend on features exist.
         as_json: Whether workers log in JSON.
     """
 
@@ -58,11 +81,10 @@ class Core(Context):
         self,
         settings: Settings,
         listeners: Listeners,
-        create_features: Callable[[Context], Sequence[Feature]],
+        create_features: Callable[[Context], Features],
         *,
         as_json: bool,
     ) -> None:
-        super().__init__()
         self.settings = settings
         self.listeners = listeners
         self.started_at = time.time()
@@ -77,11 +99,17 @@ class Core(Context):
         self._reloader: asyncio.Task[None] | None = None
         self.reloaded = asyncio.Event()
         self.reloaded.set()
-        self.drain = DrainController(settings.processes, self._drain_step, self._connections)
+        self._create_basic_services(settings)
+        features = create_features(self)
+        self.features = features.in_order
+        self.extensions = Extensions(runtime=detect_runtime())
+        for feature in self.features:
+            feature.extend(self.extensions)
+        self._create_dependent_services(settings, features)
+
+    def _create_basic_services(self, settings: Settings) -> None:
+        """Create the services that the constructors of features can use."""
         self.credential_use = CredentialUse(self)
-        self.credentials = Credentials(
-            settings.auth, Operator(), partial(load_gateway_identity, settings)
-        )
         self.audit = Audit(
             settings.log.audit, settings.gateway, settings.cluster, on_change=self.changes.record
         )
@@ -96,6 +124,7 @@ class Core(Context):
                 create_nats=partial(self.connect, "state"),
                 on_change=self.applier.apply,
                 on_loaded=self.readiness.update,
+                is_disk_full=lambda: self.extensions.is_disk_full(),
             )
             self.store = self.shared.store
         self.heartbeat = Heartbeat(
@@ -107,9 +136,34 @@ class Core(Context):
             revision=lambda: self.state.revision,
         )
         self.acks = AckTracker(self.heartbeat, self.applier, self.store, settings.state.bucket)
-        self.health = GatewayHealth(self, self.readiness, self.credentials.findings)
-        self.monitor = HealthMonitor(self, self.health)
-        self.api = Api(self)
+        self.health = GatewayHealth(self, self.readiness, lambda: self.credentials.findings())
+        self.monitor = HealthMonitor(self, self.health, lambda: self.extensions.runtime)
+
+    def _create_dependent_services(self, settings: Settings, features: Features) -> None:
+        """Create the services that are built from what the features provide."""
+        self.apps = features.apps
+        self.clusters = features.clusters
+        self.hosts = features.hosts
+        self._challenge = features.challenge
+        remote_mode = self.extensions.remote_mode
+        if remote_mode is not None:
+            self.shared = remote_mode.state
+        self.drain = DrainController(
+            settings.processes, self._drain_step, self._connections, features.must_keep_accepting
+        )
+        self.credentials = Credentials(
+            settings.auth,
+            Operator(),
+            partial(load_gateway_identity, settings),
+            verify_api_token=features.verify_api_token,
+            is_tenant_deleted=features.is_tenant_deleted,
+        )
+        self.api = Api(
+            self,
+            admission=features.admission,
+            authenticate_gateway=self.extensions.remote_gateways.authenticate,
+            is_served=None if remote_mode is None else remote_mode.is_served,
+        )
         self.api_listeners = ApiListeners(
             self.api,
             self.credentials.operator,
@@ -117,8 +171,7 @@ class Core(Context):
             state=settings.state.dir,
             timeouts=settings.timeouts,
         )
-        self.handover = Handover(self, self.api_listeners, lambda: self.features)
-        self.features = create_features(self)
+        self.handover = Handover(self, self.api_listeners, self.features)
         self.api.collect_routes()
 
     async def load(self, takeover: Takeover | None) -> None:
@@ -137,13 +190,19 @@ class Core(Context):
             limit_table=self.handover.limit_table,
         )
         plane = self.data_plane = create_data_plane(
-            self.settings, self.listeners.public, process, api, as_json=self._as_json
+            self.settings,
+            self.listeners.public,
+            process,
+            api,
+            challenge=self._challenge,
+            as_json=self._as_json,
         )
         self._has_plane = True
         plane.handlers.handle(topics.ISSUER_KEYS, lambda key: self.credentials.issuer_keys(*key))
         plane.local.start()
         # Both processes in a handover have the same name, so only the serving process reports.
-        self.heartbeat.reporting = takeover is None
+        if takeover is not None:
+            self.heartbeat.stop_reporting()
 
     async def restore_state(self) -> None:
         """Apply the shared state that is cached on disk."""
@@ -160,7 +219,7 @@ class Core(Context):
         self.credential_use.start()
         await self.data_plane.start()
         self.monitor.start()
-        self.heartbeat.queries.handler = self.api.relay.answer
+        self.heartbeat.queries.start(self.api.relay.answer)
 
     async def reload(self, machine: Settings) -> None:
         """Apply the machine's reloaded file, and retry rejected changes."""

@@ -34,7 +34,7 @@ class Observation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventSource:
-    """A group of event types named `NAME.STATE`. Add it to `Context.event_sources`.
+    """A group of event types named `NAME.STATE`. Pass it to `WebhooksFeature` in `app.py`.
 
     Attributes:
         final_state: Reported when a subject is no longer observed. If empty, nothing is reported.

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from smartgw.control.api.operations import AccessGuard, BoundOperation
+    from smartgw.control.extensions import Extensions
     from smartgw.control.handover import Takeover
     from smartgw.settings.core import Settings
     from smartgw.state.config_state import ConfigState, StateDiff
@@ -27,9 +28,10 @@ class Feature:
     Every member has a default, so a feature defines only what it needs. The gateway calls each
     hook on all features in the order of `app.FEATURES`, and `stop` in reverse order.
 
-    The constructor receives the context, followed by the features that its entry in `app.FEATURES`
-    names. It creates objects and registers callbacks. It must not start anything, because the data
-    plane does not exist until `load`.
+    `app.create_features` passes the constructor the context, followed by whatever else the feature
+    needs. The constructor creates objects and registers callbacks. It must not start anything,
+    because some services of the context are built from the features, and the data plane does not
+    exist until `load`.
     """
 
     kinds: ClassVar[Sequence[Kind[Any]]] = ()
@@ -58,6 +60,9 @@ class Feature:
     def addresses(cls, settings: "Settings") -> Sequence[str]:
         """Return the addresses at which the feature listens on both UDP and TCP."""
         return ()
+
+    def extend(self, extensions: "Extensions") -> None:
+        """Fill in the extension points that an optional feature provides. Runs before `routes`."""
 
     # ---- API ----
 
@@ -134,6 +139,10 @@ class Feature:
 
     def handover_state(self) -> Mapping[str, Any]:
         """Return JSON fields for the next process, which finds them in `Takeover.state`."""
+        return {}
+
+    def handover_sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Receive the next process's `Takeover.sync`, and return the JSON fields of the reply."""
         return {}
 
     def expect_takeover(self) -> None:

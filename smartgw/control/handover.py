@@ -16,7 +16,7 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -161,7 +161,7 @@ class HandoverServer:
         # wait.
         command = await _read_exactly(peer, len(_TAKE))
         if command == _SYNC:
-            answer = self._gateway.on_sync(await _receive(peer))
+            answer = self._gateway.sync(await _receive(peer))
             # If this process stalled, the new process has stopped waiting for the reply and sent
             # `take`.
             with contextlib.suppress(OSError):
@@ -312,6 +312,7 @@ class HandoverHooks(Protocol):
     """How a `Feature` takes part in a handover."""
 
     def handover_state(self) -> Mapping[str, Any]: ...
+    def handover_sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]: ...
     def expect_takeover(self) -> None: ...
     async def take_over(self, takeover: Takeover) -> None: ...
     async def release_sockets(self) -> None: ...
@@ -322,7 +323,6 @@ class Handover:
     """Takes over from the previous gateway process, and hands over to the next.
 
     Attributes:
-        on_sync: Handles the next process's `Takeover.sync`. A feature may replace it.
         limit_table: The descriptor of this gateway's `SharedTable`, for the next process.
     """
 
@@ -330,9 +330,8 @@ class Handover:
         self,
         context: ApiServices,
         api_listeners: "ApiListeners",
-        features: Callable[[], Sequence[HandoverHooks]],
+        features: Sequence[HandoverHooks],
     ) -> None:
-        self.on_sync: Callable[[Mapping[str, Any]], Mapping[str, Any]] = lambda request: {}
         self.limit_table: int | None = None
         self._context = context
         self._features = features
@@ -346,21 +345,20 @@ class Handover:
             HandoverFailed: `require_ready` is true, and only the running gateway is ready.
         """
         context = self._context
-        for feature in self._features():
+        for feature in self._features:
             feature.expect_takeover()
         await context.readiness.wait_for(takeover.hosts)
         # The previous process must not stop while one of our workers is being replaced.
         await context.data_plane.wait_started()
         if require_ready and takeover.state.get("ready"):
             await self._wait_until_ready()
-        for feature in self._features():
+        for feature in self._features:
             await feature.take_over(takeover)
         context.data_plane.local.proxy.limits.selector.take_over()
         await context.data_plane.run_drain_step(DrainStep.RESUME)
         await self._api_listeners.open_internal(context.listeners.internal.socket)
         await takeover.take()
-        context.heartbeat.reporting = True
-        context.heartbeat.report_now()
+        context.heartbeat.start_reporting()
 
     async def _wait_until_ready(self) -> None:
         readiness = self._context.readiness
@@ -386,11 +384,18 @@ class Handover:
 
     def state(self) -> Mapping[str, Any]:
         """Return the ids of the healthy hosts, the readiness, and the fields that features add."""
-        readiness = self._context.readiness
-        state = {"hosts": readiness.hosts.routed(), "ready": readiness.ready}
-        for feature in self._features():
+        context = self._context
+        state = {"hosts": context.hosts.routed(), "ready": context.readiness.ready}
+        for feature in self._features:
             state.update(feature.handover_state())
         return state
+
+    def sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the features' reply to the next process's `Takeover.sync`."""
+        reply: dict[str, Any] = {}
+        for feature in self._features:
+            reply.update(feature.handover_sync(request))
+        return reply
 
     def handover_aborted(self) -> None:
         """Restore the operator token file, which the new process may have replaced."""
@@ -399,11 +404,11 @@ class Handover:
     async def release_sockets(self) -> None:
         """Stop accepting connections, because the next process has taken over."""
         context = self._context
-        context.heartbeat.reporting = False
+        context.heartbeat.stop_reporting()
         await context.drain.begin(wait=False, final=True, replaced=True)
         # Do this first, or load balancers would see "not ready" while a slow feature is stopping.
         await self._api_listeners.close_internal()
-        for feature in self._features():
+        for feature in self._features:
             await feature.release_sockets()
         # This process may drain for minutes. If the next process dies in the meantime, a socket
         # left open here would prevent any gateway from starting.
@@ -412,7 +417,7 @@ class Handover:
 
     async def release_files(self) -> None:
         """Release the persistent files to the next process."""
-        for feature in self._features():
+        for feature in self._features:
             await feature.release_files()
         await self._context.shared.hand_over()
 

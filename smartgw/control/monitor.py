@@ -19,9 +19,9 @@ from smartgw.control.health.problems import LOGS_DROPPED
 from smartgw.control.services import Services
 from smartgw.control.status import GatewayHealth
 from smartgw.proxy.worker.topics import BUSY_HOST_CAUSES
-from smartgw.telemetry.detect_runtime import detect_runtime
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw.telemetry.recent_requests import FinishedRequest, RecentRequestLog
+from smartgw.telemetry.runtime import Runtime
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw_hosts.tasks import BackgroundService
 from smartgw_hosts.ticks import repeat
@@ -36,20 +36,24 @@ _log = logging.getLogger(__name__)
 class HealthMonitor(BackgroundService):
     """Tracks this gateway's problems and recent requests.
 
+    Args:
+        runtime: Returns what runs the gateway, which decides the commands in advice.
+
     Attributes:
         history: The active and recently resolved problems.
         requests: The most recent requests.
-        runtime: What runs the gateway, which decides the commands in advice.
         on_traffic: Callbacks that get each second's traffic counts, before `Feature.check`.
         tenant_findings: Callbacks that restate findings which span tenants for only some apps.
     """
 
-    def __init__(self, context: Services, health: GatewayHealth) -> None:
+    def __init__(
+        self, context: Services, health: GatewayHealth, runtime: Callable[[], Runtime]
+    ) -> None:
         self.history = ProblemHistory()
         self.requests = RecentRequestLog()
         self.on_traffic: list[Callable[[TrafficCounts], None]] = []
         self.tenant_findings: list[Callable[[Callable[[str], bool]], Iterable[Finding]]] = []
-        self.runtime = detect_runtime()
+        self._runtime = runtime
         self._context = context
         self._health = health
         self._events = context.changes.events
@@ -131,7 +135,7 @@ class HealthMonitor(BackgroundService):
 
     def _record(self, findings: list[Finding], wall_time: float) -> None:
         """Update the history, and log and report the problems that began or ended."""
-        problems = root_causes(findings, self._subject, self.runtime)
+        problems = root_causes(findings, self._subject, self._runtime())
         started, ended = self.history.update(problems, wall_time)
         for tracked in started:
             problem = tracked.problem

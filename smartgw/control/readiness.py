@@ -4,7 +4,6 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Protocol
 
 from smartgw.control.health import history
 from smartgw.control.health.heartbeat import gateway_subject
@@ -22,29 +21,13 @@ _SETTLE_MARGIN = 1.0
 _log = logging.getLogger("smartgw.app")
 
 
-class HostSource(Protocol):
-    """Supplies the hosts of the routing table."""
-
-    def routed(self) -> Sequence[str]:
-        """Return the ids of the announced hosts that the routing table knows to be healthy."""
-
-    def can_serve(self) -> bool:
-        """Return whether hosts cached before the restart can serve traffic without NATS."""
-
-    def missing(self) -> Sequence[str]:
-        """Return the reasons why no cached hosts can serve traffic."""
-
-
 class ReadinessTracker:
     """Decides whether the gateway is ready, and notifies the data plane when its table is complete.
 
     Attributes:
-        hosts: Set by the feature that discovers hosts.
         discovery_complete: NATS has been connected for a full heartbeat interval, so every live
             host has announced itself.
     """
-
-    hosts: HostSource
 
     def __init__(self, context: Services, findings: Callable[[], Iterable[Finding]]) -> None:
         self.discovery_complete = False
@@ -105,7 +88,7 @@ class ReadinessTracker:
     def _evaluate(self, problems: Sequence[Problem]) -> Readiness:
         context = self._context
         workers = context.data_plane.slots
-        known = self.discovery_complete or self.hosts.can_serve()
+        known = self.discovery_complete or context.hosts.can_serve()
         pending = self._pending()
         if known and not pending:
             pending = self._initial_wait.missing(context.data_plane.filling, time.monotonic())
@@ -115,7 +98,7 @@ class ReadinessTracker:
             known=known,
             connected=context.nats_client.connected,
             serving=not workers or any(worker.serving.is_set() for worker in workers),
-            without_table=self.hosts.missing(),
+            without_table=context.hosts.missing(),
             undecided=pending,
             problems=problems,
             state=context.shared.summary() | {"settled": self._is_state_settled()},
@@ -157,10 +140,10 @@ class ReadinessTracker:
             await asyncio.sleep(0.05)
 
     def _has_hosts(self, hosts: Collection[str]) -> bool:
-        if not hosts and self.hosts.can_serve():
+        if not hosts and self._context.hosts.can_serve():
             return True
         return (
             self.complete
             and all(feature.can_take_over() for feature in self._context.features)
-            and set(hosts) <= set(self.hosts.routed())
+            and set(hosts) <= set(self._context.hosts.routed())
         )

@@ -66,6 +66,29 @@ class AppLookup(Protocol):
         """Return the id of the app that owns a label or hostname, or None."""
 
 
+class HostSource(Protocol):
+    """Supplies the hosts of the routing table."""
+
+    def routed(self) -> Sequence[str]:
+        """Return the ids of the announced hosts that the routing table knows to be healthy."""
+
+    def can_serve(self) -> bool:
+        """Return whether hosts cached before the restart can serve traffic without NATS."""
+
+    def missing(self) -> Sequence[str]:
+        """Return the reasons why no cached hosts can serve traffic."""
+
+
+class ClusterSource(Protocol):
+    """Supplies the list of clusters."""
+
+    @property
+    def view(self) -> ClusterView: ...
+
+    def directory_age(self) -> float | None:
+        """Return the seconds since the list was confirmed at its origin, or None without a list."""
+
+
 class HealthHooks(Protocol):
     """How a `Feature` reports its health and readiness."""
 
@@ -91,21 +114,22 @@ class Services:
     nats: NatsMonitor
     nats_client: NatsClient
     """The NATS connection on which hosts announce themselves. See `connect` for others."""
-    shared: SyncedState
-    """The source of the shared state. On a remote gateway, a feature's constructor sets it."""
     store: JetStreamStore | None = None
     """The store for writing the shared state, or None on a remote gateway."""
     applier: ChangeApplier
     """Applies the shared state and acknowledges changes."""
-    view: ClusterView
-    """The current list of clusters."""
-    drain: DrainController
     heartbeat: Heartbeat
     """Exchanges reports and queries with the other gateways."""
     changes: ChangeFeed
     """The changes of all gateways, and the events of this gateway."""
+
+    # Available once all features have been created.
+    shared: SyncedState
+    """The source of the shared state."""
     apps: AppLookup
-    """Set by the feature that registers apps."""
+    clusters: ClusterSource
+    hosts: HostSource
+    drain: DrainController
 
     # Available once `Feature.load` is called.
     data_plane: DataPlane
@@ -124,6 +148,11 @@ class Services:
     def is_replaced(self) -> bool:
         """Whether the next process has taken over, so that this one only finishes its requests."""
         return self.drain.final and not self.heartbeat.reporting
+
+    @property
+    def view(self) -> ClusterView:
+        """The current list of clusters."""
+        return self.clusters.view
 
     @property
     def state(self) -> ConfigState:

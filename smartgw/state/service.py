@@ -178,6 +178,7 @@ class SharedState(SyncedState):
         create_nats: NatsFactory,
         on_change: OnChange,
         on_loaded: Callable[[], None],
+        is_disk_full: Callable[[], bool] = lambda: False,
     ) -> None:
         self._nats = create_nats(lambda connected: self.store.on_connection_change(connected))
         self.store = JetStreamStore(
@@ -189,6 +190,7 @@ class SharedState(SyncedState):
             reserved=reserved_names(settings),
             on_change=self._handle_change,
             on_loaded=on_loaded,
+            is_disk_full=is_disk_full,
         )
         self._on_change = on_change
         self._unsaved = asyncio.Event()

@@ -86,6 +86,7 @@ class JetStreamStore:
         reconcile: The interval in seconds between full reads of the bucket.
         on_change: See `StateCache`.
         on_loaded: See `StateCache`.
+        is_disk_full: Returns whether a full disk explains a failed write.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class JetStreamStore:
         reserved: Reserved,
         on_change: OnChange,
         on_loaded: Callable[[], None] = lambda: None,
+        is_disk_full: Callable[[], bool] = lambda: False,
     ) -> None:
         self.reserved = reserved
         self.checks: list[ChangeCheck] = []
@@ -126,7 +128,7 @@ class JetStreamStore:
         self._tenants = TenantQueue()
         self._write_error = ""
         self._has_probe_failed = self._is_storage_suspect = False
-        self.is_disk_full: Callable[[], bool] = lambda: False
+        self._is_disk_full = is_disk_full
         self._counters = dict.fromkeys(("conflicts", "write_failures"), 0)
 
     def restore(self, state: ConfigState, saved_at: float) -> None:
@@ -342,7 +344,7 @@ class JetStreamStore:
             # restored.
             self._write_error = "" if self._follower.needs_restore else reason
             self._is_storage_suspect |= progress.sent or isinstance(error, JetStreamError)
-            if self.is_disk_full():  # NATS only times out
+            if self._is_disk_full():  # NATS only times out
                 reason = f"the gateway's disk is full ({reason})"
             raise StateUnavailable(reason, sent=progress.sent) from None
         self._write_error = ""

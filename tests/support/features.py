@@ -5,6 +5,25 @@ from typing import TypeVar
 
 F = TypeVar("F")
 
+CORE_FEATURES = frozenset(
+    (
+        "AppsFeature",
+        "ChangesFeature",
+        "ClustersFeature",
+        "CredentialsFeature",
+        "DistributionFeature",
+        "DnsFeature",
+        "DomainsFeature",
+        "HostsFeature",
+        "ModelsFeature",
+        "RolloutsFeature",
+        "SignInFeature",
+        "TenantsFeature",
+        "TunnelsFeature",
+    )
+)
+"""The features without which no gateway runs. All others are tested as optional."""
+
 
 def find_feature(features: Iterable[object], cls: type[F]) -> F:
     """Return the instance of a feature."""

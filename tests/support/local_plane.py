@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from smartgw.app import feature_classes
+from smartgw.app import FEATURES
 from smartgw.control.tenants.records import Tenant
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
@@ -62,7 +62,7 @@ async def until(condition: Callable[[], object]) -> None:
 def data_plane(settings: Settings, listener: socket.socket) -> DataPlane:
     """Return a data plane in this process, with all features and one HTTP listener."""
     listeners = [ListeningSocket(HTTP, "", listener)]
-    modules = tuple(feature.data for feature in feature_classes() if feature.data)
+    modules = tuple(feature.data for feature in FEATURES if feature.data)
     return DataPlane(settings, listeners, ProcessConfig(modules=modules))
 
 

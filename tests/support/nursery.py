@@ -27,6 +27,7 @@ from tests.support.paths import REPO
 _SYS_PIDFD_OPEN = 434
 _PRELOADED = (
     "uvloop",
+    "smartgw.app",
     "smartgw.cli.config",
     "smartgw.cli.host.main",
     "smartgw.cli.main",
@@ -190,10 +191,8 @@ def main() -> None:
     from smartgw.base.build import native
 
     native.install()
-    from smartgw.app import feature_classes
     from tests.support import forks
 
-    feature_classes()
     for module in _PRELOADED:
         importlib.import_module(module)
     if measuring_coverage():

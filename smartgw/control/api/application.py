@@ -63,30 +63,39 @@ OPENAPI_OPERATION = Operation(
 class Api:
     """Builds the aiohttp applications for both listeners from the core and feature routes.
 
+    Args:
+        admission, authenticate_gateway: See `AccessGuard`.
+        is_served: Returns whether a listener serves an operation. Its second argument is True for
+            the internal listener. With None, the API is not restricted.
+
     Attributes:
         routes: The operations of the core and of all features.
-        admission, authenticate_gateway: See `AccessGuard`. Features may replace them.
-        is_served: Returns whether a listener serves an operation. Its second argument is True for
-            the internal listener. A feature may replace it to restrict the API.
     """
 
-    def __init__(self, context: ApiServices) -> None:
+    def __init__(
+        self,
+        context: ApiServices,
+        *,
+        admission: Admission,
+        authenticate_gateway: Authenticator,
+        is_served: Callable[[Operation, bool], bool] | None = None,
+    ) -> None:
         self._context = context
         self._rates = ServiceRates(lambda: context.settings.rate_limits)
-        self.admission = Admission()
-        self.authenticate_gateway: Authenticator = lambda request: None
+        self.admission = admission
+        self._authenticate_gateway = authenticate_gateway
         self.metering = DnsQuota(
             lambda: context.data_plane.local.proxy.limits.meter,
             lambda: context.settings.rate_limits,
             self._rates,
         )
         self.relay = Relay(context)
-        self.is_served: Callable[[Operation, bool], bool] = lambda operation, internal: True
+        self._is_served = is_served or (lambda operation, internal: True)
         self._waits = WriteWaiter(context, context.audit)
         self.routes: tuple[BoundOperation, ...] = ()
 
     def collect_routes(self) -> None:
-        """Populate `routes`. Call this after all features have been created."""
+        """Populate `routes`. Call this once `context.api` is set, because features use it."""
         context = self._context
         groups: Sequence[Endpoints | ApiHooks] = (
             HealthApi(context),
@@ -122,7 +131,7 @@ class Api:
                 if operation.internal
                 else control or operation.current_access is not Access.SERVICE
             )
-            and self.is_served(operation, internal)
+            and self._is_served(operation, internal)
         ]
         return _with_openapi(served, self._context.features, internal=internal)
 
@@ -159,7 +168,7 @@ class Api:
             self._rates,
             internal=internal,
             admission=self.admission,
-            authenticate_gateway=self.authenticate_gateway,
+            authenticate_gateway=self._authenticate_gateway,
         )
 
 

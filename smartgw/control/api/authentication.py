@@ -336,7 +336,7 @@ class Credentials:
 
     `operator` holds the operator token, which is accepted as a service on the internal listener.
     `identity` returns the key that signs dashboard tokens, or None. `refused` counts rejections by
-    reason. Features replace `verify_api_token` and `is_tenant_deleted`.
+    reason. `verify_api_token` and `is_tenant_deleted` consult the shared state.
     """
 
     def __init__(
@@ -344,12 +344,15 @@ class Credentials:
         auth: AuthConfig,
         operator: Operator,
         identity: Callable[[], Identity | None] = lambda: None,
+        *,
+        verify_api_token: Callable[[str], Caller | CredentialRefusal] = lambda _: (
+            CredentialRefusal.UNKNOWN_KEY
+        ),
+        is_tenant_deleted: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self.operator = operator
-        self.verify_api_token: Callable[[str], Caller | CredentialRefusal] = lambda _: (
-            CredentialRefusal.UNKNOWN_KEY
-        )
-        self.is_tenant_deleted: Callable[[str], bool] = lambda _: False
+        self.verify_api_token = verify_api_token
+        self.is_tenant_deleted = is_tenant_deleted
         self._identity = identity
         self.refused: Counter[CredentialRefusal] = Counter(
             {reason: 0 for reason in CredentialRefusal}

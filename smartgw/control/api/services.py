@@ -55,11 +55,13 @@ class ApiServices(Services):
 
     features: Sequence[ApiHooks] = ()
     audit: Audit
-    credentials: Credentials
     readiness: ReadinessTracker
     health: GatewayHealth
     monitor: HealthMonitor
     acks: AckTracker
+
+    # Available once all features have been created.
+    credentials: Credentials
 
 
 def problem_types(features: Iterable[ApiHooks | type[ApiHooks]]) -> list[ProblemType]:

@@ -108,23 +108,27 @@ class ChangeFeed:
     Attributes:
         events: The event log, which also gets an entry for each change.
         publish: Called with the JSON of each change made on this gateway.
-        retain: Called with each change of any gateway, and its size in bytes.
+        on_change: Callbacks that get each change of any gateway, and its size in bytes.
     """
 
     def __init__(self) -> None:
         self.events = EventLog()
         self.publish: Callable[[bytes], None] = lambda data: None
-        self.retain: Callable[[ReportedChange, int], None] = lambda change, size: None
+        self.on_change: list[Callable[[ReportedChange, int], None]] = []
 
     def record(self, change: ReportedChange) -> None:
         """Record and publish a change made on this gateway."""
         data = change.encode()
-        self.retain(ReportedChange.model_validate_json(data), len(data))
+        self._notify(ReportedChange.model_validate_json(data), len(data))
         self.events.record(EventKind.CHANGE, change.subject, f"{change.action} by {change.author}")
         self.publish(data)
 
     def record_remote(self, change: ReportedChange, size: int) -> None:
         """Record a change made on another gateway. `size` is the message size in bytes."""
-        self.retain(change, size)
+        self._notify(change, size)
         description = f"{change.action} by {change.author} at {change.gateway}"
         self.events.record(EventKind.REPLICATED_CHANGE, change.subject, description)
+
+    def _notify(self, change: ReportedChange, size: int) -> None:
+        for callback in self.on_change:
+            callback(change, size)

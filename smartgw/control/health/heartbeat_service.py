@@ -74,7 +74,7 @@ class Heartbeat:
         self.reporting = True
         self.reporters: list[Callable[[], Mapping[str, Any]]] = []
         self.on_report: list[Callable[[GatewayReport], None]] = []
-        self.unreachable: Mapping[str, Mapping[str, str]] = {}
+        self.unreachable: dict[str, Mapping[str, str]] = {}
         self.queries = GatewayQueries(
             cluster=settings.cluster,
             gateway=settings.gateway,
@@ -176,6 +176,15 @@ class Heartbeat:
             elif self.nats.connected:
                 self._due = now + HEARTBEAT_SECONDS
             self.report_now()
+
+    def start_reporting(self) -> None:
+        """Send reports from now on, because this process has taken over."""
+        self.reporting = True
+        self.report_now()
+
+    def stop_reporting(self) -> None:
+        """Send nothing more, because another process reports under this name."""
+        self.reporting = False
 
     def report_soon(self) -> None:
         """Send a report on the next `tick`."""

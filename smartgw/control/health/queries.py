@@ -76,7 +76,7 @@ class _PendingQuery:
 
 
 class GatewayQueries:
-    """Sends queries to other gateways, and answers their queries with `handler`.
+    """Sends queries to other gateways, and answers their queries once it is started.
 
     Args:
         publish: sends a NATS message, and returns False if NATS is disconnected.
@@ -93,7 +93,7 @@ class GatewayQueries:
         publish: Callable[[str, bytes], bool],
         keys_of: Callable[[str], Sequence[PublicKey] | None],
     ) -> None:
-        self.handler: Callable[[GatewayQuery], Awaitable[QueryAnswer]] | None = None
+        self._handler: Callable[[GatewayQuery], Awaitable[QueryAnswer]] | None = None
         self._name = f"{cluster}/{gateway}"
         self._subject = subject_of(cluster, gateway)
         self._bucket = bucket
@@ -103,9 +103,13 @@ class GatewayQueries:
         self._pending: dict[bytes, _PendingQuery] = {}
         self._running: set[asyncio.Task[None]] = set()
 
+    def start(self, handler: Callable[[GatewayQuery], Awaitable[QueryAnswer]]) -> None:
+        """Start answering queries with `handler`."""
+        self._handler = handler
+
     async def stop(self) -> None:
         """Stop answering queries."""
-        self.handler = None
+        self._handler = None
         await cancel_and_wait(*self._running)
 
     async def send(
@@ -166,10 +170,10 @@ class GatewayQueries:
             spawn(self._running, self._answer(query_id, query), name="gateway query")
 
     async def _answer(self, query_id: bytes, query: GatewayQuery) -> None:
-        if self.handler is None:
+        if self._handler is None:
             return
         try:
-            answer = await self.handler(query)
+            answer = await self._handler(query)
         except Exception:
             _log.exception("failed to handle the query %r from another gateway", query.operation)
             return

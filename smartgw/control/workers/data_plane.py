@@ -34,6 +34,7 @@ from smartgw.telemetry.counters import Counters, add, export_counters
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw.transport.listeners import ListeningSocket
+from smartgw.transport.upstream.dialer import ChallengeFields
 
 START_SECONDS = 60.0
 SCRAPE_SECONDS = 0.5
@@ -58,9 +59,13 @@ class DataPlane:
         listeners: Sequence[ListeningSocket],
         process: ProcessConfig,
         api: str | None = None,
+        *,
+        challenge: ChallengeFields | None = None,
     ) -> None:
         self.handlers = Handlers()
-        self.local = LocalDataPlane(settings, listeners, process, control=self.handlers, api=api)
+        self.local = LocalDataPlane(
+            settings, listeners, process, control=self.handlers, api=api, challenge=challenge
+        )
         self.slots: Sequence[WorkerSlot] = ()
 
     async def start(self) -> None:
@@ -203,9 +208,10 @@ class WorkerPool(DataPlane):
         process: ProcessConfig,
         api: str | None = None,
         *,
+        challenge: ChallengeFields | None = None,
         as_json: bool = False,
     ) -> None:
-        super().__init__(settings, listeners=(), process=process, api=api)
+        super().__init__(settings, listeners=(), process=process, api=api, challenge=challenge)
         self._state = PoolState(settings, api, process, listeners, as_json, self.handlers)
         self.slots = [WorkerSlot(n + 1, self._state) for n in range(settings.processes.workers)]
         self._ticks: asyncio.Task[None] | None = None
@@ -400,9 +406,10 @@ def create_data_plane(
     process: ProcessConfig,
     api: str | None,
     *,
+    challenge: ChallengeFields,
     as_json: bool,
 ) -> DataPlane:
     """Return the data plane for `processes.workers`. With `as_json`, workers log in JSON."""
     if settings.processes.workers > 1:
-        return WorkerPool(settings, listeners, process, api, as_json=as_json)
-    return DataPlane(settings, listeners, process, api)
+        return WorkerPool(settings, listeners, process, api, challenge=challenge, as_json=as_json)
+    return DataPlane(settings, listeners, process, api, challenge=challenge)

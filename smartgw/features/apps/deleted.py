@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from operator import attrgetter
-from typing import Annotated, Final
+from typing import Annotated, Final, Protocol
 
 from smartgw.base.codec import OPTIONAL
 from smartgw.control.api.models import AppId, Id
@@ -180,3 +180,13 @@ DELETED_APP_KIND: Final = LinkedKind(
     implied=_implied,
     is_part=True,
 )
+
+
+class AppDeletions(Protocol):
+    """Finds the records that depend on an app."""
+
+    async def prepare(self, desired: ConfigState) -> None:
+        """Build the index that `cascade` needs."""
+
+    def cascade(self, app_id: str, desired: ConfigState) -> StateChange:
+        """Return the records to delete with an app. Raises an error if it must stay."""

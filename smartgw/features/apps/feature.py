@@ -13,6 +13,7 @@ from smartgw.features.apps.api.apps import AppsApi
 from smartgw.features.apps.api.policies import PoliciesApi
 from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.catalog_checks import check_catalogs
+from smartgw.features.apps.deleted import AppDeletions
 from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.loading import check_loadable
 from smartgw.features.apps.monitor import BypassMonitor, RegisteredApps
@@ -58,9 +59,10 @@ class AppsFeature(Feature):
 
     problems = (APP_NOT_SERVED, CATALOG_BYPASSED, ROUTES_DIFFER)
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, deletions: AppDeletions) -> None:
         super().__init__(context)
-        context.apps = RegisteredApps(context)
+        self.registered = RegisteredApps(context)
+        self._deletions = deletions
         self._monitor = BypassMonitor(context)
         self._executor = TenantExecutor()
 
@@ -93,7 +95,7 @@ class AppsFeature(Feature):
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context
-        yield from AppsApi(context).routes()
+        yield from AppsApi(context, self._deletions).routes()
         yield from RulesApi(context).routes()
         yield from PoliciesApi(context).routes()
 

@@ -33,12 +33,16 @@ class ChangesFeature(Feature):
     )
 
     def __init__(
-        self, context: Context, dns: DnsFeature, domains: DomainsFeature, rollouts: RolloutsFeature
+        self,
+        context: Context,
+        deletions: Deletions,
+        dns: DnsFeature,
+        domains: DomainsFeature,
+        rollouts: RolloutsFeature,
     ) -> None:
         super().__init__(context)
         self.history = ChangeLog()
-        context.changes.retain = self.history.append
-        deletions = context.app_deletions = Deletions()
+        context.changes.on_change.append(self.history.append)
         self._apply = ApplyApi(context, deletions, dns.zones_api, domains, rollouts.api)
         if context.store is not None:
             context.store.checks.append(partial(check_settings, context.resolver))

@@ -13,7 +13,7 @@ from smartgw.features.credentials.keys.budget_groups import GROUPS, check_budget
 from smartgw.features.credentials.keys.budget_groups_api import BudgetGroupsApi
 from smartgw.features.credentials.keys.records import KEYS, KINDS
 from smartgw.features.credentials.settings import OidcConfig
-from smartgw.features.credentials.tokens.api import TokensApi
+from smartgw.features.credentials.tokens.api import EndAppSessions, TokensApi
 from smartgw.features.credentials.tokens.kinds import (
     TOKENS_KIND,
     check_app_limit,
@@ -29,7 +29,7 @@ from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, CredentialRefusal
 from smartgw.proxy.worker.topics import API_KEY_USED, API_KEYS, API_TOKEN_DIGESTS, BUDGET_GROUPS
 from smartgw.routing.access_policy import BudgetGroup
-from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 
 
 class CredentialsFeature(Feature):
@@ -57,7 +57,11 @@ class CredentialsFeature(Feature):
     )
 
     def __init__(
-        self, context: Context, tunnels: TunnelsFeature, distribution: DistributionFeature
+        self,
+        context: Context,
+        tunnels: TunnelsFeature,
+        distribution: DistributionFeature,
+        end_app_sessions: EndAppSessions,
     ) -> None:
         super().__init__(context)
         self._join_tokens = JoinTokensApi(context, tunnels.service, distribution.api)
@@ -65,7 +69,7 @@ class CredentialsFeature(Feature):
         self._grant_ids: frozenset[str] = frozenset()
         self._published: dict[str, tuple[str, ...]] = {}
         """The digests that the data planes have, by record key."""
-        context.credentials.verify_api_token = self._verify
+        self._end_app_sessions = end_app_sessions
 
     def routes(self) -> Iterable[BoundOperation]:
         sessions = SessionsApi(self.context, lambda: self.provider)
@@ -73,7 +77,7 @@ class CredentialsFeature(Feature):
             *KeysApi(self.context).routes(),
             *BudgetGroupsApi(self.context).routes(),
             *self._join_tokens.routes(),
-            *TokensApi(self.context).routes(),
+            *TokensApi(self.context, self._plan_sign_outs).routes(),
             *sessions.routes(),
         )
 
@@ -110,7 +114,11 @@ class CredentialsFeature(Feature):
         self.provider = None if config.issuer is None else OidcProvider(config, secret)
         self._grant_ids = grant_ids(config)
 
-    def _verify(self, token: str) -> Caller | CredentialRefusal:
+    def _plan_sign_outs(self, state: ConfigState, name: str, now: float) -> StateChange:
+        return {} if self.provider is None else self._end_app_sessions(state, name, now)
+
+    def verify_api_token(self, token: str) -> Caller | CredentialRefusal:
+        """Return the caller that an API token belongs to, or why the token is refused."""
         state = self.context.state
         # A remote gateway has a state but no store, and accepts no API tokens.
         if self.context.store is None:

@@ -378,7 +378,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
     ) -> dict[str, object]:
         """Return the fields of `CreatedJoinToken` that are shown only once."""
         if token.role == "gateway":
-            if (access := self._context.host_access) is None:
+            if (access := self._context.extensions.host_access) is None:
                 raise unavailable("gateways cannot be invited without the gateways feature")
             text = access.gateway_invitation(secret)
             forms = await self._distribution.command(access.own_urls())

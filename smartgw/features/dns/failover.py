@@ -71,8 +71,6 @@ class DnsFailover(BackgroundService):
                 store.requests, state.bucket, state.replicas, context.heartbeat.name, key="dns"
             )
             context.heartbeat.on_report.append(self._record)
-        if self._addresses:
-            context.drain.must_keep_accepting = self._may_be_cached
 
     def report(self) -> dict[str, Any]:
         """Return this gateway's fields of its `DnsReport`."""
@@ -207,8 +205,10 @@ class DnsFailover(BackgroundService):
 
     # ---- draining ----
 
-    def _may_be_cached(self) -> bool:
+    def may_be_cached(self) -> bool:
         """Return whether resolvers may still return this draining gateway's addresses."""
+        if not self._addresses:
+            return False
         now = time.monotonic()
         if self._drain_started is None:
             self._drain_started = now

@@ -71,6 +71,10 @@ class DnsFeature(Feature):
         self._shadows = ShadowMonitor()
         context.heartbeat.reporters.append(self._report)
 
+    def must_keep_accepting(self) -> bool:
+        """Return whether resolvers may still send new clients to this draining gateway."""
+        return self._failover.may_be_cached()
+
     def _report(self) -> Mapping[str, Any]:
         return {"dns": DnsReport(**self._failover.report())}
 

@@ -97,7 +97,7 @@ class Nameserver:
         before = self._settings.section(DnsConfig)
         dns = settings.section(DnsConfig)
         self._settings = settings
-        self.responder.rates.rate = dns.response_rate_limit
+        self.responder.rates.configure(dns.response_rate_limit)
         if dns.resolvers != before.resolvers:
             self.forwarder = _forwarder(dns)
 

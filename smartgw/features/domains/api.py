@@ -434,7 +434,7 @@ class Domains(Endpoints, tag="domains"):
         await watcher.check(key)
         # Anyone can claim a domain, so only the app that holds it may affect its certificate.
         if name_holder(store.state, domain) == app_id:
-            await self._gateway.statuses.recheck(domain)
+            await self._gateway.extensions.statuses.recheck(domain)
         return await self._read(call, domain, app_id)
 
     @endpoint(
@@ -508,7 +508,7 @@ class Domains(Endpoints, tag="domains"):
 
     def _status(self, claim: DomainClaim) -> Status:
         # A claim can be deleted while a page of the list is being collected.
-        return self._gateway.statuses.hostname(claim.domain, claim.app_id) or Status(
+        return self._gateway.extensions.statuses.hostname(claim.domain, claim.app_id) or Status(
             state=LiveState.DOWN,
             reason="removed",
             message="The domain was removed.",

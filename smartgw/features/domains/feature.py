@@ -43,7 +43,6 @@ class DomainsFeature(Feature):
         self._dns = dns
         self.running_watcher: DomainWatcher | None = None
         self.api = Domains(context, self.watcher, GatewayAddresses(self._resolve_targets))
-        context.explain_claims = self.api.explain
 
     def routes(self) -> Iterable[BoundOperation]:
         return (*self.api.routes(), *SharedTargetApi(self.context).routes())
@@ -74,7 +73,7 @@ class DomainsFeature(Feature):
         return [ip for ip in await self._resolver.addresses(name) if check_address(ip) is None]
 
     async def _reaches_gateways(self, domain: str) -> bool:
-        probe = self.context.reaches_gateways
+        probe = self.context.extensions.reaches_gateways
         return probe is not None and await probe(domain)
 
     def _shared_token(self, domain: str, app_id: str) -> str:

@@ -11,6 +11,7 @@ from typing import Any
 from smartgw.client.local_gateway import DIRECTORY_VARIABLE
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
+from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature, Tag
 from smartgw.control.health.heartbeat import gateway_subject
 from smartgw.control.health.problems import PROCESS_FAILING
@@ -65,7 +66,6 @@ class GatewaysFeature(Feature):
         # The supervisor sets this variable for the gateway that it runs.
         root = os.environ.get(DIRECTORY_VARIABLE)
         self._directory = MachineDirectory(Path(root)) if root else None
-        context.host_access = InstallationAccess(context, self._directory)
         self._gateways = GatewaysApi(context)
         self._nats_health = NatsHealth()
         self._membership_of = lru_cache(maxsize=1)(membership_of)
@@ -73,7 +73,12 @@ class GatewaysFeature(Feature):
         self._rotations = RotationService(context, tunnels.service.keys, certificates)
         if context.store is not None:
             context.store.checks.append(check_installation_names)
-            context.store.is_disk_full = lambda: bool(self._disk_fault())
+
+    def extend(self, extensions: Extensions) -> None:
+        extensions.host_access = InstallationAccess(self.context, self._directory)
+        extensions.is_disk_full = lambda: bool(self._disk_fault())
+        if self._directory is not None:
+            extensions.runtime = detect_runtime(str(self._directory.root))
 
     def routes(self) -> Iterable[BoundOperation]:
         yield from self._gateways.routes()
@@ -81,10 +86,6 @@ class GatewaysFeature(Feature):
         yield from JoinApi(self.context, self._directory).routes()
         yield from MachinesApi(self.context).routes()
         yield from RotationApi(self.context, self._rotations).routes()
-
-    async def load(self) -> None:
-        if self._directory is not None:
-            self.context.monitor.runtime = detect_runtime(str(self._directory.root))
 
     async def start(self) -> None:
         self._rotations.reencryption.start()

@@ -10,7 +10,14 @@ from pydantic import Field, ValidationError
 
 from smartgw.control.api.health import HealthApi
 from smartgw.control.api.models import MAX_PAGE, Id, Model, NextCursor, Page, PageSize, Time
-from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope, Reply, endpoint
+from smartgw.control.api.operations import (
+    ApiRequest,
+    BoundOperation,
+    Endpoints,
+    OperationScope,
+    Reply,
+    endpoint,
+)
 from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import bad_parameter, rfc3339, unknown
 from smartgw.control.context import Context
@@ -206,7 +213,10 @@ class GatewaysApi(Endpoints, tag="gateways"):
         self._status = HealthApi(context).status
         # Only the calls of the platform are sent on to other gateways.
         self._query = replace(self.operations["list_gateways"], scope=OperationScope.PLATFORM)
-        context.api.relay.register(self._query, self._summarize)
+
+    def routes(self) -> tuple[BoundOperation, ...]:
+        self._context.api.relay.register(self._query, self._summarize)
+        return super().routes()
 
     @endpoint("GET", "/api/v3/gateways", GatewayList, scope=OperationScope.TENANTS)
     async def list_gateways(self, call: ApiRequest, query: GatewayPage) -> Reply:

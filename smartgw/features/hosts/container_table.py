@@ -4,12 +4,23 @@ from collections import Counter
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.control.providers import Tenancy
 
 _RECORDS_PER_CONTAINER: Final = 4
 """Replaced containers stay listed for a while, so a quota allows this many records for each."""
 _MIN_RECORDS: Final = 100
 _TABLE_FULL: Final = "this gateway has no room for more containers; raise discovery.max_hosts"
+
+
+class Tenancy:
+    """The tenants of apps and their quotas at one moment. This base class has only one tenant."""
+
+    def tenant_of(self, app_id: str, granted: tuple[str, ...]) -> str:
+        """Return the tenant that an app's containers count toward, given their agent's patterns."""
+        return DEFAULT_TENANT
+
+    def max_containers(self, tenant: str) -> int | None:
+        """Return how many containers a tenant's quota allows, or None if it has no quota."""
+        return None
 
 
 class ContainerTable:

@@ -12,7 +12,7 @@ from itertools import count
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.features.hosts.container_table import ContainerTable
+from smartgw.features.hosts.container_table import ContainerTable, Tenancy
 from smartgw.features.hosts.containers import AgentContainers
 from smartgw.features.hosts.registry.anomalies import Duplicates
 from smartgw.features.hosts.registry.grants import Grant, partition_apps
@@ -90,6 +90,10 @@ class TunneledHosts:
         """For each host that has tunnels, the boot number of the process that gets its requests."""
         self.duplicates = Duplicates()
         self._takeovers = count(1)
+
+    def set_tenancy(self, tenancy: Tenancy) -> None:
+        """Apply the tenants and quotas of a new shared state."""
+        self.table.tenancy = tenancy
 
     def configure(self, retention: float, max_containers: int) -> None:
         """Change the limits that the constructor set."""

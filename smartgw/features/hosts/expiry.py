@@ -11,8 +11,7 @@ from typing import Final
 
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
-from smartgw.control.providers import AppDeletions
-from smartgw.features.apps.deleted import was_deleted, without_markers
+from smartgw.features.apps.deleted import AppDeletions, was_deleted, without_markers
 from smartgw.features.apps.queries import is_unconfigured
 from smartgw.features.apps.records import App, app_key, rules_key
 from smartgw.features.hosts.api.pin import PinApi
@@ -33,21 +32,25 @@ _log = logging.getLogger(__name__)
 class AppExpiry(BackgroundService):
     """Tracks for how long unconfigured apps have had no host. Times are monotonic seconds."""
 
-    def __init__(self, context: Context, pins: PinApi, known: KnownHosts) -> None:
+    def __init__(
+        self, context: Context, pins: PinApi, known: KnownHosts, deletions: AppDeletions
+    ) -> None:
         self._context = context
         self._pins = pins
         self._known = known
+        self._deletions = deletions
         self._idle_since: dict[str, float] = {}
         self._next_sweep = 0.0
 
-    def tick(self, deletions: AppDeletions, now: float) -> None:
+    def tick(self, now: float) -> None:
         """Start a sweep if one is due."""
         store = self._context.store
         if store is not None and now >= self._next_sweep and (not self._task or self._task.done()):
             self._next_sweep = now + SWEEP_SECONDS
-            self._task = asyncio.create_task(self._sweep(store, deletions, now), name="expire apps")
+            self._task = asyncio.create_task(self._sweep(store, now), name="expire apps")
 
-    async def _sweep(self, store: StateStore, deletions: AppDeletions, now: float) -> None:
+    async def _sweep(self, store: StateStore, now: float) -> None:
+        deletions = self._deletions
         idle = await asyncio.to_thread(_unconfigured_apps, store.state)
         if idle:
             idle.difference_update(*(host.apps for host in self._known.announced()))

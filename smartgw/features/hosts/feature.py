@@ -3,7 +3,7 @@
 import asyncio
 import math
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from smartgw.base import slices
@@ -12,6 +12,7 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.capacity import CounterWindow
 from smartgw.control.live_status import HOST_FAULTS, LiveState
+from smartgw.features.apps.deleted import AppDeletions
 from smartgw.features.apps.exposure import direct_access
 from smartgw.features.apps.queries import POLICY_CHANGED, REASSIGNED, changed_apps
 from smartgw.features.apps.records import POLICIES
@@ -20,6 +21,7 @@ from smartgw.features.hosts.api.enrollments import ENROLLMENTS_API
 from smartgw.features.hosts.api.hosts import HostsApi
 from smartgw.features.hosts.api.pin import PinApi
 from smartgw.features.hosts.cache import DiscoveryState, lag_findings
+from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.expiry import AppExpiry
 from smartgw.features.hosts.kinds import KINDS
@@ -97,12 +99,18 @@ class HostsFeature(Feature):
         TUNNELS_MISSING,
     )
 
-    def __init__(self, context: Context) -> None:
+    def __init__(
+        self,
+        context: Context,
+        deletions: AppDeletions,
+        *,
+        tenancy_of: Callable[[ConfigState], Tenancy],
+        has_tunnels: Callable[[], bool],
+    ) -> None:
         super().__init__(context)
         settings = context.settings
-        self.state = DiscoveryState(
-            settings, pool_settings(settings), lambda: context.has_tunnels()
-        )
+        self._tenancy_of = tenancy_of
+        self.state = DiscoveryState(settings, pool_settings(settings), has_tunnels)
         self.dialed = TunneledHosts(
             reconnect_timeout=RECONNECT_SECONDS,
             retention=settings.discovery.unhealthy_ttl,
@@ -114,7 +122,7 @@ class HostsFeature(Feature):
         self.registrar = Registrar(context, self._pins, self.dialed, self.trust)
         self.known.with_served_apps = self.registrar.for_display
         self.known.unsettled = self.registrar.unsettled
-        self._expiry = AppExpiry(context, self._pins, self.known)
+        self._expiry = AppExpiry(context, self._pins, self.known, deletions)
         self._cached: Iterable[KnownHost] = ()
         self.monitor = HostMonitor(settings.cluster, context.changes.events, own_release())
         self.siblings = SiblingRoutes(context, self.known, self.dialed)
@@ -125,7 +133,6 @@ class HostsFeature(Feature):
         self._confirmation: asyncio.Task[None] | None = None
         self._created_at = time.monotonic()
         self._confirmed_at: float | None = None
-        context.readiness.hosts = self.state
 
     def routes(self) -> Iterable[BoundOperation]:
         return (
@@ -150,7 +157,6 @@ class HostsFeature(Feature):
             on_update=self.known.apply_announced,
             degraded=context.nats.degraded,
         )
-        context.data_plane.local.pools.dialer.notice_for = self._notice_for
         self._cached = await self.state.load(context.data_plane.local.pools.dialer.hosts)
 
     async def start(self) -> None:
@@ -166,7 +172,7 @@ class HostsFeature(Feature):
         self.dialed.configure(settings.discovery.unhealthy_ttl, settings.discovery.max_hosts)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        self.dialed.table.tenancy = self.context.tenancy(state)
+        self.dialed.set_tenancy(self._tenancy_of(state))
         if changed_apps(changed) or changed.of(POLICIES):
             self.registrar.on_apps(changed.of(REASSIGNED) | changed.of(POLICY_CHANGED))
         if changed.of(DRAINS):
@@ -195,7 +201,8 @@ class HostsFeature(Feature):
             else:
                 self.known.suspect(host_id)
 
-    def _notice_for(self, host_id: str) -> str:
+    def notice_for(self, host_id: str) -> str:
+        """Return the notice of placements for a challenge that is about to be sent to a host."""
         self._awaiting_notice.discard(host_id)
         host, confirmed_at = self.state.pool.record(host_id), self._confirmed_at
         age = None if confirmed_at is None else math.ceil(time.monotonic() - confirmed_at)
@@ -245,7 +252,7 @@ class HostsFeature(Feature):
         assert discovery is not None, "not loaded"
         self.registrar.tick(now)
         await self.siblings.tick()
-        self._expiry.tick(context.app_deletions, now)
+        self._expiry.tick(now)
         keys = context.view.own_keys
         if keys != self._cluster_keys and self._cluster_keys:
             # Hosts without a join token learn about a key rotation only from challenges.
@@ -307,7 +314,7 @@ class HostsFeature(Feature):
 
     def _is_down_without_hosts(self, app_id: str) -> bool:
         """Return whether `app_down` covers an app's unavailable hosts in this cluster."""
-        status = self.context.statuses.app(app_id)
+        status = self.context.extensions.statuses.app(app_id)
         is_ours = self.context.apps.owner(app_id) not in self.context.view.peers
         return is_ours and status.state is LiveState.DOWN and status.reason in HOST_FAULTS
 

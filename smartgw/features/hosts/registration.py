@@ -474,7 +474,7 @@ class Registrar(BackgroundService):
 
     def _grantor(self, host_id: str) -> str:
         enrolled_id = split_host_id(host_id)[0]
-        token = self._context.token_of(enrolled_id)
+        token = self._trust.token_of(enrolled_id)
         return enrolled_id if token is None else token.token_id
 
     async def _records(self, batch: Mapping[str, HostRecord]) -> list[App]:
@@ -483,7 +483,7 @@ class Registrar(BackgroundService):
         outage: StateUnavailable | None = None
         for app_id, host in batch.items():
             is_container = bool(split_host_id(host.host_id)[1])
-            token = self._context.token_of(host.host_id)
+            token = self._trust.token_of(host.host_id)
             joined = self._dialed.agents if is_container else token and dict(token.hosts)
             owner = None
             if joined and outage is None:

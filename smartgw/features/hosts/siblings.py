@@ -65,7 +65,7 @@ class SiblingRoutes:
         cluster = self._context.view.own_cluster
         url = ""
         if cluster is not None and len(cluster.gateways) > 1:
-            access = self._context.host_access
+            access = self._context.extensions.host_access
             url = (access and access.peer_url()) or own_url(self._context.settings, cluster)
         await self._update_served()
         generation = self._context.state.generation

@@ -42,7 +42,7 @@ class ModelsFeature(Feature):
         self.spending = SpendingTracker(self.ledger)
         self.spending.on_change.append(self._publish_spending)
         self._budgeted_records: set[str] = set()
-        context.event_sources += (BudgetEvents(context, self.spending).source,)
+        self.budget_events = BudgetEvents(context, self.spending).source
         context.monitor.on_traffic.append(self._record)
         context.nats.buckets.append(BucketKind.USAGE.bucket(context.settings.state.bucket))
 

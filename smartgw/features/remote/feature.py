@@ -7,6 +7,7 @@ from aiohttp import web
 
 from smartgw.control.api.operations import BoundOperation, Operation
 from smartgw.control.context import Context
+from smartgw.control.extensions import Extensions, RemoteGateways, RemoteMode
 from smartgw.control.feature import Feature, PathParameter
 from smartgw.features.apps.queries import app_tenant
 from smartgw.features.credentials.remote.authentication import calling_gateway
@@ -36,7 +37,7 @@ def _is_served(operation: Operation, internal: bool) -> bool:
     return operation.tag in tags or (internal and operation.name == "list_gateways")
 
 
-class RemoteFeature(Feature):
+class RemoteFeature(Feature, RemoteGateways):
     """Remote gateways, which follow signed bundles instead of the shared state."""
 
     path_parameters = (PathParameter("gateway", "The ID of a gateway.", example="edge-1"),)
@@ -44,19 +45,19 @@ class RemoteFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._state: RemoteState | None = None
-        context.api.authenticate_gateway = self._authenticate
-        context.gateway_tenants = self._tenants_of
-        context.remote_gateways = self._registered
-        context.remote_keys = self._keys_for
         self._pinned: list[tuple[PublicKey, tuple[str, ...]]] = []
         if context.settings.state.sources:
             # Imported late, because few gateways are remote.
             from smartgw.features.remote import service
 
-            context.shared = self._state = service.RemoteState(
+            self._state = service.RemoteState(
                 context.settings, context.applier, on_loaded=context.readiness.update
             )
-            context.api.is_served = _is_served
+
+    def extend(self, extensions: Extensions) -> None:
+        extensions.remote_gateways = self
+        if self._state is not None:
+            extensions.remote_mode = RemoteMode(state=self._state, is_served=_is_served)
 
     def routes(self) -> Iterable[BoundOperation]:
         bundles = BundlesApi(self.context)
@@ -73,7 +74,7 @@ class RemoteFeature(Feature):
                 (token.public_key, token.tenants) for token in tokens if token.public_key
             ]
 
-    def _keys_for(self, apps: Collection[str]) -> tuple[PublicKey, ...]:
+    def keys_for(self, apps: Collection[str]) -> tuple[PublicKey, ...]:
         """Return the keys of the remote gateways that serve all of a host's apps.
 
         A host cannot limit a connection to some apps, and a gateway can send any identity.
@@ -94,7 +95,7 @@ class RemoteFeature(Feature):
                 heartbeat.forget(report)
         return ()
 
-    def _authenticate(self, request: web.Request) -> Caller | None:
+    def authenticate(self, request: web.Request) -> Caller | None:
         durable = self.context.store
         terminators = self.context.credentials.auth.trusted_terminators
         registration = (
@@ -105,11 +106,11 @@ class RemoteFeature(Feature):
         self.context.credential_use.note(registration.id)
         return Caller(Role.SERVICE, "remote gateway", registration.name, registration.name)
 
-    def _registered(self) -> dict[str, Collection[str]]:
+    def registered(self) -> dict[str, Collection[str]]:
         tokens = tokens_in(self.context.state, TokenRole.GATEWAY)
         return {token.name: token.tenants for token in tokens}
 
-    def _tenants_of(self, caller: Caller) -> Collection[str]:
+    def tenants_of(self, caller: Caller) -> Collection[str]:
         durable = self.context.store
         registration = (
             None if durable is None else durable.state.record(gateway_key(caller.subject))

@@ -9,7 +9,6 @@ from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.records import KINDS
 from smartgw.features.rollouts.service import Rollouts
-from smartgw.features.rollouts.writes import count_rollouts, pending_changes
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
@@ -32,8 +31,6 @@ class RolloutsFeature(Feature):
         self.service: Rollouts | None = None
         """The rollout service, or None before `load`."""
         self.api = RolloutsApi(context, lambda: self.service)
-        context.pending_changes = pending_changes
-        context.count_rollouts = count_rollouts
 
     def routes(self) -> Iterable[BoundOperation]:
         return self.api.routes()
@@ -41,7 +38,11 @@ class RolloutsFeature(Feature):
     async def load(self) -> None:
         context = self.context
         self.service = Rollouts(
-            context, context.data_plane, context.store, context.audit.event, context.recent_traffic
+            context,
+            context.data_plane,
+            context.store,
+            context.audit.event,
+            context.extensions.recent_traffic,
         )
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:

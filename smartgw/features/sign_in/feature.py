@@ -96,7 +96,6 @@ class SignInFeature(Feature):
         self._credentials = credentials
         self._pages: SignInPages | None = None
         self._sign_out_lock = asyncio.Lock()
-        context.end_app_sessions = self._end_sessions_of
 
     def mount(self, application: web.Application, guard: AccessGuard) -> None:
         # This cannot be a route, because the dashboard has the path of the redirect URI.
@@ -139,13 +138,6 @@ class SignInFeature(Feature):
             return [Finding(SIGN_IN_FAILING, {"error": error}, Subject("provider", "oidc"))]
         return ()
 
-    def _end_sessions_of(self, state: ConfigState, name: str, now: float) -> StateChange:
-        is_subject = name.startswith("sub:")
-        if self._credentials.provider is None or not (is_subject or re.fullmatch(EMAIL, name)):
-            return {}
-        user = name if is_subject else name.lower()
-        return _plan(state, SignOut(user=user, until=int(now * 1000)))
-
     async def _sign_out(self, ended: SignOut) -> bool:
         store = self.context.store
         if store is None or not store.live:
@@ -161,6 +153,15 @@ class SignInFeature(Feature):
             return False
         await self.context.acks.wait(committed.generation, _REPLICATION_SECONDS, tenants=(None,))
         return True
+
+
+def end_sessions_of(state: ConfigState, name: str, now: float) -> StateChange:
+    """Plan to end the sessions in apps that a person has begun up to a Unix time."""
+    is_subject = name.startswith("sub:")
+    if not (is_subject or re.fullmatch(EMAIL, name)):
+        return {}
+    user = name if is_subject else name.lower()
+    return _plan(state, SignOut(user=user, until=int(now * 1000)))
 
 
 def _plan(state: ConfigState, ended: SignOut) -> StateChange:

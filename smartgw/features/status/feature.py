@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 
 from smartgw.control.context import Context
+from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
 from smartgw.control.live_status import Status, Statuses, Transition
 from smartgw.features.certificates.feature import CertificatesFeature
@@ -47,7 +48,9 @@ class StatusFeature(Feature, Statuses):
             context, domains, certificates, probes, self.apps.serving, self._publish
         )
         self.hostnames.on_change.append(self.apps.invalidate)
-        context.statuses = self
+
+    def extend(self, extensions: Extensions) -> None:
+        extensions.statuses = self
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self.apps.apply(state, changed)

@@ -2,6 +2,7 @@
 
 import time
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import asdict, replace
 from functools import partial
 from itertools import groupby
@@ -45,7 +46,7 @@ from smartgw.control.tenants.records import TENANTS, Tenant, tenant_in, tenant_k
 from smartgw.features.hosts.records import reserved_hosts
 from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.deletion import credentials_of, records_of, without_access
-from smartgw.features.tenants.entitlements import Ledger
+from smartgw.features.tenants.entitlements import Ledger, PendingChanges
 from smartgw.features.tenants.records import TENANT_CODEC
 from smartgw.state.config_state import ConfigState, StateChange, is_newer
 from smartgw.state.effects import Effect, name_some
@@ -228,8 +229,15 @@ class TenantsApi(Endpoints, tag="tenants"):
     """Endpoints for tenants and their quotas."""
 
     def __init__(
-        self, context: Context, admission: TenantAdmission, containers: Counter[str]
+        self,
+        context: Context,
+        admission: TenantAdmission,
+        containers: Counter[str],
+        pending_changes: PendingChanges,
+        count_rollouts: Callable[[ConfigState, str], int],
     ) -> None:
+        self._pending_changes = pending_changes
+        self._count_rollouts = count_rollouts
         self._containers = containers
         self._context = context
         self._admission = admission
@@ -270,10 +278,10 @@ class TenantsApi(Endpoints, tag="tenants"):
         call.allow(name)
         desired = loaded_store(self._context).state
         tenant = tenant_in(desired, name)
-        usage = self._ledger.usage(desired, name, self._context.pending_changes(desired, name))
+        usage = self._ledger.usage(desired, name, self._pending_changes(desired, name))
         usage.update(self._admission.usage(name))
         usage[Quota.HOSTS] = reserved_hosts(desired, name, time.time()) + self._containers[name]
-        usage[Quota.ROLLOUTS] = self._context.count_rollouts(desired, name)
+        usage[Quota.ROLLOUTS] = self._count_rollouts(desired, name)
         quotas = [
             QuotaUsage(
                 name=quota,

@@ -8,7 +8,7 @@ Lowering a limit affects only later writes and never removes existing records.
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from hashlib import blake2b
@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple
 from smartgw.base.creator import OPERATOR
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import MAX_REVEALED_BYTES, Secret, find_secret_references, secret_key
-from smartgw.control.providers import PendingChanges
 from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import TENANTS, Tenant, tenant_key
 from smartgw.control.tenants.refusals import QuotaExceeded, enforced_quotas
@@ -58,6 +57,9 @@ _FLAT_BYTES: Final = 1_000
 """Fixed size charged for a domain claim or remote gateway, since gateways update these records."""
 _MAX_SUMMARIES: Final = 1_024
 _MAX_CACHED_ITEMS: Final = 64
+
+PendingChanges = Callable[[ConfigState, str], Iterable[StateChange]]
+"""Returns the uncommitted changes in a tenant's rollouts."""
 
 
 class _Window(NamedTuple):

@@ -8,10 +8,10 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
-from smartgw.control.providers import PendingChanges, Tenancy
 from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import tenant_in
 from smartgw.features.apps.queries import app_tenant, apps_of_keys
+from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import app_tokens, token_tenant
 from smartgw.features.hosts.registry.records import HostRecord
@@ -21,7 +21,7 @@ from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.api import SecretsApi, TenantsApi
 from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
 from smartgw.features.tenants.deletion import check_tenant_deletion, check_tenant_reuse
-from smartgw.features.tenants.entitlements import Entitlements
+from smartgw.features.tenants.entitlements import Entitlements, PendingChanges
 from smartgw.features.tenants.records import KINDS, is_tenant_deleted
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.grants import host_grant
@@ -76,17 +76,34 @@ class TenantsFeature(Feature):
     )
     kinds = KINDS
 
-    def __init__(self, context: Context, hosts: HostsFeature) -> None:
+    def __init__(
+        self,
+        context: Context,
+        hosts: HostsFeature,
+        pending_changes: PendingChanges,
+        count_rollouts: Callable[[ConfigState, str], int],
+    ) -> None:
         super().__init__(context)
         self._hosts = hosts
-        context.tenancy = StoredTenancy
-        self._admission = context.api.admission = TenantAdmission(
-            lambda: context.store, gateway_tenants=lambda caller: context.gateway_tenants(caller)
+        self._pending_changes = pending_changes
+        self._count_rollouts = count_rollouts
+        self.admission = TenantAdmission(
+            lambda: context.store,
+            gateway_tenants=lambda caller: context.extensions.remote_gateways.tenants_of(caller),
         )
-        context.credentials.is_tenant_deleted = lambda name: is_tenant_deleted(context.state, name)
+
+    def is_deleted(self, tenant: str) -> bool:
+        """Return whether a tenant has been deleted, so that no credential may act for it."""
+        return is_tenant_deleted(self.context.state, tenant)
 
     def routes(self) -> Iterable[BoundOperation]:
-        tenants = TenantsApi(self.context, self._admission, self._hosts.dialed.table.active)
+        tenants = TenantsApi(
+            self.context,
+            self.admission,
+            self._hosts.dialed.table.active,
+            self._pending_changes,
+            self._count_rollouts,
+        )
         return (*tenants.routes(), *SecretsApi(self.context).routes())
 
     async def load(self) -> None:
@@ -96,7 +113,7 @@ class TenantsFeature(Feature):
                 self._hosts.known.announced,
                 self._hosts.trust,
                 context.applier.has_file,
-                context.pending_changes,
+                self._pending_changes,
             )
             # These run first, so that a forbidden change is refused before it is examined further.
             context.store.checks[:0] = checks

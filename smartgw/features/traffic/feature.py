@@ -5,8 +5,10 @@ from collections.abc import Collection, Iterable, Sequence
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
+from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
 from smartgw.features.apps.queries import get_app
+from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.traffic.api.answers import LocalAnswers
 from smartgw.features.traffic.api.endpoints import TrafficApi
@@ -29,20 +31,23 @@ class TrafficFeature(Feature):
 
     stops_first = True
 
-    def __init__(self, context: Context, hosts: HostsFeature) -> None:
+    def __init__(self, context: Context, hosts: HostsFeature, domains: DomainsFeature) -> None:
         super().__init__(context)
         self._hosts = hosts
+        self._domains = domains
         self._recording = TrafficRecording(context, self._on_recorded)
         self.recorder = self._recording.recorder
         self._results = SharedResults()
-        self._counts = AppCounts(context.apps.tenant_of)
+        self._counts = AppCounts(lambda app_id: context.apps.tenant_of(app_id))
         self._detector = Detector(
             self.recorder,
             limit_of=self._limit_of,
             cause_of=self._cause_of,
         )
         context.monitor.on_traffic.append(self._on_traffic)
-        context.recent_traffic = self._recent_traffic
+
+    def extend(self, extensions: Extensions) -> None:
+        extensions.recent_traffic = self._recent_traffic
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context
@@ -50,7 +55,7 @@ class TrafficFeature(Feature):
         LocalAnswers(context, self._hosts, self.recorder).serve(peers)
         yield from TrafficApi(context, peers, Collector(context, peers, self._results)).routes()
         yield from AppMetricsApi(self._counts).routes()
-        yield from ExplainApi(context, self._hosts).routes()
+        yield from ExplainApi(context, self._hosts, self._domains.api).routes()
 
     async def start(self) -> None:
         self._recording.start()

@@ -28,6 +28,7 @@ from smartgw.control.api.responses import (
     resolve_tenant,
 )
 from smartgw.control.context import Context
+from smartgw.control.event_source import EventSource
 from smartgw.features.webhooks.queue import Queue, WebhookDelivery, queue_bucket
 from smartgw.features.webhooks.records import WEBHOOKS, Webhook, origin_of, webhook_key
 from smartgw.features.webhooks.sender import check_ip_in_url
@@ -82,8 +83,9 @@ class CreatedWebhook(WebhookResource):
 class WebhooksApi(Endpoints, tag="webhooks"):
     """The webhooks of tenants and of the platform."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, sources: Sequence[EventSource]) -> None:
         self._context = context
+        self._sources = sources
         self._records = Records(context, WEBHOOKS.prefix, "webhook", _webhook_json)
 
     @endpoint(
@@ -152,7 +154,7 @@ class WebhooksApi(Endpoints, tag="webhooks"):
         return await self._records.delete(call, webhook_key(webhook_id), {"webhook": webhook_id})
 
     def _validate(self, call: ApiRequest, webhook: Webhook) -> None:
-        sources = self._context.event_sources
+        sources = self._sources
         known = [name for source in sources for name in (source.name, *source.types)]
         for index, name in enumerate(webhook.events):
             if name not in known:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
+from smartgw.control.event_source import EventSource
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.webhooks.api import WebhooksApi
 from smartgw.features.webhooks.problems import WEBHOOK_FAILING
@@ -29,16 +30,16 @@ class WebhooksFeature(Feature):
     )
     stops_first = True
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, *other_sources: EventSource) -> None:
         super().__init__(context)
         self._domains = DomainEvents(context)
-        context.event_sources += (self._domains.source, problem_source(context))
+        self._sources = (*other_sources, self._domains.source, problem_source(context))
         self._dispatcher: Dispatcher | None = None
         self._task: asyncio.Task[None] | None = None
         self._is_stopped = False
 
     def routes(self) -> Iterable[BoundOperation]:
-        return WebhooksApi(self.context).routes()
+        return WebhooksApi(self.context, self._sources).routes()
 
     async def check(self, now: float) -> Sequence[Finding]:
         store = self.context.store
@@ -48,8 +49,8 @@ class WebhooksFeature(Feature):
             # A gateway that is still starting would report that working domains are down.
             if not self.context.readiness.check().ready:
                 return ()
-            self.context.statuses.subscribe(self._domains.on_transition)
-            self._dispatcher = Dispatcher(self.context, store)
+            self.context.extensions.statuses.subscribe(self._domains.on_transition)
+            self._dispatcher = Dispatcher(self.context, store, self._sources)
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._dispatcher.run(), name="webhooks")
         return list(self._dispatcher.findings(time.time()))

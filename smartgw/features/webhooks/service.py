@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
@@ -40,10 +40,13 @@ _log = logging.getLogger(__name__)
 class Dispatcher:
     """Runs on every gateway while webhooks exist. Only the holder of the lease does any work."""
 
-    def __init__(self, context: Context, store: JetStreamStore) -> None:
+    def __init__(
+        self, context: Context, store: JetStreamStore, sources: Sequence[EventSource]
+    ) -> None:
         config = context.settings.state
         self._context = context
         self._store = store
+        self._sources = sources
         self._bucket = queue_bucket(store.requests, config.bucket)
         self._lease = LeaderLease(
             store.requests, config.bucket, config.replicas, context.heartbeat.name, key="webhooks"
@@ -141,7 +144,7 @@ class Dispatcher:
 
     async def _observe(self, webhooks: list[Webhook]) -> dict[str | None, _Snapshot]:
         snapshots: dict[str | None, _Snapshot] = defaultdict(dict)
-        for source in self._context.event_sources:
+        for source in self._sources:
             types = source.types
             audiences = {hook.tenant for hook in webhooks if any(map(hook.wants, types))}
             version = source.version(), audiences

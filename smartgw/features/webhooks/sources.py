@@ -59,7 +59,7 @@ class DomainEvents:
         if status.reason not in (*HOST_REASONS, "hosts_unknown"):
             return status.state.value, status.reason or ""
         # One outage goes through several reasons, and each restarts the `since` of a domain.
-        app_status = self._context.statuses.app(app_id)
+        app_status = self._context.extensions.statuses.app(app_id)
         if self._clock() < (due := app_status.since + HOST_OUTAGE_SECONDS):
             self._withheld_until = min(self._withheld_until, due)
             return None, ""
@@ -73,7 +73,7 @@ class DomainEvents:
             if claim.state is ClaimState.RELEASED:
                 continue
             tenant = context.apps.tenant(claim.app_id)
-            status = context.statuses.hostname(claim.domain, claim.app_id)
+            status = context.extensions.statuses.hostname(claim.domain, claim.app_id)
             state, reason = self._reported_state(status, claim.app_id)
             yield Observation(
                 subject=f"{claim.domain} {claim.app_id}",

@@ -26,6 +26,7 @@ from smartgw.proxy.worker.table_updater import TableUpdater
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
+from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.routing.tunnels import TUNNEL
 from smartgw.settings.core import Settings
@@ -36,9 +37,10 @@ from smartgw.transport import peer_tls
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.downstream.proxy_protocol import HostProtocol, ProtocolFactory, ProxyPreface
+from smartgw.transport.exchange import Exchange
 from smartgw.transport.listeners import EDGE, HTTP, HTTPS, PEERS, POOL, PRIVATE, ListeningSocket
 from smartgw.transport.timeouts import DeadlineChecker
-from smartgw.transport.upstream.dialer import UNIX
+from smartgw.transport.upstream.dialer import UNIX, ChallengeFields
 from smartgw.transport.upstream.peer_addresses import GatewayResolver
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import HostPool, Pools, probe_after
@@ -86,6 +88,10 @@ class ClientListeners:
     def serve_pool(self, protocol: Callable[[int], asyncio.Protocol]) -> None:
         """Set the function that creates a protocol, given a pool port. Call it before `accept`."""
         self._pool_protocol = protocol
+
+    def serve_hosts(self, protocol: HostProtocol) -> None:
+        """Serve the hosts that connect to the HTTPS listener without a PROXY header."""
+        self.host_protocol = protocol
 
     def new_protocol(self, scheme: bytes, protocol: ProtocolFactory) -> asyncio.Protocol:
         """Return the protocol for a new client, behind a PROXY header if one is required."""
@@ -209,7 +215,7 @@ class LocalDataPlane:
     `listeners.accept`.
 
     The constructor calls `install(plane)` in each of `process.modules`. That function subscribes to
-    topics with `handlers`, sets hooks and filters on `proxy` and `listeners`, and may add to
+    topics with `handlers`, registers hooks and filters by calling methods, and may add to
     `extensions`. It should import only what the settings require, because imports cost memory in
     every worker.
 
@@ -217,6 +223,7 @@ class LocalDataPlane:
         sockets: The client sockets, which a final drain closes.
         control: Receives this process's events and calls.
         api: The path of the API's Unix socket, if the gateway's hostnames serve the API.
+        challenge: What this process adds to its challenges of hosts. Workers add nothing.
     """
 
     def __init__(
@@ -226,6 +233,8 @@ class LocalDataPlane:
         process: ProcessConfig,
         control: topics.ControlLink,
         api: str | None = None,
+        *,
+        challenge: ChallengeFields | None = None,
     ) -> None:
         loop = asyncio.get_running_loop()
         self.settings = settings
@@ -245,6 +254,7 @@ class LocalDataPlane:
             on_suspect=partial(control.notify, topics.HOST_UNREACHABLE),
             make_pool=_create_pool,
             url_pool=lambda host: self.routes.urls.pools().pool_for(host),
+            challenge=challenge,
         )
         self.pools.dialer.set_gateway_addresses(process.own, frozenset())
         self.links = PeerPools(self.pools)
@@ -356,6 +366,18 @@ class LocalDataPlane:
         """Yield the problems reported by the extensions."""
         for extension in self.extensions:
             yield from extension.faults()
+
+    def serve_tunnels(self, open_tunnel: Callable[[Exchange], None]) -> None:
+        """Pass the tunnel handshakes of hosts to `open_tunnel`."""
+        self.proxy.open_tunnel = open_tunnel
+
+    def answer_probes(self, answer: Callable[[Exchange, bool], bytes | None]) -> None:
+        """Answer reachability probes. See `Proxy.answer_probe`."""
+        self.proxy.answer_probe = answer
+
+    def set_sign_in_gate(self, gate: Callable[[], PluginEntry]) -> None:
+        """Set the function that returns the plugin that runs first for apps with `sign_in`."""
+        self.proxy.filters.sign_in_gate = gate
 
     def flush_writes(self) -> None:
         """Flush all pending writes before other work."""

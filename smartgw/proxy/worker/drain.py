@@ -146,10 +146,12 @@ class DrainController(BackgroundService):
 
     `run_step` executes a step, and `connections` returns the number of open client connections.
 
-    Attributes:
-        ended: set when a final drain completes.
+    Args:
         must_keep_accepting: Returns whether new clients are still expected, for example because
             resolvers have cached the gateway's address. It must eventually return False.
+
+    Attributes:
+        ended: set when a final drain completes.
     """
 
     def __init__(
@@ -157,13 +159,14 @@ class DrainController(BackgroundService):
         config: ProcessesConfig,
         run_step: Callable[[DrainStep], Awaitable[None]],
         connections: Callable[[], Awaitable[int]],
+        must_keep_accepting: Callable[[], bool],
     ) -> None:
         self._drain = Drain(config)
         self._run_step = run_step
         self._connections = connections
         self._lock = asyncio.Lock()
         self.ended = asyncio.Event()
-        self.must_keep_accepting: Callable[[], bool] = lambda: False
+        self._must_keep_accepting = must_keep_accepting
 
     @property
     def phase(self) -> Phase:
@@ -184,7 +187,7 @@ class DrainController(BackgroundService):
     ) -> None:
         """Start a drain, and run the first steps. See `Drain.begin`."""
         now = asyncio.get_running_loop().time()
-        keep = wait and self.must_keep_accepting()
+        keep = wait and self._must_keep_accepting()
         steps = self._drain.begin(
             now, wait=wait, final=final, replaced=replaced, keep_accepting=keep
         )
@@ -202,7 +205,7 @@ class DrainController(BackgroundService):
         while self.phase not in (Phase.SERVING, Phase.DRAINED):
             await asyncio.sleep(TICK_SECONDS)
             connections = await self._connections()
-            keep = self.phase is Phase.UNREADY and self.must_keep_accepting()
+            keep = self.phase is Phase.UNREADY and self._must_keep_accepting()
             await self._run_steps(self._drain.tick(loop.time(), connections, keep_accepting=keep))
         if self.phase is Phase.DRAINED and self.final:
             self.ended.set()

@@ -14,7 +14,7 @@ import ssl
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from smartgw.base.os import descriptors
 from smartgw.base.os.exhaustion import exhausted
@@ -89,6 +89,18 @@ class ConnectFailed(Exception):
         self.dropped = dropped
 
 
+class ChallengeFields(NamedTuple):
+    """What the control process adds to its challenges of hosts.
+
+    Attributes:
+        notice_for: Returns the notice of placements for a host ID.
+        cluster_keys: Returns the keys that hosts should pin.
+    """
+
+    notice_for: Callable[[str], str]
+    cluster_keys: Callable[[], Sequence[PublicKey]]
+
+
 class HostHandshake:
     """The handshake in which a host proves its key. See `http1_client.KeyHandshake`."""
 
@@ -124,6 +136,7 @@ class Dialer:
         checker: DeadlineChecker,
         bounds: HeadLimits,
         on_lost: Callable[[], None],
+        challenge: ChallengeFields | None = None,
     ) -> None:
         """`on_lost` is called whenever a connection has closed."""
         self.handler: ExchangeHandler
@@ -147,10 +160,7 @@ class Dialer:
         self._checker = checker
         self._bounds = bounds
         self._peer_bounds = bounds_for_peers(bounds)
-        self.notice_for: Callable[[str], str] = lambda host_id: ""
-        """Returns the notice of placements for a host's challenge. Workers send none."""
-        self.cluster_keys: Callable[[], Sequence[PublicKey]] = tuple
-        """Returns the keys that hosts should pin. Workers and remote gateways send none."""
+        self._challenge_fields = challenge or ChallengeFields(lambda host_id: "", tuple)
         self._identity = load_remote_identity(settings) or load_cluster_identity(settings)
         self.configure(settings)
 
@@ -346,8 +356,9 @@ class Dialer:
 
         async def connect(ip: str, proven: VerdictFuture) -> UpstreamConnection:
             challenge = self._challenge(host_id, text, key)
+            fields = self._challenge_fields
             signed = request(
-                challenge, self.notice_for(host_id), self._identity, self.cluster_keys()
+                challenge, fields.notice_for(host_id), self._identity, fields.cluster_keys()
             )
             tls = self._tls_context() if address.scheme == "https" else None
             connection = self._connection(

@@ -25,12 +25,18 @@ _log = logging.getLogger(__name__)
 class PeerReachability:
     """Periodically checks whether each peer cluster is reachable.
 
-    One gateway per cluster is checked, and all of them if that one fails. `unreachable` maps each
-    cluster without a responding gateway to the errors, by gateway URL.
+    One gateway per cluster is checked, and all of them if that one fails. The checks keep
+    `unreachable` up to date, which maps each cluster without a responding gateway to the errors, by
+    gateway URL.
     """
 
-    def __init__(self, peer_pools: PeerPools, view: Callable[[], ClusterView]) -> None:
-        self.unreachable: dict[str, Mapping[str, str]] = {}
+    def __init__(
+        self,
+        peer_pools: PeerPools,
+        view: Callable[[], ClusterView],
+        unreachable: dict[str, Mapping[str, str]],
+    ) -> None:
+        self.unreachable = unreachable
         self._peer_pools = peer_pools
         self._view = view
         self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)

@@ -24,7 +24,7 @@ from smartgw.transport.upstream.client_shares import (
     RecentCauses,
     address_of,
 )
-from smartgw.transport.upstream.dialer import UNIX, ConnectFailed, Dialer
+from smartgw.transport.upstream.dialer import UNIX, ChallengeFields, ConnectFailed, Dialer
 from smartgw.transport.upstream.fair_queue import FairQueue, Shares
 from smartgw.transport.upstream.http1_client import (
     NO_KEEPALIVE,
@@ -793,9 +793,10 @@ class Pools:
         *,
         make_pool: Callable[["Pools", HostEntry], HostPool] = HostPool,
         url_pool: Callable[[HostEntry], HostPool] | None = None,
+        challenge: ChallengeFields | None = None,
     ) -> None:
         """`make_pool` creates the pool for a host, and `url_pool` returns the pool for a URL."""
-        self.dialer = Dialer(settings, loop, checker, bounds, self.assign_free_slots)
+        self.dialer = Dialer(settings, loop, checker, bounds, self.assign_free_slots, challenge)
         self.loop = loop
         self.checker = checker
         self.on_suspect = on_suspect

@@ -1,44 +1,29 @@
-"""A gateway without one of its features either works, or names the feature when it starts."""
+"""A gateway works without its optional features."""
 
 import sys
 from collections.abc import Iterator
 
 import pytest
 
-from smartgw.app import feature_classes
+from smartgw.app import FEATURES
 from smartgw.cli.main import main
+from tests.support.features import CORE_FEATURES
 from tests.support.gateway import Cluster, Gateway
-from tests.support.generations import exit_code
 
-NEEDED = {
-    "AppsFeature": "the gateway",
-    "CertificatesFeature": "StatusFeature",
-    "ChangesFeature": "the gateway",
-    "ClustersFeature": "the gateway",
-    "CredentialsFeature": "SignInFeature",
-    "DistributionFeature": "CredentialsFeature",
-    "DnsFeature": "DomainsFeature",
-    "DomainsFeature": "ChangesFeature",
-    "HostsFeature": "the gateway",
-    "ModelsFeature": "the gateway",
-    "ProbesFeature": "StatusFeature",
-    "RolloutsFeature": "the gateway",
-    "SignInFeature": "the gateway",
-    "TenantsFeature": "the gateway",
-    "TunnelsFeature": "DistributionFeature",
-}
-"""The features that cannot be removed alone, and the first that is reported to need each."""
-OPTIONAL = [cls.__name__ for cls in feature_classes() if cls.__name__ not in NEEDED]
+OPTIONAL = [cls.__name__ for cls in FEATURES if cls.__name__ not in CORE_FEATURES]
+NEEDED_BY_OTHERS = ("CertificatesFeature", "ProbesFeature")
+"""The optional features that cannot be removed alone, because other optional ones receive them."""
+REMOVALS = {name: [name] for name in OPTIONAL if name not in NEEDED_BY_OTHERS} | {"all": OPTIONAL}
 REJECTED_COMMANDS = {"GatewaysFeature": "status", "TrafficFeature": "apps"}
 """The commands that call an endpoint of an optional feature."""
 
 
 class ReducedGateway(Gateway):
-    """A gateway without one feature."""
+    """A gateway without some features."""
 
-    def __init__(self, cluster: Cluster, removed: str) -> None:
+    def __init__(self, cluster: Cluster, removed: list[str]) -> None:
         super().__init__(cluster)
-        self._removed = removed
+        self._removed = ",".join(removed)
 
     def command(self) -> list[str]:
         arguments = [self._removed, "serve", "--config", str(self.config)]
@@ -54,21 +39,9 @@ def cluster() -> Iterator[Cluster]:
         instance.stop()
 
 
-@pytest.mark.parametrize("removed", NEEDED)
-def test_a_missing_dependency_is_named(cluster: Cluster, removed: str) -> None:
-    gateway = ReducedGateway(cluster, removed)
-    try:
-        gateway.spawn()
-        assert exit_code(gateway) == 1
-        assert f"cannot start: {NEEDED[removed]} needs {removed}" in gateway.log()
-        assert "Traceback" not in gateway.log()
-    finally:
-        gateway.stop()
-
-
-@pytest.mark.parametrize("removed", OPTIONAL)
-def test_an_app_is_served_without_an_optional_feature(
-    cluster: Cluster, removed: str, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("removed", REMOVALS.values(), ids=REMOVALS)
+def test_an_app_is_served_without_optional_features(
+    cluster: Cluster, removed: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     (gateway,) = cluster.start(ReducedGateway(cluster, removed))
     try:
@@ -81,7 +54,7 @@ def test_an_app_is_served_without_an_optional_feature(
             # The exit code also reflects the health of the gateway, which is not the subject here.
             main([*command, *options])
             output = capsys.readouterr()
-            if REJECTED_COMMANDS.get(removed) == command[0]:
+            if command[0] in map(REJECTED_COMMANDS.get, removed):
                 assert "no API endpoint at /api/v3/" in output.err
             else:
                 assert output.out

@@ -27,7 +27,7 @@ import pytest
 from infra.generate import dashboard_help
 from infra.generate.pages import PARTS, regenerate_page
 from infra.release import __main__ as release
-from smartgw.app import feature_classes
+from smartgw.app import FEATURES
 from smartgw.base.build import installer
 from smartgw.base.errors import Reason
 from smartgw.base.reserved_names import Reserved
@@ -578,7 +578,7 @@ def test_readiness_components_are_documented() -> None:
 def test_each_problem_has_a_section() -> None:
     """The runbook has a section for every problem ID."""
     headings = re.findall(r"^## (.+)$", read("reference/problems.md"), re.MULTILINE)
-    assert sorted(headings) == [item.id for item in problem_types(feature_classes())]
+    assert sorted(headings) == [item.id for item in problem_types(FEATURES)]
 
 
 def test_dashboard_help_is_up_to_date() -> None:

@@ -1,8 +1,8 @@
 """The order in which a gateway starts, applies changes to and stops its parts."""
 
 import socket
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar
 from unittest.mock import AsyncMock, Mock, call
@@ -12,9 +12,9 @@ from aiohttp import ClientSession
 
 from smartgw import app
 from smartgw.control.context import Context
-from smartgw.control.core import Core
+from smartgw.control.core import Core, Features
+from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
-from smartgw.control.wiring import create_features, wire
 from smartgw.features.apps.records import register
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.hosts.feature import HostsFeature
@@ -72,9 +72,7 @@ async def test_keys_are_applied_before_apps_and_apps_before_enrollments(
     Otherwise an app would reject a key from the same change, or a host would serve too early.
     """
     listeners = Mock(Listeners, dns=())
-    core = Core(
-        settings_in(tmp_path), listeners, partial(create_features, app.FEATURES), as_json=False
-    )
+    core = Core(settings_in(tmp_path), listeners, app.create_features, as_json=False)
     plane = core.data_plane = Mock()
     await find_feature(core.features, HostsFeature).load()
     plane.reset_mock()
@@ -151,6 +149,24 @@ async def test_the_internal_api_answers_until_all_other_parts_have_stopped(
     assert core.listeners.internal.socket.fileno() == -1
 
 
+def add_features(
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    first: Sequence[type[Feature]] = (),
+    last: Sequence[type[Feature]] = (),
+) -> None:
+    """Give the gateway more features, whose hooks run before or after those of the real ones."""
+    create_features = app.create_features
+
+    def create(context: Context) -> Features:
+        real = create_features(context)
+        before = [cls(context) for cls in first]
+        after = [cls(context) for cls in last]
+        return replace(real, in_order=(*before, *real.in_order, *after))
+
+    monkeypatch.setattr(app, "create_features", create)
+
+
 class BrokenFeature(Feature):
     async def load(self) -> None:
         raise OSError(0, "cannot load")
@@ -159,7 +175,7 @@ class BrokenFeature(Feature):
 async def test_all_features_can_stop_without_having_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(app, "FEATURES", (wire(BrokenFeature), *app.FEATURES))
+    add_features(monkeypatch, first=[BrokenFeature])
     gateway = app.SmartGateway(settings_in(tmp_path))
     with pytest.raises(OSError, match="cannot load"):
         await gateway.start()
@@ -174,6 +190,9 @@ class RecordingFeature(Feature):
 
     def record(self, hook: str) -> None:
         self.calls.append((hook, type(self).__name__))
+
+    def extend(self, extensions: Extensions) -> None:
+        self.record("extend")
 
     def routes(self) -> tuple[()]:
         self.record("routes")
@@ -212,7 +231,7 @@ async def test_hooks_run_on_all_features_in_order_and_stop_in_reverse(
 ) -> None:
     names = ("First", "Second", "Third")
     monkeypatch.setattr(RecordingFeature, "calls", [], raising=False)
-    monkeypatch.setattr(app, "FEATURES", (*app.FEATURES, wire(First), wire(Second), wire(Third)))
+    add_features(monkeypatch, last=[First, Second, Third])
     settings = settings_in(tmp_path)
     gateway = app.SmartGateway(settings)
     try:
@@ -221,7 +240,7 @@ async def test_hooks_run_on_all_features_in_order_and_stop_in_reverse(
     finally:
         await gateway.stop()
 
-    hooks = ("routes", "load", "start", "started", "reload")
+    hooks = ("extend", "routes", "load", "start", "started", "reload")
     assert RecordingFeature.calls == [
         *((hook, name) for hook in hooks for name in names),
         ("stop", "Second"),
@@ -238,7 +257,7 @@ class UnbuildableFeature(Feature):
 async def test_the_addresses_are_freed_if_a_feature_cannot_be_created(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(app, "FEATURES", (*app.FEATURES, wire(UnbuildableFeature)))
+    add_features(monkeypatch, last=[UnbuildableFeature])
     settings = settings_in(tmp_path)
     gateway = app.SmartGateway(settings)
     # The traceback keeps the garbage collector from closing the sockets.

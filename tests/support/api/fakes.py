@@ -7,12 +7,13 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
 
-from smartgw.app import FEATURES
+from smartgw.app import create_features
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.context import Context
 from smartgw.control.credential_use import CredentialUse
+from smartgw.control.extensions import Extensions
 from smartgw.control.health.changes import ChangeFeed
 from smartgw.control.health.heartbeat import (
     GatewayReport,
@@ -26,7 +27,6 @@ from smartgw.control.health.queries import GatewayQueries
 from smartgw.control.monitor import HealthMonitor
 from smartgw.control.settings import SettingsResolver
 from smartgw.control.sync.acks import AckResults
-from smartgw.control.wiring import create_features
 from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.dns.service import Nameserver
@@ -46,6 +46,7 @@ from smartgw.state.interface import StateStore
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.metrics import Family, counter
 from smartgw.telemetry.readiness import Phase
+from smartgw.telemetry.runtime import Runtime
 from tests.support.features import F, find_feature
 
 
@@ -197,7 +198,7 @@ class FakeGateway:
 
     def __post_init__(self) -> None:
         self.heartbeat = FakeHeartbeat(lambda: self.monitor.history.tracked)
-        self.monitor: HealthMonitor = HealthMonitor(cast(Context, self), cast(Any, self))
+        self.monitor: HealthMonitor = HealthMonitor(cast(Context, self), cast(Any, self), Runtime)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Propagate the fields that tests change while the API is running."""
@@ -217,7 +218,6 @@ class FakeGateway:
     def make_api(self, credentials: Credentials, audit: Audit) -> Api:
         """Create the features, and return their API."""
         context = cast(Context, self)
-        Context.__init__(context)
         self.credentials = credentials
         self.audit = audit
         self.health = self.data_plane = self
@@ -226,7 +226,6 @@ class FakeGateway:
         )
         self.readiness = SimpleNamespace(check=lambda: self.current_readiness)
         self.shared = SimpleNamespace(wait_until_saved=AsyncMock())
-        self.handover = SimpleNamespace()
         self.listeners = SimpleNamespace(dns=(), pool_ports=[])
         self.nats = SimpleNamespace(buckets=[])
         self.acks = SimpleNamespace(wait=AsyncMock(return_value=AckResults(["east/g1"])))
@@ -236,8 +235,21 @@ class FakeGateway:
         self.resolver.resolve(self.state)
         self.reloaded = asyncio.Event()
         self.reloaded.set()
-        self.api = Api(context)
-        self.features = create_features(FEATURES, context)
+        features = create_features(context)
+        self.features = features.in_order
+        self.extensions = Extensions()
+        for feature in self.features:
+            feature.extend(self.extensions)
+        self.apps = features.apps
+        self.clusters = features.clusters
+        self.view = features.clusters.view
+        credentials.verify_api_token = features.verify_api_token
+        credentials.is_tenant_deleted = features.is_tenant_deleted
+        self.api = Api(
+            context,
+            admission=features.admission,
+            authenticate_gateway=self.extensions.remote_gateways.authenticate,
+        )
         self.feature(HostsFeature).known = cast(Any, FakeKnownHosts(self))
         self.feature(DnsFeature).nameserver = self.dns
         self.feature(DomainsFeature).running_watcher = self.domains

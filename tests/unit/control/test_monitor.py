@@ -10,6 +10,7 @@ from smartgw.control.services import Services
 from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.data.validity import certificate_finding
 from smartgw.features.certificates.feature import CertificatesFeature
+from smartgw.telemetry.runtime import Runtime
 from tests.support.api.fakes import SETTINGS
 
 UNREADABLE = Coverage(not_after=2e9, key_error="encrypted with a newer key")
@@ -33,7 +34,7 @@ async def test_a_replaced_process_runs_its_checks_but_logs_no_problems(
     check = AsyncMock(return_value=[finding])
     context = process(role)
     context.features = [Mock(check=check)]
-    monitor = HealthMonitor(context, Mock(findings=list))
+    monitor = HealthMonitor(context, Mock(findings=list), Runtime)
     monkeypatch.setattr(monitor, "_findings", lambda *_: ())
     for now in (1e9, 1e9 + 60):  # a problem is logged only if it lasts
         clock = Mock(time=Mock(return_value=now), monotonic=Mock(return_value=now))

@@ -30,7 +30,7 @@ from smartgw.features.apps.access_policy import (
     write_access_policy,
 )
 from smartgw.features.apps.api.access import AccessReader
-from smartgw.features.apps.deleted import with_former_owner
+from smartgw.features.apps.deleted import AppDeletions, with_former_owner
 from smartgw.features.apps.effects import likely_typos, warn_about_omissions
 from smartgw.features.apps.exposure import AccessView, access_view, other_states
 from smartgw.features.apps.placement import keep_placement
@@ -136,8 +136,9 @@ _CONFLICT_RESPONSE = ResponseSpec(
 class AppsApi(Endpoints, tag="apps"):
     """Endpoints for registered apps."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, deletions: AppDeletions) -> None:
         self._context = context
+        self._deletions = deletions
         self._apps = Records(context, kind=APPS, name="app", shown=self._with_access)
         self._reader = Records(context, kind=APPS, name="app", shown=self._app_json)
         self._access = AccessReader(context)
@@ -239,13 +240,13 @@ class AppsApi(Endpoints, tag="apps"):
         still announce the app do not bring it back.
         """
         app_id = call.path["app_id"]
-        await self._context.app_deletions.prepare(self._context.state)
+        await self._deletions.prepare(self._context.state)
 
         def cascade(state: ConfigState) -> StateChange:
             # A single write would drop the history first, and a host could then change the policy.
             needs_batch = history_key(app_id) in state.records
             itself = {app_key(app_id): None} if needs_batch else {}
-            return {**self._context.app_deletions.cascade(app_id, state), **itself}
+            return {**self._deletions.cascade(app_id, state), **itself}
 
         return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, cascade=cascade)
 
@@ -261,7 +262,7 @@ class AppsApi(Endpoints, tag="apps"):
         return {
             **APP_CODEC.dump(app, include_defaults=True, by_alias=False),
             **write_access_policy(app.access),
-            "status": self._context.statuses.app(app.app_id).view(),
+            "status": self._context.extensions.statuses.app(app.app_id).view(),
             "internal": is_internal_app(desired, app.app_id),
             "served": [*subdomains, *hostnames],
         }

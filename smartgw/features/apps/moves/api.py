@@ -273,7 +273,7 @@ class MovesApi(Endpoints, tag="apps"):
         generation = stored.revision + state.generation_offset
         remote = {
             name: app.effective_tenant in tenants
-            for name, tenants in self._context.remote_gateways().items()
+            for name, tenants in self._context.extensions.remote_gateways.registered().items()
         }
         deadline = time.monotonic() + CONFIRM_SECONDS
         # While this task waits, gateways report the generation as soon as they have applied it.
@@ -338,7 +338,7 @@ class MovesApi(Endpoints, tag="apps"):
         }
         visible.update(
             f"remote/{name}"
-            for name, tenants in self._context.remote_gateways().items()
+            for name, tenants in self._context.extensions.remote_gateways.registered().items()
             if all(map(call.can_access, tenants))
         )
         numbers = count(1)

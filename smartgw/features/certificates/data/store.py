@@ -62,7 +62,7 @@ class Https(Extension):
             else ClusterTls(identity, settings.cluster, [HOST_PROTOCOL]).accept,
         )
         if identity is not None:
-            plane.listeners.host_protocol = self._server.host_protocol
+            plane.listeners.serve_hosts(self._server.host_protocol)
         # A new machine downloads the installer by IP address, and verifies its checksum.
         self._certificates.set_placeholder(placeholder_pem(), without_sni=identity is not None)
         self._targets = proxy.targets

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from smartgw.control.api.operations import BoundOperation
+from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
 from smartgw.features.certificates.probes.api import ProbesApi
 from smartgw.features.certificates.probes.monitor import ProbeMonitor
@@ -19,12 +20,14 @@ class ProbesFeature(Feature):
     monitor: ProbeMonitor | None = None
     """Both are None before `load`."""
 
+    def extend(self, extensions: Extensions) -> None:
+        extensions.reaches_gateways = self._reaches_gateways
+
     def routes(self) -> Iterable[BoundOperation]:
         return ProbesApi(lambda: self.service, lambda: self.monitor).routes()
 
     async def load(self) -> None:
         self.service = Probes(self.context, self.context.data_plane)
-        self.context.reaches_gateways = self.service.reaches_gateways
         self.monitor = ProbeMonitor(self.context, self.service)
 
     async def start(self) -> None:
@@ -35,3 +38,6 @@ class ProbesFeature(Feature):
     async def stop(self) -> None:
         if self.monitor is not None:
             await self.monitor.stop()
+
+    async def _reaches_gateways(self, domain: str) -> bool:
+        return self.service is not None and await self.service.reaches_gateways(domain)

@@ -8,7 +8,7 @@ from typing import Final
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
 from smartgw.control.health.events import summarize_names
-from smartgw.control.providers import AppDeletions
+from smartgw.features.apps.deleted import AppDeletions
 from smartgw.features.apps.domain_keys import claim_of_key
 from smartgw.features.apps.queries import referenced_apps
 from smartgw.features.apps.records import (

@@ -267,11 +267,16 @@ class _Revocation:
         return any(token.id in creator.tokens for token in self.tokens.values())
 
 
+EndAppSessions = Callable[[ConfigState, str, float], StateChange]
+"""Plans to end the sessions in apps that a person has begun up to a Unix time."""
+
+
 class TokensApi(Endpoints, tag="tokens"):
     """The API token endpoints."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, end_app_sessions: EndAppSessions) -> None:
         self._context = context
+        self._end_app_sessions = end_app_sessions
         self._records = Records(context, API_TOKENS, "token", self._token_json)
 
     @endpoint(
@@ -360,7 +365,7 @@ class TokensApi(Endpoints, tag="tokens"):
         def plan(state: ConfigState) -> StateChange:
             sign_outs: StateChange = {}
             if name.startswith("user:"):
-                sign_outs = self._context.end_app_sessions(state, name.removeprefix("user:"), now)
+                sign_outs = self._end_app_sessions(state, name.removeprefix("user:"), now)
             change = {**state.effective_change(sign_outs), **revocation.plan(state, was_used)}
             if not (
                 change or sign_outs or revocation.tokens or revocation.ended or revocation.kept

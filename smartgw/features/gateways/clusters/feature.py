@@ -36,9 +36,11 @@ class ClustersFeature(Feature):
         identity = load_cluster_identity(settings)
         key = None if identity is None else identity.public_key
         self.directory = DirectoryFollower(settings.cluster, key, settings.peers, self._publish)
-        context.view = self.directory.view
-        context.directory_age = lambda: self.directory.confirmed_ago
+        self.view = self.directory.view
         self._probing: asyncio.Task[None] | None = None
+
+    def directory_age(self) -> float | None:
+        return self.directory.confirmed_ago
 
     def routes(self) -> Iterable[BoundOperation]:
         return ClustersApi(self.directory, self.context).routes()
@@ -50,8 +52,10 @@ class ClustersFeature(Feature):
         await self.directory.start()
 
     def started(self) -> None:
-        reach = PeerReachability(self.context.data_plane.local.links, lambda: self.context.view)
-        self.context.heartbeat.unreachable = reach.unreachable
+        context = self.context
+        reach = PeerReachability(
+            context.data_plane.local.links, lambda: self.view, context.heartbeat.unreachable
+        )
         self._probing = asyncio.create_task(reach.run(), name="peer probes")
 
     def configure(self) -> None:
@@ -92,5 +96,5 @@ class ClustersFeature(Feature):
         return self.directory.families()
 
     def _publish(self, view: ClusterView) -> None:
-        self.context.view = view
+        self.view = view
         self.context.data_plane.publish(topics.CLUSTERS, view)

@@ -29,8 +29,8 @@ class ClusterAddresses:
             urls, pins = self._own_address()
         else:
             urls, pins = self._peer_address(cluster_id)
-        if self._gateway.host_access is not None and pins:
-            urls = self._gateway.host_access.gateway_urls(cluster_id) or urls
+        if self._gateway.extensions.host_access is not None and pins:
+            urls = self._gateway.extensions.host_access.gateway_urls(cluster_id) or urls
         return tuple(dict.fromkeys(urls))[:MAX_URLS], pins
 
     def _peer_address(self, cluster_id: str) -> tuple[Sequence[str], tuple[str, ...]]:

@@ -20,6 +20,7 @@ from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelReplica
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.placements import PLACED
 from smartgw.telemetry.problem import Finding
+from smartgw_hosts.protocol.identity import PublicKey
 
 
 class TunnelsFeature(Feature):
@@ -40,22 +41,26 @@ class TunnelsFeature(Feature):
             hosts.registrar,
             on_hosts=hosts.known.apply_tunneled,
         )
-        context.token_of = self.service.tokens.token_of
-        context.has_tunnels = self.service.readiness.can_serve
         self._reported_replicas: tuple[tuple[str, str], ...] = ()
         context.heartbeat.reporters.append(self._report)
-        context.handover.on_sync = self._sync
+
+    def can_serve(self) -> bool:
+        """Return whether a tunneled host can serve requests."""
+        return self.service.readiness.can_serve()
+
+    def keys_to_pin(self) -> Sequence[PublicKey]:
+        """Return the cluster keys that challenges tell hosts to pin. Remote gateways send none."""
+        keys = self.service.keys
+        # Without the directory, this gateway would make hosts forget the others' keys.
+        if self.context.settings.state.sources or not keys.listed_keys:
+            return ()
+        return keys.cluster_keys
 
     def routes(self) -> Iterable[BoundOperation]:
         return ClusterKeysApi(self.context, self.service.keys, self.service.tokens).routes()
 
     async def load(self) -> None:
         self.service.subscribe(self.context.data_plane.handlers)
-        if not self.context.settings.state.sources:
-            dialer = self.context.data_plane.local.pools.dialer
-            keys = self.service.keys
-            # Without the directory, this gateway would make hosts forget the others' keys.
-            dialer.cluster_keys = lambda: keys.cluster_keys if keys.listed_keys else ()
 
     def started(self) -> None:
         self.service.readiness.start()
@@ -81,7 +86,7 @@ class TunnelsFeature(Feature):
         self._successors = ()
         return self.service.handover.state()
 
-    def _sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+    def handover_sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """Remember the processes of the next generation, and return the current tunnel hosts."""
         self._successors = [TunnelReplica(str(name), str(url)) for name, url in request["replicas"]]
         return self.service.handover.state()
@@ -91,7 +96,7 @@ class TunnelsFeature(Feature):
 
     def expect_takeover(self) -> None:
         # Hosts connect only after the takeover, so readiness must not wait for them.
-        self.service.readiness.is_successor = True
+        self.service.readiness.expect_takeover()
 
     async def take_over(self, takeover: Takeover) -> None:
         """Make every process hold requests for the tunneled hosts that are about to reconnect."""

@@ -233,7 +233,7 @@ class TunnelAdmission:
         return b"{}"
 
     async def _check_in(self, pending: HandshakeRequest) -> bytes | RefusedTunnel:
-        handshake, access = pending.opening, self._gateway.host_access
+        handshake, access = pending.opening, self._gateway.extensions.host_access
         host_id, nats_user = handshake.claims.host_id, handshake.nats_user
         # Checked first, so that the attempt does not use up the token.
         if nats_user is not None and not (access and access.issues_credentials):
@@ -274,14 +274,16 @@ class TunnelAdmission:
             )
             self._keys.remember(host_id, reported)
         clusters = self._gateway.view.clusters
-        age = self._gateway.directory_age()
+        age = self._gateway.clusters.directory_age()
         response = CheckInResponse(
             app_url=self._grants.app_url(host_id, admission.apps),
             app_access=self._grants.app_access(host_id, admission.apps),
             app_refusal=self._grants.app_refusal(host_id, admission.apps),
             gateways=self._addresses.address_of(self._gateway.settings.cluster)[0],
             keys=self._keys.cluster_keys,
-            remote_keys=self._gateway.remote_keys(handshake.description.apps),
+            remote_keys=self._gateway.extensions.remote_gateways.keys_for(
+                handshake.description.apps
+            ),
             clusters="" if clusters is None or age is None else clusters.text().decode(),
             clusters_age=age or 0.0,
             nats=nats,

@@ -40,6 +40,10 @@ class TunnelReadiness:
         """Start the period in which the gateway waits for hosts to connect."""
         self._started_at = self._complete_at = time.monotonic()
 
+    def expect_takeover(self) -> None:
+        """Note that this gateway is about to replace a running one."""
+        self.is_successor = True
+
     @property
     def is_starting(self) -> bool:
         """Whether hosts may still be connecting for the first time since the gateway started."""

@@ -244,7 +244,7 @@ class HostTunnels:
         others = (
             TunnelReplica(*entry) for report in self.siblings.reports() for entry in report.replicas
         )
-        successors, access = self.handover.successors, gateway.host_access
+        successors, access = self.handover.successors, gateway.extensions.host_access
         alternates = {} if access is None else access.alternate_urls()
         replicas = tuple(
             TunnelReplica(entry.replica_id, entry.url, alternates.get(entry.url, ()))

@@ -33,6 +33,7 @@ from smartgw.control.context import Context
 from smartgw.features.apps.api.apps import PolicyResource
 from smartgw.features.apps.deleted import get_marker
 from smartgw.features.apps.queries import ORPHANS, get_app, name_holder, serving_app
+from smartgw.features.domains.api import Domains
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.status import HOST_BATCH_SIZE
 from smartgw.proxy.explain import ExplainRequest
@@ -264,8 +265,9 @@ MAX_UNROUTED: Final = 20
 class ExplainApi(Endpoints, tag="gateway"):
     """The `explain` endpoint."""
 
-    def __init__(self, gateway: Context, hosts: HostsFeature) -> None:
+    def __init__(self, gateway: Context, hosts: HostsFeature, domains: Domains) -> None:
         self._hosts = hosts
+        self._domains = domains
         self._gateway = gateway
 
     def routes(self) -> tuple[BoundOperation, ...]:
@@ -318,9 +320,7 @@ class ExplainApi(Endpoints, tag="gateway"):
         if not is_own(result["app_id"] or self._app_named(hostname)):
             recorder = ExplanationRecorder()
             recorder.refuse("match", Reason.UNKNOWN_HOST, "none of your apps has this hostname")
-            recorder.result["steps"] += (
-                self._gateway.explain_claims(hostname, is_own) if hostname else []
-            )
+            recorder.result["steps"] += self._domains.explain(hostname, is_own) if hostname else []
             recorder.result["steps"] += self._deleted(hostname, call.can_access)
             unknown = {"hostname": hostname or None, "registered": None, "owner": None}
             result = {**recorder.result, **unknown, "cluster": result["cluster"], "unrouted": []}
@@ -371,7 +371,7 @@ class ExplainApi(Endpoints, tag="gateway"):
             )
         is_unknown = explanation["reason"] == "unknown_host" and not query.listener
         if is_unknown and not for_tenant and (name := hostname_of(query.host.encode())):
-            claimed = self._gateway.explain_claims(name.decode(), lambda _: True)
+            claimed = self._domains.explain(name.decode(), lambda _: True)
             deleted = self._deleted(name.decode(), lambda _: True)
             explanation = {**explanation, "steps": [*explanation["steps"], *claimed, *deleted]}
         app_id = explanation["app_id"]

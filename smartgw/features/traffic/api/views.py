@@ -240,7 +240,7 @@ class View:
             "state": None if record is None else record.state.value,
             "url": app_url(app_id, self._state, self._context.settings) or None,
             "owner": self._context.apps.owner(app_id),
-            "status": self._context.statuses.app(app_id).view(),
+            "status": self._context.extensions.statuses.app(app_id).view(),
             "hosts": asdict(self._hosts.by_app.get(app_id, _NO_HOSTS)),
             "stats": self._stats(traffic),
         }
@@ -249,7 +249,7 @@ class View:
         """Rank the apps that are down first, unless they were turned off."""
         if not self._context.apps.is_active(app.app_id):
             return len(_URGENCY)
-        return _URGENCY.index(self._context.statuses.app(app.app_id).state)
+        return _URGENCY.index(self._context.extensions.statuses.app(app.app_id).state)
 
     def _tenant_of(self, app_id: str) -> str | None:
         record = get_app(self._state, app_id)
@@ -310,7 +310,7 @@ class View:
     def _deployment_row(
         self, app_id: str, deployment: Deployment, minute: Tally, hour: Tally
     ) -> Json:
-        status = self._context.statuses.deployment(app_id, deployment)
+        status = self._context.extensions.statuses.deployment(app_id, deployment)
         state, message = _deployment_health(deployment, status, minute, hour)
         return {
             "id": deployment.deployment_id,

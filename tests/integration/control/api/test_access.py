@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.app import feature_classes
+from smartgw.app import FEATURES
 from smartgw.base.permissions import Permission
 from smartgw.control.api.openapi import document
 from smartgw.control.api.operations import Access, Operation
@@ -22,7 +22,7 @@ from tests.support.api.stores import MemoryStore
 PARAMETERS = {
     **{
         parameter.name: parameter.example
-        for feature in feature_classes()
+        for feature in FEATURES
         for parameter in feature.path_parameters
     },
     **{"tenant": "acme", "secret": "stripe", "policy": "staff", "gateway": "edge-1"},

@@ -41,7 +41,7 @@ def connect(
             publish=publish,
             keys_of=lambda name: [identity_of(name).public_key],
         )
-    endpoints["west"].handler = west.relay.answer
+    endpoints["west"].start(west.relay.answer)
     return endpoints["east"], sizes
 
 

@@ -383,7 +383,7 @@ def test_acme_modules_are_imported_only_when_needed() -> None:
     """Only gateways that order load the ACME client, and workers parse no certificates."""
     code = "import sys, {}; sys.exit(bool({} & {{*sys.modules}}))"
     for module, heavy in (
-        ("smartgw.app; smartgw.app.feature_classes()", {"acme", "josepy"}),
+        ("smartgw.app", {"acme", "josepy"}),
         ("smartgw.proxy.worker.main", {"acme", "josepy", "cryptography.x509"}),
     ):
         subprocess.run([sys.executable, "-c", code.format(module, heavy)], check=True)

@@ -6,7 +6,6 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -15,7 +14,6 @@ import pytest
 from smartgw import app
 from smartgw.control.core import Core
 from smartgw.control.health.heartbeat import UpstreamGroup
-from smartgw.control.wiring import create_features
 from smartgw.features.apps.records import register
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.feature import HostsFeature
@@ -56,8 +54,7 @@ def grant_of(host_id: str) -> Enrollment:
 @asynccontextmanager
 async def connected_fleet(folder: Path) -> AsyncIterator[tuple[HostsFeature, StoredRecords]]:
     """Yield the hosts of a gateway to which all of `FLEET` is connected, and its state."""
-    features = partial(create_features, app.FEATURES)
-    core = Core(settings_in(folder), Mock(Listeners, dns=()), features, as_json=False)
+    core = Core(settings_in(folder), Mock(Listeners, dns=()), app.create_features, as_json=False)
     core.data_plane = Mock(replica_ids=[])
     hosts = find_feature(core.features, HostsFeature)
     tunnels = find_feature(core.features, TunnelsFeature)

@@ -4,10 +4,10 @@ import json
 import subprocess
 import sys
 
-from smartgw.app import feature_classes
+from smartgw.app import FEATURES
 from tests.support.local_plane import SETTINGS
 
-DATA_MODULES = [feature.data for feature in feature_classes() if feature.data]
+DATA_MODULES = [feature.data for feature in FEATURES if feature.data]
 WORKER = """
 import asyncio, importlib, json, pkgutil, sys
 from smartgw.proxy.worker.data_plane import ProcessConfig

@@ -42,7 +42,7 @@ def test_changes_are_bounded() -> None:
     """Large records are reported without content, and the oldest changes are evicted."""
     log, published = ChangeLog(), list[bytes]()
     feed = ChangeFeed()
-    feed.retain = log.append
+    feed.on_change.append(log.append)
     feed.publish = published.append
     feed.record(change(0, "x" * 70_000))
     (truncated,) = log.for_request("r0")

@@ -27,5 +27,5 @@ async def test_a_rollouts_baseline_counts_routing_errors_but_no_other_client_err
         counts.count("shop", "", status, 0.1, answered=False)
         counts.count_error("shop", reason)
     context = gateway_with(counts, 900, 300, 20, 0)
-    assert context.recent_traffic({"shop"}, 600) == (12, 6)
-    assert context.recent_traffic(None, 600) == (18, 9)
+    assert context.extensions.recent_traffic({"shop"}, 600) == (12, 6)
+    assert context.extensions.recent_traffic(None, 600) == (18, 9)

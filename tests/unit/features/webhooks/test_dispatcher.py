@@ -37,8 +37,8 @@ class Gateway:
         monkeypatch.setattr(service, "Queue", Mock(return_value=queue))
         monkeypatch.setattr(service, "queue_bucket", Mock(return_value=bucket))
         monkeypatch.setattr(service, "Sender", Mock())
-        self.context = Mock(event_sources=(), nats=Mock(buckets=[]))
-        self.dispatcher = Dispatcher(self.context, store)
+        self.context = Mock(nats=Mock(buckets=[]))
+        self.dispatcher = Dispatcher(self.context, store, sources=())
 
     async def _entries(self) -> list[Entry]:
         self.loads += 1

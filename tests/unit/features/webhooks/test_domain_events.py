@@ -16,13 +16,13 @@ CLAIM = DomainClaim(
 async def test_an_outage_of_hosts_is_reported_once_after_a_delay() -> None:
     context = Mock()
     context.state.listed_records.return_value = [CLAIM]
-    context.statuses.app.return_value.since = 0
+    context.extensions.statuses.app.return_value.since = 0
     now = 0.0
     source = DomainEvents(context, lambda: now).source
 
     async def observe(reason: StatusReason) -> tuple[str | None, str]:
         status = Status(state=LiveState.DOWN, reason=reason, message="", since=now)
-        context.statuses.hostname.return_value = status
+        context.extensions.statuses.hostname.return_value = status
         observation = await anext(source.observe({None}))
         return observation.state, observation.reason
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from smartgw.control.providers import Tenancy
+from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.dialed import TunneledHosts, TunnelId
 from smartgw.features.hosts.registry.grants import Grant
 from smartgw.features.hosts.tunnels import inventories

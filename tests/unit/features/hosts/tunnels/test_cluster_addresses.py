@@ -21,7 +21,7 @@ def test_a_token_of_another_cluster_gets_that_clusters_address() -> None:
     listed = [{**cluster, "state": "active"} for cluster in clusters]
     directory = parse(json.dumps({"clusters": listed}).encode(), strict=True)
     gateway = Mock(settings=Mock(cluster="eu-1"), view=ClusterView(Mode.FRESH, "eu-1", directory))
-    gateway.host_access = None
+    gateway.extensions.host_access = None
     addresses = ClusterAddresses(gateway, siblings=Mock(), keys=Mock())
     assert addresses.address_of("north") == (("https://north.test:8443",), (keys[0],))
     assert addresses.address_of("near") == (("http://127.0.0.1:8081",), ())

@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from smartgw.control.context import Context
+from smartgw.control.extensions import Extensions
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.apps.records import App, register
@@ -79,7 +80,8 @@ class Gateway:
         self.heartbeat = Mock(reports=reports, nats=None)
         self.health = Mock(mode="live")
         registrar = Mock(refusal=Mock(return_value=None))
-        Context.__init__(cast(Context, self))
+        self.clusters = Mock(directory_age=lambda: None)
+        self.extensions = Extensions()
         self.broken = False
         self.discovery = DiscoveryState(self.settings, pool_settings(self.settings))
         hosts = TunneledHosts(RECONNECT_SECONDS, self.settings.discovery.unhealthy_ttl)
@@ -170,7 +172,7 @@ async def test_an_apps_join_token_gives_no_access_to_nats(
 ) -> None:
     """On NATS, a tenant's host could announce any address for the gateways to dial."""
     gateway = Gateway(tmp_path)
-    access = cast(Context, gateway).host_access = Mock(gateway_urls=lambda _: ())
+    access = gateway.extensions.host_access = Mock(gateway_urls=lambda _: ())
     access.issue_credentials = AsyncMock(return_value=None)
     token = EnrollmentToken(
         token_id,
