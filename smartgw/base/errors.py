@@ -303,7 +303,7 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         phrase="Forbidden",
         source=_DOWNSTREAM,
         error="http_request_denied",
-        text="The key or token does not have permission for this request.",
+        text="The caller does not have permission for this request.",
     ),
     Reason.ISSUER_UNAVAILABLE: ErrorSpec(
         status=503,

@@ -204,6 +204,9 @@ def _password_cause(lines: Iterable[bytes]) -> str:
 
 def _plugin_cause(exchange: Exchange) -> str:
     """Describe the guard, route limit or login service that failed the request, or return ""."""
+    routed = exchange.routed
+    if routed is not None and routed.answer is not None and exchange.reason is None:
+        return routed.answer.cause
     if exchange.status == 401 or exchange.status == 403:
         if exchange.reason is Reason.PASSWORD_REQUIRED:
             return _password_cause(exchange.request.lines)
@@ -215,9 +218,6 @@ def _plugin_cause(exchange: Exchange) -> str:
             return f"the rate_limit plugin allows {policy.limit} per {policy.seconds} s"
     if exchange.reason is Reason.AUTH_UNAVAILABLE:
         return exchange.detail
-    routed = exchange.routed
-    if routed is not None and routed.login_failed and exchange.status >= 500:
-        return f"the login service responded with {exchange.status}"
     return ""
 
 

@@ -180,14 +180,14 @@ class ForwardAuthPlugin(Plugin):
             location = b"Location: " + self._sign_in.location(exchange, routed)
             return PluginAnswer(302, (location, *cookies), b"")
         if not 200 <= result.status < 300:
-            routed.login_failed = result.status >= 500
             lines = [
                 line
                 for name, line in named_lines
                 if name in _PROXY_CHALLENGES
                 or (name != b"date" and not is_managed_response_header(name))
             ]
-            return PluginAnswer(result.status, tuple(lines), result.body)
+            cause = f"the login service responded with {result.status}"
+            return PluginAnswer(result.status, tuple(lines), result.body, cause)
         if self._copy_headers:
             copied = [line for name, line in named_lines if name in self._copy_headers]
             change_request(exchange, routed, HeaderChanges(self._copy_headers, [], copied))

@@ -13,11 +13,17 @@ from smartgw_hosts.http.heads import RequestHead, ResponseHead
 
 @dataclass(frozen=True)
 class PluginAnswer:
-    """A response that a plugin sends instead of the app. `lines` has no Content-Length."""
+    """A response that a plugin sends instead of the app.
+
+    Attributes:
+        lines: the header lines, without Content-Length.
+        cause: why a guard refused the request or its login service failed, for `smartgw explain`.
+    """
 
     status: int
     lines: tuple[bytes, ...] = ()
     body: bytes = b""
+    cause: str = ""
 
 
 class Encoder(Protocol):
@@ -181,7 +187,6 @@ class Routed:
         visit: the `sign_in.Visit` of a request to an app whose visitors sign in, or None.
         is_still_allowed: given the exchange, returns whether the visitor's session is still valid.
         public_cors: a rule allows every origin to read the response, instead of the app's list.
-        login_failed: the response is a 5xx from the `forward_auth` login service.
     """
 
     __slots__ = (
@@ -199,7 +204,6 @@ class Routed:
         "held",
         "io_result",
         "is_still_allowed",
-        "login_failed",
         "max_body_bytes",
         "next_plugin",
         "operation",
@@ -245,4 +249,3 @@ class Routed:
         self.visit: object = None
         self.is_still_allowed: Callable[[Any], bool] | None = None
         self.public_cors = False
-        self.login_failed = False

@@ -49,6 +49,9 @@ _UNLISTED_KEY: Final = PluginRefusal(
 _UNLISTED_HOSTNAME: Final = PluginRefusal(
     Reason.NOT_ALLOWED, "nobody can sign in on this hostname, which sign_in's hostnames do not list"
 )
+_UNLISTED_ACCOUNT: Final = "the account matches none of sign_in's emails, domains or groups"
+"""Names nobody, because a tenant must not learn who was refused by the platform's policy."""
+_STALE_SIGN_IN: Final = "the sign-in has expired, was already used, or began in another browser"
 _SIGN_IN_FIRST: Final = PluginRefusal(Reason.UNAUTHORIZED, "sign in with a browser, or send a key")
 _BASIC_CHALLENGE: Final = PluginRefusal(
     Reason.PASSWORD_REQUIRED, lines=(b'WWW-Authenticate: Basic realm="Sign in", charset="UTF-8"',)
@@ -202,7 +205,7 @@ class GateVisit:
             if redirect is not None:
                 return self._redirect(*redirect)
             text = "This sign-in has expired, was already used, or began in another browser."
-            return _page(403, "Sign-in failed", text, _SIGN_IN_LINK)
+            return _refusal_page("Sign-in failed", text, _SIGN_IN_LINK, cause=_STALE_SIGN_IN)
         if path != SIGN_OUT_PATH:
             return PluginRefusal(Reason.RESERVED_PATH)
         hostname = exchange.hostname.decode()
@@ -266,12 +269,13 @@ class GateVisit:
         if not _is_navigation(exchange):
             if session is None:
                 return _SIGN_IN_FIRST
-            return PluginRefusal(Reason.NOT_ALLOWED, "this account has no access")
+            return PluginRefusal(Reason.NOT_ALLOWED, _UNLISTED_ACCOUNT)
         if denial:
             text = f"{denial} Ask the page's owner for access, or use another account."
-            return _page(403, "Access denied", text, _SIGN_OUT_LINK)
+            return _refusal_page("Access denied", text, _SIGN_OUT_LINK, cause=_UNLISTED_ACCOUNT)
         if not is_https(exchange):
-            return _page(403, "HTTPS required", "You can sign in to this app only over HTTPS.", "")
+            text = "You can sign in to this app only over HTTPS."
+            return _refusal_page("HTTPS required", text, "", cause="sign_in requires HTTPS")
         return self._redirect(*self._sessions.begin(rule, exchange, self._cookies, time.time()))
 
     def _redirect(self, location: str, cookies: list[str]) -> PluginAnswer:
@@ -349,6 +353,10 @@ def _is_cross_origin(exchange: Exchange) -> bool:
     if site is not None:
         return site not in (b"same-origin", b"none")
     return request.captured.get(ORIGIN) not in (None, origin_of(exchange).encode())
+
+
+def _refusal_page(title: str, text: str, action: str, *, cause: str) -> PluginAnswer:
+    return PluginAnswer(403, _PAGE_LINES, browser.page(title, text, action), cause)
 
 
 def _page(status: int, title: str, text: str, action: str) -> PluginAnswer:

@@ -85,6 +85,16 @@ def test_failing_login_service_is_reported(
     assert "the login service responded with 500" in json.dumps(found)
 
 
+def test_a_refusal_by_the_login_service_is_explained(gateway: Gateway) -> None:
+    host = new_app(gateway)
+    refusing = per_request(lambda connection, _: connection.reply(b"", "403 Forbidden"))
+    with closing(Upstream(refusing)) as service:
+        rules = {"plugins": [{"forward_auth": {"url": f"{service.address}/verify"}}]}
+        write(gateway, f"apps/{host.app}/rules", rules)
+        path = f"requests?id={gateway.request(host.hostname).header('x-request-id')}"
+    wait_until(lambda: "the login service responded with 403" in str(call(gateway, "GET", path)))
+
+
 def test_an_issuer_without_any_key_is_critical(gateway: Gateway) -> None:
     wait_until(lambda: "issuer_down" in gateway.problems())
     problem = gateway.problems()["issuer_down"]

@@ -214,6 +214,8 @@ def test_a_denial_is_explained_and_audited(site: Site, app: App, browser: Browse
         return [line for line in lines if "app.deny" in line and "user:sub:busy" in line]
 
     wait_until(lambda: any(reason in line for line in denials()))
+    path = f"requests?id={page.header('x-request-id')}"
+    wait_until(lambda: "matches none of sign_in" in str(site.platform.call_ok("GET", path)))
 
 
 def test_only_named_groups_are_kept(app: App, browser: Browser) -> None:
