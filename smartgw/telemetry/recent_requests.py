@@ -6,6 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain, islice
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from smartgw.base.errors import ERROR_SPECS
@@ -117,7 +118,10 @@ def list_priority(kind: str, age: float, newer: int) -> tuple[bool, int, bool, f
 _Key = tuple[str, str, str]
 """A tenant, an app and a kind."""
 _Queues = dict[_Key, list[FinishedRequest]]
-"""Most queues are short, and a short list takes a tenth of the memory of a deque."""
+"""The most recently active queue is last.
+
+Most queues are short, and a short list takes a tenth of the memory of a deque.
+"""
 
 
 def _evict(queues: _Queues, limit: int) -> None:
@@ -147,20 +151,35 @@ def _evict(queues: _Queues, limit: int) -> None:
             heapq.heappush(largest, (negative_size + 1, heap[0][1], tenant))
 
 
-async def _matching(
-    queues: list[list[FinishedRequest]], is_match: Callable[[FinishedRequest], bool], limit: int
+async def _newest_matches(
+    queues: _Queues,
+    is_selected: Callable[[_Key], bool],
+    is_match: Callable[[FinishedRequest], bool] | None,
+    limit: int,
 ) -> list[list[FinishedRequest]]:
-    """Return the newest `limit` matches of each queue that has any, oldest first."""
-    found = []
+    """Return the newest `limit` matches of each of the `limit` queues that matched last."""
+    newest: list[tuple[float, int, list[FinishedRequest]]] = []
     scanned = 0
-    for stored in queues:
-        if newest := list(islice(filter(is_match, reversed(stored)), limit)):
-            found.append(newest[::-1])
-        scanned += len(stored)
+    # The keys are copied, because requests are added and evicted between slices.
+    for position, key in enumerate(reversed(list(queues))):
         if scanned >= _REQUESTS_PER_SLICE:
             scanned = 0
             await asyncio.sleep(0)
-    return found
+        scanned += 1
+        if not is_selected(key) or (stored := queues.get(key)) is None:
+            continue
+        if len(newest) == limit and stored[-1].ended <= newest[0][0]:
+            break  # the remaining queues have been idle for even longer
+        if is_match is None:
+            matches = stored[-limit:]
+        else:
+            matches = list(islice(filter(is_match, reversed(stored)), limit))[::-1]
+            scanned += len(stored)
+        if matches:
+            heapq.heappush(newest, (matches[-1].ended, -position, matches))
+            if len(newest) > limit:
+                heapq.heappop(newest)
+    return [matches for _, _, matches in newest]
 
 
 def _prioritized(
@@ -183,10 +202,12 @@ class RecentRequestLog:
         return chain(*self._failures.values(), *self._successes.values())
 
     def add(self, requests: Iterable[FinishedRequest]) -> None:
-        """Add requests, oldest first."""
-        for request in requests:
+        """Add requests that ended after those that were added before."""
+        for request in sorted(requests, key=attrgetter("ended")):
             queues = self._successes if request.kind in _SUCCESSES else self._failures
-            stored = queues.setdefault((request.tenant, request.app_id, request.kind), [])
+            key = request.tenant, request.app_id, request.kind
+            stored = queues.pop(key, [])
+            queues[key] = stored
             stored.append(request)
             if len(stored) > MAX_REQUESTS_PER_KIND:
                 del stored[0]
@@ -233,19 +254,18 @@ class RecentRequestLog:
                 and (not text or request.contains(text))
             )
 
-        candidates: list[list[FinishedRequest]] = []
-        for group in (self._failures,) if failed else (self._failures, self._successes):
-            queues = [
-                stored
-                for (tenant, app, kind), stored in group.items()
-                if (not app_id or app == app_id)
-                and (not reason or kind == reason)
+        def is_selected(key: _Key) -> bool:
+            tenant, app, kind = key
+            return (
+                app_id in ("", app)
+                and reason in ("", kind)
                 and (tenants is None or tenant in tenants)
-            ]
-            if request_id or host_id or status or text:
-                queues = await _matching(queues, is_match, limit)
-            # Only the most recently active queues can contribute, however many apps there are.
-            candidates += heapq.nlargest(limit, reversed(queues), key=lambda kept: kept[-1].ended)
+            )
+
+        request_filter = is_match if request_id or host_id or status or text else None
+        candidates: list[list[FinishedRequest]] = []
+        for queues in (self._failures,) if failed else (self._failures, self._successes):
+            candidates += await _newest_matches(queues, is_selected, request_filter, limit)
         merged = heapq.merge(*(_prioritized(stored, now) for stored in candidates))
         found = [match[2] for match in islice(merged, limit)]
         return sorted(found, key=lambda request: request.started, reverse=True)

@@ -274,6 +274,11 @@ class RecentRequest(Model):
     """A finished request."""
 
     request_id: str = Field(examples=["5f0c1e2d3b4a5968"])
+    record_id: str = Field(
+        examples=["9c41d7a05be2f318"],
+        description="Identifies this entry across calls. Unlike `request_id`, clients cannot "
+        "choose it.",
+    )
     time: Time
     duration_seconds: float = Field(
         examples=[0.012], description="The time until the last byte of the response."
@@ -313,5 +318,7 @@ class RecentRequestList(Model):
     """Recent requests, newest first."""
 
     coverage: Coverage
-    sampled: bool = Field(description="Whether requests were left out because of load.")
+    sampled: bool = Field(
+        description="Whether requests of the last ten seconds were left out because of load."
+    )
     requests: list[RecentRequest]

@@ -1,10 +1,15 @@
 """Tests which requests are kept and listed under load."""
 
 import asyncio
+import time
 from collections.abc import Iterable
+from datetime import datetime
+from typing import Any
 
 import pytest
 
+from smartgw.features.traffic.api.answers import _describe
+from smartgw.features.traffic.api.views import _is_sampling
 from smartgw.features.traffic.cli.requests import SeenRequests
 from smartgw.proxy.log_line import (
     MAX_SUCCESSES_PER_APP,
@@ -15,6 +20,7 @@ from smartgw.proxy.log_line import (
     summarize,
 )
 from smartgw.telemetry.recent_requests import (
+    FRESH_SECONDS,
     MAX_FAILURES,
     MAX_SUCCESSES,
     FinishedRequest,
@@ -95,7 +101,66 @@ def test_a_wrong_password_is_told_from_a_token() -> None:
     assert "no Authorization" in _password_cause([b"Accept: */*"])
 
 
+class CountedTenants(list[str]):
+    """Counts the queues that a search visits."""
+
+    lookups = 0
+
+    def __contains__(self, tenant: object) -> bool:
+        self.lookups += 1
+        return super().__contains__(tenant)
+
+
+@pytest.mark.parametrize("status", ["", "2xx"])
+async def test_a_poll_visits_only_the_most_recently_active_apps(status: str) -> None:
+    request = summarize("ok", entry())._replace(tenant="shop")
+    log = RecentRequestLog()
+    log.add(request._replace(app_id=f"app-{n}", started=n) for n in reversed(range(9_000)))
+    log.add([request._replace(app_id="app-0", started=9_000)])
+    tenants = CountedTenants(["shop"])
+    found = await log.find(3, status=status, tenants=tenants)
+    assert [item.app_id for item in found] == ["app-0", "app-8999", "app-8998"]
+    assert tenants.lookups < 10
+
+
+async def test_a_search_finds_the_newest_match_in_a_less_active_app() -> None:
+    request = summarize("ok", entry())
+    log = RecentRequestLog()
+    log.add([request._replace(app_id="busy", path="/hook", started=1)])
+    log.add([request._replace(app_id="quiet", path="/hook", started=2)])
+    log.add([request._replace(app_id="busy", started=3)])
+    assert [item.app_id for item in await log.find(1, text="/hook")] == ["quiet"]
+
+
+def test_traffic_is_heavy_only_while_samples_are_fresh() -> None:
+    request = summarize("ok", entry(start=time.monotonic()), sampled=True)
+    requests = [_describe(request, "east/gw-1")]
+    ended = datetime.fromisoformat(requests[0].time).timestamp() + request.seconds
+    assert _is_sampling(requests, ended + 1)
+    assert not _is_sampling(requests, ended + FRESH_SECONDS + 1)
+
+
+def test_a_redirect_to_sign_in_is_attributed_to_the_gateway() -> None:
+    request = summarize("ok", entry(status=302, cluster=None))
+    assert "The gateway answered" in _describe(request, "east/gw-1").message
+
+
+def row(started: float, gateway: str = "east/gw-1", **changes: Any) -> dict[str, Any]:
+    """Return a listed request. All have the same request ID, status and URL."""
+    request = summarize("app_refused", entry(start=started, status=422))._replace(**changes)
+    return _describe(request, gateway).model_dump()
+
+
 def test_following_prints_a_request_once_even_if_its_id_is_reused() -> None:
-    request = {"request_id": "a", "status": 422, "hostname": "shop", "path": "/"}
     seen = SeenRequests()
-    assert [len(seen.take_new([request] * listed)) for listed in (1, 1, 0, 1, 2)] == [1, 0, 0, 0, 1]
+    polls: tuple[list[int], ...] = ([1], [1], [], [1], [1, 1], [1, 2], [2, 3], [4])
+    new = [len(seen.take_new([row(started) for started in poll])) for poll in polls]
+    assert new == [1, 0, 0, 0, 1, 1, 1, 1]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_following_prints_a_forwarded_request_once(order: int) -> None:
+    seen = SeenRequests()
+    for started in (1, 2):
+        records = [row(started, host_id="", attempts=1), row(started, "west/gw-2", sender="east")]
+        assert [len(seen.take_new([record])) for record in records[::order]] == [1, 0]

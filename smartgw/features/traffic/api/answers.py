@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import hashlib
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -19,7 +20,7 @@ from smartgw.features.traffic.messages import MAX_RANKED
 from smartgw.features.traffic.peers import Peers
 from smartgw.features.traffic.recorder import Recorder, TallyTable, part_key
 from smartgw.features.traffic.tally import Tally
-from smartgw.telemetry.recent_requests import APP_REFUSED, MESSAGES, FinishedRequest
+from smartgw.telemetry.recent_requests import APP_REFUSED, MESSAGES, OK, FinishedRequest
 
 _HOSTS_MAX_AGE_SECONDS = 60
 """Hosts are listed again at least this often, because clock skew is shown without a change."""
@@ -148,14 +149,23 @@ class LocalAnswers:
         return messages.Requests(requests=requests)
 
 
+def _record_id(request: FinishedRequest, gateway: str) -> str:
+    """Derive an ID from the monotonic times, because the wall-clock time varies between calls."""
+    identity = gateway, request.started, request.seconds, request.request_id, request.client
+    return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
+
+
 def _describe(request: FinishedRequest, gateway: str) -> models.RecentRequest:
     message = MESSAGES[request.kind]
+    if request.kind == OK and not request.cluster:
+        message = "The gateway answered this request itself, for example with a redirect."
     if request.status in _DENIED and request.kind != APP_REFUSED:
         message = f"The gateway refused this request. {message}"
     if request.cause:
         message += f" Cause: {request.cause.removesuffix('.')}."
     return models.RecentRequest(
         request_id=request.request_id,
+        record_id=_record_id(request, gateway),
         time=rfc3339(request.started + time.time() - time.monotonic()),
         duration_seconds=round(request.seconds, 3),
         client_ip=request.client,

@@ -427,8 +427,7 @@ class View:
         rows = [self._request_row(item) async for item in slices.sliced(found)]
         # The filter must not reveal the name of a host that the rows hide.
         rows = [row for row in rows if query.host in ("", row["host_id"])]
-        is_crowded = len(rows) >= _ROWS_PER_QUERY and _age(found[-1], self._now) <= FRESH_SECONDS
-        sampled = is_crowded or any(row["sampled"] for row in rows)
+        sampled = bool(rows) and _is_sampling(found, self._now)
         return {"coverage": self._coverage(), "sampled": sampled, "requests": rows}
 
     def _request_row(self, request: models.RecentRequest) -> Json:
@@ -558,6 +557,12 @@ def _without_forwarding_copies(requests: list[models.RecentRequest]) -> list[mod
 def _age(request: models.RecentRequest, now: float) -> float:
     """Return the seconds since a request ended."""
     return now - datetime.fromisoformat(request.time).timestamp() - request.duration_seconds
+
+
+def _is_sampling(requests: list[models.RecentRequest], now: float) -> bool:
+    """Return whether a list leaves out requests because of the current load."""
+    fresh = [request for request in requests if _age(request, now) <= FRESH_SECONDS]
+    return len(fresh) >= _ROWS_PER_QUERY or any(request.sampled for request in fresh)
 
 
 def _fair_share(

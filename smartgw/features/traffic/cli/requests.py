@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import re
 import sys
 import time
 from collections import Counter
@@ -32,7 +33,7 @@ _FOLLOW_LIMIT = 200
 _MAX_REMEMBERED = 20_000
 _PARAMS = ("app", "status", "reason", "match", "limit")
 # Fixed widths keep the rows of later polls aligned.
-_ROW = "{:<10}  {:<6}  {:>8}  {:<14}  {:<15}  {:<12}  {:<20}  {:<20}  {}"
+_ROW = "{:<10}  {:<6}  {:>8}  {:<17}  {:<15}  {:<12}  {:<20}  {:<20}  {}"
 _HEADINGS = (
     "TIME (UTC)",
     "STATUS",
@@ -45,35 +46,60 @@ _HEADINGS = (
     "REQUEST",
 )
 _SAMPLED = "traffic is heavy, so this is a sample; the access log has every request"
+_WAS_SAMPLED = "some requests were left out under earlier load; the access log has every request"
 
 Request = Mapping[str, Any]
-_Identity = tuple[str, int, str, str]
+_Summary = tuple[str, int, str, str]
+"""The request ID, status, hostname and path, which both records of a forwarded request share."""
 
 
 class SeenRequests:
-    """Finds the new requests in overlapping lists.
-
-    Two gateways may report a forwarded request with different times, so times are not compared. A
-    client may reuse an ID, so equal requests are counted.
-    """
+    """Finds the new requests in overlapping lists."""
 
     def __init__(self) -> None:
-        self._counts: dict[_Identity, int] = {}
+        self._counts: dict[str, int] = {}
+        """Identical requests in the same millisecond share a record ID, so they are counted."""
+        self._unpaired: dict[_Summary, int] = {}
+        """How many more records the serving gateways have listed than the forwarding ones."""
 
     def take_new(self, requests: Sequence[Request]) -> list[Request]:
         """Return the requests that no earlier list had. Both lists are oldest first."""
-        listed: Counter[_Identity] = Counter()
+        listed: Counter[str] = Counter()
         new = []
         for request in requests:
-            key = request["request_id"], request["status"], request["hostname"], request["path"]
-            listed[key] += 1
-            known = self._counts.pop(key, 0)
-            self._counts[key] = max(known, listed[key])
-            if listed[key] > known:
+            record_id = request["record_id"]
+            listed[record_id] += 1
+            known = self._counts.pop(record_id, 0)
+            self._counts[record_id] = max(known, listed[record_id])
+            if listed[record_id] > known and not self._completes_pair(request):
                 new.append(request)
-        for key in list(self._counts)[:-_MAX_REMEMBERED]:
-            del self._counts[key]
+        _forget_oldest(self._counts)
+        _forget_oldest(self._unpaired)
         return new
+
+    def _completes_pair(self, request: Request) -> bool:
+        """Return whether a forwarded request was already taken from the other gateway's record."""
+        if request["from_cluster"] is not None:
+            step = 1
+        elif request["attempts"] and request["host_id"] is None:
+            step = -1
+        else:
+            return False
+        summary = request["request_id"], request["status"], request["hostname"], request["path"]
+        balance = self._unpaired.pop(summary, 0)
+        self._unpaired[summary] = balance + step
+        return balance * step < 0
+
+
+def _forget_oldest(table: dict[Any, int]) -> None:
+    for key in list(table)[:-_MAX_REMEMBERED]:
+        del table[key]
+
+
+def _status(text: str) -> str:
+    if not re.fullmatch("[1-5](xx|[0-9]{2})", text.lower()):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a status or class, such as 503 or 5xx")
+    return text.lower()
 
 
 def run(args: argparse.Namespace) -> int:
@@ -88,10 +114,13 @@ def run(args: argparse.Namespace) -> int:
     if is_empty and api.request("GET", f"/api/v3/apps/{segment(args.app)}").status == 404:
         raise not_found(api, "app", args.app)
     _warn(response, None)
+    shown = response["requests"][: args.limit][::-1]
+    if not response["sampled"] and any(request["sampled"] for request in shown):
+        print_error("smartgw requests", _WAS_SAMPLED)
     if not args.json:
         has_rows = response["requests"] or args.follow
         print(_ROW.format(*_HEADINGS) if has_rows else "No requests found.")
-    _print(response["requests"][: args.limit][::-1], as_json=args.json)
+    _print(shown, as_json=args.json)
     if args.follow:
         with suppress(KeyboardInterrupt):
             _follow(api, path, response, as_json=args.json)
@@ -149,9 +178,11 @@ COMMAND = Command(
     epilog=EXAMPLES,
     arguments=(
         argument("--app", help="only requests for this app"),
-        argument("--status", help="only this status or class, such as 503 or 5xx"),
+        argument("--status", type=_status, help="only this status or class, such as 503 or 5xx"),
         argument("--reason", help="only this reason, such as no_upstream, app_error or slow"),
-        argument("--match", metavar="TEXT", help="search the URL, client address and request ID"),
+        argument(
+            "--match", metavar="TEXT", help="search the URL, client address, caller and request ID"
+        ),
         argument("--follow", action="store_true", help="keep printing new requests until Ctrl-C"),
         argument(
             "--limit", type=int, default=50, metavar="N", help="number of requests (default: 50)"

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.cli.main import main
+from smartgw.proxy.log_line import MAX_SUCCESSES_PER_APP
 from tests.support.api import issuer
 from tests.support.browser import Chromium
 from tests.support.cli.host import host as run_host
@@ -18,6 +19,7 @@ from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.installer_bundle import bundle_environment
 from tests.support.rollout_gateways import call, register, wait_for_all_reports
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Upstream, respond_raw, serve
 
 pytestmark = pytest.mark.slow
@@ -269,6 +271,23 @@ async def test_the_requests_page_shows_a_webhook_as_it_happens(
         await assert_accessible(dashboard)
         await dashboard.click("Explain", within=f"/hook/{user}")
         await dashboard.wait_text("The app itself returned this status", DIALOG)
+
+
+async def test_a_busy_app_leaves_room_for_a_quiet_one_on_the_requests_page(
+    federation: Federation, gateway: Gateway, app: str, chromium: Chromium
+) -> None:
+    federation.host("c1", app)
+
+    def send_burst() -> None:
+        for _ in range(5 * MAX_SUCCESSES_PER_APP):
+            gateway.request(Federation.hostname(OTHER_APP), "/busy")
+
+    async with open_as("operator", chromium, gateway, "requests") as dashboard:
+        async with asyncio.timeout(WAIT_TIMEOUT):
+            while "(sampled)" not in (text := await dashboard.text()) or "/quiet" not in text:
+                await asyncio.to_thread(gateway.request, Federation.hostname(app), "/quiet")
+                await asyncio.to_thread(send_burst)
+        assert text.count("(sampled)") <= 3
 
 
 @as_operator_and_tenant

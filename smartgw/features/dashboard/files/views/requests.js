@@ -14,7 +14,10 @@ import {
 import { filterChips } from "./shared/filters.js";
 import { LIVE_COLUMNS, requestTable } from "./shared/request-table.js";
 
+/** @import { RecentRequest } from "./shared/types.js" */
+
 const MAX_REQUESTS = 200;
+const MAX_SAMPLED_ROWS = 3;
 const SAMPLED = "Traffic is heavy, so this list is a sample. The access log has every request.";
 
 const KINDS = [
@@ -29,6 +32,20 @@ const KINDS = [
 /** @param {Record<string, string>} query */
 function selectedKind(query) {
   return KINDS.find(({ value }) => value === query.kind) ?? KINDS[0];
+}
+
+/**
+ * Keeps only the newest samples of each app and reason, so that quiet apps stay on the screen.
+ * @param {RecentRequest[]} requests
+ */
+function withFewSamples(requests) {
+  const counts = new Map();
+  return requests.filter(({ app_id: app, reason, sampled }) => {
+    if (!sampled) return true;
+    const key = `${app} ${reason}`;
+    counts.set(key, (counts.get(key) ?? 0) + 1);
+    return counts.get(key) <= MAX_SAMPLED_ROWS;
+  });
 }
 
 /** @type {import("../core/router.js").View} */
@@ -47,6 +64,8 @@ export default {
   },
 
   render({ requests, coverage, sampled }, route) {
+    const showsAllApps = !(route.params.app ?? route.query.app);
+    const rows = sampled && showsAllApps ? withFewSamples(requests) : requests;
     const kindPicker = segmented({
       label: "Kind of request",
       options: KINDS,
@@ -62,7 +81,7 @@ export default {
       html`${coverageNote(coverage)}
       ${sampled ? html`<p role="status">${SAMPLED}</p>` : nothing}
       ${requestTable({
-        ...paginate(requests, { ...route, query: { offset: route.query.offset } }),
+        ...paginate(rows, { ...route, query: { offset: route.query.offset } }),
         search: "Search by path, reason or request ID",
         toolbar: html`${filterChips({ app: "App", id: "Request ID" })}${kindPicker}`,
         label: "Requests",

@@ -123,14 +123,16 @@ function notedCell(text, note) {
   return html`${text}<span class="cell-note">${note}</span>`;
 }
 
+/** @param {RecentRequest} request */
+function statusCell(request) {
+  const note = request.sampled ? `${request.reason} (sampled)` : request.reason;
+  return html`${statusBadge(request)}<span class="cell-note">${note}</span>`;
+}
+
 /** @type {import("../../ui/table.js").Column[]} The columns for requests of any status. */
 export const LIVE_COLUMNS = [
   { title: "Request", cell: requestCell },
-  {
-    title: "Status",
-    cell: (request) =>
-      html`${statusBadge(request)}<span class="cell-note">${request.reason}</span>`,
-  },
+  { title: "Status", cell: statusCell },
   { title: "App", cell: appFilterCell },
   { title: "Client", cell: (request) => notedCell(request.client_ip, request.caller) },
   { title: "Answered by", cell: (request) => notedCell(request.host_id, request.cluster) },
@@ -142,7 +144,7 @@ export function requestTable(options) {
   return table({
     label: "Failed requests",
     columns: COLUMNS,
-    key: (request) => `${request.request_id} ${request.gateway} ${request.duration_seconds}`,
+    key: (request) => request.record_id,
     empty: emptyState({
       icon: "check-lg",
       title: "No failed requests",

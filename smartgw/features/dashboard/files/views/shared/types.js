@@ -90,6 +90,7 @@
 
 /**
  * @typedef {object} RecentRequest
+ * @property {string} record_id
  * @property {string} request_id
  * @property {string} time
  * @property {number} duration_seconds
@@ -107,6 +108,7 @@
  * @property {string | null} from_cluster
  * @property {string | null} gateway
  * @property {number} attempts
+ * @property {boolean} sampled
  */
 
 /**
