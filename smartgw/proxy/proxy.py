@@ -5,7 +5,7 @@ relay the response, and `refuse` sends an error instead. Every exchange ends in 
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.capacity import CapacityLimit
@@ -379,13 +379,14 @@ class Proxy(ExchangeHandler):
         is_gateway_api = exchange.vhost is not None and not exchange.vhost.app_id
         if is_gateway_api:
             # Only the API knows who the caller is, so its limits apply once it has responded.
-            limit_result = self.limits.handle_api_response(
-                exchange, head.captured.get(headers.CALLER)
-            )
+            limit_result = self.limits.handle_api_response(exchange, head)
             if limit_result is None:
                 limit_result = self._api_responses.admit(exchange, head, done)
             if limit_result is not None:
-                self.refuse(exchange, limit_result)
+                # A page that could have read the API's response may read its replacement.
+                self.refuse(
+                    exchange, limit_result, extra_lines=cors.access_control_lines(head.lines)
+                )
                 return
         if exchange.request.upgrade and head.status < 300 and exchange.request.version == HTTP_2:
             # The client would mistake a 2xx for an open WebSocket (RFC 8441 5).
@@ -602,7 +603,14 @@ class Proxy(ExchangeHandler):
         else:
             self.refuse(exchange, reason, detail)
 
-    def refuse(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
+    def refuse(
+        self,
+        exchange: Exchange,
+        reason: Reason,
+        detail: str = "",
+        *,
+        extra_lines: Sequence[bytes] = (),
+    ) -> None:
         """Respond with a gateway error."""
         if self._reply_to_probe(exchange, reason, admitted=True):
             return
@@ -616,6 +624,7 @@ class Proxy(ExchangeHandler):
         error = error_response_for(exchange, reason)
         exchange.reason = reason
         lines, body = local_reply(exchange, reason, detail)
+        lines += extra_lines
         self.answer(exchange, error.status, lines, body, error.close)
 
     def _reply_to_probe(self, exchange: Exchange, reason: Reason, *, admitted: bool) -> bool:

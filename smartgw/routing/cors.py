@@ -90,6 +90,11 @@ def gateway_error_headers(policy: AppPolicy, origin: bytes | None) -> list[bytes
     return [VARY, *_allow_headers(policy, origin)]
 
 
+def access_control_lines(lines: list[bytes]) -> list[bytes]:
+    """Return the Access-Control-* lines among a response's header lines."""
+    return [line for line in lines if line.lower().startswith(b"access-control-")]
+
+
 def apply_policy(
     policy: AppPolicy, origin: bytes | None, lines: list[bytes], marked: list[int]
 ) -> None:

@@ -28,9 +28,10 @@ from smartgw.proxy.limits.redis_counter import RedisCounter
 from smartgw.proxy.limits.selector import CounterSelector
 from smartgw.proxy.limits.span import Span
 from smartgw.routing.snapshot import VirtualHost
-from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
-from smartgw.transport.headers import first_value
+from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler, FilterAction
+from smartgw.transport.headers import CALLER, ORIGIN, first_value
 from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
+from smartgw_hosts.http.heads import ResponseHead
 
 if TYPE_CHECKING:
     from smartgw.settings.core import Settings
@@ -132,18 +133,21 @@ class Limits:
         """Return rate limit headers for a client that has not sent a valid request."""
         return self._local_headers(self._charge_for(None, client))
 
-    def handle_api_response(self, exchange: Exchange, caller: bytes | None) -> Reason | None:
+    def handle_api_response(self, exchange: Exchange, head: ResponseHead) -> Reason | None:
         """Apply the rate limit after the gateway's API has responded.
 
-        `caller` is the caller type reported by the API. A service has its own API window, so the
-        unit charged to its address is refunded. Other callers are rejected if their window was
-        full, because credentials alone do not lift the limit.
+        The API reports the type of the caller. A service has its own API window, so the unit
+        charged to its address is refunded. Other callers are rejected if their window was full,
+        because credentials alone do not lift the limit. An accepted preflight is never rejected,
+        because the browser would then hide the 429 from the page.
         """
+        caller = head.captured.get(CALLER)
+        is_accepted_preflight = exchange.request.method == b"OPTIONS" and head.status == 204
         if caller == b"service":
             if exchange.charged:
                 charge = self._charge_for(exchange.vhost, exchange.client)
                 self.selector.exact.refund(charge, exchange.charged)
-        elif exchange.retry_after:
+        elif exchange.retry_after and not is_accepted_preflight:
             self._counters.rate_limited_requests[GATEWAY_WINDOW.name] += 1
             return Reason.RATE_LIMITED
         if caller is not None:
@@ -202,32 +206,43 @@ class Limits:
     def _reject(self, exchange: Exchange, charge: Charge) -> Reason | None:
         """Reject a request that does not fit in its window.
 
-        A request with credentials continues, because it may come from a service (see
-        `handle_api_response`).
+        Some requests to the gateway's own hostnames continue, because their response depends on
+        the API (see `handle_api_response`).
         """
         # A negative wait means that the limit is 0.
         wait = self.selector.local.span.length if charge.wait < 0 else charge.wait
         exchange.retry_after = -(-wait // SECOND)
         exchange.detail = self._describe_limit(charge, exchange.retry_after)
-        if charge.kind is GATEWAY_WINDOW and self._has_credentials(exchange):
+        if charge.kind is GATEWAY_WINDOW and self._may_reach_api(
+            exchange, api_enforces_limit=False
+        ):
             return None
-        if charge.kind is API_CHARGED_WINDOW and self._has_credentials(exchange):
+        if charge.kind is API_CHARGED_WINDOW and self._may_reach_api(
+            exchange, api_enforces_limit=True
+        ):
             # Let the API reject it, so that the response covers every exhausted budget.
             exchange.retry_after = 0
             return None
         self._counters.rate_limited_requests[charge.kind.name] += 1
         return Reason.RATE_LIMITED
 
-    def _has_credentials(self, exchange: Exchange) -> bool:
-        """Return whether a request has credentials and is allowed another check.
+    def _may_reach_api(self, exchange: Exchange, *, api_enforces_limit: bool) -> bool:
+        """Return whether a request that is over its limit is passed to the API anyway.
 
-        Credential checks are rate limited because each one costs a signature verification. Each
-        API token has its own limit, so that others at the same address cannot lock it out.
+        Only the API knows whether credentials belong to a service, and whether a page on another
+        origin may read the rejection. These checks are rate limited, because each one can cost a
+        signature verification. Each API token has its own limit, so that others at the same address
+        cannot lock it out.
         """
-        authorization = first_value(exchange.request.lines, b"authorization")
-        if authorization is None:
+        request = exchange.request
+        authorization = first_value(request.lines, b"authorization")
+        changes_nothing = api_enforces_limit or request.method in SAFE_METHODS
+        if authorization is not None:
+            token_id = self.api_tokens.get(sha256(authorization.partition(b" ")[2]).hexdigest())
+        elif ORIGIN in request.captured and changes_nothing:
+            token_id = None
+        else:
             return False
-        token_id = self.api_tokens.get(sha256(authorization.partition(b" ")[2]).hexdigest())
         caller = token_id or self._caller(exchange.client)
         charge = Charge(CREDENTIAL_WINDOW, "", caller, self._credential_limit)
         return self.selector.local.charge(charge, monotonic_us()) is CounterOutcome.ADMITTED

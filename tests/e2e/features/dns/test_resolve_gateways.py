@@ -177,6 +177,36 @@ def test_unauthenticated_flood_is_stopped_in_the_data_path(
     assert len(answer.header_values("X-RateLimit-Limit")) == 1
 
 
+@pytest.mark.parametrize("gateway_index", [0, 1], ids=["one process", "workers"])
+def test_a_page_can_read_the_429_of_public_and_session_operations(
+    gateways: list[Gateway], gateway_index: int
+) -> None:
+    gateway = gateways[gateway_index]
+    client = (f"X-Forwarded-For: 198.51.100.{20 + gateway_index}", "X-Forwarded-Proto: https")
+    page = "Origin: https://shop.example"
+    signed_in = f"Authorization: Bearer {issuing.token('session', sid='page')}"
+    preflight = "Access-Control-Request-Method: GET"
+
+    def call(method: str, path: str, *headers: str) -> tuple[int, list[bytes]]:
+        answer = gateway.request(issuing.API, path, method, *client, *headers)
+        return answer.status, answer.header_values("Access-Control-Allow-Origin")
+
+    for _ in range(LIMITS["api_requests"]):
+        assert call("GET", "/healthz") == (200, [b"*"])
+    for path in (RESOLVE, "/api/v3/whoami", "/api/v3/discovery/clusters"):
+        assert call("OPTIONS", path, page, preflight) == (204, [b"*"]), path
+        assert call("GET", path, page) == (429, [b"*"]), path
+        assert call("GET", path, page, signed_in) == (429, [b"*"]), path
+    assert call("POST", "/api/v3/dns/resolve/batch", page) == (429, [b"*"])
+    answer = gateway.request(issuing.API, "/healthz", "GET", *client, page)
+    assert answer.header("Access-Control-Expose-Headers") == "*"
+    assert int(answer.header("Retry-After")) > 0
+
+    assert call("OPTIONS", "/api/v3/apps", page, preflight) == (429, [])
+    assert call("GET", "/api/v3/apps", page, signed_in) == (429, [])
+    assert call("POST", "/api/v3/join", page) == (429, [])
+
+
 def refused_credentials(gateway: Gateway) -> float:
     """Return how many calls the API has rejected for missing or invalid credentials."""
     return metric(gateway, 'smartgw_api_auth_failures_total{reason="missing"}') + metric(
