@@ -57,6 +57,11 @@ ZONES = Resource(
 )
 MASTER = "text/dns"
 PROGRESS_SECONDS = 1.0
+_DELEGATION_STEP: Final = """
+Next step: delegate {zone} to the gateways, unless you only query it through the API.
+First enable their DNS server with dns.listen (docs/features/dns.md#enable-the-dns-server).
+Then add these records at the DNS provider of the parent zone:
+"""
 
 
 _ZONE = argument("zone", metavar="ZONE", help="zone name")
@@ -114,7 +119,29 @@ def run(args: argparse.Namespace) -> int:
 def _wildcard(args: argparse.Namespace) -> int:
     body = {"addresses": args.addresses} if args.addresses else {}
     results = connect(args).put(f"/api/v3/dns/app-wildcards{_query(args)}", body)
-    return print_result(args, results, _effects(results["zones"]))
+    zones = results["zones"]
+    return print_result(args, results, [*_effects(zones), *_delegation_steps(zones)])
+
+
+def _delegation_steps(written: Sequence[Item]) -> Iterator[str]:
+    """Yield the next step for each zone that `zones wildcard` has just created."""
+    for item in written:
+        answers = {
+            (change["name"], change["type"]): change["after"]["records"]
+            for change in item["direct"]
+        }
+        name_servers = answers.get((item["zone"], "NS"), [])
+        if item["dry_run"] or not name_servers:
+            continue
+        names = [record.split()[-1] for record in name_servers]
+        glue = [
+            record
+            for name in names
+            for kind in ("A", "AAAA")
+            for record in answers.get((name, kind), [])
+        ]
+        yield from _DELEGATION_STEP.format(zone=item["zone"]).splitlines()
+        yield from (f"  {record}" for record in (*name_servers, *glue))
 
 
 def _write(api: ApiClient, args: argparse.Namespace) -> ApiResponse:

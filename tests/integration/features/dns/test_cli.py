@@ -235,6 +235,19 @@ async def test_the_app_wildcard_is_set(run: Run) -> None:
     assert json.loads(out)["zones"][0]["changed"] is False
 
 
+async def test_a_new_wildcard_zone_names_its_delegation_as_the_next_step(run: Run) -> None:
+    _, out, _ = await run("zones", "wildcard", "192.0.2.10", "--dry-run")
+    assert "Next step" not in out
+    _, out, _ = await run("zones", "wildcard", "192.0.2.10")
+    step = out.partition("Next step: delegate smart-app.test. ")[2]
+    assert "dns.listen" in step
+    assert step.endswith(
+        "  smart-app.test. 3600 NS ns.smart-app.test.\n  ns.smart-app.test. 300 A 192.0.2.10\n"
+    )
+    _, out, _ = await run("zones", "wildcard", "192.0.2.11")
+    assert "Next step" not in out
+
+
 async def test_dig_queries_as_a_session(run: Run) -> None:
     """`smartgw debug dig` queries a gateway as a session and shows the remaining quota."""
     await run("zones", "wildcard", "192.0.2.10")
