@@ -75,9 +75,10 @@ class Guide:
         return command
 
     def file(self, name: str, version: int = 0) -> str:
-        """Return a code block whose first line is the comment `# NAME`."""
+        """Return a code block whose first line is the comment `# NAME` or `// NAME`."""
         blocks = [textwrap.dedent(block) for _, block in _BLOCK.findall(self.text)]
-        return [block for block in blocks if block.startswith(f"# {name}\n")][version]
+        comments = (f"# {name}\n", f"// {name}\n")
+        return [block for block in blocks if block.startswith(comments)][version]
 
 
 @contextmanager

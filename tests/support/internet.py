@@ -331,7 +331,8 @@ class _NameServer(Authoritative):
         conf = self.write(
             "named.conf",
             f"""options {{ directory "{self.folder}"; pid-file none; session-keyfile none;
-listen-on-v6 {{ none; }}; allow-recursion {{ any; }}; notify no; dnssec-validation no; }};
+listen-on-v6 {{ none; }}; allow-recursion {{ any; }}; notify no; dnssec-validation no;
+querylog yes; }};
 controls {{ }};
 {zones}""",
         )
@@ -344,6 +345,7 @@ class Internet:
     Attributes:
         trust: The root certificates that every machine trusts: Pebble's own and its CA's.
         services: The network of the DNS server and the CA.
+        name_server: The DNS server, whose log lists every query.
     """
 
     def __init__(
@@ -357,7 +359,7 @@ class Internet:
         self._network = Network()
         self.services = self._network.machine(_SERVICES_ADDRESS)
         with self.services.inside():
-            stack.enter_context(_NameServer(zones))
+            self.name_server = stack.enter_context(_NameServer(zones))
             self.pebble = Pebble(dns_port=53, hostname=_CA_HOSTNAME)
             if certificate_seconds is not None:
                 self.pebble.set_certificate_lifetime(certificate_seconds)

@@ -55,7 +55,9 @@ def add_with_cli(operator: Operator, guide: Guide) -> None:
 def add_with_api(operator: Operator, guide: Guide) -> str:
     """Return the live domain's ETag."""
     operator.run(guide.next("tokens create"))
-    domain = call_api(operator, guide.next("-X PUT"))
+    creation = guide.next("-X PUT")
+    domain = call_api(operator, creation)
+    assert call_api(operator, creation)["error"]["status"] == 412
     assert domain["state"] == "pending"
     record = domain["records"][0]
     assert record["value"] == domain["target"]
@@ -64,6 +66,10 @@ def add_with_api(operator: Operator, guide: Guide) -> str:
     domain = call_api(operator, guide.next("?wait="))
     assert domain["status"]["live"]
     operator.wait_until_served({f"outlet.{ZONE}": "shop-1"})
+    by_customer = "https://api.apps.example.com/api/v3/domains?label=customer=42"
+    listing = Command(f"curl -H 'Authorization: Bearer TOKEN' '{by_customer}'", "backend")
+    (listed,) = call_api(operator, listing)["domains"]
+    assert listed["target"] == domain["target"]
     return str(domain["etag"])
 
 

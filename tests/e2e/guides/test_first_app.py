@@ -2,9 +2,12 @@
 
 from dataclasses import replace
 
-from tests.support.guides import MARKS, Operator, follow
+import pytest
 
-pytestmark = MARKS
+from tests.support.guides import MARKS, Operator, follow
+from tests.support.visitors import browse, visit
+
+pytestmark = [*MARKS, pytest.mark.needs("chromium")]
 PAGE = "Hello from my first app"
 
 
@@ -32,6 +35,11 @@ def test_one_command_serves_an_app_over_https(operator: Operator) -> None:
             redirect = operator.run(plain_request)
             assert "HTTP/1.1 308 Permanent Redirect" in redirect
             assert "Location: https://shop.apps.example.com/" in redirect
+            browse(
+                operator["laptop"],
+                {"*.apps.example.com": server},
+                lambda tab: visit(tab, "http://shop.apps.example.com/", PAGE),
+            )
             server.run("kill -INT $(cat pid)")
             gateway.finish()
         assert operator.internet.count_certificates("shop.apps.example.com") == 1
