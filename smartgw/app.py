@@ -38,7 +38,7 @@ from smartgw.features.tenants.feature import StoredTenancy, TenantsFeature
 from smartgw.features.traffic.feature import TrafficFeature
 from smartgw.features.webhooks.feature import WebhooksFeature
 from smartgw.proxy.worker.drain import DrainStep
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state import predecessor
 from smartgw.state.disk.folder import check_format
 from smartgw.state.kinds import register_kinds

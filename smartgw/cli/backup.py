@@ -26,7 +26,7 @@ from smartgw.features.changes.backup.sources import from_gateway, from_nats, spl
 from smartgw.features.gateways.records import INSTALLATIONS
 from smartgw.machine.cli.options import DIR
 from smartgw.machine.init.recovery import recoverable_machines
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import key_files, load_encryptor
 from smartgw.settings.load import ConfigError
 from smartgw.state.buckets import DURABLE_BUCKETS

@@ -26,7 +26,7 @@ from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.ports import port_problems
 from smartgw.proxy.plugins.python.process import command
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.load import ConfigError, ConfigProblem
 from smartgw.settings.scope import split_settings
 from smartgw.telemetry.problem import Subject, SubjectKind, render_finding

@@ -21,7 +21,7 @@ from smartgw_hosts import system
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
 
 
 class Group(Enum):

@@ -41,7 +41,7 @@ from smartgw.features.changes.backup.sources import (
     needs_restore,
 )
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.buckets import DURABLE_BUCKETS, RESTORE_KEY, BucketKind
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import encode, key_of

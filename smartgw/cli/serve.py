@@ -18,7 +18,7 @@ from smartgw_hosts.tasks import run_cleanup, spawn
 
 if TYPE_CHECKING:
     from smartgw.app import SmartGateway
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
     from smartgw.transport.listeners import ListeningSocket
 
 

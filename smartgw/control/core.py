@@ -35,7 +35,7 @@ from smartgw.proxy.auth.jwt import Caller, CredentialRefusal
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.data_plane import ProcessConfig, own_endpoints
 from smartgw.proxy.worker.drain import DrainController, DrainStep
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_cluster_identity, load_gateway_identity
 from smartgw.settings.values import split_host_port
 from smartgw.state.config_state import ConfigState, StateDiff

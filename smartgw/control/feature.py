@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from smartgw.control.api.operations import AccessGuard, BoundOperation
     from smartgw.control.extensions import Extensions
     from smartgw.control.handover import Takeover
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
     from smartgw.state.config_state import ConfigState, StateDiff
 
 

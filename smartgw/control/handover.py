@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from smartgw.control.api.services import ApiServices
 from smartgw.proxy.worker.drain import DrainStep
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.transport.listeners import Listeners, ListeningSocket, acquire
 from smartgw_hosts.tasks import cancel_and_wait
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 from smartgw.control.handover import Takeover
 from smartgw.proxy.limits.shared_table import LAYOUT, SharedTable, has_fingerprint, initialize
 from smartgw.proxy.limits.span import Span
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 
 _MFD_CLOEXEC = 1
 _log = logging.getLogger(__name__)

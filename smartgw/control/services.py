@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from smartgw.control.workers.data_plane import DataPlane
     from smartgw.proxy.worker.drain import DrainController
     from smartgw.routing.clusters.view import ClusterView
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
     from smartgw.state.config_state import ConfigState
     from smartgw.state.service import SyncedState
     from smartgw.state.store import JetStreamStore

@@ -13,7 +13,7 @@ from smartgw.base.encryption import reveal
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import Secret, secret_key
 from smartgw.control.health.problems import CONFIG_REJECTED, RESTART_REQUIRED, SETTING_MISSING
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.settings.load import (
     SHARED_SOURCE,

@@ -48,7 +48,7 @@ from smartgw_hosts.tunnel.handshake import PATH as TUNNEL_PATH
 if TYPE_CHECKING:
     from smartgw.proxy.auth.token_cache import IssuerSource
     from smartgw.proxy.tracer import Tracer
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
 
 _MAX_CACHED_HOSTNAMES = 4_096
 _MACHINE_API: Final = MACHINE_API_HOSTNAME.encode()

@@ -55,7 +55,7 @@ from smartgw_hosts.http.writer import FlushQueue
 if TYPE_CHECKING:
     from smartgw.proxy.access_log import AccessLog
     from smartgw.proxy.auth.token_cache import IssuerSource
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
     from smartgw.transport.upstream.peer_pool import PeerPools
     from smartgw.transport.upstream.pool import Pools
 

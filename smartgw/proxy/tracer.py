@@ -15,7 +15,7 @@ from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import BackgroundService
 
 if TYPE_CHECKING:
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
 
 MAX_QUEUED_TRACES: Final = 2_048
 """Maximum requests queued for export. When the queue is full, the oldest are dropped."""

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from smartgw.base.encryption import Encryptor, RemoteEncryptor
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import Identity
 

@@ -21,7 +21,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticCustomError
 
 from smartgw.base.secrets import Reveal
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.scope import flatten, nest, setting_scopes
 from smartgw.settings.values import REFUSED, FileRule, readable_hint, refuse, shown
 

@@ -9,7 +9,7 @@ import importlib.util
 import pkgutil
 from functools import cache
 
-from smartgw.settings.core import Settings, compose
+from smartgw.settings.gateway import Settings, compose
 
 
 @cache

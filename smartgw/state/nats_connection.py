@@ -8,7 +8,7 @@ import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.problems import BUCKET_LOST, NATS_DOWN
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw_hosts.nats_client.client import DialError, NatsClient

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from smartgw.base.reserved_names import Reserved
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope
 from smartgw.state.disk.folder import BundleWriter

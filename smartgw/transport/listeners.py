@@ -6,7 +6,7 @@ import socket
 from collections.abc import Iterable, MutableMapping, Sequence
 from dataclasses import dataclass
 
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.values import split_host_port
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.system import limit_unsent

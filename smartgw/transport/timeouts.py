@@ -17,7 +17,7 @@ from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, Excha
 from smartgw_hosts.ticks import until_tick
 
 if TYPE_CHECKING:
-    from smartgw.settings import core
+    from smartgw.settings.sections.timeouts import TimeoutsConfig
 
 NEVER: Final = float("inf")
 LINGER_SECONDS: Final = 5.0
@@ -123,7 +123,7 @@ class DeadlineChecker:
 class Timeouts:
     """The settings of `[timeouts]`, in seconds. Compiled code reads these without a lookup."""
 
-    def __init__(self, config: "core.TimeoutsConfig") -> None:
+    def __init__(self, config: "TimeoutsConfig") -> None:
         self.head = config.request_headers
         self.request_body = config.request_body_idle
         self.keepalive = config.keepalive

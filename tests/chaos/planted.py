@@ -73,7 +73,7 @@ BUGS = {
         check="changes",
     ),
     "drain-gateway-slowly": Bug(
-        path="smartgw/settings/core.py",
+        path="smartgw/settings/sections/processes.py",
         correct="drain_timeout: Seconds = Field(\n        default=5.0,",
         wrong="drain_timeout: Seconds = Field(\n        default=25.0,",
         step="restart-gateway:gw-1",

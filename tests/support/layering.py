@@ -76,7 +76,7 @@ DOES_IO = _patterns("""
         table_counter
     smartgw.proxy.plugins: login_services password_checks password_failures rate_limit runner
     smartgw.proxy.plugins.python: interpreter process
-    smartgw.settings: core keys load values
+    smartgw.settings: gateway keys load sections values
     smartgw.state: disk_cache keyvalue lease nats_connection predecessor service store tenant_queue
         view watcher writer
     smartgw.state.disk: folder

@@ -17,7 +17,7 @@ from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
 from smartgw.features.apps.records import RulesHead, RulesPart, register
 from smartgw.proxy.worker.data_plane import ProcessConfig
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, StateDiff
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.parts import ID_BYTES, part_name, split_content

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 from smartgw.base.encryption import reveal
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.load import combine
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import flatten, split_settings

@@ -47,7 +47,7 @@ from smartgw.proxy.auth.jwt import (
     peek_claims,
     verify_token,
 )
-from smartgw.settings.core import AuthConfig
+from smartgw.settings.sections.auth import AuthConfig
 from smartgw.settings.values import is_keys_url
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw_hosts.files import write_atomic

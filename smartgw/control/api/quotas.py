@@ -28,7 +28,7 @@ from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import NEVER
-from smartgw.settings.core import RateLimitsConfig
+from smartgw.settings.sections.rate_limits import RateLimitsConfig
 
 _MAX_SERVICES = 10_000
 _MIN_OPERATOR_RATE = 100

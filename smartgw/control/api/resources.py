@@ -39,7 +39,7 @@ from smartgw.control.api.responses import (
     unknown,
 )
 from smartgw.control.api.services import ApiServices
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ConfigState, Skipped, StateChange, Stored, is_newer
 from smartgw.state.interface import (

@@ -28,7 +28,7 @@ from smartgw.control.api.application import Api
 from smartgw.control.api.authentication import Operator
 from smartgw.control.api.operations import Access
 from smartgw.control.api.responses import CALLER, ApiError
-from smartgw.settings.core import TimeoutsConfig
+from smartgw.settings.sections.timeouts import TimeoutsConfig
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.addresses import format_authority

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from ipaddress import ip_address
 
 from smartgw.control.health.problems import NOT_COMPILED
-from smartgw.settings.core import ListenConfig
+from smartgw.settings.sections.listen import ListenConfig
 from smartgw.settings.values import split_host_port
 from smartgw.telemetry.problem import Finding
 

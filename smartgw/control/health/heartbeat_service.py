@@ -24,7 +24,7 @@ from smartgw.control.health.heartbeat import (
 from smartgw.control.health.problems import REPORTS_DENIED
 from smartgw.control.health.queries import GatewayQueries
 from smartgw.routing.clusters.view import ClusterView
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity, PublicKey

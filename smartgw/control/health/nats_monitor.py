@@ -25,7 +25,7 @@ from smartgw.control.health.nats import (
     replica_findings,
     server_finding,
 )
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.nats_connection import create_nats_client

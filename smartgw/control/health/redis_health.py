@@ -6,7 +6,7 @@ from typing import Any
 
 from smartgw.control.health.capacity import CounterWindow
 from smartgw.control.health.problems import REDIS_DOWN
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
 

@@ -26,7 +26,7 @@ from smartgw.control.health.heartbeat import (
     outdated_finding,
 )
 from smartgw.control.sync.nacks import ChangeFilter, NackReason, TrackedChange
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor, load_gateway_identity
 from smartgw.state.config_state import ConfigState, Skipped, StateDiff, linked_kinds
 from smartgw.state.disk.bundle import MAX_HEADER_BYTES, SignedFormat, signer_of

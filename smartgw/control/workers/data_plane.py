@@ -29,7 +29,7 @@ from smartgw.proxy.worker.topics import (
     merge_into,
 )
 from smartgw.routing.table import HostUpdate
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters, add, export_counters
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw.telemetry.traffic_counts import TrafficCounts

@@ -41,7 +41,7 @@ from smartgw.proxy.worker.topics import (
     Stage,
     Topic,
 )
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters, add, export_counters
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw.transport.listeners import ListeningSocket

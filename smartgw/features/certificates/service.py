@@ -30,7 +30,7 @@ from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.domains.settings import DomainsConfig
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.values import split_host_port
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import ConfigState, StateDiff

@@ -15,7 +15,7 @@ from smartgw.features.dns.records import KINDS, changed_zones
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.shadows import ShadowMonitor
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_cluster_identity
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.metrics import Family

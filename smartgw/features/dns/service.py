@@ -18,7 +18,7 @@ from smartgw.control.health.events import summarize_names
 from smartgw.features.dns.catalog import Zones
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.store import ZoneStore
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.values import Networks, split_host_port
 from smartgw.state.interface import StateStore
 from smartgw.state.problems import CHANGE_NOT_APPLIED

@@ -12,7 +12,7 @@ from smartgw.control.health.problems import GATEWAY_OVERLOADED
 from smartgw.features.hosts.registry.discovery import Discovery
 from smartgw.features.hosts.registry.pool import Pool
 from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.disk.bundle import SAFE_INTEGERS, SignedFormat, malformed
 from smartgw.state.disk.folder import (
     FileKind,

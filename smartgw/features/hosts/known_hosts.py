@@ -12,7 +12,7 @@ from smartgw.features.hosts.registry.discovery import Discovery
 from smartgw.features.hosts.registry.records import HostRecord, HostState, PoolSettings
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import TUNNEL
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE, RejectionReason
 from smartgw_hosts.resolver import CachingResolver

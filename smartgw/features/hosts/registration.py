@@ -53,7 +53,7 @@ from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.routing.grants import HostGrant, host_grant
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
 from smartgw.state.interface import (

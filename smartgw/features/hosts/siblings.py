@@ -22,7 +22,7 @@ from smartgw.routing.clusters.siblings import (
     TunneledApps,
     summarize,
 )
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.values import split_host_port
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw_hosts.ownership.clusters import DirectoryCluster

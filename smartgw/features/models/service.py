@@ -34,7 +34,7 @@ from smartgw_hosts.tasks import BackgroundService
 
 if TYPE_CHECKING:
     from smartgw.features.models.uploader import UsageUploader
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
 
 USAGE_RETENTION_DAYS: Final = BucketKind.USAGE.max_age // 86_400
 WRITE_INTERVAL: Final = 10.0

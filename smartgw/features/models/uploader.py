@@ -6,7 +6,7 @@ from typing import Final
 
 from smartgw.features.credentials.remote.client import SourceClient, SourceUnavailable
 from smartgw.features.models.usage import UsageBook, UsageUnavailable
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _REJECTED: Final = (400, 409, 413)

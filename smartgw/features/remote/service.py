@@ -27,7 +27,7 @@ from smartgw.features.credentials.remote.client import (
     SourceUnavailable,
 )
 from smartgw.features.remote.verify import BundleRecipient, VerifiedBundle
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.disk.bundle import DELTA_FORMAT, HighestSeen, SnapshotRefused, signer_of
 from smartgw.state.disk.folder import BundleWriter

@@ -17,7 +17,7 @@ from smartgw.features.gateways.records import CHANGEABLE_PORTS, Machine, Machine
 from smartgw.machine.supervisor import nat
 from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.workers import configured_workers
-from smartgw.settings.core import default_gateway_id
+from smartgw.settings.gateway import default_gateway_id
 
 Arguments = Mapping[str, tuple[object, object]]
 """By option: the value on the command line (None if omitted), and the value that is in effect."""

@@ -54,7 +54,7 @@ from smartgw_hosts.http.heads import RequestHead
 
 if TYPE_CHECKING:
     from smartgw.proxy.auth.token_cache import AppTokens, IssuerSource
-    from smartgw.settings.core import AuthConfig, IssuerConfig
+    from smartgw.settings.sections.auth import AuthConfig, IssuerConfig
 
 Recheck = Callable[[], CallerRefusal | None]
 """Returns why the current configuration would refuse one open request, or None."""

@@ -29,7 +29,7 @@ from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.tasks import cancel_and_wait, spawn
 
 if TYPE_CHECKING:
-    from smartgw.settings.core import IssuerConfig
+    from smartgw.settings.sections.auth import IssuerConfig
 
 REFRESH_AFTER_SECONDS: Final = 5.0
 """Age at which an issuer's keys are refreshed in the background."""

@@ -34,7 +34,7 @@ from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
 from smartgw_hosts.http.heads import ResponseHead
 
 if TYPE_CHECKING:
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
 
 # These caches are only optimizations, so they are simply cleared when full.
 _MAX_CALLERS: Final = 16_384

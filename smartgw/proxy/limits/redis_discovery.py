@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 
 from smartgw.base.os.exhaustion import exhausted
 from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.values import split_host_port
 from smartgw.telemetry.counters import StoreFault
 from smartgw_hosts.protocol.addresses import format_authority

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from smartgw.proxy.limits.shared_counters import SharedCounters
     from smartgw.proxy.plugins.login_services import LoginServices
     from smartgw.proxy.plugins.python.process import PythonFiles
-    from smartgw.settings.core import PluginsConfig
+    from smartgw.settings.sections.plugins import PluginsConfig
     from smartgw.transport.upstream.dialer import Dialer
 
 

@@ -29,7 +29,7 @@ from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.routing.tunnels import TUNNEL
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_cluster_identity
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.problem import Finding

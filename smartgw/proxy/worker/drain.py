@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from enum import StrEnum
 
-from smartgw.settings.core import ProcessesConfig
+from smartgw.settings.sections.processes import ProcessesConfig
 from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.tasks import BackgroundService
 

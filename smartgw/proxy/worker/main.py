@@ -28,7 +28,7 @@ from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.table_updater import POLL_SECONDS
 from smartgw.proxy.worker.topics import APPLIED_BARRIER, APPS
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import export_counters
 from smartgw.telemetry.readiness import FILL_SECONDS
 from smartgw.transport.listeners import ListeningSocket, address_of

@@ -19,7 +19,7 @@ from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.routing.rules.document import UrlUpstream
 from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import AppUpdate, HostUpdate, PlatformUpdate, RoutingTable
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.upstream.pool import Pools

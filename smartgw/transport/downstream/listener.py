@@ -35,7 +35,7 @@ from smartgw_hosts.ticks import until_tick
 from smartgw_hosts.tunnel.windows import WindowBudget
 
 if TYPE_CHECKING:
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
 
 # Hundreds of connections can arrive within one interval, and each may buffer a complete head.
 _MEMORY_INTERVAL = 0.1

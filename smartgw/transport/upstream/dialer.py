@@ -57,7 +57,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.resolver import MAX_LOOKUP_THREADS, CachingResolver
 
 if TYPE_CHECKING:
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
 
 _RECOVERY_SECONDS = 10.0
 _MAX_ADDRESSES = 4

@@ -40,7 +40,7 @@ from smartgw_hosts.token_bucket import TokenBucket
 from smartgw_hosts.tunnel.windows import WindowBudget
 
 if TYPE_CHECKING:
-    from smartgw.settings.core import Settings
+    from smartgw.settings.gateway import Settings
 
 _MAX_BUFFER_BYTES = 1 << 29
 # Seconds for which a verification checks that the host keeps the connection open.

@@ -28,7 +28,7 @@ native.install()
 from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
 from smartgw.proxy.worker.topics import Handlers
 from smartgw.routing.snapshot import VirtualHost
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.exchange import Exchange, placeholder_request
 from tests.bench import measure, proc

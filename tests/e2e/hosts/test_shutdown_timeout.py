@@ -10,7 +10,8 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw.proxy.worker.drain import DrainStep
-from smartgw.settings.core import ProcessesConfig, UpstreamConfig
+from smartgw.settings.sections.processes import ProcessesConfig
+from smartgw.settings.sections.upstream import UpstreamConfig
 from smartgw.transport.websocket import GOING_AWAY
 from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until

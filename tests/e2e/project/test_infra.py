@@ -14,7 +14,7 @@ import pytest
 
 from infra.generate import chart_schema
 from smartgw.cli.main import make_parser
-from smartgw.settings.core import ProcessesConfig
+from smartgw.settings.sections.processes import ProcessesConfig
 from smartgw.telemetry.problem import Severity
 from tests.support.exposition import exposition
 from tests.support.paths import REPO

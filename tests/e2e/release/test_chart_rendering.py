@@ -16,7 +16,7 @@ from infra.generate.chart_schema import FOLDER
 from smartgw.cli.config import load_config
 from smartgw.features.dns.failover import PROPAGATION_SECONDS, WITHDRAW_SECONDS
 from smartgw.features.dns.settings import DnsConfig
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.values import split_host_port
 from tests.support.baseline import check_out_baseline
 from tests.support.gateway import seed_file

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.settings.core import TimeoutsConfig
+from smartgw.settings.sections.timeouts import TimeoutsConfig
 from smartgw.transport import scheduling
 from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw.transport.timeouts import Timeouts

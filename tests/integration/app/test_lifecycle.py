@@ -21,7 +21,7 @@ from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.registry.discovery import Discovery
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.worker import topics
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.model import settings_model
 from smartgw.settings.values import split_host_port
 from smartgw.state.config_state import ConfigState

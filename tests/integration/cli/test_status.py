@@ -17,7 +17,7 @@ from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.api.health import problem_json
 from smartgw.control.health.heartbeat import ReportedProblem, SharedProblem
 from smartgw.control.health.history import TrackedProblem, root_causes
-from smartgw.settings.core import AuthConfig
+from smartgw.settings.sections.auth import AuthConfig
 from smartgw.telemetry.problem import Finding
 from tests.support.api.fakes import FakeGateway, FakeHost
 from tests.support.api.server import serving

@@ -17,7 +17,7 @@ from smartgw.control.health.history import root_causes
 from smartgw.features.apps.access_policy import LlmSpec
 from smartgw.features.traffic.feature import TrafficFeature
 from smartgw.proxy.explain import ExplainRequest
-from smartgw.settings.core import AuthConfig
+from smartgw.settings.sections.auth import AuthConfig
 from smartgw.telemetry.recent_requests import FinishedRequest
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.api.fakes import REJECTED_EXPLANATION, FakeGateway, FakeHost

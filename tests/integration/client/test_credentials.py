@@ -21,7 +21,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.operator_proof import NONCE_HEADER, proof
 from smartgw.control.api.authentication import Operator
 from smartgw.control.api.server import serve_on
-from smartgw.settings.core import TimeoutsConfig
+from smartgw.settings.sections.timeouts import TimeoutsConfig
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.demo import plant_demo
 from tests.support.gateway import operator_token

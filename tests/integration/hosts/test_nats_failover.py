@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from smartgw.control.health.nats_monitor import NatsMonitor
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.nats_client.client import AVOID_SECONDS, NatsClient, dial_order
 from smartgw_hosts.nats_client.connection import NatsAddress

@@ -26,7 +26,7 @@ from smartgw.machine.supervisor.credentials import write_credentials
 from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.uninstall import uninstall
 from smartgw.machine.supervisor.upgrade import UpgradeRequest
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.load import combine
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.protocol.addresses import format_authority

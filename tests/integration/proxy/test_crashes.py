@@ -19,7 +19,7 @@ from smartgw.features.apps.records import app_key, register
 from smartgw.proxy.worker.topics import CLUSTERS
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.table import HostUpdate
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import ConfigState
 from smartgw.transport.client_address import ForwardedHeaders
 from smartgw.transport.exchange import Downstream, Exchange

@@ -18,7 +18,7 @@ from smartgw.features.changes.backup.archive import BackupError, read_backup
 from smartgw.features.changes.backup.client import connect
 from smartgw.features.changes.backup.sources import from_gateway, from_nats
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import ConfigState

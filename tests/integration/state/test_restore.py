@@ -28,7 +28,7 @@ from smartgw.features.changes.backup.restore import (
 )
 from smartgw.features.changes.backup.sources import from_nats
 from smartgw.features.domains.records import DomainProber
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream
 from smartgw.state.buckets import DURABLE_BUCKETS, RESTORE_KEY, BucketKind
 from smartgw.state.config_state import KeyValueEntry

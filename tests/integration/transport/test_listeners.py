@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.transport.listeners import ListeningSocket, acquire, activated_sockets, refuse_clients
 from tests.support.servers import WAIT_TIMEOUT, free_port
 

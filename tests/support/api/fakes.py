@@ -40,7 +40,9 @@ from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
-from smartgw.settings.core import AuthConfig, RateLimitsConfig, Settings
+from smartgw.settings.gateway import Settings
+from smartgw.settings.sections.auth import AuthConfig
+from smartgw.settings.sections.rate_limits import RateLimitsConfig
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import StateStore
 from smartgw.telemetry.counters import Counters

@@ -13,7 +13,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from smartgw.settings.core import AuthConfig
+from smartgw.settings.sections.auth import AuthConfig
 
 NAME = "https://platform.example"
 AUDIENCE = "smartgw"

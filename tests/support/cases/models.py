@@ -17,7 +17,7 @@ from smartgw.features.models.data.extension import Metering
 from smartgw.proxy.auth.api_keys import ApiKey, api_key_digest, format_api_key
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
 from smartgw.transport.exchange import ConnectionPool, Downstream, Exchange

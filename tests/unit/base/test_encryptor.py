@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.encryption import DecryptionError, Encryptor, RemoteEncryptor
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateway import identity_of, seed_file

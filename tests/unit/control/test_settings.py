@@ -11,7 +11,7 @@ from smartgw.features.changes.api.settings import check_settings
 from smartgw.features.changes.cli.config import parse_value
 from smartgw.features.remote.source import StateSubset
 from smartgw.features.rollouts.settings import RolloutsConfig
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import setting_scopes, value_type
 from smartgw.state.config_state import ConfigState, Draft, parse_bundle_value

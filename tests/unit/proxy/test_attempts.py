@@ -15,7 +15,7 @@ from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.policy import AppPolicy
 from smartgw.routing.rules.routed import PluginResponse, Routed
 from smartgw.routing.snapshot import VirtualHost
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters
 from smartgw.transport.exchange import ConnectionPool, Exchange, Sent, placeholder_request
 from smartgw.transport.headers import peer_response_names

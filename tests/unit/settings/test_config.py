@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from smartgw.cli.config import load_config
-from smartgw.settings.core import DiscoveryConfig
 from smartgw.settings.load import ConfigError, ConfigProblem
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import setting_scopes
+from smartgw.settings.sections.discovery import DiscoveryConfig
 from tests.support.paths import REPO
 from tests.support.settings import combined_settings
 

@@ -8,8 +8,9 @@ from pydantic import ValidationError
 
 from smartgw.cli.config import load_config
 from smartgw.proxy.limits.redis_discovery import RedisAddress, redis_target
-from smartgw.settings.core import RateLimitsConfig, RedisConfig
 from smartgw.settings.load import ConfigError
+from smartgw.settings.sections.rate_limits import RateLimitsConfig
+from smartgw.settings.sections.redis import RedisConfig
 
 BASE = """\
 cluster = "eu"

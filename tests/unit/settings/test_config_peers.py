@@ -7,8 +7,8 @@ import pytest
 from pydantic import ValidationError
 
 from smartgw.cli.config import load_config
-from smartgw.settings.core import PeersConfig
 from smartgw.settings.load import ConfigError
+from smartgw.settings.sections.peers import PeersConfig
 from smartgw_hosts import keyfile
 
 BASE = """\

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.settings.core import TimeoutsConfig
+from smartgw.settings.sections.timeouts import TimeoutsConfig
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.timeouts import NEVER, DeadlineChecker, TimedDownstream, Timeouts
 

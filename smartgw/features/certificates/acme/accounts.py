@@ -18,7 +18,7 @@ from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import ACCOUNT, decode, encode, root_key
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.domains.names import SPECIAL_USE
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import Account, ExternalAccount, OrderFailed, new_account_key
 from smartgw_certs.local import LocalCa, load_local_ca, new_local_ca

@@ -26,7 +26,7 @@ from smartgw.features.domains.names import is_wildcard, proof_domain
 from smartgw.features.domains.prober import AddressCheck, fetch
 from smartgw.features.domains.proofs import PROVEN, FileCheck, ProofFailure
 from smartgw.features.domains.settings import DomainsConfig
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.interface import StateUnavailable
 from smartgw_certs.account import AccountInfo, ChallengeProof, OrderFailed, OrderRequest
 from smartgw_certs.admission import ChallengeType, Obstacle, OrderCandidate, RateLimitUsage, admit

@@ -33,7 +33,7 @@ from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import Site, is_retired
 from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.public_suffixes import registered_domain
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.interface import Conflict
 from smartgw_certs.admission import (
     LEASE_TTL_SECONDS,

@@ -46,7 +46,7 @@ from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import own_sites
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.domains.scheduler import FairSlots
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import StateDiff
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import OrderFailed

@@ -16,7 +16,7 @@ from smartgw.features.certificates.settings import AcmeConfig, CertificateFiles,
 from smartgw.proxy.https import HttpsRules
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
 from smartgw.proxy.worker.topics import merge_into
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.telemetry.problem import Finding
 from smartgw.transport.downstream.certificates import ServerCertificates, silence_invalid_names

@@ -29,7 +29,7 @@ from smartgw.features.certificates.remote.messages import (
     SealedCertificate,
 )
 from smartgw.features.credentials.remote.client import SourceClient, SourceUnavailable
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.telemetry.problem import Finding
 from smartgw_certs.pending import PendingOrder

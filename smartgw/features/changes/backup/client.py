@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import FullSync, KeyValueEntry

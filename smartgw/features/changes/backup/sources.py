@@ -12,7 +12,7 @@ from smartgw.features.changes.backup.client import BucketClient
 from smartgw.features.gateways.local.backup_key import Recipient
 from smartgw.features.gateways.records import INSTALLATION_KEY, INSTALLATIONS
 from smartgw.features.gateways.rotation.backup_signer import signer_seed_of
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state import disk_cache as cache
 from smartgw.state.buckets import DURABLE_BUCKETS, LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.config_state import KeyValueEntry, Stored

@@ -12,7 +12,7 @@ import aiohttp
 from smartgw.base.http_client import new_session, read_body
 from smartgw.features.credentials.remote.certificate_proof import PROOF_HEADER, CertificateProver
 from smartgw.features.credentials.tokens.records import digest_of
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_remote_identity
 from smartgw.state.disk.bundle import BUNDLE, GENERATION_HEADER, POLL_SECONDS
 from smartgw_hosts.protocol.strict_json import parse_object

@@ -25,7 +25,7 @@ from smartgw.routing.clusters.view import (
     Mode,
     SourceFailureReason,
 )
-from smartgw.settings.core import PeersConfig
+from smartgw.settings.sections.peers import PeersConfig
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.file_watch import FileWatch

@@ -14,7 +14,7 @@ from typing import Any, Final
 from smartgw.features.gateways.local.keys import PrivateKeys
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Installation, Machine
-from smartgw.settings.core import StateConfig
+from smartgw.settings.sections.state import StateConfig
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw_hosts.nats_client.credentials import (

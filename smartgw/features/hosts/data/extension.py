@@ -32,7 +32,7 @@ from smartgw.routing.tunnels import (
     TunnelLink,
     TunnelReplica,
 )
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.labels import TunnelEnd
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.exchange import Exchange

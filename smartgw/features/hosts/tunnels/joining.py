@@ -28,7 +28,7 @@ from smartgw.features.hosts.registry.timers import Timers
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.tunnels.admission import host_revoked, not_enrolled, token_exhausted
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.values import split_host_port
 from smartgw.state.config_state import ConfigState, Stored
 from smartgw.state.interface import (

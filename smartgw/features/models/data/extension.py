@@ -20,7 +20,7 @@ from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
 from smartgw.proxy.worker.topics import BUDGET_GROUPS, KeyedTopic, Stage, Topic, merge_into
 from smartgw.routing.wellknown import BUDGETS_PATH
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import key_files, load_gateway_identity
 from smartgw.transport.exchange import Exchange
 from smartgw_hosts import keyfile

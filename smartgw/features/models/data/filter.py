@@ -89,7 +89,7 @@ from smartgw.routing.clusters.retries import AttemptFailure
 from smartgw.routing.consumer import Consumer, may_use_model
 from smartgw.routing.model_catalog import ModelCatalog
 from smartgw.routing.wellknown import BUDGETS_PATH
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.transport.body_memory import BodyMemory
 from smartgw.transport.exchange import CallHandler, Exchange, FilterAction, ResponseState, Sent
 from smartgw.transport.headers import first_value, make_chunked, remove_lines, with_lines

@@ -36,7 +36,7 @@ from smartgw.routing.model_catalog import (
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.routed import DeployedCall, PluginAnswer, Routed
 from smartgw.routing.snapshot import VirtualHost
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor, load_gateway_identity
 from smartgw.transport.exchange import Exchange, FilterAction
 from smartgw_hosts.http.heads import RequestHead

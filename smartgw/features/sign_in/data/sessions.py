@@ -27,7 +27,7 @@ from smartgw.features.sign_in.data.topics import CLAIM_CODE, DENIED, SIGN_OUT
 from smartgw.proxy.plugins.rewrite import placeholder_value
 from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.transport.exchange import Exchange
 from smartgw_hosts.protocol.identity import decode64, encode64
 

@@ -212,7 +212,7 @@ class PythonProcess(asyncio.SubprocessProtocol):
 
 
 if TYPE_CHECKING:
-    from smartgw.settings.core import PluginsConfig
+    from smartgw.settings.sections.plugins import PluginsConfig
 
 _FILE_CHECK_SECONDS: Final = 1.0
 _LOG_SECONDS: Final = 10.0

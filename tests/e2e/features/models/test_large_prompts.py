@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.settings.core import LimitsConfig
+from smartgw.settings.sections.limits import LimitsConfig
 from tests.support.api.services import reason
 from tests.support.budget_gateway import CHAT, BudgetGateway
 from tests.support.gateway import BASE_DOMAIN, Gateway

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw.control.health.redis_health import RedisHealth
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters
 from tests.support.concurrent_requests import send_concurrently
 from tests.support.gateway import Cluster, Gateway, wait_until

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 
 from smartgw.control.api.server import ConnectionTable, serve_on
-from smartgw.settings.core import TimeoutsConfig
+from smartgw.settings.sections.timeouts import TimeoutsConfig
 from tests.support.api.server import serving
 
 SHORT_TIMEOUTS = TimeoutsConfig(

@@ -14,7 +14,7 @@ from aiohttp import web
 from smartgw.base.jwks import MAX_JWKS_BYTES
 from smartgw.control.api.authentication import MIN_RELOAD_SECONDS, Credentials, IssuerKeys, Operator
 from smartgw.proxy.auth.jwt import CredentialRefusal, Role
-from smartgw.settings.core import AuthConfig
+from smartgw.settings.sections.auth import AuthConfig
 from tests.support.api import issuer as issuing
 from tests.support.api.server import serving
 

@@ -19,7 +19,7 @@ from smartgw.control.api import operations
 from smartgw.control.api.server import ApiListeners
 from smartgw.control.health.queries import GatewayQuery
 from smartgw.features.hosts.api import drain, hosts
-from smartgw.settings.core import TimeoutsConfig
+from smartgw.settings.sections.timeouts import TimeoutsConfig
 from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.api.fakes import (

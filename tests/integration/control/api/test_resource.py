@@ -12,7 +12,7 @@ from smartgw.control.api.quotas import ServiceRates
 from smartgw.control.api.resources import Resource
 from smartgw.control.api.responses import handle_errors
 from smartgw.control.tenants.records import TENANTS, Tenant, tenant_key
-from smartgw.settings.core import RateLimitsConfig
+from smartgw.settings.sections.rate_limits import RateLimitsConfig
 from tests.support.api import issuer
 from tests.support.api.server import serving
 from tests.support.api.stores import MemoryStore

@@ -43,7 +43,7 @@ from smartgw.features.certificates.data.validity import CERTIFICATE_NEEDED
 from smartgw.features.certificates.service import CertificateService
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.dns.service import Nameserver
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from smartgw.cli.main import main
-from smartgw.settings.core import RateLimitsConfig
+from smartgw.settings.sections.rate_limits import RateLimitsConfig
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.api.server import serving

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from smartgw.features.dns.cli.zones import infer_origin
-from smartgw.settings.core import RateLimitsConfig
+from smartgw.settings.sections.rate_limits import RateLimitsConfig
 from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
 from tests.support.api.fakes import FakeGateway
 

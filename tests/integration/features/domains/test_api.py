@@ -18,7 +18,7 @@ from smartgw.features.domains.prober import ProofProber
 from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.domains.records import ClusterCheck, get_claim
 from smartgw.features.domains.service import DomainWatcher
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import SETTINGS, FakeGateway, make_fake_api
 from tests.support.api.server import serving

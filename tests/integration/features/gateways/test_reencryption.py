@@ -15,8 +15,8 @@ from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS, GatewayReport, Listening, Presence
 from smartgw.features.gateways.records import Rotation
 from smartgw.features.gateways.rotation.reencryption import Reencryption
-from smartgw.settings.core import EncryptionConfig
 from smartgw.settings.keys import key_files
+from smartgw.settings.sections.encryption import EncryptionConfig
 from smartgw.state.config_state import ConfigState
 from smartgw_hosts import keyfile
 from tests.support.api.fakes import SETTINGS

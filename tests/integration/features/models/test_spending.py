@@ -10,7 +10,7 @@ from smartgw.features.models.service import UsageLedger
 from smartgw.features.models.spending import MonthSums, SpendingTracker
 from smartgw.features.models.usage import UsageBook
 from smartgw.proxy.limits.window import EPOCH
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.traffic_counts import ANONYMOUS, CallKey
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.servers import Nats

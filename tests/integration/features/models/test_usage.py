@@ -18,7 +18,7 @@ from smartgw.features.models.usage import (
     UsageSums,
     read_document,
 )
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.traffic_counts import OTHER
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.servers import Nats

@@ -28,7 +28,7 @@ from smartgw.proxy.limits.shared_table import (
 )
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.window import Window
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from tests.support.cases.models import SETTINGS, Client
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
 from tests.support.servers import Valkey

@@ -19,7 +19,7 @@ from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.main import Worker
 from smartgw.proxy.worker.topics import APPLIED_BARRIER
 from smartgw.routing.table import HostUpdate
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.transport.downstream.http1_server import Http1Downstream

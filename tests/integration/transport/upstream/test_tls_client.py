@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from smartgw.routing.rules.document import UpstreamUrl
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import ConnectFailed, Dialer

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from smartgw.control.health.compiled import compilation_findings
-from smartgw.settings.core import ListenConfig
+from smartgw.settings.sections.listen import ListenConfig
 from smartgw.telemetry.problem import Problem, Subject, render_finding
 
 LOCAL = {"http": ["127.0.0.1:80", "[::1]:81", "localhost:82"]}

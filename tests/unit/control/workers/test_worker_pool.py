@@ -15,7 +15,7 @@ from smartgw.proxy.worker.channel import Ack, CallRequest, Message, Publication,
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import KeyedTopic, Rpc, Stage, Topic
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from tests.support.servers import WAIT_TIMEOUT
 
 SETTINGS = {

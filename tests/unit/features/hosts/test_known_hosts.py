@@ -5,7 +5,7 @@ from unittest.mock import Mock
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts, pool_settings
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from tests.support.hosts.bus_messages import CLUSTER, SimulatedHost
 from tests.support.hosts.pool import PoolDriver, enrollment
 

@@ -11,7 +11,7 @@ import pytest
 from smartgw.base.errors import Reason
 from smartgw.proxy.auth.api_keys import api_key_digest
 from smartgw.proxy.auth.token_cache import REFRESH_AFTER_SECONDS
-from smartgw.settings.core import AuthConfig
+from smartgw.settings.sections.auth import AuthConfig
 from smartgw.transport.exchange import Exchange, RequestState
 from tests.support.api import issuer as issuing
 from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer, key_id_of

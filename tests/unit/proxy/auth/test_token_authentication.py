@@ -8,7 +8,7 @@ import pytest
 
 from smartgw.proxy.auth.token_cache import REFRESH_AFTER_SECONDS, STALE_AFTER_SECONDS
 from smartgw.proxy.log_line import RequestSampler, build_log_entry, count
-from smartgw.settings.core import AuthConfig
+from smartgw.settings.sections.auth import AuthConfig
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.api import issuer as issuing
 from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.proxy.worker.drain import Drain, DrainStep
-from smartgw.settings.core import ProcessesConfig
+from smartgw.settings.sections.processes import ProcessesConfig
 from smartgw.telemetry.readiness import Phase
 
 DEFAULTS = ProcessesConfig()

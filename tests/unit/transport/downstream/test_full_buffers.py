@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from smartgw.settings.core import TimeoutsConfig
+from smartgw.settings.sections.timeouts import TimeoutsConfig
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.headers import request_names
 from smartgw.transport.timeouts import Timeouts

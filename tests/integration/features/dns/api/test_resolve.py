@@ -13,7 +13,7 @@ from aiohttp import ClientSession
 
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
-from smartgw.settings.core import RateLimitsConfig
+from smartgw.settings.sections.rate_limits import RateLimitsConfig
 from smartgw_dns.zones.catalog import ZoneCatalog
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import SETTINGS, FakeGateway, make_fake_api

@@ -16,7 +16,7 @@ from smartgw.control.api.responses import handle_errors
 from smartgw.features.gateways.clusters.api import ClusterListing as ClustersModel
 from smartgw.features.gateways.clusters.api import ClustersApi
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw.settings.core import RateLimitsConfig
+from smartgw.settings.sections.rate_limits import RateLimitsConfig
 from smartgw.state.config_state import ConfigState
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.api import issuer as issuing

@@ -12,7 +12,7 @@ import pytest
 from smartgw.features.gateways.clusters import directory
 from smartgw.features.gateways.clusters.directory import DirectoryFollower
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw.settings.core import PeersConfig
+from smartgw.settings.sections.peers import PeersConfig
 from smartgw.telemetry.metrics import render
 from tests.support.directory_server import (
     ScriptedValidator,

@@ -36,7 +36,7 @@ from smartgw.routing.tunnels import (
     HandshakeRequest,
     RefusedTunnel,
 )
-from smartgw.settings.core import Settings
+from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import ConfigState
 from smartgw.telemetry.labels import TunnelEnd
 from smartgw.telemetry.readiness import Phase
