@@ -31,6 +31,8 @@ TunnelId = tuple[str, int]
 GrantOf = Callable[[str], Grant]
 
 _READY: Final = "verified"
+_DRAINED: Final = "drained"
+"""The reason with which a tunnel ends when it is shut down gracefully."""
 
 
 @dataclass(slots=True)
@@ -47,14 +49,50 @@ class Tunnel:
 
 @dataclass(slots=True)
 class _Host:
+    """A tunneled host.
+
+    Attributes:
+        handshake: the newest handshake of the process that gets the host's requests.
+        lost_at: when the host lost its last tunnel.
+        expected_until: after a handover, the time by which the host should reconnect, or None.
+        last_end: why the host's last tunnel closed.
+        client: the IP address that the newest tunnel came from.
+        takeover: the number that `add_tunnel` gave to the current process, or None before that.
+    """
+
     handshake: TunnelHandshake
     record: HostRecord
     tunnels: dict[TunnelId, Tunnel] = field(default_factory=dict)
     lost_at: float = 0.0
-    expected_until: float = 0.0
+    expected_until: float | None = None
     last_end: str = ""
     client: str = "an unknown address"
-    takeover: int = 0
+    takeover: int | None = None
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether the host had tunnels to the previous generation and has time to reconnect."""
+        return self.expected_until is not None
+
+    @property
+    def is_connected_or_expected(self) -> bool:
+        return bool(self.tunnels) or self.is_expected
+
+    @property
+    def ended_gracefully(self) -> bool:
+        return self.last_end == _DRAINED
+
+    @property
+    def takes_requests(self) -> bool:
+        """Whether the host has a tunnel that is not draining."""
+        return any(not tunnel.draining for tunnel in self.tunnels.values())
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the host is shutting down, or was doing so at the handover."""
+        if self.tunnels:
+            return not self.takes_requests
+        return self.is_expected and self.ended_gracefully
 
     def is_connected_to(self, replica: str) -> bool:
         return any(other == replica for other, _ in self.tunnels)
@@ -98,6 +136,7 @@ class TunneledHosts:
     def configure(self, retention: float, max_containers: int) -> None:
         """Change the limits that the constructor set."""
         if retention != self._retention:
+            # Only the hosts without tunnels have a removal time, which depends on the retention.
             for host_id in self._hosts.keys() - self.boots.keys():
                 self.invalidate(host_id)
         self._retention = retention
@@ -128,20 +167,28 @@ class TunneledHosts:
         host = self._hosts.get(host_id)
         if host is not None:
             return host.record
-        agent = self.agents.get(split_host_id(host_id)[0])
+        agent_id, _ = split_host_id(host_id)
+        agent = self.agents.get(agent_id)
         return None if agent is None else agent.records.get(host_id)
 
     def tunnels(self, host_id: str) -> Mapping[TunnelId, Tunnel]:
         """Return the tunnels of a host, or those of a container's agent."""
-        host = self._hosts.get(split_host_id(host_id)[0])
+        host = self._tunnel_owner(host_id)
         return {} if host is None else host.tunnels
+
+    def _tunnel_owner(self, host_id: str) -> _Host | None:
+        """Return the host itself or, for a container, its agent."""
+        owner_id, _ = split_host_id(host_id)
+        return self._hosts.get(owner_id)
 
     def disconnected(self, lost: Mapping[str, set[str]], before: set[str], now: float) -> set[str]:
         """Return the hosts that a replica has lost, and to which no other has a working tunnel.
 
-        A frozen worker is ignored, and so is its replacement until the host has connected to it.
-        An expected host is lost after half of its time to reconnect, although its requests wait.
-        The takeover itself may need the first half.
+        Only responding replicas to which the host has a tunnel count. This ignores a frozen worker,
+        and its replacement until the host has connected to it.
+
+        A host that is expected after a handover counts as lost once half of its time to reconnect
+        has passed, although its requests still wait. The handover itself may need the first half.
 
         Args:
             lost: the hosts that each responding replica has lost.
@@ -152,25 +199,26 @@ class TunneledHosts:
             for host_id, seconds in self.waiting_times(now).items()
             if seconds > HANDOVER_SECONDS / 2
         )
-        return {
-            host_id
-            for host_id in before.union(overdue, *lost.values())
-            if (host := self._hosts.get(host_id)) is not None
-            and all(host_id in lost[replica] for replica, _ in host.tunnels if replica in lost)
-        }
+        candidates = before.union(overdue, *lost.values())
+        disconnected = set()
+        for host_id in candidates:
+            host = self._hosts.get(host_id)
+            if host is None:
+                continue
+            responding = (replica for replica, _ in host.tunnels if replica in lost)
+            if all(host_id in lost[replica] for replica in responding):
+                disconnected.add(host_id)
+        return disconnected
 
     def waiting_times(self, now: float) -> dict[str, float]:
         """Return for how many seconds each expected host has been without a tunnel."""
-        return {key: now - host.lost_at for key, host in self._hosts.items() if host.expected_until}
+        return {
+            host_id: now - host.lost_at for host_id, host in self._hosts.items() if host.is_expected
+        }
 
     def leaving(self) -> list[str]:
         """Return the hosts that are shutting down, whose absence after a handover is no fault."""
-        return [
-            host_id
-            for host_id, host in self._hosts.items()
-            if all(tunnel.draining for tunnel in host.tunnels.values())
-            and (host.tunnels or (host.expected_until and host.last_end == "drained"))
-        ]
+        return [host_id for host_id, host in self._hosts.items() if host.is_leaving]
 
     def pins(self, host_id: str) -> tuple[PublicKey, ...] | None:
         """Return the cluster keys that a known host reported in its newest handshake."""
@@ -178,17 +226,15 @@ class TunneledHosts:
 
     def last_end(self, host_id: str) -> str:
         """Return the reason why a host's last tunnel closed, or an empty string."""
-        host = self._hosts.get(split_host_id(host_id)[0])
+        host = self._tunnel_owner(host_id)
         return "" if host is None else host.last_end
 
     def known(self) -> list[KnownHost]:
         """Return the connected and expected hosts, to hand over to the next generation."""
-        handshakes = (
-            host.handshake for host in self._hosts.values() if host.tunnels or host.expected_until
-        )
         return [
-            KnownHost(entry.claims.host_id, entry.claims.boot, entry.description)
-            for entry in handshakes
+            KnownHost(host_id, host.handshake.claims.boot, host.handshake.description)
+            for host_id, host in self._hosts.items()
+            if host.is_connected_or_expected
         ]
 
     def expect(self, known: KnownHost, grant: Grant, now: float, *, leaving: bool) -> None:
@@ -196,11 +242,14 @@ class TunneledHosts:
 
         The host counts as healthy for `HANDOVER_SECONDS`, which gives it time to reconnect.
         """
-        host_id, boot, description = known.host_id, known.boot, known.description
+        host_id = known.host_id
+        description = known.description
+        # The previous generation has verified the host, so an unsigned handshake can stand in until
+        # the real one arrives.
         claims = Message(
             kind=MessageKind.ANNOUNCE,
             host_id=host_id,
-            boot=boot,
+            boot=known.boot,
             sequence=0,
             time_ms=0,
             description=description,
@@ -218,7 +267,7 @@ class TunneledHosts:
         host = self._get_or_create_host(handshake, now)
         host.lost_at = now
         host.expected_until = now + HANDOVER_SECONDS
-        host.last_end = "drained" if leaving else ""
+        host.last_end = _DRAINED if leaving else ""
         if description.ready:  # only the loss of a verified host is reported
             self._change(host, verified_at=now)
         self.invalidate(host_id)
@@ -227,11 +276,12 @@ class TunneledHosts:
     def is_expected(self, host_id: str) -> bool:
         """Return whether a host from the previous generation is still expected to reconnect."""
         host = self._hosts.get(host_id)
-        return host is not None and host.expected_until > 0
+        return host is not None and host.is_expected
 
     def _get_or_create_host(self, handshake: TunnelHandshake, now: float) -> _Host:
         """Return the host for a handshake, creating it if necessary."""
-        claims, description = handshake.claims, handshake.description
+        claims = handshake.claims
+        description = handshake.description
         host = self._hosts.get(claims.host_id)
         if host is None:
             record = HostRecord(
@@ -250,7 +300,8 @@ class TunneledHosts:
                 reason="unverified",
                 since=now,
             )
-            host = self._hosts[claims.host_id] = _Host(handshake, record)
+            host = _Host(handshake, record)
+            self._hosts[claims.host_id] = host
         return host
 
     def check_process(self, handshake: TunnelHandshake, client: str, now: float) -> None:
@@ -261,15 +312,18 @@ class TunneledHosts:
         """
         host = self._hosts.get(handshake.claims.host_id)
         if host is None or host.record.key != handshake.description.key:
-            return
+            return  # a new host, or a newly enrolled key, has no process to compete with
         reason = outranked(handshake.claims, host.record, standby=handshake.standby)
         if reason is None:
             return
         is_copy = reason is RejectionReason.DUPLICATE_HOST
-        reserved_until = 0.0
-        if handshake.standby or (is_copy and host.last_end != "drained"):
-            reserved_until = max(host.expected_until, host.lost_at + RESTART_SECONDS)
-        if now < reserved_until or any(not tunnel.draining for tunnel in host.tunnels.values()):
+        # A holder without tunnels may only be restarting or reconnecting. A standby always gives it
+        # time to return. A copy does so unless the holder has shut down gracefully.
+        must_wait = handshake.standby or (is_copy and not host.ended_gracefully)
+        may_be_restarting = now < host.lost_at + RESTART_SECONDS
+        may_be_reconnecting = host.expected_until is not None and now < host.expected_until
+        is_reserved = must_wait and (may_be_restarting or may_be_reconnecting)
+        if host.takes_requests or is_reserved:
             self.duplicates.record(host.record.host_id, now, serving=host.client, waiting=client)
             other = "another machine" if is_copy else "a newer process"
             raise HandshakeRefused(
@@ -289,16 +343,20 @@ class TunneledHosts:
         Returns:
             A number that increases whenever another process takes over the host.
         """
-        claims, host = handshake.claims, self._get_or_create_host(handshake, now)
+        claims = handshake.claims
+        host = self._get_or_create_host(handshake, now)
         before = host.handshake.claims
-        if claims.boot != before.boot or not host.takeover:
+        is_other_process = claims.boot != before.boot
+        if is_other_process or host.takeover is None:
             host.takeover = next(self._takeovers)
-        if claims.boot != before.boot or claims.sequence >= before.sequence:
+        # The handshakes of one process can arrive out of order, so keep the newest.
+        if is_other_process or claims.sequence >= before.sequence:
             host.handshake = handshake
         host.client = client
-        host.expected_until = 0.0
-        if not host.is_connected_to(tunnel[0]):
-            self._hosts_per_replica[tunnel[0]] += 1
+        host.expected_until = None
+        replica, _ = tunnel
+        if not host.is_connected_to(replica):
+            self._hosts_per_replica[replica] += 1
         host.tunnels[tunnel] = Tunnel(claims.host_id, now, boot=claims.boot)
         self._tunnels[tunnel] = claims.host_id
         self.boots[claims.host_id] = claims.boot
@@ -317,13 +375,16 @@ class TunneledHosts:
             return None
         host = self._hosts[host_id]
         removed = host.tunnels.pop(tunnel)
-        if not host.is_connected_to(tunnel[0]):
-            self._hosts_per_replica -= Counter([tunnel[0]])
+        replica, _ = tunnel
+        if not host.is_connected_to(replica):
+            self._hosts_per_replica -= Counter([replica])  # also drops a count that reaches 0
         host.last_end = reason
         if not host.tunnels:
             host.lost_at = now
             del self.boots[host_id]
-            self._due.set(host_id, min(now, self._due.when(host_id, now)))
+            # Evaluate the host in the next tick, without delaying an earlier `invalidate`.
+            already_due_at = self._due.when(host_id, default=now)
+            self._due.set(host_id, min(now, already_due_at))
         elif host.record.state is HostState.HEALTHY:
             self._change(host, detail=self._describe(host))
         return removed
@@ -336,8 +397,10 @@ class TunneledHosts:
         host = self._hosts.get(announced.host_id)
         if host is None:
             return True
-        newer = announced.boot > host.record.boot or not host.tunnels
-        if announced.state is not HostState.HEALTHY or not newer:
+        is_verified = announced.state is HostState.HEALTHY
+        is_newer = announced.boot > host.record.boot
+        replaces_host = is_verified and (is_newer or not host.tunnels)
+        if not replaces_host:
             return False
         for tunnel in host.tunnels:
             del self._tunnels[tunnel]
@@ -368,7 +431,8 @@ class TunneledHosts:
 
     def remove_replica(self, replica: str, now: float) -> None:
         """Remove all tunnels of a replica that has exited."""
-        for tunnel in [tunnel for tunnel in self._tunnels if tunnel[0] == replica]:
+        tunnels = [(owner, number) for owner, number in self._tunnels if owner == replica]
+        for tunnel in tunnels:
             self.remove_tunnel(tunnel, "lost", now)
 
     def invalidate(self, host_id: str) -> None:
@@ -381,28 +445,36 @@ class TunneledHosts:
         while (host_id := self._due.first(now)) is not None and limit > 0:
             limit -= 1
             host = self._hosts[host_id]
-            if now >= host.expected_until:
-                host.expected_until = 0.0
+            if host.expected_until is not None and now >= host.expected_until:
+                host.expected_until = None
             self._evaluate(host, grant_of(host_id), now)
             self._due.cancel(host_id)  # not earlier, so that a revocation is retried after an error
-            if host.tunnels:
-                continue
-            removed_at = host.lost_at + self._retention
-            if host.expected_until or now < removed_at:
-                times = host.expected_until, host.lost_at + self._reconnect_timeout, removed_at
-                self._due.set(host_id, min(at for at in times if at > now))
-            else:
-                del self._hosts[host_id]
-                self._changed[host_id] = None
-                self._remove_containers(host_id)
+            if not host.tunnels:
+                self._schedule_or_remove(host, now)
         return host_id is not None
+
+    def _schedule_or_remove(self, host: _Host, now: float) -> None:
+        """Schedule the next timeout of a host without tunnels, or remove it after the retention."""
+        host_id = host.record.host_id
+        remove_at = host.lost_at + self._retention
+        if now >= remove_at and not host.is_expected:
+            del self._hosts[host_id]
+            self._changed[host_id] = None
+            self._remove_containers(host_id)
+            return
+        unhealthy_at = host.lost_at + self._reconnect_timeout
+        timeouts = [unhealthy_at, remove_at]
+        if host.expected_until is not None:
+            timeouts.append(host.expected_until)
+        self._due.set(host_id, min(at for at in timeouts if at > now))
 
     def changes(self) -> tuple[list[HostRecord], list[str]]:
         """Return the changed records since the last call, and the ids of removed hosts."""
-        changed, self._changed = self._changed, {}
-        found = {host_id: self.record(host_id) for host_id in changed}
+        found = {host_id: self.record(host_id) for host_id in self._changed}
+        self._changed = {}
         records = [record for record in found.values() if record is not None]
-        return records, [host_id for host_id, record in found.items() if record is None]
+        removed = [host_id for host_id, record in found.items() if record is None]
+        return records, removed
 
     # ---- containers ----
 
@@ -421,14 +493,17 @@ class TunneledHosts:
     def tenant_of(self, agent_id: str) -> str:
         """Return the tenant of all apps that an agent may serve, or else the default tenant."""
         granted = self._hosts[agent_id].record.granted
-        tenancy = self.table.tenancy
-        tenants = {tenancy.tenant_of(split_pattern(pattern)[0], granted) for pattern in granted}
+        tenants = set()
+        for pattern in granted:
+            app_pattern, _ = split_pattern(pattern)
+            tenants.add(self.table.tenancy.tenant_of(app_pattern, granted))
         return tenants.pop() if len(tenants) == 1 else DEFAULT_TENANT
 
     def problems(self) -> Iterator[tuple[str, ContainerProblem]]:
         """Yield the wrong labels and rejected containers of connected agents, with the agent ID."""
         for agent_id, agent in self.agents.items():
-            if agent_id in self.boots:
+            is_connected = agent_id in self.boots
+            if is_connected:
                 yield from ((agent_id, problem) for problem in agent.problems)
 
     def reject(self, agent_id: str, problems: Iterable[ContainerProblem]) -> None:
@@ -454,28 +529,16 @@ class TunneledHosts:
 
     def _evaluate(self, host: _Host, grant: Grant, now: float) -> None:
         """Recompute the state of a host."""
-        claims, description = host.handshake.claims, host.handshake.description
+        claims = host.handshake.claims
+        description = host.handshake.description
         if isinstance(grant, Enrollment) and grant.key != description.key:
             grant = RejectionReason.KEY_CHANGED
-        state, detail = HostState.UNHEALTHY, ""
         apps, refused = partition_apps(description.apps, grant)
-        if isinstance(grant, RejectionReason):
-            reason = str(grant)
-        elif (
-            not (host.tunnels or host.expected_until)
-            and now >= host.lost_at + self._reconnect_timeout
-        ):
-            graceful = host.last_end == "drained"
-            reason = "left" if graceful else "tunnels_lost"
-            detail = "" if graceful else "check the host's log to see why it has not reconnected"
-        elif not description.ready:
-            reason = description.unready_reason
-            detail = UNREADY_REASONS[reason]
-        else:
-            state, reason, detail = HostState.HEALTHY, _READY, self._describe(host)
-        verified = host.record.verified_at
+        state, reason, detail = self._health(host, grant, now)
+        verified_at = host.record.verified_at
         if host.tunnels and description.ready:
-            verified = max(tunnel.since for tunnel in host.tunnels.values())
+            # Each handshake proves the host's key, so the newest tunnel is its last verification.
+            verified_at = max(tunnel.since for tunnel in host.tunnels.values())
         self._change(
             host,
             boot=claims.boot,
@@ -498,7 +561,7 @@ class TunneledHosts:
             reason=reason,
             detail=detail,
             since=host.record.since if state is host.record.state else now,
-            verified_at=verified,
+            verified_at=verified_at,
         )
         if description.agent:
             if claims.host_id not in self.agents:
@@ -507,7 +570,24 @@ class TunneledHosts:
         else:
             self._remove_containers(claims.host_id)
 
+    def _health(self, host: _Host, grant: Grant, now: float) -> tuple[HostState, str, str]:
+        """Return the `state`, `reason` and `detail` of a host's record."""
+        if isinstance(grant, RejectionReason):
+            return HostState.UNHEALTHY, str(grant), ""
+        reconnect_is_overdue = now >= host.lost_at + self._reconnect_timeout
+        if not host.is_connected_or_expected and reconnect_is_overdue:
+            if host.ended_gracefully:
+                return HostState.UNHEALTHY, "left", ""
+            advice = "check the host's log to see why it has not reconnected"
+            return HostState.UNHEALTHY, "tunnels_lost", advice
+        description = host.handshake.description
+        if not description.ready:
+            reason = description.unready_reason
+            return HostState.UNHEALTHY, reason, UNREADY_REASONS[reason]
+        return HostState.HEALTHY, _READY, self._describe(host)
+
     def _change(self, host: _Host, **changes: object) -> None:
+        """Replace the host's record if its content has changed."""
         after = replace(host.record, **changes)  # type: ignore[arg-type]  # by name, as replace does
         if after != host.record:
             host.record = after

@@ -62,8 +62,10 @@ class KnownHosts:
         """Return all hosts with the apps that their enrollments match, whether served or not."""
         records = self._pool.records()
         if dialed := self._dialed.records():
-            ids = {entry.host_id for entry in dialed}
-            records = [*[entry for entry in records if entry.host_id not in ids], *dialed]
+            # If both tables have a host ID, the tunneled host is the one that gets requests.
+            tunneled_ids = {entry.host_id for entry in dialed}
+            records = [entry for entry in records if entry.host_id not in tunneled_ids]
+            records += dialed
         return records
 
     def follow(self) -> set[str]:
@@ -73,13 +75,17 @@ class KnownHosts:
 
     async def take_changed(self, changed: set[str]) -> AsyncIterator[tuple[str, HostRecord | None]]:
         """Yield the ID and the announced record of each changed host, or None if it is gone."""
+        # Unsettled hosts can change without notice, so they stay in the set until they settle.
         changed.update(self.unsettled)
         for number, host_id in enumerate(list(changed), 1):
             if host_id not in self.unsettled:
                 changed.discard(host_id)
-            yield host_id, self._dialed.record(host_id) or self._pool.record(host_id)
+            yield host_id, self._record(host_id)
             if number % _BATCH_SIZE == 0:
                 await asyncio.sleep(0)
+
+    def _record(self, host_id: str) -> HostRecord | None:
+        return self._dialed.record(host_id) or self._pool.record(host_id)
 
     def _publish(
         self, records: Sequence[HostRecord], updates: Sequence[HostUpdate], removed: Sequence[str]
@@ -87,19 +93,22 @@ class KnownHosts:
         for changed in self._followers:
             changed.update((record.host_id for record in records), removed)
         self._route(records, updates, removed)
+        # A local drain ends with its host, whereas a shared one also applies if the host returns.
         self.drained.difference_update(
             entry for entry in removed if entry not in self._shared_drains
         )
 
     def find(self, host_id: str) -> HostRecord | None:
         """Return a host, or None if it is unknown."""
-        record = self._dialed.record(host_id) or self._pool.record(host_id)
+        record = self._record(host_id)
+        # A host with clock skew has no record, but `_for_display` adds one for it.
         found = self._for_display([] if record is None else [record])
         return next((entry for entry in found if entry.host_id == host_id), None)
 
     def as_served(self, host: HostRecord) -> HostRecord:
         """Return an announced host with the apps and the state that decide its routing."""
-        return with_drain_state(replace(host, apps=self.with_served_apps(host).apps), self.drained)
+        served_apps = self.with_served_apps(host).apps
+        return with_drain_state(replace(host, apps=served_apps), self.drained)
 
     def suspect(self, host_id: str) -> None:
         """Schedule a new verification of a host after a request to it has failed."""
@@ -108,36 +117,44 @@ class KnownHosts:
 
     def drain(self, host_id: str, *, undo: bool) -> bool:
         """Drain or undrain a host on this gateway only. Return False if the host is unknown."""
-        if (self._dialed.record(host_id) or self._pool.record(host_id)) is None:
+        if self._record(host_id) is None:
             return False
-        (self.drained.discard if undo else self.drained.add)(host_id)
+        if undo:
+            self.drained.discard(host_id)
+        else:
+            self.drained.add(host_id)
         self._reroute(host_id)
         return True
 
     def apply_drains(self, host_ids: set[str]) -> None:
         """Apply the drains in the shared state, which also cover hosts that join later."""
-        before = self._shared_drains
+        ended = self._shared_drains - host_ids
+        started = host_ids - self._shared_drains
         self._shared_drains = host_ids
-        self.drained -= before - host_ids
-        self.drained |= host_ids - before
-        for host_id in before ^ host_ids:
+        self.drained -= ended
+        self.drained |= started
+        for host_id in ended | started:
             self._reroute(host_id)
 
     def _reroute(self, host_id: str) -> None:
+        """Pass a host and its containers to the routing table again, after a drain has changed."""
         if (record := self._dialed.record(host_id)) is not None:
             agent = self._dialed.agents.get(host_id)
-            self.apply_tunneled([record, *(agent.records.values() if agent else ())], [])
+            containers = agent.records.values() if agent else ()
+            self.apply_tunneled([record, *containers], removed=[])
         elif (record := self._pool.record(host_id)) is not None:
-            self.apply_announced([record], [])
+            self.apply_announced([record], removed=[])
 
     def apply_announced(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Apply host changes and removals reported through NATS."""
         left_pool = removed
-        if len(dialed := self._dialed):
+        dialed = self._dialed
+        if len(dialed) > 0:
             # A host ID is either announced or tunneled. Tunneled hosts are reported separately.
             updates = [entry for entry in updates if dialed.yield_to(entry)]
             removed = [host_id for host_id in removed if host_id not in dialed]
-        self._publish(updates, [*map(self._update, updates)], removed)
+        routing_updates = [self._update(entry) for entry in updates]
+        self._publish(updates, routing_updates, removed)
         self._state.changed(updates, left_pool)
 
     def apply_tunneled(self, updates: Sequence[HostRecord], removed: Sequence[str]) -> None:
@@ -148,18 +165,19 @@ class KnownHosts:
             replace(self._update(entry), address=TUNNEL, resolved=()) for entry in updates
         ]
         self._publish([replace(entry, address="") for entry in updates], routing_updates, removed)
-        if announced := [entry for entry in map(self._pool.record, removed) if entry is not None]:
-            self.apply_announced(announced, [])
+        # A removed host may have been hiding a host with the same ID that is announced on NATS.
+        announced = [entry for entry in map(self._pool.record, removed) if entry is not None]
+        if announced:
+            self.apply_announced(announced, removed=[])
 
     def _for_display(self, records: list[HostRecord]) -> list[HostRecord]:
-        records = [*map(self.with_served_apps, records)]
+        """Add what the records themselves lack: refused apps, clock skew and drains."""
+        records = [self.with_served_apps(record) for record in records]
         if self.discovery is not None:
             records = self.discovery.clock_skew.status_records(records, time.monotonic())
-        return (
-            [with_drain_state(record, self.drained) for record in records]
-            if self.drained
-            else records
-        )
+        if self.drained:
+            records = [with_drain_state(record, self.drained) for record in records]
+        return records
 
 
 # Reasons for which all connections to an unhealthy host are closed.

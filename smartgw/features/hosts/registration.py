@@ -10,9 +10,10 @@ import logging
 import shlex
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from itertools import chain, islice, zip_longest
 from operator import attrgetter
@@ -99,6 +100,19 @@ class AppRefusal(NamedTuple):
         return self.text.replace("{app}", shlex.quote(app_id))
 
 
+class _Pending(Enum):
+    """Nothing prevents a host from serving the app, but its record or policy is not stored yet."""
+
+    WRITE = auto()
+
+
+class _FailedWrite(NamedTuple):
+    """Why an app's record was not stored, and the monotonic time of the next attempt."""
+
+    refusal: AppRefusal
+    retry_at: float
+
+
 _DELETED: Final = AppRefusal(
     "app_deleted",
     "{app} was deleted and is not served; undo that with `smartgw rollback`, or create it again "
@@ -122,6 +136,21 @@ _STATE_UNAVAILABLE: Final = AppRefusal(
 )
 
 
+def _is_wildcard(app_id: str) -> bool:
+    return "*" in app_id
+
+
+def _is_container(host_id: str) -> bool:
+    _, container = split_host_id(host_id)
+    return bool(container)
+
+
+def _enrolled_id(host_id: str) -> str:
+    """Return the ID under which a host is enrolled, which for a container is that of its agent."""
+    enrolled_id, _ = split_host_id(host_id)
+    return enrolled_id
+
+
 def may_register_apps(settings: Settings) -> bool:
     """Return whether hosts and invitations may register apps, which the operator can restrict."""
     # The setting is read by name, because the rollouts feature imports this one.
@@ -135,12 +164,20 @@ def registration_refusal(
     """Return why an app without a record cannot be registered automatically, or None."""
     if was_deleted(state, app_id):
         return _DELETED
-    if not enabled or "*" in app_id or app_id.startswith(CONTROLLER_PREFIXES):
+    belongs_to_controller = app_id.startswith(CONTROLLER_PREFIXES)
+    if not enabled or _is_wildcard(app_id) or belongs_to_controller:
         return _NOT_REGISTERED
     label = default_label(app_id)
     if label is not None and (reserved.has_label(label) or name_holder(state, label)):
         return _NAME_TAKEN
     return None
+
+
+def _can_register(state: ConfigState, app_id: str, reserved: Reserved, *, enabled: bool) -> bool:
+    """Return whether an app has no record yet, and may get one automatically."""
+    if app_key(app_id) in state.records:
+        return False
+    return registration_refusal(state, app_id, reserved, enabled=enabled) is None
 
 
 def guard_invited(
@@ -154,21 +191,23 @@ def guard_invited(
     for tenant in token_tenants(state, token):
         require_policy(state, tenant, policy)
     required = RequiredPolicy(policy)
-    reserved, enabled = reserved_names(settings), may_register_apps(settings)
+    reserved = reserved_names(settings)
+    enabled = may_register_apps(settings)
     change = {}
-    for app_id in (app_id for app_id in token.apps if "*" not in app_id):
+    for app_id in token.apps:
+        if _is_wildcard(app_id):
+            continue
         app = get_app(state, app_id)
         if app is not None:
             error = required.error(state, app)
-        elif app_key(app_id) in state.records or registration_refusal(
-            state, app_id, reserved, enabled=enabled
-        ):
+        elif _can_register(state, app_id, reserved, enabled=enabled):
+            app = App(app_id)
+            error = ""
+        else:
             error = (
                 "an invitation cannot create {app}, so it cannot set its policy; first run: "
                 f"smartgw apps create {{app}} --policy {policy}"
             )
-        else:
-            app, error = App(app_id), ""
         if app is None or error:
             raise ChangeRefused("conflict", error.replace("{app}", shlex.quote(app_id)))
         change[app_key(app_id)] = required.attach(app)
@@ -176,6 +215,7 @@ def guard_invited(
 
 
 def _evict_markers(state: ConfigState) -> StateChange:
+    """Return the removal of one batch of the markers that deleted apps leave behind."""
     tokens = state.listed_records(TOKENS, EnrollmentToken)
     invited = {app_id for token in tokens for app_id in token.apps}
     return evict_markers(state, count=_BATCH_SIZE, invited=invited)
@@ -186,9 +226,11 @@ def check_limits(state: ConfigState, apps: Sequence[App]) -> None:
     added = Counter[str]()
     for app in apps:
         limits = (MAX_APPS_PER_GRANTOR, MAX_APPS_PER_TENANT, MAX_APPS_PER_NAMESPACE)
+        # The accounts are in the same order as the limits. Only some apps have a namespace.
         for account, limit in zip(app.registration_accounts, limits, strict=False):
             added[account] += 1
-            if (state.index(REGISTRATIONS).get(account) or 0) + added[account] > limit:
+            registered = state.index(REGISTRATIONS).get(account) or 0
+            if registered + added[account] > limit:
                 raise ChangeRefused(
                     "too_many_apps",
                     f"the hosts of {account} have already registered {limit:,} apps; delete "
@@ -197,6 +239,7 @@ def check_limits(state: ConfigState, apps: Sequence[App]) -> None:
 
 
 def _claims(host: HostRecord) -> tuple[object, ...]:
+    """Return the fields of a host that decide which apps it serves."""
     return host.apps, host.granted, host.policy
 
 
@@ -211,10 +254,10 @@ class Registrar(BackgroundService):
         self._dialed = dialed
         self._trust = trust
         self._announcing: dict[str, HostRecord] = {}
-        self._unserved: dict[str, dict[str, AppRefusal | None]] = {}
-        """By host ID, the apps that it does not serve. None means about to be written."""
-        self._failures: dict[str, tuple[AppRefusal, float]] = {}
-        """By app ID, why its record was not stored, and the monotonic time of the next attempt."""
+        self._unserved: dict[str, dict[str, AppRefusal | _Pending]] = {}
+        """By host ID, the apps that it does not serve."""
+        self._failures: dict[str, _FailedWrite] = {}
+        """By app ID, the pending writes that have failed."""
         self._reassigned: set[str] = set()
         self._is_due = False
         self._is_stopped = False
@@ -225,7 +268,7 @@ class Registrar(BackgroundService):
         """Apply the current settings."""
         self._reserved = reserved_names(self._context.settings)
         self._enabled = may_register_apps(self._context.settings)
-        self.on_apps(frozenset())
+        self.on_apps(reassigned=frozenset())  # the new settings may allow refused apps
 
     async def stop(self) -> None:
         """Cancel the writes in progress."""
@@ -236,10 +279,11 @@ class Registrar(BackgroundService):
         """Return the records of the new apps that the new join tokens in a change name."""
         invited = {}
         for key, token in change.items():
-            if not isinstance(token, EnrollmentToken) or key in state.records:
+            is_new = key not in state.records
+            if not (is_new and isinstance(token, EnrollmentToken)):
                 continue
             for app_id in token.apps:
-                if "*" in app_id or app_key(app_id) in state.records:
+                if _is_wildcard(app_id) or app_key(app_id) in state.records:
                     continue
                 refusal = registration_refusal(state, app_id, self._reserved, enabled=self._enabled)
                 if refusal is None:
@@ -252,7 +296,9 @@ class Registrar(BackgroundService):
 
     def on_hosts(self, records: Sequence[HostRecord], removed: Sequence[str]) -> None:
         """Handle changed and removed hosts."""
-        for host_id in (*removed, *(host.host_id for host in records if host.reason == "left")):
+        # A host that has left stays listed for a while, but no longer asks for its apps.
+        left = [host.host_id for host in records if host.reason == "left"]
+        for host_id in (*removed, *left):
             self._announcing.pop(host_id, None)
             self._unserved.pop(host_id, None)
         for host in records:
@@ -273,7 +319,8 @@ class Registrar(BackgroundService):
 
     def tick(self, now: float) -> None:
         """Retry failed writes. Call this regularly, with monotonic seconds."""
-        if self._has_excess_markers() or any(due <= now for _, due in self._failures.values()):
+        retry_is_due = any(failure.retry_at <= now for failure in self._failures.values())
+        if retry_is_due or self._has_excess_markers():
             self._wake()
 
     def refusal(self, grant: HostGrant, app_id: str, required: RequiredPolicy) -> AppRefusal | None:
@@ -281,10 +328,12 @@ class Registrar(BackgroundService):
         return self._app_refusal(grant, app_id) or self._policy_refusal(grant, app_id, required)
 
     def _app_refusal(self, grant: HostGrant, app_id: str) -> AppRefusal | None:
+        """Return why an app is not the host's to serve, or cannot be registered, or None."""
         state = self._context.state
         if app_key(app_id) in state.records:
             tenant = app_tenant(state, app_id)
-            return None if tenant is None or grant.covers(app_id, tenant) else _OTHER_TENANT
+            is_other_tenant = tenant is not None and not grant.covers(app_id, tenant)
+            return _OTHER_TENANT if is_other_tenant else None
         enabled = self._enabled and self._context.store is not None
         return registration_refusal(state, app_id, self._reserved, enabled=enabled)
 
@@ -299,17 +348,20 @@ class Registrar(BackgroundService):
         if required.is_overridden(state, app):
             return None
         error = required.host_error(state, app)
-        if not error and app.policy is None and not (self._enabled and self._context.store):
+        can_attach = self._enabled and self._context.store is not None
+        if not error and app.policy is None and not can_attach:
             error = f"{{app}} has no policy; run: smartgw apps set {{app}} --policy {required.name}"
         return AppRefusal(POLICY_REFUSED, f"not served, because {error}") if error else None
 
     def refusals(self, host_id: str) -> Mapping[str, AppRefusal]:
         """Return the apps that a host announces but does not serve, with the reasons."""
-        return {
-            app_id: refusal or self._failures[app_id][0]
-            for app_id, refusal in self._unserved.get(host_id, {}).items()
-            if refusal or app_id in self._failures
-        }
+        refusals = {}
+        for app_id, cause in self._unserved.get(host_id, {}).items():
+            if isinstance(cause, AppRefusal):
+                refusals[app_id] = cause
+            elif app_id in self._failures:  # a pending write is reported only once it has failed
+                refusals[app_id] = self._failures[app_id].refusal
+        return refusals
 
     def all_refusals(self) -> Mapping[str, Mapping[str, AppRefusal]]:
         """Return the `refusals` of the hosts that may have any, by host ID."""
@@ -326,7 +378,8 @@ class Registrar(BackgroundService):
         if unserved is None:
             return host
         refusals = self.refusals(host.host_id)
-        if len(refusals) < len(unserved) and host.state is HostState.HEALTHY:
+        is_registering = len(refusals) < len(unserved)  # the other apps wait for their first write
+        if is_registering and host.state is HostState.HEALTHY:
             host = replace(host, state=HostState.PROVISIONAL, detail="registering its apps")
         refused = ((app_id, refusal.reason) for app_id, refusal in refusals.items())
         apps = tuple(app_id for app_id in host.apps if app_id not in refusals)
@@ -336,11 +389,11 @@ class Registrar(BackgroundService):
         """Yield one finding for all hosts with refused apps. Containers have their own problem."""
         hosts = sorted(
             host_id
-            for host_id, apps in self._unserved.items()
-            if not split_host_id(host_id)[1]
-            and (any(apps.values()) or not self._failures.keys().isdisjoint(apps))
+            for host_id in self._unserved
+            if not _is_container(host_id) and self._has_refusals(host_id)
         )
         if hosts:
+            # The first app of the first host serves as the example.
             app_id, refusal = min(self.refusals(hosts[0]).items())
             facts = {
                 "hosts": summarize_names(hosts),
@@ -350,50 +403,70 @@ class Registrar(BackgroundService):
             subject = Subject(SubjectKind.CLUSTER, self._context.settings.cluster)
             yield Finding(APP_NOT_SERVED, facts, subject)
 
+    def _has_refusals(self, host_id: str) -> bool:
+        """Return whether `refusals` has any entry for a host, without building them all."""
+        return any(
+            isinstance(cause, AppRefusal) or app_id in self._failures
+            for app_id, cause in self._unserved[host_id].items()
+        )
+
     def _evaluate(self, host: HostRecord, apps: Sequence[str]) -> None:
         """Record which of these apps a host does not serve. It must serve all of its others."""
         grant = host_grant(host.granted)
         required = self._required_policy(host)
-        unserved = {
-            app_id: refusal
-            for app_id in apps
-            # Agents list backends before the controller has created them.
-            if not app_id.startswith(BACKEND_PREFIX)
-            if (refusal := self.refusal(grant, app_id, required)) or self._needs_write(host, app_id)
-        }
+        unserved: dict[str, AppRefusal | _Pending] = {}
+        for app_id in apps:
+            if app_id.startswith(BACKEND_PREFIX):
+                continue  # agents list backends before the controller has created them
+            refusal = self.refusal(grant, app_id, required)
+            if refusal is not None:
+                unserved[app_id] = refusal
+            elif self._needs_write(host, app_id):
+                unserved[app_id] = _Pending.WRITE
         if unserved:
             self._unserved[host.host_id] = unserved
         else:
             self._unserved.pop(host.host_id, None)
 
     def _needs_write(self, host: HostRecord, app_id: str) -> bool:
+        """Return whether an app still lacks its record, or the policy that the host requires."""
         state = self._context.state
         if host.policy and (app := get_app(state, app_id)) is not None:
             return app.policy is None and not RequiredPolicy(host.policy).is_overridden(state, app)
         return app_key(app_id) not in state.records
 
     def _required_policy(self, host: HostRecord) -> RequiredPolicy:
-        agent_id, container = split_host_id(host.host_id)
-        agent = self._dialed.record(agent_id)
-        return RequiredPolicy(
-            host.policy, by_label=bool(container) and not (agent and agent.policy)
-        )
+        """Return a host's policy. A container's comes from its label, unless its agent has one."""
+        agent = self._dialed.record(_enrolled_id(host.host_id))
+        agent_has_policy = agent is not None and bool(agent.policy)
+        by_label = _is_container(host.host_id) and not agent_has_policy
+        return RequiredPolicy(host.policy, by_label=by_label)
 
     async def _reevaluate(self) -> None:
-        reassigned, self._reassigned = self._reassigned, set()
-        hosts = hosts_of(reassigned, self._announcing.values()) if reassigned else ()
-        affected = {host.host_id for host in hosts}
+        """Check the unserved apps again, and all apps of the hosts that have a reassigned app."""
+        reassigned = self._reassigned
+        self._reassigned = set()
+        affected: set[str] = set()
+        if reassigned:  # otherwise, avoid scanning all hosts
+            affected = {host.host_id for host in hosts_of(reassigned, self._announcing.values())}
         for host_id in affected.union(self._unserved):
-            if (host := self._announcing.get(host_id)) is not None:
-                unserved = [*self._unserved.get(host_id, ())]
-                self._evaluate(host, host.apps if host_id in affected else unserved)
-                await asyncio.sleep(0)
+            host = self._announcing.get(host_id)
+            if host is None:  # removed while this loop was suspended
+                continue
+            if host_id in affected:
+                self._evaluate(host, host.apps)
+            else:
+                self._evaluate(host, list(self._unserved.get(host_id, ())))
+            await asyncio.sleep(0)  # let requests run between hosts
 
     # ---- writing ----
 
     def _wake(self) -> None:
+        """Request another round of `_run`, and start its task if necessary."""
         self._is_due = True
-        if not self._is_stopped and (self._task is None or self._task.done()):
+        is_running = self._task is not None and not self._task.done()
+        if not is_running and not self._is_stopped:
+            # The task must not attribute its writes to the API caller whose change has woken it.
             with without_authorship():
                 self._task = asyncio.create_task(self._run(), name="register apps")
 
@@ -414,24 +487,39 @@ class Registrar(BackgroundService):
                 await asyncio.sleep(_RETRY_SECONDS)
 
     async def _write(self) -> None:
+        """Store the due apps in batches for one round, and then maintain the deletion markers."""
         store = self._context.store
         if store is None:
             return
         due = self._due_apps(time.monotonic())
         if not store.live:
-            self._failures |= dict.fromkeys(due, (_STATE_UNAVAILABLE, 0.0))
+            retry_at_once = _FailedWrite(_STATE_UNAVAILABLE, retry_at=0.0)
+            self._failures |= dict.fromkeys(due, retry_at_once)
             return
-        queue, round_ends = iter(due.items()), time.monotonic() + _ROUND_SECONDS
-        while time.monotonic() < round_ends and (batch := dict(islice(queue, _BATCH_SIZE))):
-            new = {}
-            for app_id, host in batch.items():
-                if app_key(app_id) not in store.state.records:
-                    new[app_id] = host
-                elif host.policy:
-                    await self._attach_policy(store, app_id, host)
-            await self._store(store, await self._records(new), self._first_rules(new))
+        queue = iter(due.items())
+        round_ends = time.monotonic() + _ROUND_SECONDS
+        while time.monotonic() < round_ends:
+            batch = dict(islice(queue, _BATCH_SIZE))
+            if not batch:
+                break
+            await self._write_batch(store, batch)
             await asyncio.sleep(len(batch) * _PAUSE_PER_APP)
-            self._is_due = True
+            self._is_due = True  # the next round finds out which apps are served now
+        await self._maintain_markers(store)
+
+    async def _write_batch(self, store: StateStore, batch: Mapping[str, HostRecord]) -> None:
+        """Register the new apps of a batch, and attach the hosts' policies to the others."""
+        new = {}
+        for app_id, host in batch.items():
+            if app_key(app_id) not in store.state.records:
+                new[app_id] = host
+            elif host.policy:
+                await self._attach_policy(store, app_id, host)
+        apps = await self._records(new)
+        await self._store(store, apps, self._first_rules(new))
+
+    async def _maintain_markers(self, store: StateStore) -> None:
+        """Evict excess markers of deleted apps, but first protect those that hosts announce."""
         with suppress(*_WRITE_ERRORS):  # retried with the next change
             if self._announced_markers(store.state):
                 await store.commit(self._announced_markers)
@@ -440,40 +528,57 @@ class Registrar(BackgroundService):
                 await store.commit(_evict_markers)
 
     async def _attach_policy(self, store: StateStore, app_id: str, host: HostRecord) -> None:
+        """Give an existing app without a policy the one that its host requires."""
         required = self._required_policy(host)
 
         def plan(state: ConfigState) -> StateChange:
             app = get_app(state, app_id)
             if app is None or app.policy is not None or required.host_error(state, app):
-                return {}
+                return {}  # the state has changed since the host was evaluated
             if is_tenant_suspended(state, app.effective_tenant):
                 raise ChangeRefused("not_allowed", f"tenant {app.tenant} is suspended")
             is_covered = host_grant(host.granted).covers(app_id, app.effective_tenant)
             return {app_key(app_id): required.attach(app)} if is_covered else {}
 
         try:
-            if (await store.commit(plan)).change:
+            committed = await store.commit(plan)
+            if committed.change:
                 _log.info("host %s attached policy %s to app %a", host.host_id, host.policy, app_id)
         except _WRITE_ERRORS as error:
             refusal = AppRefusal(POLICY_REFUSED, f"{{app}} cannot get its policy yet: {error}")
-            self._failures[app_id] = refusal, time.monotonic() + _RETRY_SECONDS
+            self._failures[app_id] = _FailedWrite(refusal, time.monotonic() + _RETRY_SECONDS)
 
     def _due_apps(self, now: float) -> dict[str, HostRecord]:
-        """Return the apps to register, each with a host. Grantors take turns. Retries go last."""
-        failures, self._failures = self._failures, {}
+        """Return the apps to write now, in order, each with a host that announces it.
+
+        This also forgets the failures of apps that are no longer pending.
+        """
+        failures = self._failures
+        self._failures = {}
         by_grantor = defaultdict[str, list[tuple[str, HostRecord]]](list)
         for host_id, apps in self._unserved.items():
             queue = by_grantor[self._grantor(host_id)]
-            for app_id in (app_id for app_id, refusal in apps.items() if refusal is None):
-                if (failure := failures.get(app_id)) is not None:
+            for app_id, cause in apps.items():
+                if cause is not _Pending.WRITE:
+                    continue
+                failure = failures.get(app_id)
+                if failure is not None:
                     self._failures[app_id] = failure
-                if failure is None or failure[1] <= now:
+                if failure is None or failure.retry_at <= now:
                     queue.append((app_id, self._announcing[host_id]))
-        turns = filter(None, chain.from_iterable(zip_longest(*by_grantor.values())))
-        return dict(sorted(turns, key=lambda turn: turn[0] in failures))
+        # Grantors take turns, and retries go last, so that neither a grantor with many apps nor
+        # apps that keep failing can delay the others.
+        first_attempts: dict[str, HostRecord] = {}
+        retries: dict[str, HostRecord] = {}
+        for one_per_grantor in zip_longest(*by_grantor.values()):
+            for app_id, host in filter(None, one_per_grantor):
+                group = retries if app_id in failures else first_attempts
+                group[app_id] = host
+        return first_attempts | retries
 
     def _grantor(self, host_id: str) -> str:
-        enrolled_id = split_host_id(host_id)[0]
+        """Return whose limit a host's apps count toward: its join token's, or else its own."""
+        enrolled_id = _enrolled_id(host_id)
         token = self._trust.token_of(enrolled_id)
         return enrolled_id if token is None else token.token_id
 
@@ -482,9 +587,14 @@ class Registrar(BackgroundService):
         apps = []
         outage: StateUnavailable | None = None
         for app_id, host in batch.items():
-            is_container = bool(split_host_id(host.host_id)[1])
+            is_container = _is_container(host.host_id)
             token = self._trust.token_of(host.host_id)
-            joined = self._dialed.agents if is_container else token and dict(token.hosts)
+            # The hosts that introduce the app. A manually enrolled host never pins its apps.
+            joined: Collection[str] = ()
+            if is_container:
+                joined = self._dialed.agents
+            elif token is not None:
+                joined = dict(token.hosts)
             owner = None
             if joined and outage is None:
                 try:
@@ -492,6 +602,7 @@ class Registrar(BackgroundService):
                     owner = await self._pins.owner_for_joined_host(app_id, cluster, joined)
                 except StateUnavailable as error:
                     outage = error  # don't wait again for each app
+            # During an outage, a container's app waits. Any other is registered without a pin.
             if outage is not None and is_container:
                 self._fail(app_id, outage)
                 continue
@@ -500,7 +611,9 @@ class Registrar(BackgroundService):
             tenant = host_grant(host.granted).tenant_of_new_app(app_id)
             labels = ((REGISTERED_BY, self._grantor(host.host_id)),)
             app = App(app_id, tenant=tenant, owner=owner, labels=labels)
-            apps.append(self._required_policy(host).attach(app) if host.policy else app)
+            if host.policy:
+                app = self._required_policy(host).attach(app)
+            apps.append(app)
         return apps
 
     def _first_rules(self, batch: Mapping[str, HostRecord]) -> dict[str, RulesHead]:
@@ -508,18 +621,20 @@ class Registrar(BackgroundService):
 
         A path with a policy is unavailable until the labels feature has checked and added it.
         """
-        agents = {app_id: split_host_id(host.host_id)[0] for app_id, host in batch.items()}
-        paths = defaultdict[str, dict[str, LabeledPath]](dict)
-        for agent_id in self._dialed.agents.keys() & agents.values():
-            for entry in self._dialed.containers(agent_id).values():
-                if entry.path and agents.get(entry.app) == agent_id:
-                    route = LabeledPath(entry.path, strip_path=entry.strip_path)
-                    paths[entry.app][entry.path] = route
-        return {
-            app_id: RulesHead(app_id, document)
-            for app_id, routes in paths.items()
-            if (document := write_paths(islice(routes.values(), MAX_PATHS)))
-        }
+        agent_of_app = {app_id: _enrolled_id(host.host_id) for app_id, host in batch.items()}
+        paths_by_app = defaultdict[str, dict[str, LabeledPath]](dict)
+        for agent_id in self._dialed.agents.keys() & agent_of_app.values():
+            for container in self._dialed.containers(agent_id).values():
+                agent_registers_app = agent_of_app.get(container.app) == agent_id
+                if container.path and agent_registers_app:
+                    route = LabeledPath(container.path, strip_path=container.strip_path)
+                    paths_by_app[container.app][container.path] = route
+        rules = {}
+        for app_id, paths in paths_by_app.items():
+            document = write_paths(islice(paths.values(), MAX_PATHS))
+            if document:
+                rules[app_id] = RulesHead(app_id, document)
+        return rules
 
     async def _store(
         self, store: StateStore, apps: Sequence[App], rules: Mapping[str, RulesHead]
@@ -529,8 +644,9 @@ class Registrar(BackgroundService):
             self._plan(apps, rules, store.state)  # most refusals need no round trip
             committed = await store.commit(partial(self._plan, apps, rules))
         except _WRITE_ERRORS as error:
+            affects_every_app = len(apps) == 1 or isinstance(error, StateUnavailable)
             for app in apps:
-                if len(apps) == 1 or isinstance(error, StateUnavailable):
+                if affects_every_app:
                     self._fail(app.app_id, error)
                 else:
                     await self._store(store, [app], rules)
@@ -543,7 +659,17 @@ class Registrar(BackgroundService):
     def _plan(
         self, apps: Sequence[App], rules: Mapping[str, RulesHead], state: ConfigState
     ) -> StateChange:
-        new = [app for app in apps if self._is_new(state, app.app_id)]
+        """Return the records of those apps that can still be registered, and their first rules.
+
+        Raises:
+            ChangeRefused: A limit is reached, or a tenant is suspended.
+            NameTaken: A tenant's app would take an ID that an enrollment or a catalog refers to.
+        """
+        new = [
+            app
+            for app in apps
+            if _can_register(state, app.app_id, self._reserved, enabled=self._enabled)
+        ]
         check_limits(state, new)
         for_tenants = [app for app in new if app.effective_tenant != DEFAULT_TENANT]
         enrolled = self._trust.enrolled_apps()
@@ -552,23 +678,20 @@ class Registrar(BackgroundService):
                 raise ChangeRefused("not_allowed", f"tenant {app.tenant} is suspended")
             if app.app_id in enrolled or app.app_id in state.index(DEPLOYED):
                 raise NameTaken(app.app_id, app.app_id)
-        return {
-            **{app_key(app.app_id): app for app in new},
-            **{rules_key(app.app_id): rules[app.app_id] for app in new if app.app_id in rules},
+        app_records = {app_key(app.app_id): app for app in new}
+        rule_records = {
+            rules_key(app.app_id): rules[app.app_id] for app in new if app.app_id in rules
         }
-
-    def _is_new(self, state: ConfigState, app_id: str) -> bool:
-        return app_key(app_id) not in state.records and not registration_refusal(
-            state, app_id, self._reserved, enabled=self._enabled
-        )
+        return {**app_records, **rule_records}
 
     def _fail(self, app_id: str, error: Exception) -> None:
         refusal = AppRefusal(_NOT_REGISTERED.reason, f"{{app}} cannot be registered yet: {error}")
-        self._failures[app_id] = refusal, time.monotonic() + _RETRY_SECONDS
+        self._failures[app_id] = _FailedWrite(refusal, time.monotonic() + _RETRY_SECONDS)
 
     def _announced_markers(self, state: ConfigState) -> StateChange:
         """Return the updates that protect the markers of announced apps from eviction."""
-        if len(state.listed(DELETED_APPS)) < MAX_DELETED_APPS // 2:
+        eviction_is_far_off = len(state.listed(DELETED_APPS)) < MAX_DELETED_APPS // 2
+        if eviction_is_far_off:
             return {}
         markers = (
             replace(marker, announced=True)
@@ -578,5 +701,8 @@ class Registrar(BackgroundService):
         return {marker.key: marker for marker in islice(markers, _BATCH_SIZE)}
 
     def _has_excess_markers(self) -> bool:
-        kinds = map(self._context.state.listed, (DELETED_APPS, ORPHANED_HOSTNAMES))
-        return max(map(len, kinds)) > MAX_DELETED_APPS
+        state = self._context.state
+        return any(
+            len(state.listed(kind)) > MAX_DELETED_APPS
+            for kind in (DELETED_APPS, ORPHANED_HOSTNAMES)
+        )

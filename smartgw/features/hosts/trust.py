@@ -49,7 +49,9 @@ class EnrollmentRegistry:
 
     def token_of(self, host_id: str) -> EnrollmentToken | None:
         """Return the token that enrolled a host, unless another enrollment has replaced its key."""
-        for key, enrollment in sorted(self._by_host.get(host_id, {}).items(), reverse=True):
+        sources = self._by_host.get(host_id, {})
+        # Among several tokens, prefer the highest record key, as `_precedence` does.
+        for key, enrollment in sorted(sources.items(), reverse=True):
             token = self.tokens.get(_token_id(key))
             if token is not None and enrollment.key == self._stored[host_id].key:
                 return token
@@ -60,6 +62,7 @@ class EnrollmentRegistry:
         self._changed = changed
         while True:
             self._publish()
+            # `apply` publishes changes itself, so this loop only retries after a failure.
             await self._publish_pending.wait()
             await asyncio.sleep(RETRY_SECONDS)
 
@@ -72,7 +75,7 @@ class EnrollmentRegistry:
             token = state.get(key, EnrollmentToken)
             self.tokens.pop(_token_id(key), None)
             self.ephemeral.pop(_token_id(key), None)
-            if token is None or token.cluster != self._cluster or token.role == "gateway":
+            if token is None or not self._enrolls_local_hosts(token):
                 self._replace(key, ())
                 continue
             self.tokens[token.token_id] = token
@@ -90,23 +93,34 @@ class EnrollmentRegistry:
             if old is not None and old == new:
                 after[host_id] = old  # share the object with the other tables
                 continue
-            sources = self._by_host.setdefault(host_id, {})
-            if old is not None:
-                del sources[key]
-                for app_id in old.exact_apps:
-                    self._apps[app_id] -= 1
-                    if not self._apps[app_id]:
-                        del self._apps[app_id]
-            if new is not None:
-                sources[key] = new
-                self._apps.update(new.exact_apps)
-            if sources:
-                self._stored[host_id] = max(sources.items(), key=self._precedence)[1]
-            else:
-                del self._by_host[host_id], self._stored[host_id]
-            self._unpublished.add(host_id)
+            self._replace_for_host(host_id, key, old, new)
         if after:
             self._by_record[key] = after
+
+    def _replace_for_host(
+        self, host_id: str, key: str, old: Enrollment | None, new: Enrollment | None
+    ) -> None:
+        """Replace what the record `key` provides for a host, and choose its active enrollment."""
+        sources = self._by_host.setdefault(host_id, {})
+        if old is not None:
+            del sources[key]
+            for app_id in old.exact_apps:
+                self._apps[app_id] -= 1
+                if not self._apps[app_id]:
+                    del self._apps[app_id]  # `enrolled_apps` returns the keys
+        if new is not None:
+            sources[key] = new
+            self._apps.update(new.exact_apps)
+        if sources:
+            _, active = max(sources.items(), key=self._precedence)
+            self._stored[host_id] = active
+        else:
+            del self._by_host[host_id]
+            del self._stored[host_id]
+        self._unpublished.add(host_id)
+
+    def _enrolls_local_hosts(self, token: EnrollmentToken) -> bool:
+        return token.cluster == self._cluster and token.role != "gateway"
 
     def _precedence(self, source: tuple[str, Enrollment]) -> tuple[bool, bool, str]:
         """Prefer the local cluster, and within it a manual enrollment to a token's.
@@ -123,12 +137,11 @@ class EnrollmentRegistry:
         """
         if self._changed is None or not self._unpublished:
             return
-        hosts, stored = self._unpublished, self._stored
+        stored = self._stored
+        enrollments = [stored[host_id] for host_id in self._unpublished if host_id in stored]
+        removed = [host_id for host_id in self._unpublished if host_id not in stored]
         try:
-            self._changed(
-                [stored[host_id] for host_id in hosts if host_id in stored],
-                [host_id for host_id in hosts if host_id not in stored],
-            )
+            self._changed(enrollments, removed)
         except Exception:
             _log.exception("failed to apply the enrollments; retrying shortly")
             self._publish_pending.set()

@@ -35,19 +35,22 @@ class Duplicates:
 
     def record(self, host_id: str, now: float, *, serving: str, waiting: str) -> None:
         """Record that the process at `waiting` was rejected in favor of the one at `serving`."""
+        # Reinserting the entry keeps the table ordered by `last_seen`.
         entry = self._hosts.pop(host_id, None)
-        since = now if entry is None or entry.last_seen + DUPLICATE_TTL < now else entry.since
+        since = now
+        if entry is not None and now <= entry.last_seen + DUPLICATE_TTL:
+            since = entry.since  # the same overlap continues
         if len(self._hosts) >= MAX_DUPLICATES:
-            del self._hosts[next(iter(self._hosts))]
+            least_recent = next(iter(self._hosts))
+            del self._hosts[least_recent]
         self._hosts[host_id] = Duplicate(host_id, serving, waiting, since, now)
 
     def confirmed(self, now: float) -> Iterator[Duplicate]:
         """Yield the hosts whose processes have overlapped for too long to be a restart."""
         for entry in self._hosts.values():
-            if (
-                now < entry.last_seen + DUPLICATE_TTL
-                and entry.last_seen >= entry.since + MIN_OVERLAP_SECONDS
-            ):
+            is_still_waiting = now < entry.last_seen + DUPLICATE_TTL
+            outlasts_restart = entry.last_seen >= entry.since + MIN_OVERLAP_SECONDS
+            if is_still_waiting and outlasts_restart:
                 yield entry
 
 
@@ -70,6 +73,12 @@ class _SkewedHost:
     age: float
     confirmed: bool = False
 
+    def is_continued_by(self, age: float, now: float) -> bool:
+        """Return whether a message of this age is further evidence of the same skew."""
+        is_expired = self.last_seen + SKEW_TTL < now
+        has_same_age = abs(age - self.age) <= SKEW_CONFIRM_SECONDS / 2
+        return not is_expired and (self.confirmed or has_same_age)
+
 
 class ClockSkewTracker:
     """Tracks hosts whose messages have skewed timestamps. Times are monotonic seconds."""
@@ -88,29 +97,30 @@ class ClockSkewTracker:
         have been queued while the gateway or NATS was frozen. Queued messages arrive in a burst
         with decreasing ages, whereas messages from a host with a slow clock all have the same age.
         """
+        # Reinserting the entry keeps the table ordered by `last_seen`.
         entry = self._hosts.pop(claims.host_id, None)
-        if (
-            entry is None
-            or entry.last_seen + SKEW_TTL < now
-            or (not entry.confirmed and abs(age - entry.age) > SKEW_CONFIRM_SECONDS / 2)
-        ):
+        if entry is None or not entry.is_continued_by(age, now):
             entry = _SkewedHost(
                 claims,
                 detail,
                 since=now,
                 last_seen=now,
-                reminded_at=now - SKEW_REMINDER_INTERVAL,
+                reminded_at=now - SKEW_REMINDER_INTERVAL,  # the first reminder is due at once
                 age=age,
             )
-        if age <= 0 or now >= entry.since + SKEW_CONFIRM_SECONDS:
+        is_from_future = age <= 0  # which no queue can explain
+        has_persisted = now >= entry.since + SKEW_CONFIRM_SECONDS
+        if is_from_future or has_persisted:
             entry.confirmed = True
         if len(self._hosts) >= MAX_SKEWED_HOSTS:
-            del self._hosts[next(iter(self._hosts))]
+            least_recent = next(iter(self._hosts))
+            del self._hosts[least_recent]
         self._hosts[claims.host_id] = entry
         entry.claims = claims
         entry.detail = detail
         entry.last_seen = now
-        if not entry.confirmed or now < entry.reminded_at + SKEW_REMINDER_INTERVAL:
+        recently_reminded = now < entry.reminded_at + SKEW_REMINDER_INTERVAL
+        if not entry.confirmed or recently_reminded:
             return False
         entry.reminded_at = now
         return True
@@ -120,12 +130,10 @@ class ClockSkewTracker:
         self._hosts.pop(host_id, None)
 
     def status_records(self, records: Iterable[HostRecord], now: float) -> list[HostRecord]:
-        """Return the records for the status, adding hosts that are ignored because of
-        clock skew.
-        """
+        """Return the records for the status, with the hosts that are ignored for clock skew."""
         skewed = {
-            name: entry
-            for name, entry in self._hosts.items()
+            host_id: entry
+            for host_id, entry in self._hosts.items()
             if entry.confirmed and now < entry.last_seen + SKEW_TTL
         }
         if not skewed:
@@ -136,10 +144,11 @@ class ClockSkewTracker:
             if entry is not None and record.state is not HostState.HEALTHY:
                 record = replace(record, reason=str(RejectionReason.STALE), detail=entry.detail)
             result.append(record)
-        return result + [_record(entry) for entry in skewed.values()]
+        # The pool has refused every message of the remaining hosts, so it has no record of them.
+        return result + [_placeholder_record(entry) for entry in skewed.values()]
 
 
-def _record(skewed: _SkewedHost) -> HostRecord:
+def _placeholder_record(skewed: _SkewedHost) -> HostRecord:
     description = skewed.claims.description
     assert description is not None, "only messages with a description are recorded"
     return HostRecord(

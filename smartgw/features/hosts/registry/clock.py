@@ -18,6 +18,7 @@ class WallClock:
 
     def __init__(self, skew: float) -> None:
         self.skew = skew
+        # Unix time minus monotonic time. It is None until the first call to `estimate`.
         self._offset: float | None = None
         self._step_votes = 0
 
@@ -39,7 +40,10 @@ class WallClock:
         near_estimate = abs(timestamp - self.estimate(now, wall)) <= self.skew
         near_wall = abs(timestamp - wall) <= self.skew
         if trusted:
-            self._step_votes = self._step_votes + 1 if near_wall and not near_estimate else 0
+            # The host agrees with the system clock but not with the estimate, which suggests that
+            # the system clock was stepped to the right time.
+            confirms_step = near_wall and not near_estimate
+            self._step_votes = self._step_votes + 1 if confirms_step else 0
             if self._step_votes >= STEP_CONFIRMATIONS:
                 self._offset = wall - now
                 self._step_votes = 0

@@ -65,6 +65,8 @@ MAX_CONCURRENT_PROBES: Final = 4
 """Maximum number of concurrent NATS pings and clock skew challenges."""
 RETRY_SECONDS: Final = 1.0
 """Delay before retrying after a local failure."""
+_NO_TICKET: Final = 0
+"""The ticket of a challenge whose verdict is ignored. The pool's tickets start at 1."""
 _HOST_IN_USE: Final = (RejectionReason.DUPLICATE_HOST, RejectionReason.SUPERSEDED_BOOT)
 
 
@@ -99,6 +101,10 @@ class _SignatureJob:
 
     def finish(self) -> None:
         self.on_verified(self.signed)
+
+
+def _without_scheme(address: str) -> str:
+    return address.partition("://")[2]
 
 
 OnUpdate = Callable[[Sequence[HostRecord], Sequence[str]], None]
@@ -138,6 +144,7 @@ class Discovery:
         self._tick_seconds = tick
         self._log = RateLimitedLogger(30.0, logging.getLogger(__name__))
         self._last_run_at = clock()
+        # The NATS client's counts of connections and of dropped messages, as last acted upon.
         self._generation = 0
         self._drops = 0
         self._drops_reported_at = float("-inf")
@@ -148,8 +155,11 @@ class Discovery:
         self._probes: set[asyncio.Task[object]] = set()
         self._loops: list[asyncio.Task[None]] = []
         self._changes: OrderedDict[str, HostRecord | None] = OrderedDict()
+        """The changes that `on_update` has yet to receive, by host ID. None is a removal."""
         self._large_hosts: set[str] = set()
+        """The hosts that had at least `MANY_APPS` apps in their last update."""
         self._granted: dict[str, tuple[str, ...]] = {}
+        """The apps that each host was last allowed to serve, to detect revocations."""
         self._flush_timer: asyncio.TimerHandle | None = None
         self.lag = Lag()
         self.clock_skew = ClockSkewTracker()
@@ -185,6 +195,10 @@ class Discovery:
 
     # --- inputs
 
+    @property
+    def _is_running(self) -> bool:
+        return bool(self._loops)
+
     def _now(self) -> float:
         """Return the monotonic time, first notifying the pool if this process has stalled.
 
@@ -192,7 +206,8 @@ class Discovery:
         host.
         """
         now = self._clock()
-        gap, self._last_run_at = now - self._last_run_at, now
+        gap = now - self._last_run_at
+        self._last_run_at = now
         if gap > self._tick_seconds + STALL_SECONDS:
             self.counters["stalls"] += 1
             self._log(logging.WARNING, "stall", f"discovery: did not run for {gap:.1f} s")
@@ -200,7 +215,8 @@ class Discovery:
         return now
 
     def _receive(self, delivery: Delivery) -> Job | None:
-        if not self._loops:  # not started, or already stopped
+        """Decode a message, and return the job that checks its signature off the event loop."""
+        if not self._is_running:
             return None
         try:
             signed = messages.decode(delivery.subject, delivery.payload, cluster=self._pool.cluster)
@@ -212,43 +228,44 @@ class Discovery:
         return _SignatureJob(signed, key, self._process)
 
     def _process(self, signed: SignedMessage) -> None:
-        if self._loops:
-            now, wall_ms = self._now(), int(time.time() * 1000)
-            actions = self._pool.receive(signed, now, wall_ms)
-            refusals = [action for action in actions if isinstance(action, Ignored)]
-            if not refusals:
-                self.clock_skew.forget(signed.claims.host_id)
-            for action in refusals:
-                if action.reason is RejectionReason.STALE:
-                    self._report_clock_skew(signed.claims, action.detail, now, wall_ms)
-                elif action.reason in _HOST_IN_USE:
-                    self._report_duplicate(signed.claims, now)
-            self._execute(actions)
+        """Pass a message to the pool, and report the refusals that an operator has to fix."""
+        if not self._is_running:
+            return
+        now = self._now()
+        wall_ms = int(time.time() * 1000)
+        actions = self._pool.receive(signed, now, wall_ms)
+        refusals = [action for action in actions if isinstance(action, Ignored)]
+        if not refusals:
+            self.clock_skew.forget(signed.claims.host_id)
+        for refusal in refusals:
+            if refusal.reason is RejectionReason.STALE:
+                self._report_clock_skew(signed.claims, refusal.detail, now, wall_ms)
+            elif refusal.reason in _HOST_IN_USE:
+                self._report_duplicate(signed.claims, now)
+        self._execute(actions)
 
     def _report_duplicate(self, claims: Message, now: float) -> None:
-        holder, description = self._pool.record(claims.host_id), claims.description
+        holder = self._pool.record(claims.host_id)
+        description = claims.description
         if holder is not None and description is not None:
             self.duplicates.record(
                 claims.host_id,
                 now,
-                serving=holder.address.partition("://")[2],
-                waiting=description.address.partition("://")[2],
+                serving=_without_scheme(holder.address),
+                waiting=_without_scheme(description.address),
             )
 
     def _report_clock_skew(self, claims: Message, detail: str, now: float, wall_ms: int) -> None:
-        """Report a host's clock skew in the status, and challenge the host so that it logs
-        it too.
-        """
+        """Report a host's clock skew in the status, and challenge the host so that it logs it."""
         description = claims.description
+        # A replayed message has an old timestamp too, but says nothing about the host's clock.
         if description is None or not self._pool.is_new_message(claims, now, wall_ms):
             return
         age = (wall_ms - claims.time_ms) / 1000
-        if (
-            self.clock_skew.record(claims, detail, now, age=age)
-            and len(self._probes) < MAX_CONCURRENT_PROBES
-        ):
+        reminder_is_due = self.clock_skew.record(claims, detail, now, age=age)
+        if reminder_is_due and len(self._probes) < MAX_CONCURRENT_PROBES:
             # Ignore the verdict: the host will reject the challenge because of the skew.
-            request = Verify(0, claims.host_id, description.address, description.key)
+            request = Verify(_NO_TICKET, claims.host_id, description.address, description.key)
             task = asyncio.create_task(self._probe_host(request))
             self._probes.add(task)
             task.add_done_callback(self._on_probe_done)
@@ -280,21 +297,31 @@ class Discovery:
 
     def _tick(self) -> None:
         now = self._now()
+        self._check_dropped_messages(now)
+        self._check_connection(now)
+        self._update_nats_health(now)
+        self._execute(self._pool.tick(now, time.time()))
+
+    def _check_dropped_messages(self, now: float) -> None:
+        """Treat dropped messages as a stall, because they may include heartbeats."""
         drops = self._nats.counters["drops"]
-        # Dropped messages may include heartbeats, so treat drops as a stall. Do so at most once per
-        # heartbeat interval, because a stall also postpones due verifications.
-        if drops != self._drops and now >= self._drops_reported_at + self._pool.settings.heartbeat:
+        # A stall also postpones due verifications, so report at most one per heartbeat interval.
+        recently_reported = now < self._drops_reported_at + self._pool.settings.heartbeat
+        if drops != self._drops and not recently_reported:
             self._drops = drops
             self._drops_reported_at = now
             self._execute(self._pool.stalled(STALL_SECONDS, now))
-        connected, generation = self._nats.connected, self._nats.counters["generations"]
-        if not connected or generation != self._generation:
+
+    def _check_connection(self, now: float) -> None:
+        """Report an outage if the connection to NATS is down, or was down since the last tick."""
+        connected = self._nats.connected
+        generation = self._nats.counters["generations"]
+        has_reconnected = generation != self._generation
+        if not connected or has_reconnected:
             self._generation = generation
             self._execute(self._pool.nats_lost(now))
             if connected:
-                self._start_ping()
-        self._update_nats_health(now)
-        self._execute(self._pool.tick(now, time.time()))
+                self._start_ping()  # the reply ends the outage
 
     def _update_nats_health(self, now: float) -> None:
         if self._degraded():
@@ -326,12 +353,13 @@ class Discovery:
 
     def _queue_change(self, host_id: str, record: HostRecord | None) -> None:
         self._changes[host_id] = record
-        before = self._granted.pop(host_id, ())
+        granted_before = self._granted.pop(host_id, ())
         if record is not None:
             self._granted[host_id] = record.granted
-            # Move app revocations to the front, because thousands of changes may be queued. Hosts
-            # cannot use this to jump the queue.
-            if before and before != record.granted and record.refused_apps:
+            # Move app revocations to the front, because thousands of changes may be queued. A host
+            # cannot use this to jump the queue, because announcements do not change its grant.
+            grant_changed = bool(granted_before) and granted_before != record.granted
+            if grant_changed and record.refused_apps:
                 self._changes.move_to_end(host_id, last=False)
         if self._flush_timer is None:
             self._flush_timer = asyncio.get_running_loop().call_later(
@@ -339,6 +367,7 @@ class Discovery:
             )
 
     def _flush(self) -> None:
+        """Pass one batch of changes to `on_update`, and schedule the next batch."""
         self._flush_timer = None
         changes = self._batch()
         records = [record for record in changes.values() if record is not None]
@@ -346,7 +375,8 @@ class Discovery:
         try:
             self._on_update(records, removed)
         except Exception as error:
-            # Retry, or a removed host would keep receiving requests forever.
+            # Retry, or a removed host would keep receiving requests forever. The batch returns to
+            # the front of the queue, but a newer change of the same host replaces its entry.
             self._changes = OrderedDict(changes | self._changes)
             if self._flush_timer is not None:
                 self._flush_timer.cancel()
@@ -367,15 +397,14 @@ class Discovery:
             if record is not None and len(record.apps) >= MANY_APPS:
                 self._large_hosts.add(host_id)
                 break
-            if host_id in self._large_hosts:
+            if host_id in self._large_hosts:  # removing many apps costs as much as adding them
                 self._large_hosts.remove(host_id)
                 break
         return changes
 
     def _start_ping(self) -> None:
-        if (
-            len(self._probes) < MAX_CONCURRENT_PROBES
-        ):  # the pool requests a ping every few seconds, even without a reply
+        # Skipping a ping is harmless, because the pool requests another one every few seconds.
+        if len(self._probes) < MAX_CONCURRENT_PROBES:
             task = asyncio.create_task(self._ping())
             self._probes.add(task)
             task.add_done_callback(self._on_probe_done)
@@ -391,7 +420,8 @@ class Discovery:
             # Returns once all messages received before the reply have been processed.
             seconds = await self._nats.ping()
         except NatsUnavailable:
-            seconds = SLOW_PING_SECONDS
+            self._execute(self._pool.nats_lost(self._now()))
+            return
         if seconds >= SLOW_PING_SECONDS:
             # NATS or the network stalled, so heartbeats may still be queued behind this reply.
             self._execute(self._pool.nats_lost(self._now()))
@@ -399,11 +429,11 @@ class Discovery:
             self._execute(self._pool.nats_answered(sent_at, self._now()))
 
     def _start_verifications(self) -> None:
-        while (
-            self._waiting
-            and len(self._verifications) < MAX_CONCURRENT_VERIFICATIONS
-            and self._start_timer is None
-        ):
+        """Start as many queued verifications as the concurrency and rate limits allow."""
+        waits_for_rate_limit = self._start_timer is not None
+        if waits_for_rate_limit:
+            return
+        while self._waiting and len(self._verifications) < MAX_CONCURRENT_VERIFICATIONS:
             if not self._pool.is_ticket_valid(self._waiting[0].ticket):
                 self._waiting.popleft()  # the host left, moved or lost its enrollment while queued
                 continue
@@ -435,21 +465,24 @@ class Discovery:
 
     async def _verify(self, request: Verify) -> None:
         while True:
-            stalls = self.counters["stalls"]
+            stalls_before = self.counters["stalls"]
             verdict = await self._probe_host(request)
             now = self._now()
             # A failure during a stall of this process is not the host's fault, so retry.
-            if verdict.ok or stalls == self.counters["stalls"]:
+            has_stalled = self.counters["stalls"] != stalls_before
+            if verdict.ok or not has_stalled:
                 break
         if verdict.reason is Proof.NOT_TRIED:
+            # This gateway could not send the challenge, which says nothing about the host.
             asyncio.get_running_loop().call_later(RETRY_SECONDS, self._retry_verification, request)
             return
         self.counters["proofs"] += 1
-        self.counters["proofs_failed"] += not verdict.ok
+        if not verdict.ok:
+            self.counters["proofs_failed"] += 1
         self._execute(self._pool.verdict(request.ticket, verdict, now))
 
     def _retry_verification(self, request: Verify) -> None:
-        if self._loops:
+        if self._is_running:
             self._waiting.append(request)
             self._start_verifications()
 

@@ -27,8 +27,9 @@ class Host:
 
     Attributes:
         description, sequence, time_ms: the content, number and timestamp of the last message.
-        former: the last boot and sequence number of the process that this one has replaced.
         last_seen: the monotonic time of that message.
+        former: the last boot and sequence number of the process that this one has replaced.
+        trusted: whether the host has an active enrollment.
         cost: bytes counted toward the limits for unenrolled hosts, or 0.
     """
 
@@ -70,7 +71,10 @@ class Grants:
 
     def update(self, enrollments: Iterable[Enrollment], removed: Iterable[str]) -> list[str]:
         """Add, replace and remove entries. Return the hosts whose entry has changed."""
-        changed = [host_id for host_id in removed if self._enrollments.pop(host_id, None)]
+        changed = []
+        for host_id in removed:
+            if self._enrollments.pop(host_id, None) is not None:
+                changed.append(host_id)
         for enrollment in enrollments:
             if self._enrollments.get(enrollment.host_id) != enrollment:
                 self._enrollments[enrollment.host_id] = enrollment
@@ -135,9 +139,9 @@ def signer(claims: Message, host: Host | None, grant: Grant) -> PublicKey:
     if isinstance(grant, Enrollment):
         key = grant.key
     elif host is not None and host.record.state is HostState.PROVISIONAL:
-        key = host.record.key
+        key = host.record.key  # an unenrolled host must keep the key that it first announced
     elif host is None and description is not None:
-        key = description.key
+        key = description.key  # a first message can only be checked against its own key
     else:
         raise HostMessageRefused(grant, "the host has no active enrollment")
     if description is not None and description.key != key:
@@ -172,30 +176,44 @@ def check_process(message: Message, host: Host, heartbeat: float, now: float) ->
     Args:
         heartbeat: the heartbeat interval in seconds.
     """
-    record, description = host.record, message.description
+    record = host.record
+    description = message.description
     if description is not None and description.key != record.key:
         return  # a newly enrolled key starts over
-    reason = outranked(message, record)
     if is_elsewhere(message, record):
-        boot, sequence = host.former
-        may_succeed = True
+        # The sender may be the process that the current one has replaced.
+        last_boot, last_sequence = host.former
+        may_take_over = True
     else:
-        boot, sequence = record.boot, host.sequence
+        last_boot, last_sequence = record.boot, host.sequence
         # The processes share a clock, which shows whether the older one has outlived the newer.
-        may_succeed = description is not None and message.time_ms > host.time_ms > 0
-    if message.boot == boot and message.sequence <= sequence:
+        has_timestamp = host.time_ms > 0  # a restored host has none until its next message
+        sent_later = has_timestamp and message.time_ms > host.time_ms
+        is_leaving = description is None
+        may_take_over = sent_later and not is_leaving
+    is_replay = message.boot == last_boot and message.sequence <= last_sequence
+    if is_replay:
         raise HostMessageRefused(RejectionReason.REPLAYED, f"sequence {message.sequence}")
-    if reason is not None and not (may_succeed and _is_gone(host, message, heartbeat, now)):
+    reason = outranked(message, record)
+    if reason is None:
+        return
+    # An outranked process still gets the host once the process that outranks it has stopped.
+    takes_over = may_take_over and _is_gone(host, message, heartbeat, now)
+    if not takes_over:
         raise HostMessageRefused(reason, f"boot {message.boot}")
 
 
 def _is_gone(host: Host, successor: Message, heartbeat: float, now: float) -> bool:
     """Return whether a host's process has stopped, so that the sender may replace it."""
-    record, silence = host.record, now - host.last_seen
+    record = host.record
+    silence = now - host.last_seen
     if record.reason == "left":
+        # A process that only sends heartbeats has been waiting, and lets the other restart first.
         return successor.kind is MessageKind.ANNOUNCE or silence >= RESTART_SECONDS
     # A healthy host may be silent because of NATS. At the same address, however, it may be the
     # successor that answers the challenges.
-    address = successor.description and successor.description.address
-    is_serving = record.state is HostState.HEALTHY and address != record.address
-    return not is_serving and silence >= 2 * heartbeat
+    description = successor.description
+    shares_address = description is not None and description.address == record.address
+    is_serving = record.state is HostState.HEALTHY and not shares_address
+    missed_two_heartbeats = silence >= 2 * heartbeat
+    return missed_two_heartbeats and not is_serving

@@ -37,11 +37,20 @@ class CheckIds:
 
 
 class _HealthCheck:
+    """The checks of one host.
+
+    Attributes:
+        ticket: identifies the check in progress, or is None.
+        started: when each address was last challenged, within the minimum interval.
+        failures: consecutive failures, which determine the backoff.
+        passes: all successes so far, which vary the jitter from one check to the next.
+    """
+
     __slots__ = ("failures", "passes", "started", "ticket")
 
     def __init__(self) -> None:
         self.ticket: int | None = None
-        self.started: dict[str, float] = {}  # start times by address, within the minimum interval
+        self.started: dict[str, float] = {}
         self.failures = 0
         self.passes = 0
 
@@ -70,13 +79,16 @@ class HealthCheckSchedule:
         if check.ticket is not None:
             return None
         check.started = {
-            at: when for at, when in check.started.items() if now < when + MIN_CHECK_INTERVAL
+            recent_address: started_at
+            for recent_address, started_at in check.started.items()
+            if now < started_at + MIN_CHECK_INTERVAL
         }
-        last = check.started.get(address)
-        if last is None and len(check.started) >= MAX_ADDRESSES_PER_INTERVAL:
-            last = min(check.started.values())
-        if last is not None:
-            self._schedule.set(host_id, last + MIN_CHECK_INTERVAL)
+        if address in check.started:
+            self._schedule.set(host_id, check.started[address] + MIN_CHECK_INTERVAL)
+            return None
+        # A host must not be able to flood other machines by announcing one address after another.
+        if len(check.started) >= MAX_ADDRESSES_PER_INTERVAL:
+            self._schedule.set(host_id, min(check.started.values()) + MIN_CHECK_INTERVAL)
             return None
         self._schedule.cancel(host_id)
         check.started[address] = now
@@ -87,7 +99,8 @@ class HealthCheckSchedule:
     def is_pending(self, host_id: str) -> bool:
         """Return whether a check is in progress or planned."""
         check = self._by_host.get(host_id)
-        return host_id in self._schedule or (check is not None and check.ticket is not None)
+        in_progress = check is not None and check.ticket is not None
+        return in_progress or host_id in self._schedule
 
     def is_valid(self, ticket: int) -> bool:
         """Return whether a verdict with this ticket would count."""
@@ -105,9 +118,8 @@ class HealthCheckSchedule:
         check = self._by_host.setdefault(host_id, _HealthCheck())
         check.failures = 0
         check.passes += 1
-        self._schedule.set(
-            host_id, now + interval * (1 - JITTER_FRACTION * spread(host_id, check.passes))
-        )
+        jitter = JITTER_FRACTION * spread(host_id, check.passes)
+        self._schedule.set(host_id, now + interval * (1 - jitter))
 
     def record_failure(self, host_id: str, now: float) -> None:
         """Schedule the next check after a failure, with exponential backoff."""
@@ -120,29 +132,34 @@ class HealthCheckSchedule:
         self._schedule.cancel(host_id)
         check = self._by_host.get(host_id)
         if check is not None:
-            self._by_ticket.pop(check.ticket or 0, None)
-            check.ticket = None
+            self._invalidate_ticket(check)
             check.failures = 0
 
     def hold(self, host_id: str, now: float) -> None:
         """Invalidate the check in progress, and postpone the next scheduled check."""
         check = self._by_host.setdefault(host_id, _HealthCheck())
-        self._by_ticket.pop(check.ticket or 0, None)
-        check.ticket = None
-        self._schedule.set(
-            host_id, max(self._schedule.when(host_id, now), now + MIN_CHECK_INTERVAL)
-        )
+        self._invalidate_ticket(check)
+        planned_at = self._schedule.when(host_id, default=now)
+        self._schedule.set(host_id, max(planned_at, now + MIN_CHECK_INTERVAL))
+
+    def _invalidate_ticket(self, check: _HealthCheck) -> None:
+        if check.ticket is not None:
+            self._by_ticket.pop(check.ticket, None)
+            check.ticket = None
 
     def take_over(self, host_id: str, other: "HealthCheckSchedule") -> None:
-        """Take over a host's checks from `other`, which keeps only the time of its last check."""
+        """Cancel a host's checks, and continue those that `other` has started or planned."""
         self.cancel(host_id)
-        previous = self._by_host.pop(host_id, _HealthCheck())
-        check = self._by_host[host_id] = other._by_host.pop(host_id)
-        other._by_host[host_id] = previous
-        if check.ticket is not None:
-            self._by_ticket[check.ticket] = other._by_ticket.pop(check.ticket)
+        # Swap the entries instead of dropping the canceled one. Its start times still limit the
+        # rate of challenges if the host moves back to its old address.
+        canceled = self._by_host.pop(host_id, _HealthCheck())
+        adopted = other._by_host.pop(host_id)
+        self._by_host[host_id] = adopted
+        other._by_host[host_id] = canceled
+        if adopted.ticket is not None:
+            self._by_ticket[adopted.ticket] = other._by_ticket.pop(adopted.ticket)
         if host_id in other._schedule:
-            self._schedule.set(host_id, other._schedule.when(host_id, 0.0))
+            self._schedule.set(host_id, other._schedule.when(host_id, default=0.0))
             other._schedule.cancel(host_id)
 
     def forget(self, host_id: str) -> None:

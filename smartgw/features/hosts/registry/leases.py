@@ -13,13 +13,20 @@ PING_RETRY_SECONDS = 2.0
 class Leases:
     """The leases by host id. All times are monotonic seconds of this gateway."""
 
-    __slots__ = ("_down_since", "_floor", "_ping_sent_at", "_recovered_at", "_timers", "duration")
+    __slots__ = (
+        "_down_since",
+        "_held_until",
+        "_ping_sent_at",
+        "_recovered_at",
+        "_timers",
+        "duration",
+    )
 
     def __init__(self, duration: float) -> None:
         self.duration = duration
         self._timers = Timers()
         # No lease is due before this time, which makes renewing all leases O(1).
-        self._floor = float("-inf")
+        self._held_until = float("-inf")
         self._down_since: float | None = None
         self._recovered_at = float("-inf")
         self._ping_sent_at = float("-inf")
@@ -49,7 +56,7 @@ class Leases:
 
     def on_hold(self, now: float) -> bool:
         """Return whether expiry is suspended because of a recent NATS outage or stall."""
-        return self.nats_down or now < self._floor
+        return self.nats_down or now < self._held_until
 
     def recovered_within(self, seconds: float, now: float) -> bool:
         """Return whether NATS recovered less than `seconds` ago."""
@@ -57,9 +64,14 @@ class Leases:
 
     def needs_ping(self, now: float) -> bool:
         """Return whether a PING is needed because a lease is due or NATS is unavailable."""
-        if now < self._ping_sent_at + PING_RETRY_SECONDS:
+        awaits_reply = now < self._ping_sent_at + PING_RETRY_SECONDS
+        if awaits_reply:
             return False
-        return self.nats_down or (not self.on_hold(now) and self._timers.first(now) is not None)
+        if self.nats_down:
+            return True  # only a reply ends the outage
+        if self.on_hold(now):
+            return False
+        return self._timers.first(now) is not None
 
     def start_ping(self, now: float) -> bool:
         """Like `needs_ping`, but a True result also delays the next PING."""
@@ -79,16 +91,22 @@ class Leases:
         """
         self._ping_sent_at = float("-inf")
         if self._down_since is not None:
-            if sent_at >= self._down_since:
+            # The reply to an earlier PING does not show that NATS has recovered.
+            sent_during_outage = sent_at >= self._down_since
+            if sent_during_outage:
                 self._down_since = None
                 self._recovered_at = now
                 self.extend(now)
             return []
+        if sent_at < self._held_until:
+            return []
+        # Every heartbeat that NATS had before the PING has arrived by now. Later ones may still be
+        # on their way, so only the leases that were due at `sent_at` expire.
         expired: list[str] = []
-        while sent_at >= self._floor and (host_id := self._timers.pop(sent_at)) is not None:
+        while (host_id := self._timers.pop(sent_at)) is not None:
             expired.append(host_id)
         return expired
 
     def extend(self, now: float) -> None:
         """Renew all leases."""
-        self._floor = now + self.duration
+        self._held_until = now + self.duration

@@ -1,10 +1,15 @@
 """Records how late the event loop runs."""
 
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 RECENT_SECONDS: Final = 10.0
 """Seconds for which a delay counts as recent, so that one or two scrapes see it."""
+
+
+class _Peak(NamedTuple):
+    recorded_at: float
+    seconds: float
 
 
 class Lag:
@@ -15,25 +20,26 @@ class Lag:
     def __init__(self) -> None:
         self.maximum = 0.0
         # A monotonic queue: times increase and lags decrease, so the first entry is the maximum.
-        self._peaks: deque[tuple[float, float]] = deque()
+        self._peaks: deque[_Peak] = deque()
 
     def record(self, seconds: float, now: float) -> None:
         """Record a delay."""
         self.maximum = max(self.maximum, seconds)
-        while self._peaks and self._peaks[-1][1] <= seconds:
+        # An older delay that is no larger than this one can never be the recent maximum again.
+        while self._peaks and self._peaks[-1].seconds <= seconds:
             self._peaks.pop()
-        self._peaks.append((now, seconds))
+        self._peaks.append(_Peak(now, seconds))
         self._drop_old(now)
 
     def recent(self, now: float) -> float:
         """Return the largest lag in the last `RECENT_SECONDS`, or 0."""
         self._drop_old(now)
-        return self._peaks[0][1] if self._peaks else 0.0
+        return self._peaks[0].seconds if self._peaks else 0.0
 
     def clear_recent(self) -> None:
         """Forget the recent delays, but keep the all-time maximum."""
         self._peaks.clear()
 
     def _drop_old(self, now: float) -> None:
-        while self._peaks and self._peaks[0][0] < now - RECENT_SECONDS:
+        while self._peaks and self._peaks[0].recorded_at < now - RECENT_SECONDS:
             self._peaks.popleft()

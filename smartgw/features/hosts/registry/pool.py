@@ -83,7 +83,7 @@ class Pool:
         self._silent: set[str] = set()
         self._unenrolled_count = 0
         self._unenrolled_bytes = 0
-        self._changed: dict[str, None] = {}
+        self._changed: dict[str, None] = {}  # an ordered set of host IDs
         self._actions: list[Action] = []
 
     def configure(self, settings: PoolSettings) -> None:
@@ -124,9 +124,7 @@ class Pool:
         return self._checks.is_valid(ticket) or self._move_checks.is_valid(ticket)
 
     def signer(self, claims: Message, now: float, wall_ms: int) -> PublicKey | None:
-        """Return the key that must have signed a message, or None if no signature would be
-        valid.
-        """
+        """Return the key that must have signed a message, or None if no key is acceptable."""
         host, grant = self._look_up(claims, self._clock.peek(now, wall_ms / 1000))
         try:
             return signer(claims, host, grant)
@@ -138,17 +136,17 @@ class Pool:
         host, grant = self._look_up(claims, self._clock.peek(now, wall_ms / 1000))
         if claims.description is None or not isinstance(grant, Enrollment):
             return False
-        return host is None or (claims.boot, claims.sequence) > (host.record.boot, host.sequence)
+        if host is None:
+            return True
+        return (claims.boot, claims.sequence) > (host.record.boot, host.sequence)
 
     def idle(self, now: float, wall_s: float) -> bool:
         """Return whether `tick` would do nothing."""
-        return (
-            self._grants.next_expiry(self._clock.estimate(now, wall_s)) is None
-            and not self._checks.any_due(now)
-            and not self._move_checks.any_due(now)
-            and (self._leases.on_hold(now) or self._removals.first(now) is None)
-            and not self._leases.needs_ping(now)
-        )
+        expiry_is_due = self._grants.next_expiry(self._clock.estimate(now, wall_s)) is not None
+        check_is_due = self._checks.any_due(now) or self._move_checks.any_due(now)
+        removal_is_due = not self._leases.on_hold(now) and self._removals.first(now) is not None
+        ping_is_due = self._leases.needs_ping(now)
+        return not (expiry_is_due or check_is_due or removal_is_due or ping_is_due)
 
     # Inputs.
 
@@ -177,7 +175,10 @@ class Pool:
         """Verify a host now, because it refused a connection."""
         host = self._hosts.get(host_id)
         if host is not None and host.record.state is _HEALTHY:
-            (self._check_move if host.record.pending_address else self._check)(host, now)
+            if host.record.pending_address:
+                self._check_move(host, now)  # the host has probably left its old address
+            else:
+                self._check(host, now)
         return self._flush()
 
     def enroll(
@@ -204,11 +205,8 @@ class Pool:
         wall = self._clock.estimate(now, wall_s)
         for known in hosts:
             grant = self._grants.enrolled(known.host_id, wall)
-            if (
-                known.host_id in self._hosts
-                or isinstance(grant, RejectionReason)
-                or grant.key != known.description.key
-            ):
+            is_enrolled = isinstance(grant, Enrollment) and grant.key == known.description.key
+            if known.host_id in self._hosts or not is_enrolled:
                 continue
             # Use a sequence number that makes any message from this boot count as newer than the
             # stored state.
@@ -221,7 +219,7 @@ class Pool:
                 description=known.description,
             )
             try:
-                self._add_host(message, known.description, grant, 0, now)
+                self._add_host(message, known.description, grant, size=0, now=now)
             except HostMessageRefused as refused:
                 self.counters[refused.reason] += 1
                 continue
@@ -235,7 +233,10 @@ class Pool:
             self._apply_enrollment_change(host_id, now, wall)
         while (host_id := self._checks.due(now)) is not None:
             host = self._hosts[host_id]
-            if host.record.pending_address is not None and not host.record.pending_reason:
+            is_moving = host.record.pending_address is not None
+            new_address_failed = bool(host.record.pending_reason)
+            if is_moving and not new_address_failed:
+                # The host may no longer sign for its old address, so await the new one's verdict.
                 self._checks.hold(host_id, now)
             # A silent host is not challenged again until its next message arrives.
             elif self._may_serve(host, now):
@@ -276,7 +277,8 @@ class Pool:
             self._transition(
                 self._hosts[host_id], HostEvent.LEASE_OVER, "lease_expired", now, missed
             )
-        if was_down and not self._leases.nats_down:
+        has_recovered = was_down and not self._leases.nats_down
+        if has_recovered:
             self._spread_overdue_checks(now)
         return self._flush()
 
@@ -322,14 +324,15 @@ class Pool:
         """Add a new host after its first message."""
         trusted = isinstance(grant, Enrollment)
         if trusted:
-            cost = 0
-            if len(self._hosts) - self._unenrolled_count >= self.settings.max_hosts:
+            cost = 0  # only unenrolled hosts count toward the memory limit
+            enrolled_count = len(self._hosts) - self._unenrolled_count
+            if enrolled_count >= self.settings.max_hosts:
                 raise HostMessageRefused(
                     RejectionReason.TOO_MANY, f"{self.settings.max_hosts} hosts are known"
                 )
         else:
             cost = size + RECORD_BYTES
-            self._check_capacity(1, cost)
+            self._check_capacity(added_hosts=1, added_bytes=cost)
         record = HostRecord(
             host_id=message.host_id,
             boot=message.boot,
@@ -349,7 +352,8 @@ class Pool:
             machine=description.machine,
             machine_since=description.machine_since,
         )
-        host = self._hosts[message.host_id] = Host(record, description, message.sequence)
+        host = Host(record, description, message.sequence)
+        self._hosts[message.host_id] = host
         host.time_ms = message.time_ms
         host.trusted = trusted
         self._charge(host, cost)
@@ -371,10 +375,12 @@ class Pool:
         """Process a message of a known host."""
         record = host.record
         restarted = message.boot != record.boot or description.key != record.key
-        unchanged = description == host.description and not restarted
-        if host.cost and not unchanged:
-            self._check_capacity(0, size + RECORD_BYTES - host.cost)
-            self._charge(host, size + RECORD_BYTES)
+        changed = restarted or description != host.description
+        counts_as_unenrolled = host.cost > 0
+        if changed and counts_as_unenrolled:
+            cost = size + RECORD_BYTES
+            self._check_capacity(added_hosts=0, added_bytes=cost - host.cost)
+            self._charge(host, cost)
         if restarted:
             host.former = record.boot, host.sequence
         host.sequence = message.sequence
@@ -382,7 +388,7 @@ class Pool:
         if record.state is _HEALTHY:
             self._silent.discard(message.host_id)
             self._leases.renew(message.host_id, now)
-        if not unchanged:
+        if changed:
             host.description = description
             self._change(
                 host,
@@ -401,18 +407,21 @@ class Pool:
         if isinstance(grant, Enrollment) and not host.trusted:
             self._trust(host, grant)
         if restarted:
+            # A verdict on the previous process says nothing about this one.
             self._checks.cancel(message.host_id)
             self._drop_move(host)
         if host.trusted and not description.ready:
             self._withdraw(host, now)
         self._update_address(host, description.address, now)
         if host.trusted and description.ready:
-            self._check_if_needed(host, message.kind is MessageKind.ANNOUNCE, restarted, now)
+            announced = message.kind is MessageKind.ANNOUNCE
+            self._check_if_needed(host, now, announced=announced, restarted=restarted)
 
     def _update_address(self, host: Host, address: str, now: float) -> None:
         """Record the announced address. The current one stays in use until it is verified."""
         record = host.record
-        if address == (record.pending_address or record.address):
+        last_announced = record.pending_address or record.address
+        if address == last_announced:
             return
         self._drop_move(host)
         if record.state is not _HEALTHY:
@@ -424,7 +433,7 @@ class Pool:
             # The host may stop signing for the old address, which must not count as a failure.
             self._checks.hold(record.host_id, now)
 
-    def _check_if_needed(self, host: Host, announced: bool, restarted: bool, now: float) -> None:
+    def _check_if_needed(self, host: Host, now: float, *, announced: bool, restarted: bool) -> None:
         """Verify a host that re-announced, restarted, changed address or is unhealthy."""
         record = host.record
         if record.pending_address is not None:
@@ -443,6 +452,7 @@ class Pool:
     # Verification.
 
     def _check(self, host: Host, now: float) -> None:
+        """Challenge a host at its current address, unless its app is not ready."""
         record = host.record
         if not host.description.ready:
             self._withdraw(host, now)
@@ -453,7 +463,9 @@ class Pool:
         """Challenge a host in place of the heartbeat that NATS may have lost."""
         host_id = host.record.host_id
         self._silent.add(host_id)
-        interval = max(self.settings.heartbeat, len(self._silent) / SILENT_HOST_CHALLENGE_RATE)
+        # The more hosts are silent, the less often each is challenged, to bound the total rate.
+        seconds_for_all = len(self._silent) / SILENT_HOST_CHALLENGE_RATE
+        interval = max(self.settings.heartbeat, seconds_for_all)
         self._leases.defer(host_id, now + interval)
         self._check(host, now)
 
@@ -471,11 +483,16 @@ class Pool:
         self._transition(host, HostEvent.UNREADY, reason, now, UNREADY_REASONS[reason])
 
     def _check_move(self, host: Host, now: float) -> None:
-        record, address = host.record, host.record.pending_address
-        if address and (ticket := self._move_checks.begin(record.host_id, address, now)):
-            self._actions.append(Verify(ticket, record.host_id, address, record.key))
+        """Challenge a host at the new address that it has announced, if there is one."""
+        record = host.record
+        if not record.pending_address:
+            return
+        ticket = self._move_checks.begin(record.host_id, record.pending_address, now)
+        if ticket is not None:
+            self._actions.append(Verify(ticket, record.host_id, record.pending_address, record.key))
 
     def _apply_verdict(self, host: Host, verdict: Verdict, now: float) -> None:
+        """Process the verdict for a host's current address."""
         if verdict.ok:
             self._mark_verified(host, now)
             return
@@ -484,7 +501,7 @@ class Pool:
         if host.record.pending_address is None:
             self._checks.record_failure(host.record.host_id, now)
         else:
-            # Switch to the new address and continue its verification.
+            # The old address has failed, so switch to the new one and continue its verification.
             self._promote_pending_address(host)
             self._change(host, verified_at=None)
 
@@ -518,12 +535,13 @@ class Pool:
             self._checks.postpone(host_id, self.settings.reverify if serves else 0.0, now)
 
     def _promote_pending_address(self, host: Host) -> None:
-        """Make the verified new address the host's only one."""
+        """Make the new address the host's only one, and continue the checks of that address."""
         address = host.record.pending_address
         self._checks.take_over(host.record.host_id, self._move_checks)
         self._change(host, address=address, pending_address=None, pending_reason="")
 
     def _drop_move(self, host: Host) -> None:
+        """Forget a host's unverified new address, if it has one."""
         if host.record.pending_address is not None:
             self._move_checks.cancel(host.record.host_id)
             self._change(host, pending_address=None, pending_reason="")
@@ -572,26 +590,29 @@ class Pool:
         self._set_apps(host, grant)
 
     def _set_apps(self, host: Host, grant: Grant) -> None:
+        """Record which of the announced apps a host may serve under `grant`."""
         apps, refused = partition_apps(host.description.apps, grant)
-        if isinstance(grant, Enrollment) and refused != host.record.refused_apps:
+        if not isinstance(grant, Enrollment):
+            self._change(host, apps=apps, refused_apps=refused, granted=(), policy="")
+            return
+        if refused != host.record.refused_apps:  # don't count the same refusals again
             self.counters[RejectionReason.APP_REFUSED] += len(refused)
-        granted = grant.apps if isinstance(grant, Enrollment) else ()
-        policy = grant.policy if isinstance(grant, Enrollment) else ""
-        self._change(host, apps=apps, refused_apps=refused, granted=granted, policy=policy)
+        self._change(host, apps=apps, refused_apps=refused, granted=grant.apps, policy=grant.policy)
 
-    def _check_capacity(self, number: int, cost: int) -> None:
+    def _check_capacity(self, *, added_hosts: int, added_bytes: int) -> None:
         """Reject new unenrolled hosts once the limits are reached. Existing hosts stay."""
-        if (
-            self._unenrolled_count + number > self.settings.max_provisional
-            or self._unenrolled_bytes + cost > self.settings.max_provisional_bytes
-        ):
+        too_many = self._unenrolled_count + added_hosts > self.settings.max_provisional
+        too_large = self._unenrolled_bytes + added_bytes > self.settings.max_provisional_bytes
+        if too_many or too_large:
             raise HostMessageRefused(
                 RejectionReason.TOO_MANY, f"{self._unenrolled_count} hosts are provisional"
             )
 
     def _charge(self, host: Host, cost: int) -> None:
         """Set the bytes that a host counts toward the unenrolled-host limits; 0 removes it."""
-        self._unenrolled_count += (cost > 0) - (host.cost > 0)
+        was_counted = host.cost > 0
+        is_counted = cost > 0
+        self._unenrolled_count += int(is_counted) - int(was_counted)
         self._unenrolled_bytes += cost - host.cost
         host.cost = cost
 
@@ -609,6 +630,7 @@ class Pool:
         since = record.since if state is record.state else now
         self._change(host, state=state, reason=reason, since=since, detail=detail)
         if state is _HEALTHY:
+            # A silent host keeps the deferred lease that schedules its next challenge.
             if record.host_id not in self._silent:
                 self._leases.renew(record.host_id, host.last_seen)
             self._removals.cancel(record.host_id)
@@ -616,6 +638,8 @@ class Pool:
         self._silent.discard(record.host_id)
         self._leases.drop(record.host_id)
         self._removals.set(record.host_id, self._removal_time(host))
+        # A failed challenge is retried. After any other event, an earlier challenge must not make
+        # the host healthy again.
         if event is not HostEvent.DISPROVED:
             self._checks.cancel(record.host_id)
             self._drop_move(host)
@@ -655,9 +679,7 @@ class Pool:
             self._changed[before.host_id] = None
 
     def _flush(self) -> list[Action]:
-        """Return the collected actions: one update for each changed host, then the others in
-        order.
-        """
+        """Return the collected actions: one for each changed host, then the others in order."""
         if not self._changed and not self._actions:
             return []
         actions: list[Action] = []

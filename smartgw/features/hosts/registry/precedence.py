@@ -14,8 +14,11 @@ RESTART_SECONDS: Final = 3.0
 
 def is_elsewhere(claims: Message, holder: HostRecord) -> bool:
     """Return whether a message is known to come from another machine than `holder`."""
-    machine = "" if claims.description is None else claims.description.machine
-    return bool(machine and holder.machine) and machine != holder.machine
+    if claims.description is None:  # a leave message does not name its machine
+        return False
+    machine = claims.description.machine
+    both_are_known = bool(machine and holder.machine)
+    return both_are_known and machine != holder.machine
 
 
 def outranked(
@@ -31,11 +34,15 @@ def outranked(
     """
     description = claims.description
     if description is not None and is_elsewhere(claims, holder):
+        # The earlier boot breaks a tie. A standby is given the holder's boot, so it cannot win one.
         boot = holder.boot if standby else claims.boot
         is_senior = (description.machine_since, boot) < (holder.machine_since, holder.boot)
         return None if is_senior else RejectionReason.DUPLICATE_HOST
     if claims.boot < holder.boot:
         return RejectionReason.SUPERSEDED_BOOT
-    if description is None and holder.machine and claims.boot != holder.boot:
-        return RejectionReason.DUPLICATE_HOST  # a copy is leaving
+    is_leaving = description is None
+    is_other_process = claims.boot != holder.boot
+    if is_leaving and is_other_process and holder.machine:
+        # A copy on another machine is leaving, which must not take the holder out of service.
+        return RejectionReason.DUPLICATE_HOST
     return None

@@ -7,7 +7,8 @@ comes from a hash instead of a random number, so that decisions are deterministi
 from heapq import heapify, heappop, heappush
 from zlib import crc32
 
-_SLACK = 64
+_MIN_STALE_ENTRIES = 64
+"""Stale heap entries that are always tolerated, so that a small heap is not rebuilt constantly."""
 
 
 class Timers:
@@ -18,6 +19,7 @@ class Timers:
     def __init__(self) -> None:
         self._due: dict[str, float] = {}
         # A postponed key keeps its old heap position and is requeued when it reaches the top.
+        # `_queued` has the time of each key's current heap entry. Its other entries are stale.
         self._queued: dict[str, float] = {}
         self._heap: list[tuple[float, str]] = []
 
@@ -34,45 +36,51 @@ class Timers:
     def set(self, key: str, when: float) -> None:
         """Set or replace the time of `key`."""
         self._due[key] = when
-        queued = self._queued.get(key)
-        if queued is None or when < queued:
-            self._queued[key] = when
-            heappush(self._heap, (when, key))
-            if len(self._heap) > 2 * len(self._queued) + _SLACK:
-                self._heap = [(at, name) for name, at in self._queued.items()]
-                heapify(self._heap)
+        queued_at = self._queued.get(key)
+        if queued_at is not None and queued_at <= when:
+            return  # `first` requeues the key when its earlier entry reaches the top
+        self._queued[key] = when
+        heappush(self._heap, (when, key))
+        mostly_stale = len(self._heap) > 2 * len(self._queued) + _MIN_STALE_ENTRIES
+        if mostly_stale:
+            self._heap = [(at, name) for name, at in self._queued.items()]
+            heapify(self._heap)
 
     def cancel(self, key: str) -> None:
-        """Remove the time of `key`."""
+        """Remove the time of `key`. Its heap entry stays until `first` reaches it."""
         self._due.pop(key, None)
 
     def first(self, until: float) -> str | None:
         """Return the earliest key that is due by `until`, or None. Ties are broken by key."""
-        while self._heap and self._heap[0][0] <= until:
-            at, key = self._heap[0]
-            if self._queued.get(key) != at:
+        while self._heap:
+            queued_at, key = self._heap[0]
+            if queued_at > until:
+                break
+            is_stale = self._queued.get(key) != queued_at
+            if is_stale:
                 heappop(self._heap)
                 continue
-            due = self._due.get(key)
-            if due == at:
+            due_at = self._due.get(key)
+            if due_at == queued_at:
                 return key
             heappop(self._heap)
-            if due is None:
+            if due_at is None:  # canceled
                 del self._queued[key]
-            else:
-                self._queued[key] = due
-                heappush(self._heap, (due, key))
+            else:  # postponed
+                self._queued[key] = due_at
+                heappush(self._heap, (due_at, key))
         return None
 
     def pop(self, until: float) -> str | None:
         """Like `first`, but also remove the key."""
         key = self.first(until)
         if key is not None:
-            heappop(self._heap)
-            del self._due[key], self._queued[key]
+            heappop(self._heap)  # `first` has left the key's entry at the top
+            del self._due[key]
+            del self._queued[key]
         return key
 
 
 def spread(key: str, count: int) -> float:
-    """Return a number in [0, 1) that depends on `key` and `count`."""
+    """Return deterministic jitter: a number in [0, 1) that depends on `key` and `count`."""
     return crc32(f"{key}:{count}".encode()) / 2**32
